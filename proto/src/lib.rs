@@ -23,6 +23,7 @@
 //! | `error_text` | the texts by which clients recognize errors |
 //! | `split_limits`, `sum`, `quota_scope` | limits on splits; checksums of pairs; what a quota applies to |
 //! | `types` | newtypes for ids, terms, indexes and timestamps |
+//! | `txn_status` | how clients and stores decide the outcome of a transaction |
 //! | `codec` | the order-preserving encoding of keys |
 //! | `region` | queries on a region's key range, epoch and peers |
 //! | `boundary` | the keys at which regions may be split |
@@ -49,6 +50,7 @@ pub mod region;
 pub mod shape;
 pub mod split_limits;
 mod sum;
+pub mod txn_status;
 pub mod types;
 
 /// The label in which a store names its API version.

@@ -24,13 +24,14 @@ use futures_util::future::{Either, FutureExt, select};
 use skerry_proto::kvrpcpb::PessimisticLockWakeUpMode;
 use skerry_proto::kvrpcpb::prewrite_request::{ForUpdateTsConstraint, PessimisticAction};
 use skerry_proto::kvrpcpb::*;
+use skerry_proto::txn_status::{TxnStatus, is_pessimistic};
 use skerry_proto::types::Ts;
 
 use crate::backoff::Backoff;
 use crate::batch::BatchItem;
 use crate::client::{Client, CommitMode};
 use crate::error::{Error, Result};
-use crate::locks::{TxnStatus, extract_locks, is_pessimistic, lock_details};
+use crate::locks::{extract_locks, lock_details};
 use crate::message::REQUEST_SOURCE;
 
 /// How long locks outlive the last heartbeat of their client.

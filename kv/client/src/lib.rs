@@ -63,8 +63,7 @@ mod forwarding;
 pub mod grpc;
 #[doc(hidden)]
 pub mod keys;
-#[doc(hidden)]
-pub mod locks;
+mod locks;
 #[doc(hidden)]
 pub mod message;
 #[doc(hidden)]

@@ -16,6 +16,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::redaction::Redacted;
+use skerry_proto::txn_status::{
+    StatusError, TxnStatus, TxnStatusClient, is_pessimistic, txn_status,
+};
 use skerry_proto::types::Ts;
 
 use crate::backoff::Backoff;
@@ -27,20 +30,6 @@ use crate::wire::key_error;
 
 /// Most locks are about to be committed. Waiting this long is cheaper than a status check, which is a raft write.
 const RESOLVE_GRACE_PERIOD: Duration = Duration::from_millis(20);
-
-/// Secondary keys per check. The response repeats the primary key for each, and must not grow too large to be sent.
-const SECONDARIES_MAX: usize = 256;
-
-/// What became of a transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TxnStatus {
-    /// It committed at this timestamp, or rolled back if that is 0.
-    Ended(Ts),
-    /// It is alive, but can commit only above the reader's timestamp.
-    Pushed,
-    /// It is alive.
-    Alive,
-}
 
 /// A lock after an attempt to resolve it.
 pub(crate) struct Resolution<'a> {
@@ -59,119 +48,6 @@ impl Resolution<'_> {
         ErrorDetails::new(ErrorKind::KeyLocked, message)
             .with_key(codec.to_user(&self.lock.key))
             .with_source(refusal.clone())
-    }
-}
-
-/// The requests that [`txn_status`] needs, sent to whichever stores lead the keys.
-pub trait TxnStatusClient: Send + Sync {
-    /// Checks a transaction's primary key.
-    fn check_txn_status(
-        &self,
-        request: CheckTxnStatusRequest,
-    ) -> BoxFuture<'_, Result<CheckTxnStatusResponse>>;
-
-    /// Checks the first of the sorted `keys`, and possibly more. Also returns how many were checked.
-    fn check_secondary_locks(
-        &self,
-        start_ts: Ts,
-        keys: Vec<Bytes>,
-    ) -> BoxFuture<'_, Result<(usize, CheckSecondaryLocksResponse)>>;
-
-    /// Commits a primary key, which is the only key of `request`.
-    fn commit_primary(&self, request: CommitRequest) -> BoxFuture<'_, Result<CommitResponse>>;
-}
-
-/// Returns the status of the transaction that holds `lock`, and ends it if it has expired at `now`. `read_ts` is the
-/// timestamp of the blocked reader, or 0 for a writer.
-pub async fn txn_status(
-    client: &dyn TxnStatusClient,
-    lock: &LockInfo,
-    read_ts: Ts,
-    now: Ts,
-) -> Result<TxnStatus> {
-    let mut request = CheckTxnStatusRequest {
-        primary_key: lock.primary_lock.clone(),
-        lock_ts: lock.lock_version,
-        caller_start_ts: read_ts.get(),
-        current_ts: now.get(),
-        // Keys are prewritten in parallel, so the primary lock may still be on its way.
-        rollback_if_not_exist: is_expired(lock, now),
-        resolving_pessimistic_lock: is_pessimistic(lock),
-        verify_is_primary: true,
-        ..Default::default()
-    };
-    let mut decided = None;
-    loop {
-        let status = client.check_txn_status(request.clone()).await?;
-        let is_pushed = status.action() == Action::MinCommitTsPushed;
-        match (status.error, status.lock_info) {
-            (None, None) => return Ok(TxnStatus::Ended(status.commit_version.into())),
-            (None, Some(primary))
-                if primary.use_async_commit
-                    && is_expired(&primary, now)
-                    && !request.force_sync_commit =>
-            {
-                // The primary lock has outlasted its commit, which only a faulty client can bring about.
-                if let Some(commit_ts) = decided {
-                    return Ok(TxnStatus::Ended(commit_ts));
-                }
-                // Record the outcome at the primary key, and read it back: the owner may be rolling back right now.
-                decided = async_commit_ts(client, primary).await?;
-                match decided {
-                    Some(commit_ts) => {
-                        drop(client.commit_primary(primary_commit_request(lock, commit_ts)).await?)
-                    }
-                    None => request.force_sync_commit = true,
-                }
-            }
-            (None, Some(_)) => {
-                return Ok(if is_pushed { TxnStatus::Pushed } else { TxnStatus::Alive });
-            }
-            (Some(error), _) if error.txn_not_found.is_some() => return Ok(TxnStatus::Alive),
-            (Some(error), _) if error.primary_mismatch.is_none() => return Err(error.into()),
-            // The lock is left over from an abandoned statement: its transaction has chosen another primary key since.
-            (Some(_), _) if is_pessimistic(lock) => return Ok(TxnStatus::Ended(Ts::ZERO)),
-            // A faulty client left locks that name each other as primary. They expire like any others.
-            (Some(_), _) if !is_expired(lock, now) => return Ok(TxnStatus::Alive),
-            (Some(_), _) if request.verify_is_primary => request.verify_is_primary = false,
-            (Some(error), _) => return Err(error.into()),
-        }
-    }
-}
-
-/// Decides an async commit by its secondary keys. Returns its commit timestamp, or `None` if it lacks a lock or fell
-/// back to two phases.
-async fn async_commit_ts(client: &dyn TxnStatusClient, primary: LockInfo) -> Result<Option<Ts>> {
-    let mut keys = primary.secondaries;
-    let mut commit_ts = primary.min_commit_ts;
-    keys.sort();
-    keys.dedup();
-    while !keys.is_empty() {
-        let batch = keys[..keys.len().min(SECONDARIES_MAX)].to_vec();
-        let (count, response) =
-            client.check_secondary_locks(primary.lock_version.into(), batch).await?;
-        assert!(count > 0, "at least the first key is checked");
-        check_key_error(response.error)?;
-        if response.locks.len() < count {
-            // That key is committed, or the check has just made sure that it never will be.
-            return Ok((response.commit_ts != 0).then(|| response.commit_ts.into()));
-        }
-        if response.locks.iter().any(|lock| !lock.use_async_commit) {
-            return Ok(None);
-        }
-        commit_ts = response.locks.iter().map(|lock| lock.min_commit_ts).fold(commit_ts, u64::max);
-        keys.drain(..count);
-    }
-    Ok(Some(commit_ts.into()))
-}
-
-/// Returns the request that commits the primary key of `lock`.
-fn primary_commit_request(lock: &LockInfo, commit_ts: Ts) -> CommitRequest {
-    CommitRequest {
-        keys: vec![lock.primary_lock.clone()],
-        start_version: lock.lock_version,
-        commit_version: commit_ts.get(),
-        ..Default::default()
     }
 }
 
@@ -205,7 +81,8 @@ impl Client {
             for (lock, mut keys) in groups.into_values() {
                 let is_dead = lock.lock_version < dead_before.get();
                 let mut status =
-                    txn_status(self, lock, read_ts, if is_dead { Ts::MAX } else { now }).await?;
+                    txn_status::<Error>(self, lock, read_ts, if is_dead { Ts::MAX } else { now })
+                        .await?;
                 keys.sort();
                 let mut refusal = None;
                 match status {
@@ -292,13 +169,21 @@ impl Client {
     }
 }
 
-impl TxnStatusClient for Client {
+impl From<Error> for StatusError {
+    fn from(error: Error) -> StatusError {
+        StatusError::Request(Box::new(error))
+    }
+}
+
+impl<E: From<Error>> TxnStatusClient<E> for Client {
     fn check_txn_status(
         &self,
         request: CheckTxnStatusRequest,
-    ) -> BoxFuture<'_, Result<CheckTxnStatusResponse>> {
+    ) -> BoxFuture<'_, Result<CheckTxnStatusResponse, E>> {
         Box::pin(async move {
-            self.call_for_key(self.txn_codec(), &request.primary_key, &request).await
+            self.call_for_key(self.txn_codec(), &request.primary_key, &request)
+                .await
+                .map_err(E::from)
         })
     }
 
@@ -306,7 +191,7 @@ impl TxnStatusClient for Client {
         &self,
         start_ts: Ts,
         keys: Vec<Bytes>,
-    ) -> BoxFuture<'_, Result<(usize, CheckSecondaryLocksResponse)>> {
+    ) -> BoxFuture<'_, Result<(usize, CheckSecondaryLocksResponse), E>> {
         let build = move |keys: &[Bytes]| CheckSecondaryLocksRequest {
             context: None,
             keys: keys.to_vec(),
@@ -318,10 +203,10 @@ impl TxnStatusClient for Client {
         })
     }
 
-    fn commit_primary(&self, request: CommitRequest) -> BoxFuture<'_, Result<CommitResponse>> {
-        Box::pin(
-            async move { self.call_for_key(self.txn_codec(), &request.keys[0], &request).await },
-        )
+    fn commit_primary(&self, request: CommitRequest) -> BoxFuture<'_, Result<CommitResponse, E>> {
+        Box::pin(async move {
+            self.call_for_key(self.txn_codec(), &request.keys[0], &request).await.map_err(E::from)
+        })
     }
 }
 
@@ -349,13 +234,4 @@ fn locked_message(lock: &LockInfo) -> String {
 
 pub(crate) fn check_key_error(error: Option<KeyError>) -> Result<()> {
     error.map_or(Ok(()), |error| Err(error.into()))
-}
-
-pub(crate) fn is_pessimistic(lock: &LockInfo) -> bool {
-    matches!(lock.lock_type(), Op::PessimisticLock | Op::SharedPessimisticLock)
-}
-
-fn is_expired(lock: &LockInfo, now: Ts) -> bool {
-    let expires_ms = Ts::from(lock.lock_version).physical_ms().saturating_add(lock.lock_ttl);
-    now == Ts::MAX || expires_ms < now.physical_ms()
 }

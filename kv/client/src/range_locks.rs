@@ -19,13 +19,14 @@ use bytes::Bytes;
 use skerry_proto::backuppb::Space;
 use skerry_proto::kvrpcpb::{LockInfo, ScanLockRequest};
 use skerry_proto::region::is_before_end;
+use skerry_proto::txn_status::{TxnStatus, txn_status};
 use skerry_proto::types::Ts;
 use skerry_proto::watchpb::{Cursor, LocksRequest, LocksResponse, Subject};
 
 use crate::call::RegionTarget;
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::locks::{TxnStatus, check_key_error, lock_details, txn_status};
+use crate::locks::{check_key_error, lock_details};
 use crate::planted::planted;
 
 /// A continuous backup lags by up to twice this time, which stays below the minute at which that is a fault.
@@ -153,12 +154,16 @@ impl<'a> RangeResolver<'a> {
             let now = client.timestamp().await?;
             for (transaction, lock) in std::mem::take(&mut self.blocking) {
                 // It may have ended, or its primary lock may have arrived and can be pushed.
-                if txn_status(client, &lock, self.target_ts, now).await? != TxnStatus::Alive {
+                if txn_status::<Error>(client, &lock, self.target_ts, now).await?
+                    != TxnStatus::Alive
+                {
                     continue;
                 }
                 if client.runtime().now() < deadline {
                     self.blocking.insert(transaction, lock);
-                } else if txn_status(client, &lock, Ts::ZERO, Ts::MAX).await? == TxnStatus::Alive {
+                } else if txn_status::<Error>(client, &lock, Ts::ZERO, Ts::MAX).await?
+                    == TxnStatus::Alive
+                {
                     return Err(Error::Busy(lock_details(&lock, client.txn_codec())));
                 }
             }

@@ -13,11 +13,11 @@ use skerry_proto::codec::encode_bytes;
 use skerry_proto::errorpb::{self, EpochNotMatch, NotLeader};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::metapb::{Peer, Region, RegionEpoch};
+use skerry_proto::txn_status::{TxnStatus, txn_status};
 use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::watchpb::{Cursor, LocksRequest, LocksResponse, Position};
 
 use crate::backoff::Backoff;
-use crate::locks::{TxnStatus, txn_status};
 use crate::message::{REQUEST_SOURCE, Request, Response};
 use crate::range_locks::{ABORT_AFTER, CHECK_INTERVAL, OnBlocking};
 use crate::regions::{RegionCache, Route};
@@ -357,7 +357,7 @@ fn an_expired_async_commit_is_decided_by_its_secondary_keys() {
         responses.extend(commit_ts.map(|_| Ok(Response::Commit(Box::default()))));
         // The primary key has the last word. Here its owner has rolled it back meanwhile.
         let (client, script) = scripted(responses.into_iter().chain([status(None)]));
-        let found = block_on(txn_status(&client, &primary, Ts::ZERO, Ts::MAX));
+        let found = block_on(txn_status::<Error>(&client, &primary, Ts::ZERO, Ts::MAX));
         assert_eq!(found, Ok(TxnStatus::Ended(Ts::ZERO)));
         match &script.state().sent[3].1 {
             Request::Commit(commit) => assert_eq!(Some(commit.commit_version), commit_ts),
@@ -374,7 +374,7 @@ fn a_primary_lock_that_cannot_be_committed_is_not_tried_forever() {
     let status = || Ok(Response::Status(status.clone().into()));
     let refusal = CommitResponse { error: Some(KeyError::default()), ..Default::default() };
     let (client, _) = scripted([status(), Ok(Response::Commit(refusal.into())), status()]);
-    let found = block_on(txn_status(&client, &primary, Ts::ZERO, Ts::MAX));
+    let found = block_on(txn_status::<Error>(&client, &primary, Ts::ZERO, Ts::MAX));
     assert_eq!(found, Ok(TxnStatus::Ended(14.into())));
 }
 

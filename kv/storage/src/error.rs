@@ -133,7 +133,7 @@ pub enum Error {
 
     /// Retry later: the request needs a call to the scheduler, which failed.
     #[error(transparent)]
-    Scheduler(#[from] skerry_client::grpc::scheduler_client::SchedulerError),
+    Scheduler(Box<dyn std::error::Error + Send + Sync>),
 }
 
 impl From<NoSpace> for Error {

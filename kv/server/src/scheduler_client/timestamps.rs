@@ -14,7 +14,7 @@ use skerry_storage::txn::commands::delete_range::DeletionLog;
 use skerry_storage::txn::{TimestampSource, TxnStore};
 use slog::{Logger, warn};
 
-use crate::scheduler_client::{SchedulerClient, retry_while_unreachable};
+use crate::scheduler_client::{SchedulerClient, SchedulerError, retry_while_unreachable};
 
 /// The pause after a rejection or an empty response.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -59,13 +59,16 @@ impl TimestampSource for RetryingTimestamps {
     }
 }
 
+fn storage_error(error: SchedulerError) -> skerry_storage::Error {
+    skerry_storage::Error::Scheduler(Box::new(error))
+}
+
 impl DeletionLog for RetryingTimestamps {
     fn record<'a>(&'a self, range: KeyBounds<'a>) -> BoxFuture<'a, skerry_storage::Result<Ts>> {
         Box::pin(async move {
-            Ok(retry_while_unreachable(&self.logger, || {
-                self.scheduler.record_range_deletion(range)
-            })
-            .await?)
+            retry_while_unreachable(&self.logger, || self.scheduler.record_range_deletion(range))
+                .await
+                .map_err(storage_error)
         })
     }
 
@@ -76,7 +79,8 @@ impl DeletionLog for RetryingTimestamps {
     ) -> BoxFuture<'a, skerry_storage::Result<(Vec<RangeDeletion>, Ts)>> {
         Box::pin(async move {
             let list = || self.scheduler.list_range_deletions(range, after.get());
-            let listed = retry_while_unreachable(&self.logger, list).await?;
+            let listed =
+                retry_while_unreachable(&self.logger, list).await.map_err(storage_error)?;
             Ok((listed.deletions, listed.safe_point.into()))
         })
     }

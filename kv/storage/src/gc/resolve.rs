@@ -9,7 +9,7 @@
 //! 3. If the status cannot be fetched, the lock stays and the error is returned. The worker tries again later.
 
 use bytes::Bytes;
-use skerry_client::locks::TxnStatusClient;
+use skerry_proto::txn_status::TxnStatusClient;
 use skerry_proto::types::Ts;
 
 use crate::error::{Error, Refusal};

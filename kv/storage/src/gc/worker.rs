@@ -20,10 +20,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use skerry_base::time::splitmix64;
-use skerry_client::locks::TxnStatusClient;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::gcpb::{KeyRange, ReportRequest, ReportResponse};
 use skerry_proto::metapb;
+use skerry_proto::txn_status::TxnStatusClient;
 use skerry_proto::types::{StoreId, Ts};
 
 use super::collect::collect_region;

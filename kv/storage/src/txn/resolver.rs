@@ -20,8 +20,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use skerry_base::time::splitmix64;
-use skerry_client::locks::{TxnStatus, TxnStatusClient, txn_status};
 use skerry_proto::kvrpcpb::CheckTxnStatusRequest;
+use skerry_proto::txn_status::{TxnStatus, TxnStatusClient, txn_status};
 use skerry_proto::types::Ts;
 
 use super::TxnStore;

@@ -15,7 +15,7 @@
 
 use bytes::Bytes;
 use skerry_proto::backuppb::Space;
-use skerry_proto::codec::KeyMode;
+use skerry_proto::codec::first_key_from;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::Region;
 use skerry_proto::region::KeyBounds;
@@ -156,11 +156,11 @@ impl WatchRange {
         let range = if self.is_encoded() { self.range.clone() } else { encode_bounds(&self.range) };
         let (mut deletions, safe_point) =
             log.list(KeyBounds::new(&range.start, &range.end), after).await?;
-        let form = skerry_client::keys::KeyCodec::new(KeyMode::Transactional, None);
         for RangeDeletion { start_key, end_key, .. } in
             deletions.iter_mut().filter(|_| !self.is_encoded())
         {
-            (*start_key, *end_key) = (form.first_key_from(start_key), form.first_key_from(end_key));
+            *start_key = first_key_from(start_key).into();
+            *end_key = first_key_from(end_key).into();
         }
         Ok(DeletionsResponse { deletions, safe_point: safe_point.get(), ..Default::default() })
     }

@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use skerry_client::locks::TxnStatusClient;
 use skerry_client::message::{Request, Response};
 use skerry_client::transport::BoxFuture;
 use skerry_proto::gcpb::ReportResponse;
@@ -24,6 +23,7 @@ use skerry_proto::kvrpcpb::{
     CheckSecondaryLocksRequest, CheckSecondaryLocksResponse, CheckTxnStatusRequest,
     CheckTxnStatusResponse, CommitRequest, CommitResponse, Context,
 };
+use skerry_proto::txn_status::{StatusError, StatusResult, TxnStatusClient};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::keys::{data_range, region_key};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
@@ -100,42 +100,37 @@ impl StatusQueryQueue {
     }
 }
 
-/// Converts a store's error to the one that its client would see.
-fn as_client_error(error: Refused) -> skerry_client::Error {
-    match error {
-        Refused::Unknown(reason) => skerry_client::Error::Unknown(reason.into()),
-        Refused::Store(_) => skerry_client::Error::Corrupted(error.to_string().into()),
-        _ => skerry_client::Error::Busy(error.to_string().into()),
-    }
+fn as_status_error(error: Refused) -> StatusError {
+    StatusError::Request(Box::new(error))
 }
 
 impl TxnStatusClient for StatusQueryQueue {
     fn check_txn_status(
         &self,
         request: CheckTxnStatusRequest,
-    ) -> BoxFuture<'_, skerry_client::Result<CheckTxnStatusResponse>> {
+    ) -> BoxFuture<'_, StatusResult<CheckTxnStatusResponse>> {
         let (reply, answer) = StorageFuture::channel();
         self.push(StatusQuery::Status(Box::new(request), reply));
-        Box::pin(async { answer.await.map_err(as_client_error) })
+        Box::pin(async { answer.await.map_err(as_status_error) })
     }
 
     fn check_secondary_locks(
         &self,
         start_ts: Ts,
         keys: Vec<Bytes>,
-    ) -> BoxFuture<'_, skerry_client::Result<(usize, CheckSecondaryLocksResponse)>> {
+    ) -> BoxFuture<'_, StatusResult<(usize, CheckSecondaryLocksResponse)>> {
         let (reply, answer) = StorageFuture::channel();
         self.push(StatusQuery::Secondaries(start_ts, keys, reply));
-        Box::pin(async { answer.await.map_err(as_client_error) })
+        Box::pin(async { answer.await.map_err(as_status_error) })
     }
 
     fn commit_primary(
         &self,
         request: CommitRequest,
-    ) -> BoxFuture<'_, skerry_client::Result<CommitResponse>> {
+    ) -> BoxFuture<'_, StatusResult<CommitResponse>> {
         let (reply, answer) = StorageFuture::channel();
         self.push(StatusQuery::Commit(Box::new(request), reply));
-        Box::pin(async { answer.await.map_err(as_client_error) })
+        Box::pin(async { answer.await.map_err(as_status_error) })
     }
 }
 

@@ -51,8 +51,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_base::key_scope::KeyScopes;
-use skerry_client::locks::TxnStatusClient;
 use skerry_proto::kvrpcpb::MvccInfo;
+use skerry_proto::txn_status::TxnStatusClient;
 use skerry_proto::types::{StoreId, Term, Ts};
 use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::store::stored::StoredReplicas;

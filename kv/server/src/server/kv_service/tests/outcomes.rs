@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use skerry_base::time::{Clock as _, SystemClock};
-use skerry_client::locks::TxnStatusClient;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd as Command;
+use skerry_proto::txn_status::{StatusError, StatusResult, TxnStatusClient};
 use skerry_raftstore::engine::keys::data_key;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine};
 use skerry_storage::mvcc::{Changes, Key, Lock, LockKind};
@@ -259,12 +259,12 @@ impl TxnStatusClient for NoPrimary {
     fn check_txn_status(
         &self,
         _: CheckTxnStatusRequest,
-    ) -> BoxFuture<'_, skerry_client::Result<CheckTxnStatusResponse>> {
+    ) -> BoxFuture<'_, StatusResult<CheckTxnStatusResponse>> {
         self.checks.fetch_add(1, Ordering::Relaxed);
         if self.hangs {
             Box::pin(std::future::pending())
         } else {
-            Box::pin(async { Err(skerry_client::Error::Busy("no leader".into())) })
+            Box::pin(async { Err(StatusError::Request("no leader".into())) })
         }
     }
 
@@ -272,14 +272,11 @@ impl TxnStatusClient for NoPrimary {
         &self,
         _: Ts,
         _: Vec<Bytes>,
-    ) -> BoxFuture<'_, skerry_client::Result<(usize, CheckSecondaryLocksResponse)>> {
+    ) -> BoxFuture<'_, StatusResult<(usize, CheckSecondaryLocksResponse)>> {
         panic!("the primary key comes first")
     }
 
-    fn commit_primary(
-        &self,
-        _: CommitRequest,
-    ) -> BoxFuture<'_, skerry_client::Result<CommitResponse>> {
+    fn commit_primary(&self, _: CommitRequest) -> BoxFuture<'_, StatusResult<CommitResponse>> {
         panic!("the primary key comes first")
     }
 }

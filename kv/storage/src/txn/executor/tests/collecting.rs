@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use skerry_proto::gcpb::{KeyRange, ReportResponse};
 use skerry_proto::metapb::Region;
+use skerry_proto::txn_status::{StatusError, StatusResult};
 use skerry_raftstore::engine::{Durability, Engine};
 
 use super::*;
@@ -27,7 +28,7 @@ impl TxnStatusClient for Here {
     fn check_txn_status(
         &self,
         request: CheckTxnStatusRequest,
-    ) -> BoxFuture<'_, skerry_client::Result<CheckTxnStatusResponse>> {
+    ) -> BoxFuture<'_, StatusResult<CheckTxnStatusResponse>> {
         Box::pin(async move {
             let check =
                 CheckTxnStatus::from_request(Key::from_user_key(&request.primary_key), &request);
@@ -45,7 +46,7 @@ impl TxnStatusClient for Here {
         &self,
         start_ts: Ts,
         keys: Vec<Bytes>,
-    ) -> BoxFuture<'_, skerry_client::Result<(usize, CheckSecondaryLocksResponse)>> {
+    ) -> BoxFuture<'_, StatusResult<(usize, CheckSecondaryLocksResponse)>> {
         Box::pin(async move {
             let check = CheckSecondaryLocks { keys: vec![Key::from_user_key(&keys[0])], start_ts };
             let locks = self.ask(check).await.expect("it is asked of any transaction");
@@ -56,7 +57,7 @@ impl TxnStatusClient for Here {
     fn commit_primary(
         &self,
         request: CommitRequest,
-    ) -> BoxFuture<'_, skerry_client::Result<CommitResponse>> {
+    ) -> BoxFuture<'_, StatusResult<CommitResponse>> {
         Box::pin(async move {
             let start_ts = request.start_version.into();
             let commit_ts = request.commit_version.into();
@@ -343,9 +344,9 @@ impl TxnStatusClient for AllButOne {
     fn check_txn_status(
         &self,
         request: CheckTxnStatusRequest,
-    ) -> BoxFuture<'_, skerry_client::Result<CheckTxnStatusResponse>> {
+    ) -> BoxFuture<'_, StatusResult<CheckTxnStatusResponse>> {
         let is_away = request.lock_ts == self.0;
-        let away = skerry_client::Error::Busy("its primary key has no leader".into());
+        let away = StatusError::Request("its primary key has no leader".into());
         let answer = if is_away { Err(away) } else { Ok(Default::default()) };
         Box::pin(async { answer })
     }
@@ -354,14 +355,11 @@ impl TxnStatusClient for AllButOne {
         &self,
         _: Ts,
         _: Vec<Bytes>,
-    ) -> BoxFuture<'_, skerry_client::Result<(usize, CheckSecondaryLocksResponse)>> {
+    ) -> BoxFuture<'_, StatusResult<(usize, CheckSecondaryLocksResponse)>> {
         panic!("none of them commits asynchronously")
     }
 
-    fn commit_primary(
-        &self,
-        _: CommitRequest,
-    ) -> BoxFuture<'_, skerry_client::Result<CommitResponse>> {
+    fn commit_primary(&self, _: CommitRequest) -> BoxFuture<'_, StatusResult<CommitResponse>> {
         panic!("none of them commits asynchronously")
     }
 }

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use skerry_client::locks::TxnStatusClient;
-use skerry_client::transport::BoxFuture;
 use skerry_proto::kvrpcpb::{
     self, CheckSecondaryLocksResponse, CheckTxnStatusRequest, CheckTxnStatusResponse,
     CommitRequest, CommitResponse,
 };
 use skerry_proto::metapb::DiskUsage;
+use skerry_proto::txn_status::TxnStatusClient;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::memory::MemoryEngine;
 

@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::BoxFuture;
-use skerry_client::locks::TxnStatusClient;
 use skerry_proto::kvrpcpb;
 use skerry_proto::region::KeyBounds;
+use skerry_proto::txn_status::{StatusError, StatusResult, TxnStatusClient};
 
 use super::*;
 use crate::error::Refusal;
@@ -186,10 +186,10 @@ impl TxnStatusClient for Primary {
     fn check_txn_status(
         &self,
         _: kvrpcpb::CheckTxnStatusRequest,
-    ) -> BoxFuture<'_, skerry_client::Result<kvrpcpb::CheckTxnStatusResponse>> {
+    ) -> BoxFuture<'_, StatusResult<kvrpcpb::CheckTxnStatusResponse>> {
         Box::pin(async {
             if !self.is_reachable {
-                return Err(skerry_client::Error::Busy("no leader".into()));
+                return Err(StatusError::Request("no leader".into()));
             }
             Ok(kvrpcpb::CheckTxnStatusResponse { commit_version: 20, ..Default::default() })
         })
@@ -199,14 +199,14 @@ impl TxnStatusClient for Primary {
         &self,
         _: Ts,
         _: Vec<Bytes>,
-    ) -> BoxFuture<'_, skerry_client::Result<(usize, kvrpcpb::CheckSecondaryLocksResponse)>> {
+    ) -> BoxFuture<'_, StatusResult<(usize, kvrpcpb::CheckSecondaryLocksResponse)>> {
         unreachable!("there is no async commit")
     }
 
     fn commit_primary(
         &self,
         _: kvrpcpb::CommitRequest,
-    ) -> BoxFuture<'_, skerry_client::Result<kvrpcpb::CommitResponse>> {
+    ) -> BoxFuture<'_, StatusResult<kvrpcpb::CommitResponse>> {
         unreachable!("there is no async commit")
     }
 }
