@@ -19,16 +19,18 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use crate::Security;
 use crate::admission::AdmissionClient;
+use crate::client_connection::Io;
 use crate::config::TlsMode;
-use crate::connection::{Connection, Io, ServerState};
+use crate::connection::{Connection, ServerState};
 use crate::counters::RefusalReason;
 use crate::credentials::{Credentials, PeerTrust};
 use crate::diagnosis::explain_tls_error;
 use crate::limits::ConnectionLimiter;
-use crate::protocol::Protocol;
-use crate::roles::{Peer, PeerInfo, Roles};
+use crate::peer::{Peer, PeerInfo};
+use crate::protocol::{Protocol, TLS_REQUIRED};
+use crate::roles::Roles;
+use crate::security::{Security, SecurityInner};
 use crate::tls_context::PresentedChain;
 
 /// Handshakes that one port has under way.
@@ -39,9 +41,6 @@ const TLS_HANDSHAKE: u8 = 0x16;
 const LINGER: Duration = Duration::from_secs(1);
 /// The pause after a failure to accept, which means that the process is out of files or memory.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
-
-pub const TLS_REQUIRED: &str =
-    "this port needs TLS with a client certificate (skerry ctl: --certs)";
 
 impl Security {
     /// Returns the connections of `listener` that are let in. Dropping the stream closes the port.
@@ -177,7 +176,7 @@ async fn admit(
     socket: TcpStream,
     address: SocketAddr,
 ) -> Option<Connection> {
-    let crate::SecurityInner { config, credentials, counters, .. } = &*security.0;
+    let SecurityInner { config, credentials, counters, .. } = &*security.0;
     socket.set_nodelay(true).ok()?;
     let mut first = [0; 2];
     // A peer that closes without a word only probes the port.
@@ -221,7 +220,7 @@ async fn admit(
         callers,
         identities,
     }));
-    Some(Connection::new(io, protocol, peer_trust, Some(ServerState::new(peer, place, config))))
+    Some(Connection::new(io, protocol, peer_trust, ServerState::new(peer, place, config)))
 }
 
 async fn tls_handshake(

@@ -12,7 +12,7 @@ use tower::{Layer, Service, ServiceExt as _};
 use crate::access_table::{self, Access};
 use crate::admission::{Admission, admit_body, take_body};
 use crate::auth_layer;
-use crate::roles::Peer;
+use crate::peer::Peer;
 
 /// See the module docs.
 #[derive(Clone)]

@@ -10,14 +10,14 @@ use axum::http::{Request, Response, StatusCode, header};
 use futures_util::future::{BoxFuture, Either, ready};
 use futures_util::{FutureExt, TryStreamExt};
 use parking_lot::Mutex;
-use slog::{info, o};
+use slog::{Logger, info, o};
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
-use crate::Security;
 use crate::access_table::{self, Access};
-use crate::roles::Peer;
+use crate::peer::Peer;
+use crate::security::Security;
 
 /// How much of a request's body is logged.
 const AUDITED_BYTES_MAX: usize = 512;
@@ -111,15 +111,19 @@ where
         let checked = checked.map_err(|status| self.add_advice(status, path));
         match checked {
             Err(status) => Either::Right(ready(Ok(refusal_response(status, &request))).boxed()),
-            Ok(()) if access == Some(Access::Admin) => {
-                Either::Right(call_with_audit(peer.clone(), request, &mut self.inner))
-            }
+            Ok(()) if access == Some(Access::Admin) => Either::Right(call_with_audit(
+                &self.security.0.logger,
+                peer.clone(),
+                request,
+                &mut self.inner,
+            )),
             Ok(()) => Either::Left(self.inner.call(request)),
         }
     }
 }
 
 fn call_with_audit<S>(
+    logger: &Logger,
     peer: Peer,
     mut request: Request<Body>,
     inner: &mut S,
@@ -128,8 +132,7 @@ where
     S: Service<Request<Body>, Response = Response<Body>, Future: Send + 'static>,
 {
     let path = request.uri().path();
-    let logger =
-        peer.0.counters.logger.new(o!("request" => format!("{} {path}", request.method()),
+    let logger = logger.new(o!("request" => format!("{} {path}", request.method()),
         "certificate" => peer.name().to_string(), "peer" => peer.0.address.to_string()));
     let logger = match peer.0.impersonated_by.clone() {
         Some(node) => logger.new(o!("via" => node)),

@@ -14,7 +14,7 @@ use std::io::Write;
 use std::net::IpAddr;
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use rcgen::{
@@ -26,6 +26,7 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use skerry_base::hex::{from_hex, to_hex};
 use x509_parser::extensions::GeneralName;
 
+pub use crate::cert_directory::{ADMIN, BuiltinRole, CLIENT, CertDirectory, METRICS, NODE};
 use crate::certificates::{parse_certificate, parse_pem};
 pub use crate::validity::DAY_S;
 use crate::{Error, Result, now_s};
@@ -40,60 +41,7 @@ const NODES_DIR: &str = "nodes";
 /// In the authority's folder: a line for each certificate, oldest first, with its serial number and its file.
 const ISSUED_FILE: &str = "issued";
 
-/// The name of the certificate and the key in a TLS Secret of Kubernetes.
-const KUBERNETES_FILE: &str = "tls";
-
-/// The holder of a role: the name of its files, and the name in its certificate.
-#[derive(Clone, Copy, Debug)]
-pub struct BuiltinRole {
-    pub file_stem: &'static str,
-    pub common_name: &'static str,
-}
-
-pub const NODE: BuiltinRole = BuiltinRole { file_stem: "node", common_name: "skerry-node" };
-pub const ADMIN: BuiltinRole = BuiltinRole { file_stem: "admin", common_name: "skerry-admin" };
-pub const CLIENT: BuiltinRole = BuiltinRole { file_stem: "client", common_name: "skerry-client" };
-pub const METRICS: BuiltinRole =
-    BuiltinRole { file_stem: "metrics", common_name: "skerry-metrics" };
-
-/// The layout of a folder of certificates.
-#[derive(Clone, Debug)]
-pub struct CertDirectory(PathBuf);
-
 impl CertDirectory {
-    pub fn new(path: &Path) -> CertDirectory {
-        // Absolute and without a final slash, so that the authority's folder can be named after it.
-        let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
-        CertDirectory(path.components().collect())
-    }
-
-    pub fn path(&self) -> &Path {
-        &self.0
-    }
-
-    pub fn ca(&self) -> PathBuf {
-        self.cert("ca")
-    }
-
-    pub fn crl(&self) -> PathBuf {
-        self.0.join("revoked.crl")
-    }
-
-    pub fn cert(&self, holder: &str) -> PathBuf {
-        self.0.join(format!("{holder}.crt"))
-    }
-
-    pub fn key(&self, holder: &str) -> PathBuf {
-        self.0.join(format!("{holder}.key"))
-    }
-
-    /// Returns the name of the files to use: that of the first of `holders` whose key is here, or else `tls` if there
-    /// is a `tls.key`.
-    pub fn find_file_stem<'a>(&self, holders: &[&'a str]) -> Option<&'a str> {
-        let mut candidates = holders.iter().copied().chain([KUBERNETES_FILE]);
-        candidates.find(|holder| self.key(holder).exists())
-    }
-
     /// Returns the hosts that the node's certificate names, or none if there is no such file.
     pub fn hosts(&self) -> Result<Vec<String>> {
         let path = self.cert(NODE.file_stem);

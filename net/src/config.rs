@@ -5,7 +5,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use skerry_proto::types::KeyspaceId;
 
-use crate::authority::{ADMIN, CLIENT, CertDirectory, METRICS, NODE};
+use crate::cert_directory::{ADMIN, CLIENT, CertDirectory, METRICS, NODE};
 use crate::patterns::Pattern;
 
 /// How far a process with certificates has moved from plain connections to TLS. Neighbouring modes work together.

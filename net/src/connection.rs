@@ -1,11 +1,10 @@
-//! A connection, plain or with TLS, as `acceptor` and `dial` hand it out.
+//! The server's end of a connection, plain or with TLS.
 //!
-//! It fails when its peer is no longer trusted. An accepted one also fails if the peer does not begin to speak or stops
-//! reading; the HTTP server has time limits for all other kinds of silence.
+//! It fails when its peer is no longer trusted, does not begin to speak, or stops reading. The HTTP server has time
+//! limits for all other kinds of silence.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -16,18 +15,15 @@ use tonic::transport::server::Connected;
 
 use crate::access_table::Access;
 use crate::admission::Backlog;
+use crate::client_connection::Io;
 use crate::config::SecurityConfig;
 use crate::counters::RefusalReason;
 use crate::credentials::PeerTrust;
 use crate::http2::{ClientBuckets, FrameFilter, StreamExecutor};
 use crate::limits::ConnectionSlot;
+use crate::peer::Peer;
 use crate::protocol::{PREFACE_BYTES, Protocol};
-use crate::roles::Peer;
 use crate::write_coalescer::WriteCoalescer;
-
-pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 /// See the module docs.
 pub struct Connection {
@@ -39,7 +35,7 @@ pub struct Connection {
     accepted: Option<ServerState>,
 }
 
-/// The part that only the server's end has.
+/// The state of an accepted connection. A connection within the process has none.
 pub(crate) struct ServerState {
     peer: Peer,
     /// The bytes of the preface that are missing, and their deadline.
@@ -118,12 +114,9 @@ impl Connection {
         io: Box<dyn Io>,
         protocol: Protocol,
         peer_trust: Option<Arc<PeerTrust>>,
-        accepted: Option<ServerState>,
+        accepted: ServerState,
     ) -> Connection {
-        // The server's end gets its layers in `into_http2`.
-        let is_http2_client = protocol == Protocol::Http2 && accepted.is_none();
-        let io = if is_http2_client { Box::new(WriteCoalescer::new(io)) } else { io };
-        Connection { io, peeked: Vec::new(), protocol, peer_trust, accepted }
+        Connection { io, peeked: Vec::new(), protocol, peer_trust, accepted: Some(accepted) }
     }
 
     /// Returns the server's end of a connection within the process. It has no [`Peer`], and its client is trusted.
@@ -180,11 +173,7 @@ impl Connection {
     }
 
     fn check_peer_trust(&self) -> io::Result<()> {
-        if self.peer_trust.as_ref().is_some_and(|it| it.is_revoked.load(Ordering::SeqCst)) {
-            Err(io::Error::other("the peer's certificate is no longer trusted"))
-        } else {
-            Ok(())
-        }
+        self.peer_trust.as_deref().map_or(Ok(()), PeerTrust::check)
     }
 
     fn write_with<T>(
@@ -246,11 +235,6 @@ impl AsyncRead for Connection {
         }
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.io).poll_read(context, buffer);
-        if let (Poll::Ready(Err(error)), Some(standing), None) =
-            (&read, &self.peer_trust, &self.accepted)
-        {
-            standing.log_refusal(error);
-        }
         let Some(accepted) = &mut self.accepted else { return read };
         accepted.check_backlog(&buffer.filled()[before..], context)?;
         let Some((missing, deadline)) = &mut accepted.pending_preface else { return read };

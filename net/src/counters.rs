@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
-use slog::{Logger, error, warn};
 
 use crate::now_s;
 use crate::validity::ChainValidity;
@@ -56,6 +55,14 @@ pub(crate) struct Reading {
     pub(crate) value: u64,
 }
 
+/// An event for a server's log. Clients have no log, and link no logging library.
+pub(crate) enum SecurityEvent<'a> {
+    PeerRefused { reason: &'a str, peer: SocketAddr, detail: &'a dyn Display, count: u64 },
+    RefusedByPeer { reason: &'a str, peer: SocketAddr },
+    Reloaded { changed: &'a str },
+    ReloadFailed { reason: &'a str },
+}
+
 pub(crate) struct SecurityCounters {
     refusals: [AtomicU64; LABELS.len()],
     logged_at_s: [AtomicU64; LABELS.len()],
@@ -64,11 +71,11 @@ pub(crate) struct SecurityCounters {
     dial_failures: Mutex<BTreeMap<String, (u64, String)>>,
     pub(crate) reloads: AtomicU64,
     pub(crate) failed_reloads: AtomicU64,
-    pub(crate) logger: Logger,
+    log: Box<dyn Fn(SecurityEvent<'_>) + Send + Sync>,
 }
 
 impl SecurityCounters {
-    pub(crate) fn new(logger: Logger) -> SecurityCounters {
+    pub(crate) fn new(log: impl Fn(SecurityEvent<'_>) + Send + Sync + 'static) -> SecurityCounters {
         let (refusals, logged_at_s, remote_refusal_logged_at_s, reloads, failed_reloads) =
             Default::default();
         SecurityCounters {
@@ -78,8 +85,16 @@ impl SecurityCounters {
             remote_refusal_logged_at_s,
             reloads,
             failed_reloads,
-            logger,
+            log: Box::new(log),
         }
+    }
+
+    pub(crate) fn without_log() -> SecurityCounters {
+        SecurityCounters::new(|_| {})
+    }
+
+    pub(crate) fn log(&self, event: SecurityEvent<'_>) {
+        (self.log)(event);
     }
 
     /// Returns the new count.
@@ -95,8 +110,8 @@ impl SecurityCounters {
     ) {
         let count = self.count(reason);
         if should_log(&self.logged_at_s[reason as usize]) {
-            warn!(self.logger, "a peer was refused"; "reason" => LABELS[reason as usize],
-                "peer" => %peer, "detail" => %detail, "so_far" => count);
+            let reason = LABELS[reason as usize];
+            self.log(SecurityEvent::PeerRefused { reason, peer, detail, count });
         }
     }
 
@@ -122,7 +137,7 @@ impl SecurityCounters {
             format!("the server refuses the certificate: {reason}"),
         );
         if should_log(&self.remote_refusal_logged_at_s) {
-            error!(self.logger, "another node refuses this node's certificate"; "reason" => reason, "peer" => %peer);
+            self.log(SecurityEvent::RefusedByPeer { reason, peer });
         }
     }
 

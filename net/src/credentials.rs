@@ -14,12 +14,11 @@ use std::time::Duration;
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use skerry_base::key_scope::KeyScopes;
-use slog::{error, info};
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::certificates::parse_certificate;
 use crate::config::{LimitedClient, SecurityConfig};
-use crate::counters::{RefusalReason, SecurityCounters};
+use crate::counters::{RefusalReason, SecurityCounters, SecurityEvent};
 use crate::diagnosis::{explain_tls_error, refusal_by_server};
 use crate::role_file::RoleFile;
 use crate::roles::{CertNames, Identities};
@@ -69,6 +68,14 @@ impl PeerTrust {
             read_waker: AtomicWaker::new(),
             counters,
         })
+    }
+
+    /// Fails if the peer is no longer trusted.
+    pub(crate) fn check(&self) -> std::io::Result<()> {
+        if self.is_revoked.load(Ordering::SeqCst) {
+            return Err(std::io::Error::other("the peer's certificate is no longer trusted"));
+        }
+        Ok(())
     }
 
     /// Cuts the connection unless `new` accepts its peer with the same roles as `old`.
@@ -145,14 +152,13 @@ impl Credentials {
 
     /// Blocks on the disk.
     pub(crate) fn reload(&self) {
-        let SecurityCounters { failed_reloads, logger, .. } = &*self.counters;
         let reason = self.try_reload().err().map(|error| error.to_string()).unwrap_or_default();
         let mut failure = self.reload_failure.lock();
         let times = if failure.0 == reason { failure.1.saturating_add(1) } else { 1 };
         // A certificate and its key are not replaced at the same moment, so the first failure means nothing.
         if times == 2 && !reason.is_empty() {
-            failed_reloads.fetch_add(1, Ordering::Relaxed);
-            error!(logger, "the changed TLS files or roles cannot be used; keeping the old ones"; "reason" => &reason);
+            self.counters.failed_reloads.fetch_add(1, Ordering::Relaxed);
+            self.counters.log(SecurityEvent::ReloadFailed { reason: &reason });
         }
         *failure = (reason, times);
     }
@@ -205,7 +211,7 @@ impl Credentials {
 
         self.counters.reloads.fetch_add(1, Ordering::Relaxed);
         let changed = if new.config == old.config { "TLS files" } else { "roles" };
-        info!(self.counters.logger, "the changed {changed} are in use");
+        self.counters.log(SecurityEvent::Reloaded { changed });
         Ok(())
     }
 

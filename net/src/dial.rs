@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::{ServerName, UnixTime};
-use slog::{Discard, Logger, o};
 use tokio::net::{TcpStream, ToSocketAddrs, lookup_host};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -20,10 +19,10 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tower::Service;
 
 use crate::Result;
-use crate::authority::CertDirectory;
+use crate::cert_directory::CertDirectory;
 use crate::certificates::validity_of;
+use crate::client_connection::ClientConnection;
 use crate::config::SecurityConfig;
-use crate::connection::Connection;
 use crate::counters::SecurityCounters;
 use crate::credentials::{Credentials, PeerTrust};
 use crate::diagnosis::explain_tls_error;
@@ -77,7 +76,7 @@ impl Dialer {
     /// Dials TLS with the files that `config` names.
     #[doc(hidden)]
     pub fn from_config(config: &SecurityConfig) -> Result<Dialer> {
-        let counters = Arc::new(SecurityCounters::new(Logger::root(Discard, o!())));
+        let counters = Arc::new(SecurityCounters::without_log());
         Ok(Dialer(Some(Credentials::open(config, None, counters)?), false))
     }
 
@@ -106,7 +105,7 @@ impl Dialer {
 
     fn connector(
         &self,
-    ) -> impl Service<Uri, Response = TokioIo<Connection>, Error = io::Error, Future: Send> + use<>
+    ) -> impl Service<Uri, Response = TokioIo<ClientConnection>, Error = io::Error, Future: Send> + use<>
     {
         let dialer = self.clone();
         tower::service_fn(move |uri: Uri| {
@@ -120,13 +119,13 @@ impl Dialer {
 
     /// Connects to `HOST:PORT` for HTTP/1.
     #[doc(hidden)]
-    pub async fn connect_http(&self, address: &str) -> io::Result<Connection> {
+    pub async fn connect_http(&self, address: &str) -> io::Result<ClientConnection> {
         self.open(address, Protocol::Http1).await
     }
 
     /// Connects to `HOST:PORT` for raft messages.
     #[doc(hidden)]
-    pub async fn connect_raft(&self, address: &str) -> io::Result<Connection> {
+    pub async fn connect_raft(&self, address: &str) -> io::Result<ClientConnection> {
         self.open(address, Protocol::Raft).await
     }
 
@@ -160,9 +159,9 @@ impl Dialer {
         Some(validity_of(stream.get_ref().1.peer_certificates()?.first()?).expiry_s)
     }
 
-    async fn open(&self, address: &str, protocol: Protocol) -> io::Result<Connection> {
+    async fn open(&self, address: &str, protocol: Protocol) -> io::Result<ClientConnection> {
         let Some(credentials) = &self.0 else {
-            return Ok(Connection::new(Box::new(connect(address).await?), protocol, None, None));
+            return Ok(ClientConnection::new(Box::new(connect(address).await?), protocol, None));
         };
         credentials.ensure_reload_task();
         let trust = credentials.current();
@@ -186,7 +185,7 @@ impl Dialer {
             credentials.counters.record_dial_failure(address.to_string(), sentence.to_string());
             return Err(io::Error::other(sentence));
         };
-        Ok(Connection::new(Box::new(stream), protocol, Some(standing), None))
+        Ok(ClientConnection::new(Box::new(stream), protocol, Some(standing)))
     }
 }
 

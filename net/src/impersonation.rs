@@ -25,14 +25,14 @@ use skerry_base::hex::{from_hex, to_hex};
 use tonic::Status;
 use tonic::metadata::AsciiMetadataValue;
 
-use crate::Security;
 use crate::access_table::Access;
 use crate::config::TlsMode;
 use crate::dial::Dialer;
-use crate::roles::{CertNames, Peer, PeerInfo, Roles};
+use crate::peer::{Peer, PeerInfo};
+use crate::protocol::CALLER_HEADER;
+use crate::roles::{CertNames, Roles};
+use crate::security::Security;
 
-/// Names the caller on whose behalf a node makes a call.
-pub const CALLER_HEADER: &str = "skerry-caller";
 /// The callers that one connection remembers, and the longest header among them.
 const CACHED_CALLERS_MAX: usize = 64;
 const CACHED_IDENTITY_BYTES_MAX: usize = 256;

@@ -9,6 +9,13 @@ pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
 pub(crate) const ALPN_IMPERSONATION: &[u8] = b"skerry-caller";
 pub(crate) const ALPN_RAFT: &[u8] = b"skerry-raft";
 
+/// The response to a plain connection at a port that requires TLS. Clients recognise this text.
+pub const TLS_REQUIRED: &str =
+    "this port needs TLS with a client certificate (skerry ctl: --certs)";
+
+/// Names the caller on whose behalf a node makes a call.
+pub const CALLER_HEADER: &str = "skerry-caller";
+
 /// What a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {

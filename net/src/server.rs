@@ -37,7 +37,7 @@ use crate::auth_layer;
 use crate::connection::Connection;
 use crate::counters::RefusalReason;
 use crate::http2::{ClientBuckets, StreamExecutor};
-use crate::roles::Peer;
+use crate::peer::Peer;
 
 /// A client that reaches the limit that HTTP/2 announces queues its requests silently, and behind watches for ever. So
 /// the announced limit is this much higher than the real one, and the requests in between get an error.

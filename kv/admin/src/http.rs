@@ -11,7 +11,7 @@ use hyper::{Response, StatusCode};
 use serde::de::{self, DeserializeOwned};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
-use skerry_net::{Connection, Dialer};
+use skerry_net::{ClientConnection, Dialer};
 use skerry_scheduler::api::paths::{self, KEYSPACES_PREFIX, PREFIX};
 use skerry_scheduler::api::requests::SplitRegionsBody;
 use skerry_scheduler::api::responses::{ErrorResponse, SplitOutcome, StoreInfo, StoreList};
@@ -188,7 +188,7 @@ impl HttpClient {
     }
 
     async fn round_trip(
-        connection: Connection,
+        connection: ClientConnection,
         method: &str,
         path: &str,
         body: Option<&Value>,
@@ -209,7 +209,7 @@ impl HttpClient {
         })
     }
 
-    async fn connect(&self) -> Result<Connection> {
+    async fn connect(&self) -> Result<ClientConnection> {
         let mut failures = Vec::new();
         for (_, address) in self.ordered_addresses() {
             match self.dialer.connect_http(address).await {

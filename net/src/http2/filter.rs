@@ -16,7 +16,7 @@ use super::inbound::InboundBuffer;
 use super::streams::StreamExecutor;
 use crate::access_table::Access;
 use crate::counters::RefusalReason;
-use crate::roles::Peer;
+use crate::peer::Peer;
 
 const READ_BYTES: usize = 32 << 10;
 /// The frames that are read while the client accepts no output. `h2` may queue a reply to each, which the meter cannot

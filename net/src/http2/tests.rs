@@ -100,7 +100,7 @@ impl Client {
         let accepted = ServerState::new(peer.clone(), place, &config);
         let (pipe, far) = duplex(pipe_bytes);
         // As after a TLS handshake that names no protocol, which must not evade the policy.
-        let connection = Connection::new(Box::new(far), Protocol::Http1, None, Some(accepted));
+        let connection = Connection::new(Box::new(far), Protocol::Http1, None, accepted);
         let mut client = Client { pipe, peer: peer.clone(), requests_peak: Arc::default() };
 
         let peak = client.requests_peak.clone();

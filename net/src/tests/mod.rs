@@ -9,8 +9,10 @@ mod role_reloads;
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 
 use futures_util::{FutureExt, Stream, StreamExt};
+use slog::{Discard, Logger, o};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
@@ -64,7 +66,7 @@ struct Port {
 
 impl Port {
     /// Returns the client's end and the server's.
-    async fn pair(&mut self, dialer: &Dialer) -> (Connection, Connection) {
+    async fn pair(&mut self, dialer: &Dialer) -> (ClientConnection, Connection) {
         let dial = async {
             let mut client = dialer.connect_http(&self.address).await.unwrap();
             client.write_all(b"G").await.unwrap();
@@ -308,7 +310,7 @@ async fn only_http2_connections_hold_their_writes_back() {
         [(Protocol::Http2, true), (Protocol::Raft, false), (Protocol::Http1, false)]
     {
         let (near, mut far) = tokio::io::duplex(64);
-        let mut connection = Connection::new(Box::new(near), protocol, None, None);
+        let mut connection = ClientConnection::new(Box::new(near), protocol, None);
         connection.write_all(b"x").await.unwrap();
         assert_eq!(far.read_u8().now_or_never().is_none(), is_held, "{protocol:?}");
     }

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use prost::Message as _;
-use skerry_net::{Connection, Dialer};
+use skerry_net::{ClientConnection, Dialer};
 use skerry_proto::tikvpb::BatchRaftMessage;
 use tokio::io::{
     AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
@@ -73,7 +73,7 @@ pub(crate) async fn open(
     address: &str,
     cluster_id: u64,
     sender: &str,
-) -> std::io::Result<(BufReader<Connection>, Option<Ack>)> {
+) -> std::io::Result<(BufReader<ClientConnection>, Option<Ack>)> {
     let mut connection = BufReader::new(dialer.connect_raft(address).await?);
     connection.write_all(format!("{PREFACE}\n{cluster_id} {sender}\n").as_bytes()).await?;
     connection.flush().await?;

@@ -1,0 +1,129 @@
+//! The other end of an accepted connection: who it is, and the checks of what it may do.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use skerry_base::key_scope::KeyScope;
+use tonic::Status;
+
+use crate::access_table::{self, Access};
+use crate::admission::AdmissionClient;
+use crate::config::SecurityConfig;
+use crate::counters::{RefusalReason, SecurityCounters};
+use crate::roles::{CertNames, Identities, Roles};
+
+/// The other end of an accepted connection. A request that passes the guard has it among its extensions.
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct Peer(pub(crate) Arc<PeerInfo>);
+
+pub(crate) struct PeerInfo {
+    pub(crate) address: SocketAddr,
+    /// `None` on a plain connection.
+    pub(crate) name: Option<String>,
+    pub(crate) roles: Roles,
+    pub(crate) client: Arc<AdmissionClient>,
+    pub(crate) counters: Arc<SecurityCounters>,
+    /// The node that calls on this peer's behalf.
+    pub(crate) impersonated_by: Option<String>,
+    /// The callers on whose behalf this peer has lately called, by their identities.
+    pub(crate) callers: Mutex<BTreeMap<Vec<u8>, Peer>>,
+    /// Shared with the reloading of roles. `None` without TLS.
+    pub(crate) identities: Option<Arc<Mutex<Identities>>>,
+}
+
+impl Peer {
+    /// Returns the peer that a certificate of this name would be, for handlers that are called without a connection.
+    pub fn from_name(name: &str, config: &SecurityConfig) -> Option<Peer> {
+        let names = CertNames { common: vec![name.to_string()], alternative: Vec::new() };
+        Some(Peer(Arc::new(PeerInfo {
+            address: SocketAddr::from(([0, 0, 0, 0], 0)),
+            name: Some(names.display_name()),
+            client: AdmissionClient::new(Some(name)),
+            roles: Roles::from_names(&names, config)?,
+            counters: Arc::new(SecurityCounters::without_log()),
+            impersonated_by: None,
+            callers: Mutex::default(),
+            identities: None,
+        })))
+    }
+
+    /// Whether the peer has shown a certificate.
+    pub fn has_certificate(&self) -> bool {
+        self.0.name.is_some()
+    }
+
+    /// Returns the keys of a limited client, or `None` for any other peer.
+    pub fn scope(&self) -> Option<&KeyScope> {
+        self.0.roles.scope.as_ref()
+    }
+
+    /// Returns the name and the id of the etcd tenant that its certificate is for.
+    pub fn etcd_tenant(&self) -> Option<(&str, u32)> {
+        self.0.roles.etcd_tenant.as_ref().map(|(name, id)| (&name[..], *id))
+    }
+
+    /// Returns the names that it has in `limited-clients`.
+    pub fn limited_names(&self) -> &[String] {
+        &self.0.roles.limited_names
+    }
+
+    /// Whether a client may split a region at `key`.
+    pub fn may_split_at(&self, key: &[u8]) -> bool {
+        self.scope().is_none() || self.0.roles.split_scope.contains_key(key)
+    }
+
+    /// Returns what admission knows of this connection.
+    pub fn admission_client(&self) -> &Arc<AdmissionClient> {
+        &self.0.client
+    }
+
+    /// Checks a command inside a stream as if it were the call at `path`.
+    pub fn check_command(&self, path: &str) -> Result<(), Status> {
+        if self.0.roles.is_node {
+            Ok(())
+        } else {
+            self.check(access_table::required_for_rpc(path), path)
+        }
+    }
+
+    pub fn has_access(&self, access: Access) -> bool {
+        self.0.roles.allows(access)
+    }
+
+    /// Fails, and counts the refusal, unless the peer has a role with this access.
+    pub fn require(&self, access: Access) -> Result<(), Status> {
+        self.check(Some(access), "")
+    }
+
+    /// Counts a request for keys outside the scope, and returns its refusal.
+    pub fn refuse_keys(&self) -> Status {
+        let text = format!("the certificate {} is limited to other keys", self.name());
+        self.0.counters.record_refusal(RefusalReason::Keys, self.0.address, &text);
+        Status::permission_denied(text)
+    }
+
+    pub(crate) fn check(&self, access: Option<Access>, path: &str) -> Result<(), Status> {
+        match access {
+            Some(access) if self.0.roles.allows(access) => Ok(()),
+            Some(access) => {
+                let name = self.name();
+                let role = access.role();
+                let text = format!("the certificate {name} lacks the role {role}");
+                self.0.counters.record_refusal(RefusalReason::Role, self.0.address, &text);
+                Err(Status::permission_denied(text))
+            }
+            None => {
+                // Not a warning: clients try calls of newer servers, and do without them on this very code.
+                self.0.counters.count(RefusalReason::Path);
+                Err(Status::unimplemented(format!("{path} does not exist here")))
+            }
+        }
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        self.0.name.as_deref().unwrap_or("none")
+    }
+}

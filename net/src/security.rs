@@ -1,0 +1,132 @@
+//! What all ports of a server process share: certificates, roles, connection limits and counters.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use skerry_base::key_scope::KeyScopes;
+use slog::{Discard, Logger, error, info, o, warn};
+
+use crate::Result;
+use crate::config::{SecurityConfig, TlsMode};
+use crate::counters::{self, Reading, SecurityCounters, SecurityEvent};
+use crate::credentials::Credentials;
+use crate::dial::Dialer;
+use crate::limits::ConnectionLimiter;
+use crate::role_file::{ParseSection, RoleFile};
+
+/// The security of all ports of a process. Clones share it. The default has no TLS.
+#[derive(Clone)]
+pub struct Security(pub(crate) Arc<SecurityInner>);
+
+pub(crate) struct SecurityInner {
+    /// As at the start. For the roles, see [`Security::current_config`].
+    pub(crate) config: SecurityConfig,
+    /// `None` without TLS.
+    pub(crate) credentials: Option<Arc<Credentials>>,
+    pub(crate) limiter: Arc<ConnectionLimiter>,
+    pub(crate) etcd_limiter: Arc<ConnectionLimiter>,
+    pub(crate) counters: Arc<SecurityCounters>,
+    pub(crate) logger: Logger,
+}
+
+impl Default for Security {
+    fn default() -> Security {
+        Security::open(&SecurityConfig::default(), &[], Logger::root(Discard, o!()))
+            .expect("the default names no file")
+    }
+}
+
+impl Security {
+    /// Reads the files of `config`, and checks that other nodes would accept this one at `hosts`.
+    pub fn open(config: &SecurityConfig, hosts: &[String], logger: Logger) -> Result<Security> {
+        let event_logger = logger.clone();
+        let counters =
+            Arc::new(SecurityCounters::new(move |event| log_event(&event_logger, event)));
+        let credentials = config
+            .tls_mode()
+            .map(|_| Credentials::open(config, Some(hosts.to_vec()), counters.clone()));
+        Ok(Security(Arc::new(SecurityInner {
+            config: config.clone(),
+            credentials: credentials.transpose()?,
+            limiter: ConnectionLimiter::new(config),
+            etcd_limiter: ConnectionLimiter::for_etcd(config),
+            counters,
+            logger,
+        })))
+    }
+
+    /// Reloads the roles from the configuration file at `path` from now on. Does nothing without TLS.
+    pub fn reload_roles_from(&self, path: &Path, parse: ParseSection) {
+        if let Some(credentials) = &self.0.credentials {
+            *credentials.role_file.lock() = Some(RoleFile::new(path.to_path_buf(), parse));
+        }
+    }
+
+    /// Returns the settings with the roles that are in use now.
+    pub fn current_config(&self) -> Arc<SecurityConfig> {
+        match &self.0.credentials {
+            Some(credentials) => credentials.current().config.clone(),
+            None => Arc::new(self.0.config.clone()),
+        }
+    }
+
+    /// Returns the mode, or `None` without TLS.
+    pub fn tls_mode(&self) -> Option<TlsMode> {
+        self.0.config.tls_mode()
+    }
+
+    /// Returns the keys of all limited clients.
+    pub fn scopes(&self) -> KeyScopes {
+        self.0
+            .credentials
+            .as_ref()
+            .map(|credentials| credentials.scopes.clone())
+            .unwrap_or_default()
+    }
+
+    /// Returns the schemes of this process's URLs. Clients that ignore schemes take the first.
+    pub fn schemes(&self) -> &'static [&'static str] {
+        match self.tls_mode() {
+            None => &["http"],
+            Some(TlsMode::Accept | TlsMode::Prefer) => &["http", "https"],
+            Some(TlsMode::Require) => &["https"],
+        }
+    }
+
+    /// Returns the dialer for connections to other nodes.
+    pub fn dialer(&self) -> Dialer {
+        Dialer(
+            self.0.credentials.clone().filter(|_| self.tls_mode() != Some(TlsMode::Accept)),
+            false,
+        )
+    }
+
+    pub(crate) fn readings(&self) -> Vec<Reading> {
+        let trust = self.0.credentials.as_ref().map(|credentials| credentials.current());
+        let validity = trust.and_then(|trust| trust.validity());
+        let etcd = self.0.etcd_limiter.open_counts();
+        let others = self.0.limiter.open_counts();
+        self.0.counters.readings([0, 1].map(|kind| etcd[kind] + others[kind]), validity)
+    }
+
+    /// Returns the connections, refusals and certificates of the process, as text for `/metrics`.
+    pub fn metrics(&self) -> String {
+        counters::render(&self.readings())
+    }
+}
+
+fn log_event(logger: &Logger, event: SecurityEvent<'_>) {
+    match event {
+        SecurityEvent::PeerRefused { reason, peer, detail, count } => {
+            warn!(logger, "a peer was refused"; "reason" => reason,
+                "peer" => %peer, "detail" => %detail, "so_far" => count);
+        }
+        SecurityEvent::RefusedByPeer { reason, peer } => {
+            error!(logger, "another node refuses this node's certificate"; "reason" => reason, "peer" => %peer);
+        }
+        SecurityEvent::Reloaded { changed } => info!(logger, "the changed {changed} are in use"),
+        SecurityEvent::ReloadFailed { reason } => {
+            error!(logger, "the changed TLS files or roles cannot be used; keeping the old ones"; "reason" => reason);
+        }
+    }
+}
