@@ -1,6 +1,6 @@
 //! A store's side of watches: reads the changes of a range. `docs/internals/watch.md` has the whole design.
 //!
-//! The client (`kv/client/src/watch/`) has all state, and pulls:
+//! The client (`kv/client/core/src/watch/`) has all state, and pulls:
 //!
 //! 1. the read states of regions, which say how far to read ([`crate::txn::resolved`]);
 //! 2. the entries after its positions ([`log`]);

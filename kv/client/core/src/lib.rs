@@ -94,9 +94,9 @@ pub use watch::{Change, Event, Start, Watch, WatchOptions};
 
 // Compiles the programs of the guide.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/use/rust.md")]
+#[doc = include_str!("../../../../docs/use/rust.md")]
 struct Guide;
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/use/watch.md")]
+#[doc = include_str!("../../../../docs/use/watch.md")]
 struct WatchGuide;
