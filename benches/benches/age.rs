@@ -24,6 +24,7 @@ use skerry_base::time::splitmix64;
 use skerry_benches::page::pictures::over_time;
 use skerry_benches::value;
 use skerry_client::{Client, Result};
+use skerry_client_core::BackupExt as _;
 use skerry_tests::process::{self, Process, TestEnv};
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};

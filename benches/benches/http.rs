@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use skerry_benches::{load_runtime, value};
 use skerry_client::Client;
-use skerry_client::grpc::{GrpcOptions, SchedulerClient};
+use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient};
 use skerry_tests::http::HttpConnection;
 use skerry_tests::process::{Addresses, TestEnv};
 use skerry_tests::wait::Stopwatch;

@@ -334,7 +334,7 @@ async fn pause(ground: &TestEnv, runtime: &Runtime) {
                 let key = format!("{:04x}", splitmix64(round as u64) >> 48);
                 match name {
                     "split" => {
-                        skerry_client::blocking::block_on(client::split_at_keys(at, &[&key]))
+                        skerry_client_core::blocking::block_on(client::split_at_keys(at, &[&key]))
                             .expect("it splits")
                     }
                     _ => move_leader(at, 0, round),

@@ -23,6 +23,7 @@ use skerry_cli::bench::workload::BATCH_SIZE_MAX;
 use skerry_cli::error::{Error, Result};
 use skerry_cli::load_client::RpcMode;
 use skerry_cli::supervisor::free_ports;
+use skerry_net::DialerExt as _;
 use skerry_proto::etcdserverpb::request_op::Request::{RequestPut, RequestRange};
 use skerry_proto::etcdserverpb::response_op::Response::ResponseRange;
 use skerry_proto::etcdserverpb::{

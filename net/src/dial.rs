@@ -73,34 +73,8 @@ impl Dialer {
         Dialer::from_config(&config)
     }
 
-    /// Dials TLS with the files that `config` names.
-    #[doc(hidden)]
-    pub fn from_config(config: &SecurityConfig) -> Result<Dialer> {
-        let counters = Arc::new(SecurityCounters::without_log());
-        Ok(Dialer(Some(Credentials::open(config, None, counters)?), false))
-    }
-
     pub fn is_tls(&self) -> bool {
         self.0.is_some()
-    }
-
-    /// Returns how often the files have changed. A client that then reconnects at its leisure is not cut off when the
-    /// servers stop trusting its old certificate.
-    #[doc(hidden)]
-    pub fn generation(&self) -> u64 {
-        self.0.as_ref().map_or(0, |it| it.counters.reloads.load(Ordering::Relaxed))
-    }
-
-    /// Returns a channel that connects on first use. The scheme of `endpoint` is `connect_http` in either case.
-    #[doc(hidden)]
-    pub fn connect_lazy(&self, endpoint: &Endpoint) -> Channel {
-        endpoint.connect_with_connector_lazy(self.connector())
-    }
-
-    /// Like [`Dialer::connect_lazy`], but connects now.
-    #[doc(hidden)]
-    pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
-        endpoint.connect_with_connector(self.connector()).await
     }
 
     fn connector(
@@ -115,18 +89,6 @@ impl Dialer {
                 dialer.open(&address.unwrap_or_default(), Protocol::Http2).await.map(TokioIo::new)
             }
         })
-    }
-
-    /// Connects to `HOST:PORT` for HTTP/1.
-    #[doc(hidden)]
-    pub async fn connect_http(&self, address: &str) -> io::Result<ClientConnection> {
-        self.open(address, Protocol::Http1).await
-    }
-
-    /// Connects to `HOST:PORT` for raft messages.
-    #[doc(hidden)]
-    pub async fn connect_raft(&self, address: &str) -> io::Result<ClientConnection> {
-        self.open(address, Protocol::Raft).await
     }
 
     /// Returns the validity of the own certificate and of its authorities, or `None` without a certificate.
@@ -148,15 +110,6 @@ impl Dialer {
     /// Returns why changed TLS files are not in use.
     pub fn reload_error(&self) -> Option<String> {
         self.0.as_ref()?.reload_error()
-    }
-
-    /// Returns when the certificate of the server at `address` expires.
-    #[doc(hidden)]
-    pub async fn server_expiry_s(&self, address: &str) -> Option<u64> {
-        let credentials = self.0.as_ref()?;
-        let config = credentials.current().client_config(Protocol::Http1);
-        let stream = tls_handshake(config, address, &credentials.counters).await.ok()?.0;
-        Some(validity_of(stream.get_ref().1.peer_certificates()?.first()?).expiry_s)
     }
 
     async fn open(&self, address: &str, protocol: Protocol) -> io::Result<ClientConnection> {
@@ -186,6 +139,66 @@ impl Dialer {
             return Err(io::Error::other(sentence));
         };
         Ok(ClientConnection::new(Box::new(stream), protocol, Some(standing)))
+    }
+}
+
+/// Opens connections with a [`Dialer`]. Only for Skerry's own crates.
+#[allow(async_fn_in_trait, reason = "no caller is generic over this trait")]
+pub trait DialerExt {
+    /// Dials TLS with the files that `config` names.
+    fn from_config(config: &SecurityConfig) -> Result<Dialer>;
+
+    /// Returns how often the files have changed. A client that then reconnects at its leisure is not cut off when the
+    /// servers stop trusting its old certificate.
+    fn generation(&self) -> u64;
+
+    /// Returns a channel that connects on first use. The scheme of `endpoint` is `connect_http` in either case.
+    fn connect_lazy(&self, endpoint: &Endpoint) -> Channel;
+
+    /// Like [`DialerExt::connect_lazy`], but connects now.
+    async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error>;
+
+    /// Connects to `HOST:PORT` for HTTP/1.
+    async fn connect_http(&self, address: &str) -> io::Result<ClientConnection>;
+
+    /// Connects to `HOST:PORT` for raft messages.
+    async fn connect_raft(&self, address: &str) -> io::Result<ClientConnection>;
+
+    /// Returns when the certificate of the server at `address` expires.
+    async fn server_expiry_s(&self, address: &str) -> Option<u64>;
+}
+
+impl DialerExt for Dialer {
+    fn from_config(config: &SecurityConfig) -> Result<Dialer> {
+        let counters = Arc::new(SecurityCounters::without_log());
+        Ok(Dialer(Some(Credentials::open(config, None, counters)?), false))
+    }
+
+    fn generation(&self) -> u64 {
+        self.0.as_ref().map_or(0, |it| it.counters.reloads.load(Ordering::Relaxed))
+    }
+
+    fn connect_lazy(&self, endpoint: &Endpoint) -> Channel {
+        endpoint.connect_with_connector_lazy(self.connector())
+    }
+
+    async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
+        endpoint.connect_with_connector(self.connector()).await
+    }
+
+    async fn connect_http(&self, address: &str) -> io::Result<ClientConnection> {
+        self.open(address, Protocol::Http1).await
+    }
+
+    async fn connect_raft(&self, address: &str) -> io::Result<ClientConnection> {
+        self.open(address, Protocol::Raft).await
+    }
+
+    async fn server_expiry_s(&self, address: &str) -> Option<u64> {
+        let credentials = self.0.as_ref()?;
+        let config = credentials.current().client_config(Protocol::Http1);
+        let stream = tls_handshake(config, address, &credentials.counters).await.ok()?.0;
+        Some(validity_of(stream.get_ref().1.peer_certificates()?.first()?).expiry_s)
     }
 }
 

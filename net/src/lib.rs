@@ -114,7 +114,7 @@ mod tests;
 
 pub use self::client_connection::ClientConnection;
 pub use self::config::{LimitedClient, SecurityConfig, TlsMode};
-pub use self::dial::Dialer;
+pub use self::dial::{Dialer, DialerExt};
 pub use self::error::{Error, Result, RoleFileError};
 pub use self::protocol::{CALLER_HEADER, Protocol, TLS_REQUIRED};
 pub use self::role_file::ParseSection;

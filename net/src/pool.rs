@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 
 use crate::Dialer;
+use crate::dial::DialerExt as _;
 
 /// How long to wait for a lookup when there is an old address to fall back on.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);

@@ -6,8 +6,9 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use skerry_client::Dialer;
-pub use skerry_client::blocking::block_on;
-use skerry_client::blocking::runtime;
+pub use skerry_client_core::blocking::block_on;
+use skerry_client_core::blocking::runtime;
+use skerry_net::DialerExt as _;
 use skerry_proto::etcdserverpb::kv_client::KvClient;
 use skerry_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use skerry_proto::etcdserverpb::watch_client::WatchClient;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use serde_json::Value;
 use skerry_client::Dialer;
+use skerry_net::DialerExt as _;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 
 trait Io: AsyncRead + AsyncWrite + Send + Unpin {}

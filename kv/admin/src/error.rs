@@ -1,7 +1,7 @@
 //! The errors of admin calls, grouped by what the caller should do next.
 
-use skerry_client::grpc::scheduler_client::SchedulerError;
 use skerry_client::{ErrorDetails, ErrorKind};
+use skerry_client_core::grpc::scheduler_client::SchedulerError;
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 

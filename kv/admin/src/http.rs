@@ -11,7 +11,7 @@ use hyper::{Response, StatusCode};
 use serde::de::{self, DeserializeOwned};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
-use skerry_net::{ClientConnection, Dialer};
+use skerry_net::{ClientConnection, Dialer, DialerExt as _};
 use skerry_scheduler::api::paths::{self, KEYSPACES_PREFIX, PREFIX};
 use skerry_scheduler::api::requests::SplitRegionsBody;
 use skerry_scheduler::api::responses::{ErrorResponse, SplitOutcome, StoreInfo, StoreList};

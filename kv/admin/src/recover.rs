@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use skerry_base::hex::unescape;
-use skerry_net::Dialer;
+use skerry_net::{Dialer, DialerExt as _};
 use skerry_proto::metapb::{Store, StoreLabel};
 use skerry_scheduler::recovery::rebuild::StoreRecoveryInfo;
 use skerry_scheduler::state::keyspace::VERSION_LABEL;

@@ -11,6 +11,7 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::stream::LocalBoxStream;
 use skerry_base::time::Clock;
 use skerry_client::Client;
+use skerry_client_core::ClientExt as _;
 use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportRequest, ExportResponse, Load};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::pdpb::StoreStats;

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use futures_util::future::{Either, select};
 use futures_util::stream::{self, StreamExt as _};
+use skerry_client_core::ClientExt as _;
 use skerry_proto::backuppb::Space;
 use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::gcpb::RangeDeletion;

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use skerry_client::Client;
+use skerry_client_core::BackupExt as _;
 use skerry_proto::backuppb::{ExportRequest, ExportResponse, Position, Record, Span, Sum};
 use skerry_proto::region::is_before_end;
 use skerry_proto::types::StoreId;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use skerry_base::backoff::Backoff;
 use skerry_client::{Client, Error, Result};
+use skerry_client_core::{BackupExt as _, ClientExt as _};
 use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::metapb::Region;
 use skerry_proto::region::{KeyBounds, compare_ends};

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use prost::Message as _;
 use skerry_base::backoff::Backoff;
+use skerry_client_core::ClientExt as _;
 use skerry_proto::backuppb::Record;
 use skerry_proto::etcd::DEFAULT_NAME;
 use skerry_proto::etcdpb::{ChangesRequest, ExportRequest, ExportResponse, Load};

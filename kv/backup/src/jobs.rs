@@ -24,6 +24,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skerry_client::Client;
+use skerry_client_core::{BackupExt as _, ClientExt as _};
 use skerry_proto::backuppb::JobRequest;
 use skerry_proto::kvrpcpb::Context;
 use skerry_proto::types::StoreId;
@@ -237,9 +238,9 @@ mod tests {
     use pollster::block_on;
     use skerry_base::runtime::Runtime;
     use skerry_base::time::{Clock as _, ManualClock};
-    use skerry_client::message::{Request, Response};
-    use skerry_client::transport::Transport;
     use skerry_client::{Error, Result};
+    use skerry_client_core::message::{Request, Response};
+    use skerry_client_core::transport::Transport;
     use skerry_proto::metapb::{Peer, Region};
     use skerry_proto::types::Ts;
 

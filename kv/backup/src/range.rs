@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
 use skerry_client::Scan;
-use skerry_client::keys::KeyCodec;
+use skerry_client_core::keys::KeyCodec;
 use skerry_proto::backuppb::Space;
 use skerry_proto::codec::{KeyMode, next_prefix};
 use skerry_proto::etcd::TenantId;

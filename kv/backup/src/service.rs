@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use futures_util::future::{LocalBoxFuture, join4};
 use skerry_base::runtime::{run_until, timeout};
+use skerry_client_core::ClientExt as _;
 use skerry_proto::types::Ts;
 use skerry_scheduler::cluster::backups::BackupChange;
 use skerry_scheduler::state::backup::{

@@ -13,6 +13,7 @@ use futures_util::TryStreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 use skerry_client::{Client, CommitMode, Scan};
+use skerry_client_core::{BackupExt as _, ColumnFamilyExt as _};
 use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::codec::boundary_near;
 

@@ -3,6 +3,7 @@
 use axum::http::{Response, StatusCode};
 pub use skerry_admin::http::{HttpClient, WithJson, decode_json};
 use skerry_admin::http1::{self, HttpError};
+use skerry_net::DialerExt as _;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::responses::MemberHealth;
 

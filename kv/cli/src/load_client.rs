@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use skerry_client::grpc::{GrpcOptions, SchedulerClient};
-use skerry_client::regions::Route;
 use skerry_client::{Client, Options, Pair};
+use skerry_client_core::ClientExt as _;
+use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient};
+use skerry_client_core::regions::Route;
 
 use crate::error::Result;
 use crate::security::dialer;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use skerry_net::authority::{CLIENT, CertDirectory};
-use skerry_net::{Dialer, SecurityConfig};
+use skerry_net::{Dialer, DialerExt as _, SecurityConfig};
 
 use crate::error::{Error, Result};
 use crate::ready_file::shell_quote;

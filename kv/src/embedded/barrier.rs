@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skerry_client::blocking::block_on;
+use skerry_client_core::blocking::block_on;
 
 use super::{Db, Error, Result, Transaction};
 

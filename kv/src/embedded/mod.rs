@@ -45,8 +45,9 @@ use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 
-use skerry_client::blocking::{Client, block_on};
-use skerry_client::grpc::{GrpcOptions, SchedulerClient, scheduler_client};
+use skerry_client::blocking::Client;
+use skerry_client_core::blocking::block_on;
+use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient, scheduler_client};
 use skerry_raftstore::Error as StoreError;
 use skerry_server::Error as ServerError;
 use skerry_server::logging::{self, LogConfig, LogLevel, Logging};

@@ -9,7 +9,6 @@ thread_local! {
 }
 
 /// Marks the site of a planted bug. Imported as `planted!`.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! planted_in_txn {
     ($($site:tt)+) => {

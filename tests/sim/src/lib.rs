@@ -138,7 +138,7 @@ pub struct Settings {
     /// A bug in the making of backups.
     pub planted_backup: Option<skerry_backup::planted::Planted>,
     /// A bug in the client's watches.
-    pub planted_client: Option<skerry_client::planted::Planted>,
+    pub planted_client: Option<skerry_client_core::planted::Planted>,
     /// A bug in etcd's API.
     pub planted_etcd: Option<skerry_etcd::planted::Planted>,
 }
@@ -153,7 +153,7 @@ impl Settings {
             plant(&skerry_scheduler::planted::SWITCH, self.planted_scheduler),
             plant(&skerry_storage::planted::SWITCH, self.planted_txn),
             plant(&skerry_backup::planted::SWITCH, self.planted_backup),
-            plant(&skerry_client::planted::SWITCH, self.planted_client),
+            plant(&skerry_client_core::planted::SWITCH, self.planted_client),
             plant(&skerry_etcd::planted::SWITCH, self.planted_etcd),
         )
     }

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use skerry_client::blocking::{block_on, runtime};
+use skerry_client_core::blocking::{block_on, runtime};
 use skerry_proto::metapb::Region;
 use skerry_proto::pdpb::pd_client::PdClient;
 use skerry_proto::pdpb::{GetRegionRequest, GetStoreRequest, RequestHeader};

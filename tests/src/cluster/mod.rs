@@ -26,8 +26,9 @@ use std::net::SocketAddr;
 
 use serde_json::Value;
 use skerry_client::Dialer;
-use skerry_client::blocking::block_on;
-use skerry_client::grpc::endpoint;
+use skerry_client_core::blocking::block_on;
+use skerry_client_core::grpc::endpoint;
+use skerry_net::DialerExt as _;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::metapb::{PeerRole, Store};
 use skerry_proto::pdpb::pd_client::PdClient;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use skerry_base::time::splitmix64;
-use skerry_client::blocking::block_on;
+use skerry_client_core::blocking::block_on;
 
 use crate::client::{RawClient, RequestResult, Router};
 use crate::cluster::Cluster;

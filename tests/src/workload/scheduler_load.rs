@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use skerry_base::time::spawn;
-use skerry_client::blocking::block_on;
-use skerry_client::grpc::SchedulerClient;
+use skerry_client_core::blocking::block_on;
+use skerry_client_core::grpc::SchedulerClient;
 
 use super::{KeyPattern, RequestMode, Workload, retrying_client};
 use crate::wait::{Stopwatch, sleep_for, until};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use skerry_base::random::Rng;
-use skerry_client::blocking::block_on;
+use skerry_client_core::blocking::block_on;
 use skerry_proto::codec::encode_bytes;
 use skerry_tests::cluster::Instance;
 use skerry_tests::wait::{poll, until};

@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde_json::json;
 use skerry_base::random::Rng;
-use skerry_client::blocking::block_on;
 use skerry_client::{Client, Options, Swapped};
+use skerry_client_core::blocking::block_on;
 use skerry_tests::wait::sleep_for_async;
 
 use crate::deployment::{Deployment, finish};

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use skerry_client::grpc::{SchedulerClient, endpoint};
-use skerry_net::Dialer;
+use skerry_client_core::grpc::{SchedulerClient, endpoint};
 use skerry_net::authority::{Authority, CertDirectory, CertSubject};
+use skerry_net::{Dialer, DialerExt as _};
 use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::tikv_client::TikvClient;

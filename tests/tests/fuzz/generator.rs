@@ -8,7 +8,7 @@ use prost::encoding::{bytes, fixed32, fixed64, uint64};
 use prost_types::FieldDescriptorProto as Field;
 use prost_types::field_descriptor_proto::{Label, Type};
 use skerry_base::random::Rng;
-use skerry_client::grpc::SchedulerClient;
+use skerry_client_core::grpc::SchedulerClient;
 use skerry_proto::backuppb::Space;
 use skerry_proto::codec::{KeyMode, encode_bytes};
 use skerry_proto::kvrpcpb::{Context, Op};

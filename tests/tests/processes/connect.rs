@@ -1,7 +1,8 @@
 //! Skerry's own client against real processes that die.
 
-use skerry_client::grpc::SchedulerClient;
 use skerry_client::{Client, CommitMode, Error, Options};
+use skerry_client_core::ClientExt as _;
+use skerry_client_core::grpc::SchedulerClient;
 use skerry_kv::embedded::{Db, Scan};
 use skerry_tests::cluster::Cluster;
 use skerry_tests::process::TestEnv;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use skerry_base::random::Rng;
 use skerry_base::time::splitmix64;
-use skerry_client::blocking::block_on;
+use skerry_client_core::blocking::block_on;
 use skerry_tests::client::{ApiVersion, RawClient, Router};
 use skerry_tests::power_loss::{PowerCut, crash_points};
 use skerry_tests::process::{Launcher, Process, TestEnv};

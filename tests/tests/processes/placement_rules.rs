@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use serde_json::{Value, json};
+use skerry_client_core::ClientExt as _;
 use skerry_proto::kvrpcpb::{Context, RawGetRequest};
 use skerry_tests::client;
 use skerry_tests::process::{TestEnv, ctl};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use skerry_client::blocking::block_on;
+use skerry_client_core::blocking::block_on;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_tests::client::{ApiVersion, RawClient, Router, http};

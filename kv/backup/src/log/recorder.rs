@@ -8,6 +8,7 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use skerry_client::Error::{Invalid, TooOld};
 use skerry_client::{Change, Event, Start, Watch, WatchOptions};
+use skerry_client_core::{ClientExt as _, WatchOptionsExt as _};
 use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::types::Ts;
 

@@ -17,6 +17,7 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use serde::{Deserialize, Serialize};
 use skerry_client::Client;
+use skerry_client_core::ClientExt as _;
 use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::region::KeyBounds;
 

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, join};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use skerry_client_core::ClientExt as _;
 use skerry_scheduler::cluster::backups::BackupChange;
 use skerry_scheduler::state::backup::{RESTORE_HEARTBEAT_INTERVAL, RestoreRecord, STANDBY_RESTORE};
 

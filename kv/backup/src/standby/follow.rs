@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use skerry_base::runtime::timeout;
+use skerry_client_core::ClientExt as _;
 use skerry_scheduler::state::backup::{BackupState, LogStatus, StandbyRecord};
 
 use super::progress::{AppliedState, Stage, StandbyProgress};

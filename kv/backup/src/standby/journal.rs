@@ -9,6 +9,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use serde::{Deserialize, Serialize};
 use skerry_client::{Client, Scan};
+use skerry_client_core::ColumnFamilyExt as _;
 use skerry_proto::codec::encode_bytes;
 
 use crate::cluster::Admin;

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use skerry_base::runtime::timeout;
+use skerry_client_core::ClientExt as _;
 use skerry_proto::types::Ts;
 use skerry_scheduler::state::backup::StandbyRecord;
 

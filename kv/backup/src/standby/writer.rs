@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use serde_json::json;
 use skerry_base::runtime::timeout;
 use skerry_base::size::format_size;
+use skerry_client_core::{BackupExt as _, ClientExt as _};
 use skerry_proto::backuppb::cut_request::Step as CutStep;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_scheduler::cluster::backups::BackupChange;

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_client_core::ClientExt as _;
 
 use super::servers::commands::ServerCommand;
 use crate::error::{Error, Result};

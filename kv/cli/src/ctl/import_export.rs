@@ -20,6 +20,7 @@ use skerry_backup::restore::{self, RestoreTracker, keyspace_client};
 use skerry_backup::target::Target;
 use skerry_backup::text::format_ts;
 use skerry_client::Client;
+use skerry_client_core::ClientExt as _;
 use skerry_proto::backuppb::Space;
 use skerry_proto::region::KeyBounds;
 

@@ -8,8 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use serde_json::{Value, json};
-use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_client::{Client, KeyspaceId, Ts};
+use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient};
+use skerry_client_core::{ClientExt as _, LocksExt as _};
 use skerry_proto::codec::{keyspace_of, next_prefix};
 use skerry_proto::kvrpcpb::{LockInfo, Op};
 

@@ -7,8 +7,9 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::stream::{BoxStream, TryStreamExt};
 use serde_json::json;
-use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_client::{Client, Options, Pair, Scan};
+use skerry_client_core::ClientExt as _;
+use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient};
 
 use super::output::CommandOutput;
 use super::probe::{describe_unreachable, stores_blocking_quorum, unreachable_stores};

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use skerry_net::DialerExt as _;
 use skerry_proto::health::HealthCheckRequest;
 use skerry_proto::health::health_check_response::ServingStatus;
 use skerry_proto::health::health_client::HealthClient;

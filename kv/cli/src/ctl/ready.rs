@@ -13,7 +13,7 @@ use clap::Args;
 use serde_json::json;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_client::Client;
-use skerry_client::grpc::{GrpcOptions, SchedulerClient};
+use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient};
 use skerry_proto::pdpb;
 use skerry_storage::storage::ApiVersion;
 

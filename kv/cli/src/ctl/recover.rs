@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
-use skerry_client::grpc::{describe_status, endpoint};
+use skerry_client_core::grpc::{describe_status, endpoint};
+use skerry_net::DialerExt as _;
 use skerry_net::pool::ConnectionPool;
 use skerry_proto::boundary::KeyFormatter;
 use skerry_proto::metapb::Region;

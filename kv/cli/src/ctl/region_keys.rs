@@ -1,7 +1,7 @@
 //! Converts between the keys that people type and read, and region boundaries. Used by `region`, `operator` and
 //! `recover`.
 
-use skerry_client::keys::KeyCodec;
+use skerry_client_core::keys::KeyCodec;
 use skerry_proto::boundary::KeyFormatter;
 use skerry_proto::codec::{self, KeyMode};
 use skerry_proto::types::KeyspaceId;

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use skerry_base::hex::to_hex;
-use skerry_client::keys::KeyCodec;
+use skerry_client_core::keys::KeyCodec;
 use skerry_proto::boundary::SHORT_KEY_BYTES;
 use skerry_proto::codec::encode_bytes;
 use skerry_scheduler::api::paths;

@@ -4,8 +4,8 @@ use std::io::{ErrorKind, Write as _};
 use std::sync::Arc;
 
 use clap::{Args, Subcommand};
-use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_client::{Client, KeyspaceId, WatchOptions};
+use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient};
 use skerry_proto::keyspacepb::KeyspaceState;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::responses::GcStatusResponse;

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
 use skerry_base::time::{Clock as _, SystemClock};
+use skerry_net::DialerExt as _;
 use skerry_proto::etcdserverpb::kv_client::KvClient;
 use skerry_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use skerry_proto::etcdserverpb::watch_client::WatchClient;

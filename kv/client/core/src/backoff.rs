@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use skerry_base::backoff;
 
-use crate::client::Client;
+use crate::client::{Client, ClientExt as _};
 use crate::error::{Error, Result};
 
 /// The pause between attempts doubles from the first value to the second.

@@ -16,7 +16,7 @@ use skerry_proto::types::StoreId;
 use crate::backoff::Backoff;
 use crate::batch::BatchItem;
 use crate::call::RegionTarget;
-use crate::client::Client;
+use crate::client::{Client, ClientExt as _};
 use crate::error::{Error, Result};
 use crate::message::{Request, StoreRequest};
 use crate::raw::check_raw_error;
@@ -38,11 +38,65 @@ impl BatchItem for PairWithTtl {
     }
 }
 
-#[doc(hidden)]
 impl Client {
+    /// Sends a request that names no region, and changes no data.
+    pub(crate) async fn call_store<R: StoreRequest>(
+        &self,
+        store: StoreId,
+        request: R,
+    ) -> Result<R::Response> {
+        let mut request: Request = request.into();
+        request.context().standby_writer = self.standby_writer;
+        request.context().peer = Some(Peer { store_id: store.get(), ..Peer::default() });
+        let sent = self.send(store, request, self.options.attempt_timeout);
+        let mut response = sent.await.map_err(Error::unknown_to_busy)?;
+        match response.region_error().take() {
+            Some(error) => Err(Error::Busy(region_error_details(error))),
+            None => response.try_into(),
+        }
+    }
+}
+
+/// The requests of backups and restores. Only for Skerry's own crates.
+#[allow(async_fn_in_trait, reason = "no caller is generic over this trait")]
+pub trait BackupExt {
     /// Reads a page of transactional keys, from the leader of the region at its start. Resolves the locks in its way.
     /// Aborts the transactions that cannot be pushed and block it for too long.
-    pub async fn export_versions(&self, mut request: ExportRequest) -> Result<ExportResponse> {
+    async fn export_versions(&self, request: ExportRequest) -> Result<ExportResponse>;
+
+    /// Reads a page of raw pairs from the views that a store has pinned. Does not retry.
+    async fn export_cut(&self, store: StoreId, request: ExportRequest) -> Result<ExportResponse>;
+
+    /// Takes a store through one step of a cut. Does not retry.
+    async fn send_cut_step(&self, store: StoreId, cut: u64, step: Step) -> Result<CutResponse>;
+
+    /// Sends a step to all `stores` at once, and ignores failures.
+    async fn broadcast_cut_step(&self, stores: &BTreeSet<StoreId>, id: u64, step: Step);
+
+    /// Has a store run a job of a backup or a restore. Does not retry. After [`Error::Unknown`] it may still run.
+    async fn run_backup_job(
+        &self,
+        store: StoreId,
+        request: JobRequest,
+        time: Duration,
+    ) -> Result<JobResponse>;
+
+    /// Returns a clone that does not divide a region's keys among requests. The caller must limit their size.
+    fn with_unlimited_batches(&self) -> Client;
+
+    /// Asks the scheduler, and not the cache, for the region that contains a boundary.
+    async fn look_up_region(&self, boundary: &[u8]) -> Result<Region>;
+
+    /// Sets raw keys in a column family, each with its value and its TTL in seconds. Not atomic.
+    async fn put_many_with_ttls(
+        &self,
+        family: &str,
+        pairs: impl IntoIterator<Item = (Vec<u8>, Vec<u8>, u64)>,
+    ) -> Result<()>;
+}
+
+impl BackupExt for Client {
+    async fn export_versions(&self, mut request: ExportRequest) -> Result<ExportResponse> {
         let mut backoff = Backoff::new(self);
         let resolved_ts = &self.shared.locks_resolved_ts;
         loop {
@@ -73,18 +127,12 @@ impl Client {
         }
     }
 
-    /// Reads a page of raw pairs from the views that a store has pinned. Does not retry.
-    pub async fn export_cut(
-        &self,
-        store: StoreId,
-        request: ExportRequest,
-    ) -> Result<ExportResponse> {
+    async fn export_cut(&self, store: StoreId, request: ExportRequest) -> Result<ExportResponse> {
         let mut page = self.call_store(store, request).await?;
         page.error.take().map_or(Ok(page), |error| Err(Error::Busy(error.abort.into())))
     }
 
-    /// Takes a store through one step of a cut. Does not retry.
-    pub async fn send_cut_step(&self, store: StoreId, cut: u64, step: Step) -> Result<CutResponse> {
+    async fn send_cut_step(&self, store: StoreId, cut: u64, step: Step) -> Result<CutResponse> {
         let request = CutRequest { context: None, cut, step: step.into() };
         let response = self.call_store(store, request).await?;
         if response.error.is_empty() {
@@ -94,15 +142,13 @@ impl Client {
         }
     }
 
-    /// Sends a step to all `stores` at once, and ignores failures.
-    pub async fn broadcast_cut_step(&self, stores: &BTreeSet<StoreId>, id: u64, step: Step) {
+    async fn broadcast_cut_step(&self, stores: &BTreeSet<StoreId>, id: u64, step: Step) {
         let steps: Vec<_> =
             stores.iter().map(|store| self.send_cut_step(*store, id, step)).collect();
         join_all(steps).await;
     }
 
-    /// Has a store run a job of a backup or a restore. Does not retry. After [`Error::Unknown`] it may still run.
-    pub async fn run_backup_job(
+    async fn run_backup_job(
         &self,
         store: StoreId,
         mut request: JobRequest,
@@ -112,22 +158,19 @@ impl Client {
         self.run_with_timeout(time, self.transport().send(store, request.into())).await?.try_into()
     }
 
-    /// Returns a clone that does not divide a region's keys among requests. The caller must limit their size.
-    pub fn with_unlimited_batches(&self) -> Client {
+    fn with_unlimited_batches(&self) -> Client {
         let mut client = self.clone();
         client.has_unlimited_batches = true;
         client
     }
 
-    /// Asks the scheduler, and not the cache, for the region that contains a boundary.
-    pub async fn look_up_region(&self, boundary: &[u8]) -> Result<Region> {
+    async fn look_up_region(&self, boundary: &[u8]) -> Result<Region> {
         let found =
             self.run_with_timeout(self.options.attempt_timeout, self.transport().region(boundary));
         Ok(found.await.map_err(Error::unknown_to_busy)?.0)
     }
 
-    /// Sets raw keys in a column family, each with its value and its TTL in seconds. Not atomic.
-    pub async fn put_many_with_ttls(
+    async fn put_many_with_ttls(
         &self,
         family: &str,
         pairs: impl IntoIterator<Item = (Vec<u8>, Vec<u8>, u64)>,
@@ -151,22 +194,5 @@ impl Client {
         };
         let replies = self.call_batches(form, &pairs, build).await?;
         replies.into_iter().try_for_each(|(_, reply)| check_raw_error(reply.response.error))
-    }
-
-    /// Sends a request that names no region, and changes no data.
-    pub(crate) async fn call_store<R: StoreRequest>(
-        &self,
-        store: StoreId,
-        request: R,
-    ) -> Result<R::Response> {
-        let mut request: Request = request.into();
-        request.context().standby_writer = self.standby_writer;
-        request.context().peer = Some(Peer { store_id: store.get(), ..Peer::default() });
-        let sent = self.send(store, request, self.options.attempt_timeout);
-        let mut response = sent.await.map_err(Error::unknown_to_busy)?;
-        match response.region_error().take() {
-            Some(error) => Err(Error::Busy(region_error_details(error))),
-            None => response.try_into(),
-        }
     }
 }

@@ -1,17 +1,4 @@
-//! The same client for code that is not async. Each method waits for its namesake in [`crate::Client`].
-//!
-//! ```no_run
-//! # fn main() -> skerry_client::Result<()> {
-//! let client = skerry_client::blocking::Client::connect("127.0.0.1:2379")?;
-//! client.transaction(|txn| txn.put("apple", "red"))?;
-//! for pair in client.begin()?.iter(&skerry_client::Scan::prefix("a")) {
-//!     println!("{:?}", pair?);
-//! }
-//! # Ok(())
-//! # }
-//! ```
-//!
-//! Operations run on the caller's thread. One background thread per process drives timers and connections.
+//! The blocking client, which waits for the async one, and the background thread that runs its tasks.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -28,7 +15,6 @@ use crate::scan::{Pair, Scan};
 use crate::watch::{Event, WatchOptions};
 
 /// Returns the runtime of the background thread, starting it on first use.
-#[doc(hidden)]
 pub fn runtime() -> &'static Handle {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
         let built = Builder::new_multi_thread()
@@ -42,7 +28,6 @@ pub fn runtime() -> &'static Handle {
 }
 
 /// Waits for a future on this thread. Unlike tokio's `block_on`, it does not panic inside another runtime.
-#[doc(hidden)]
 pub fn block_on<F: Future>(future: F) -> F::Output {
     let _entered = runtime().enter();
     // Inside a tokio task, a future that has used up the task's budget would never be polled again.

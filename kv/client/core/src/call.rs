@@ -23,7 +23,7 @@ use skerry_proto::region::compare_ends;
 use skerry_proto::types::{StoreId, Ts};
 
 use crate::backoff::Backoff;
-use crate::client::Client;
+use crate::client::{Client, ClientExt as _};
 use crate::error::{Error, ErrorDetails, ErrorKind, Result};
 use crate::forwarding::Proxies;
 use crate::keys::KeyCodec;

@@ -142,9 +142,74 @@ impl Default for Options {
 }
 
 impl Client {
+    /// Returns a clone with other options.
+    pub fn with_options(&self, options: Options) -> Client {
+        Client { options, ..self.clone() }
+    }
+
+    /// Returns a clone whose operations and transactions all fail once `time` has passed from now.
+    pub fn with_deadline(&self, time: Duration) -> Client {
+        Client { deadline: self.runtime().now().saturating_add(time), ..self.clone() }
+    }
+
+    /// Returns a clone that works in another keyspace, or with `None` in a cluster of API V1.
+    pub fn in_keyspace(&self, keyspace: Option<KeyspaceId>) -> Client {
+        Client { keyspace, ..self.clone() }
+    }
+
+    /// Returns the options in force.
+    pub fn options(&self) -> Options {
+        self.options
+    }
+
+    /// Returns the keyspace, if the cluster has API V2.
+    pub fn keyspace(&self) -> Option<KeyspaceId> {
+        self.keyspace
+    }
+
+    /// Returns how often this client and its clones have retried a request or a transaction.
+    pub fn retries(&self) -> u64 {
+        self.shared.retries.load(Ordering::Relaxed)
+    }
+
+    /// Waits for a rollback, so that a retry does not meet its own locks. Under a deadline it runs in the background.
+    pub(crate) async fn run_cleanup(&self, task: BoxFuture<'static, ()>) {
+        if self.deadline == Duration::MAX { task.await } else { self.runtime().spawn(task) }
+    }
+}
+
+/// Constructs and inspects a [`Client`]. Only for Skerry's own crates.
+pub trait ClientExt {
     /// Creates a client over any transport. A cluster of API V2 needs a keyspace; one of API V1 has none.
-    #[doc(hidden)]
-    pub fn new(transport: Arc<dyn Transport>, keyspace: Option<KeyspaceId>) -> Client {
+    fn new(transport: Arc<dyn Transport>, keyspace: Option<KeyspaceId>) -> Self;
+
+    /// Returns a clone for which a store refuses a get, a page of a scan or a swap that reads more than `bytes`.
+    fn with_response_limit(&self, bytes: u32) -> Client;
+
+    /// Returns a clone that only the standby with this writer serves; with 0, only a cluster that is no standby.
+    fn as_standby_writer(&self, standby_writer: u64) -> Client;
+
+    /// Returns a clone that goes through other stores to one that it cannot reach.
+    fn with_forwarding(&self) -> Client;
+
+    /// Returns the form of raw keys.
+    fn raw_codec(&self) -> KeyCodec;
+
+    /// Returns the form of transactional keys.
+    fn txn_codec(&self) -> KeyCodec;
+
+    /// Returns the region cache, to inspect it or to fill it in advance.
+    fn region_cache(&self) -> &RegionCache;
+
+    /// Returns the runtime that provides the clock and timers of this client.
+    fn runtime(&self) -> &dyn Runtime;
+
+    /// Returns the transport, for requests without retries.
+    fn transport(&self) -> &dyn Transport;
+}
+
+impl ClientExt for Client {
+    fn new(transport: Arc<dyn Transport>, keyspace: Option<KeyspaceId>) -> Self {
         let (regions, retries, replica_reads) = Default::default();
         let shared = Arc::new(Shared {
             runtime: Arc::clone(&transport).runtime(),
@@ -167,86 +232,35 @@ impl Client {
         }
     }
 
-    /// Returns a clone with other options.
-    pub fn with_options(&self, options: Options) -> Client {
-        Client { options, ..self.clone() }
-    }
-
-    /// Returns a clone whose operations and transactions all fail once `time` has passed from now.
-    pub fn with_deadline(&self, time: Duration) -> Client {
-        Client { deadline: self.runtime().now().saturating_add(time), ..self.clone() }
-    }
-
-    /// Returns a clone for which a store refuses a get, a page of a scan or a swap that reads more than `bytes`.
-    #[doc(hidden)]
-    pub fn with_response_limit(&self, bytes: u32) -> Client {
+    fn with_response_limit(&self, bytes: u32) -> Client {
         Client { response_bytes_max: bytes, ..self.clone() }
     }
 
-    /// Returns a clone that only the standby with this writer serves; with 0, only a cluster that is no standby.
-    #[doc(hidden)]
-    pub fn as_standby_writer(&self, standby_writer: u64) -> Client {
+    fn as_standby_writer(&self, standby_writer: u64) -> Client {
         Client { standby_writer, ..self.clone() }
     }
 
-    /// Returns a clone that goes through other stores to one that it cannot reach.
-    #[doc(hidden)]
-    pub fn with_forwarding(&self) -> Client {
+    fn with_forwarding(&self) -> Client {
         Client { proxies: Some(Arc::default()), ..self.clone() }
     }
 
-    /// Returns a clone that works in another keyspace, or with `None` in a cluster of API V1.
-    pub fn in_keyspace(&self, keyspace: Option<KeyspaceId>) -> Client {
-        Client { keyspace, ..self.clone() }
-    }
-
-    /// Returns the options in force.
-    pub fn options(&self) -> Options {
-        self.options
-    }
-
-    /// Returns the keyspace, if the cluster has API V2.
-    pub fn keyspace(&self) -> Option<KeyspaceId> {
-        self.keyspace
-    }
-
-    /// Returns the form of raw keys.
-    #[doc(hidden)]
-    pub fn raw_codec(&self) -> KeyCodec {
+    fn raw_codec(&self) -> KeyCodec {
         KeyCodec::new(KeyMode::Raw, self.keyspace())
     }
 
-    /// Returns the form of transactional keys.
-    #[doc(hidden)]
-    pub fn txn_codec(&self) -> KeyCodec {
+    fn txn_codec(&self) -> KeyCodec {
         KeyCodec::new(KeyMode::Transactional, self.keyspace())
     }
 
-    /// Returns the region cache, to inspect it or to fill it in advance.
-    #[doc(hidden)]
-    pub fn region_cache(&self) -> &RegionCache {
+    fn region_cache(&self) -> &RegionCache {
         &self.shared.regions
     }
 
-    /// Returns how often this client and its clones have retried a request or a transaction.
-    pub fn retries(&self) -> u64 {
-        self.shared.retries.load(Ordering::Relaxed)
-    }
-
-    /// Waits for a rollback, so that a retry does not meet its own locks. Under a deadline it runs in the background.
-    pub(crate) async fn run_cleanup(&self, task: BoxFuture<'static, ()>) {
-        if self.deadline == Duration::MAX { task.await } else { self.runtime().spawn(task) }
-    }
-
-    /// Returns the runtime that provides the clock and timers of this client.
-    #[doc(hidden)]
-    pub fn runtime(&self) -> &dyn Runtime {
+    fn runtime(&self) -> &dyn Runtime {
         &*self.shared.runtime
     }
 
-    /// Returns the transport, for requests without retries.
-    #[doc(hidden)]
-    pub fn transport(&self) -> &dyn Transport {
+    fn transport(&self) -> &dyn Transport {
         &*self.shared.transport
     }
 }

@@ -29,7 +29,7 @@ use skerry_proto::types::Ts;
 
 use crate::backoff::Backoff;
 use crate::batch::BatchItem;
-use crate::client::{Client, CommitMode};
+use crate::client::{Client, ClientExt as _, CommitMode};
 use crate::error::{Error, Result};
 use crate::locks::{extract_locks, lock_details};
 use crate::message::REQUEST_SOURCE;

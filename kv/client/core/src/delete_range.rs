@@ -12,9 +12,29 @@ use crate::raw::check_raw_error;
 use crate::scan::{Scan, ScanCursor};
 
 impl Client {
+    /// Returns a client for a deletion at `target`. A lost deletion is not sent again, so a read first finds a way to
+    /// the leader, through another store if the direct link is broken.
+    async fn client_reaching(&self, target: RegionTarget<'_>) -> Result<Client> {
+        self.call(target, |_| ScanLockRequest { limit: 1, ..Default::default() }).await?;
+
+        let mut client = self.clone();
+        client.forwards_overwrites = true;
+        Ok(client)
+    }
+}
+
+/// Deletes ranges of wire keys. Only for Skerry's own crates.
+#[allow(async_fn_in_trait, reason = "no caller is generic over this trait")]
+pub trait DeleteRangeExt {
     /// Deletes all versions of the transactional keys between two wire keys, one region after the other.
-    #[doc(hidden)]
-    pub async fn delete_transactional_range(&self, start: Bytes, end: Bytes) -> Result<()> {
+    async fn delete_transactional_range(&self, start: Bytes, end: Bytes) -> Result<()>;
+
+    /// Deletes the raw pairs between two wire keys, in all column families.
+    async fn delete_raw_wire_range(&self, start: Bytes, end: Bytes) -> Result<()>;
+}
+
+impl DeleteRangeExt for Client {
+    async fn delete_transactional_range(&self, start: Bytes, end: Bytes) -> Result<()> {
         // Wire keys already have the prefix of their keyspace.
         let form = KeyCodec::new(KeyMode::Transactional, None);
         let mut cursor = ScanCursor::new(form, &Scan::range(start, end));
@@ -29,9 +49,7 @@ impl Client {
         Ok(())
     }
 
-    /// Deletes the raw pairs between two wire keys, in all column families.
-    #[doc(hidden)]
-    pub async fn delete_raw_wire_range(&self, start: Bytes, end: Bytes) -> Result<()> {
+    async fn delete_raw_wire_range(&self, start: Bytes, end: Bytes) -> Result<()> {
         let mut form = KeyCodec::new(KeyMode::Raw, None);
         let mut families = &["default", "lock", "write"][..];
         if self.keyspace().is_some() {
@@ -60,15 +78,5 @@ impl Client {
             }
         }
         Ok(())
-    }
-
-    /// Returns a client for a deletion at `target`. A lost deletion is not sent again, so a read first finds a way to
-    /// the leader, through another store if the direct link is broken.
-    async fn client_reaching(&self, target: RegionTarget<'_>) -> Result<Client> {
-        self.call(target, |_| ScanLockRequest { limit: 1, ..Default::default() }).await?;
-
-        let mut client = self.clone();
-        client.forwards_overwrites = true;
-        Ok(client)
     }
 }

@@ -22,7 +22,7 @@ use skerry_proto::txn_status::{
 use skerry_proto::types::Ts;
 
 use crate::backoff::Backoff;
-use crate::client::Client;
+use crate::client::{Client, ClientExt as _};
 use crate::error::{Error, ErrorDetails, ErrorKind, Result};
 use crate::keys::KeyCodec;
 use crate::transport::BoxFuture;

@@ -15,6 +15,7 @@ macro_rules! planted {
 }
 pub(crate) use planted;
 
+/// A bug that a test can plant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Planted {
     /// A scan leaves out the versions above the resolved timestamp, although its position is beyond them.

@@ -24,7 +24,7 @@ use skerry_proto::types::Ts;
 use skerry_proto::watchpb::{Cursor, LocksRequest, LocksResponse, Subject};
 
 use crate::call::RegionTarget;
-use crate::client::Client;
+use crate::client::{Client, ClientExt as _};
 use crate::error::{Error, Result};
 use crate::locks::{check_key_error, lock_details};
 use crate::planted::planted;
@@ -235,14 +235,21 @@ impl Client {
         check_key_error(page.error.take())?;
         Ok(page)
     }
+}
 
+/// Lists and aborts locks for operators. Only for Skerry's own crates.
+#[allow(async_fn_in_trait, reason = "no caller is generic over this trait")]
+pub trait LocksExt {
     /// Returns the first locks between two wire keys, and the start of the next page if there is one.
-    #[doc(hidden)]
-    pub async fn scan_locks(
-        &self,
-        start: Bytes,
-        end: Bytes,
-    ) -> Result<(Vec<LockInfo>, Option<Bytes>)> {
+    async fn scan_locks(&self, start: Bytes, end: Bytes) -> Result<(Vec<LockInfo>, Option<Bytes>)>;
+
+    /// Ends the one transaction that holds `locks` as if it had expired, and resolves them. Returns its commit
+    /// timestamp if it had committed already.
+    async fn abort_locks(&self, locks: &[LockInfo]) -> Result<Option<Ts>>;
+}
+
+impl LocksExt for Client {
+    async fn scan_locks(&self, start: Bytes, end: Bytes) -> Result<(Vec<LockInfo>, Option<Bytes>)> {
         let form = self.txn_codec();
         let boundary = form.to_boundary(&start).into_owned();
         let mut request = ScanLockRequest {
@@ -282,10 +289,7 @@ impl Client {
         Ok((locks, has_more.then_some(next)))
     }
 
-    /// Ends the one transaction that holds `locks` as if it had expired, and resolves them. Returns its commit
-    /// timestamp if it had committed already.
-    #[doc(hidden)]
-    pub async fn abort_locks(&self, locks: &[LockInfo]) -> Result<Option<Ts>> {
+    async fn abort_locks(&self, locks: &[LockInfo]) -> Result<Option<Ts>> {
         let mut committed = None;
         for resolution in self.resolve_locks_with_expiry(locks, Ts::ZERO, Ts::MAX).await? {
             match resolution.status {

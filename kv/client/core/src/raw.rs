@@ -7,7 +7,7 @@ use futures_util::stream::{BoxStream, TryStreamExt};
 use skerry_proto::kvrpcpb::*;
 
 use crate::batch::sorted_keys;
-use crate::client::Client;
+use crate::client::{Client, ClientExt as _};
 use crate::error::Result;
 use crate::scan::{self, PageSource, Pair, Scan, ScanCursor};
 use crate::wire::refusal_error;
@@ -107,25 +107,6 @@ impl Client {
         self.delete_many_in("", keys).await
     }
 
-    /// Like [`Client::delete_many`], in a column family.
-    #[doc(hidden)]
-    pub async fn delete_many_in(
-        &self,
-        family: &str,
-        keys: impl IntoIterator<Item: AsRef<[u8]>>,
-    ) -> Result<()> {
-        let keys = sorted_keys(self.raw_codec(), keys);
-        let for_cas = self.options.atomic_raw_writes;
-        let build = |keys: &[Bytes]| RawBatchDeleteRequest {
-            cf: family.to_string(),
-            keys: keys.to_vec(),
-            for_cas,
-            ..Default::default()
-        };
-        let replies = self.call_batches(self.raw_codec(), &keys, build).await?;
-        replies.into_iter().try_for_each(|(_, reply)| check_raw_error(reply.response.error))
-    }
-
     /// Deletes the raw keys from `start` up to but not including `end`, one region after the other. An empty `end` is
     /// no end. Returns the number of regions.
     pub async fn delete_range(
@@ -134,27 +115,6 @@ impl Client {
         end: impl AsRef<[u8]>,
     ) -> Result<usize> {
         self.delete_range_in("", &Scan::range(start, end)).await
-    }
-
-    /// Like [`Client::delete_range`], in a column family.
-    #[doc(hidden)]
-    pub async fn delete_range_in(&self, family: &str, range: &Scan) -> Result<usize> {
-        let mut cursor = ScanCursor::new(self.raw_codec(), range);
-        let mut regions = 0;
-        while !cursor.is_done {
-            let (start_key, end_key) = cursor.request_keys();
-            let request = RawDeleteRangeRequest {
-                start_key,
-                end_key,
-                cf: family.into(),
-                ..Default::default()
-            };
-            let reply = self.call(cursor.target(), |_| request.clone()).await?;
-            check_raw_error(reply.response.error)?;
-            cursor.advance(&reply.region, &[]);
-            regions += 1;
-        }
-        Ok(regions)
     }
 
     /// Replaces the value of a raw key if it is `expected`. `None` stands for a key that does not exist.
@@ -256,6 +216,58 @@ impl Client {
             Some(error) => Err((*error).into()),
             None => Ok((self.raw_codec().to_user(&pair.key), pair.value.into())),
         }
+    }
+}
+
+/// Raw operations in a named column family. Only for Skerry's own crates.
+#[allow(async_fn_in_trait, reason = "no caller is generic over this trait")]
+pub trait ColumnFamilyExt {
+    /// Like [`Client::delete_many`], in a column family.
+    async fn delete_many_in(
+        &self,
+        family: &str,
+        keys: impl IntoIterator<Item: AsRef<[u8]>>,
+    ) -> Result<()>;
+
+    /// Like [`Client::delete_range`], in a column family.
+    async fn delete_range_in(&self, family: &str, range: &Scan) -> Result<usize>;
+}
+
+impl ColumnFamilyExt for Client {
+    async fn delete_many_in(
+        &self,
+        family: &str,
+        keys: impl IntoIterator<Item: AsRef<[u8]>>,
+    ) -> Result<()> {
+        let keys = sorted_keys(self.raw_codec(), keys);
+        let for_cas = self.options.atomic_raw_writes;
+        let build = |keys: &[Bytes]| RawBatchDeleteRequest {
+            cf: family.to_string(),
+            keys: keys.to_vec(),
+            for_cas,
+            ..Default::default()
+        };
+        let replies = self.call_batches(self.raw_codec(), &keys, build).await?;
+        replies.into_iter().try_for_each(|(_, reply)| check_raw_error(reply.response.error))
+    }
+
+    async fn delete_range_in(&self, family: &str, range: &Scan) -> Result<usize> {
+        let mut cursor = ScanCursor::new(self.raw_codec(), range);
+        let mut regions = 0;
+        while !cursor.is_done {
+            let (start_key, end_key) = cursor.request_keys();
+            let request = RawDeleteRangeRequest {
+                start_key,
+                end_key,
+                cf: family.into(),
+                ..Default::default()
+            };
+            let reply = self.call(cursor.target(), |_| request.clone()).await?;
+            check_raw_error(reply.response.error)?;
+            cursor.advance(&reply.region, &[]);
+            regions += 1;
+        }
+        Ok(regions)
     }
 }
 

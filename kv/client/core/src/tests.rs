@@ -18,6 +18,8 @@ use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::watchpb::{Cursor, LocksRequest, LocksResponse, Position};
 
 use crate::backoff::Backoff;
+use crate::client::ClientExt as _;
+use crate::delete_range::DeleteRangeExt as _;
 use crate::message::{REQUEST_SOURCE, Request, Response};
 use crate::range_locks::{ABORT_AFTER, CHECK_INTERVAL, OnBlocking};
 use crate::regions::{RegionCache, Route};

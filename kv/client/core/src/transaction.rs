@@ -14,7 +14,7 @@ use skerry_proto::types::Ts;
 
 use crate::backoff::Backoff;
 use crate::batch::sorted_keys;
-use crate::client::Client;
+use crate::client::{Client, ClientExt as _};
 use crate::commit::{BufferEntry, Committer, LockOwner};
 use crate::error::{Error, Result};
 use crate::keys::KeyCodec;
@@ -98,17 +98,6 @@ impl Transaction {
             locked?;
         }
         Ok(self.buffer[&key].value.clone().map(Vec::from))
-    }
-
-    /// Like [`Transaction::get`], but the commit fails if another transaction has written the key since this one began,
-    /// even if this one writes only other keys.
-    #[doc(hidden)]
-    pub async fn get_and_watch(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        let value = self.get(key).await?;
-        let read =
-            || BufferEntry { value: value.clone().map(Bytes::from), ..BufferEntry::default() };
-        self.buffer.entry(self.owner.client.txn_codec().to_wire(key)).or_insert_with(read);
-        Ok(value)
     }
 
     /// Returns at most `limit` pairs from `start` up to but not including `end`. An empty `end` is no end.
@@ -328,6 +317,24 @@ impl Transaction {
         let start_ts = self.owner.start_ts.get();
         let for_update_ts = Ts::MAX.get();
         async move { drop(client.pessimistic_rollback(&keys, start_ts, for_update_ts).await) }
+    }
+}
+
+/// The reads of conditional transactions over HTTP. Only for Skerry's own crates.
+#[allow(async_fn_in_trait, reason = "no caller is generic over this trait")]
+pub trait TransactionExt {
+    /// Like [`Transaction::get`], but the commit fails if another transaction has written the key since this one began,
+    /// even if this one writes only other keys.
+    async fn get_and_watch(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>>;
+}
+
+impl TransactionExt for Transaction {
+    async fn get_and_watch(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        let value = self.get(key).await?;
+        let read =
+            || BufferEntry { value: value.clone().map(Bytes::from), ..BufferEntry::default() };
+        self.buffer.entry(self.owner.client.txn_codec().to_wire(key)).or_insert_with(read);
+        Ok(value)
     }
 }
 

@@ -13,8 +13,9 @@ use ring::digest::{SHA256, digest};
 use serde::Serialize;
 use skerry_base::hex::to_hex;
 use skerry_base::key_scope::KeyScope;
-use skerry_client::keys::KeyCodec;
 use skerry_client::{Client, Pair, Scan, Swapped, Transaction};
+use skerry_client_core::ClientExt as _;
+use skerry_client_core::keys::KeyCodec;
 use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
 use skerry_storage::storage::account::PAIR_BYTES;
 

@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value};
 use skerry_client::Transaction;
+use skerry_client_core::TransactionExt as _;
 
 use super::reply::{JsonBytes, Refusal, Reply, Result, quote_truncated};
 

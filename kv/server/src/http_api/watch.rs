@@ -14,6 +14,7 @@ use futures_util::StreamExt as _;
 use serde::Serialize;
 use serde_json::json;
 use skerry_client::{Client, Error, Start, WatchOptions};
+use skerry_client_core::{ClientExt as _, WatchExt as _};
 use skerry_net::Peer;
 use skerry_net::access_table::Access;
 use skerry_net::admission::{AdmittedCall, Budget, Reservation};

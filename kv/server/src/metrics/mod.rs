@@ -20,7 +20,7 @@ pub use skerry_base::metrics::process::{
     thread_cpu_seconds, written_bytes,
 };
 use skerry_base::metrics::{process, render};
-use skerry_client::grpc::scheduler_client::CallOutcome;
+use skerry_client_core::grpc::scheduler_client::CallOutcome;
 use skerry_proto::kvrpcpb::KeyError;
 
 mod hot_keys;

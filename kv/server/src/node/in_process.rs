@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use skerry_base::runtime::Runtime;
 use skerry_base::time::{Clock, SystemClock};
-use skerry_client::blocking::{block_on, runtime};
-use skerry_client::message::{Request, Response};
-use skerry_client::transport::BoxFuture;
-use skerry_client::{Client, Error, ErrorDetails, ErrorKind, Result, Transport};
+use skerry_client::{Client, Error, ErrorDetails, ErrorKind, Result};
+use skerry_client_core::blocking::{block_on, runtime};
+use skerry_client_core::message::{Request, Response};
+use skerry_client_core::transport::BoxFuture;
+use skerry_client_core::{ClientExt as _, Transport};
 use skerry_net::TokioRuntime;
 use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::metapb::{Peer, Region};

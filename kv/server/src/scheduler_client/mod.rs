@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use skerry_base::backoff::Backoff;
 use skerry_base::time::entropy;
-pub use skerry_client::grpc::scheduler_client::{
+pub use skerry_client_core::grpc::scheduler_client::{
     Fence, SchedulerClient, SchedulerError, SchedulerResult,
 };
 use skerry_proto::grpc::STORE_HEADER;

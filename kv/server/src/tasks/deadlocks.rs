@@ -12,8 +12,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skerry_client::grpc::describe_status;
-use skerry_net::TokioRuntime;
+use skerry_client_core::grpc::describe_status;
+use skerry_net::{DialerExt as _, TokioRuntime};
 use skerry_proto::deadlock::DeadlockRequest;
 use skerry_proto::deadlock::deadlock_client::DeadlockClient;
 use skerry_storage::txn::deadlock_reporter::{DeadlockReporter, DetectorTransport, ReportedWaits};

@@ -187,7 +187,8 @@ mod tests {
     //! Tests how long a store may rely on a safe point it received.
 
     use skerry_client::Client;
-    use skerry_client::grpc::{GrpcOptions, GrpcTransport};
+    use skerry_client_core::ClientExt as _;
+    use skerry_client_core::grpc::{GrpcOptions, GrpcTransport};
     use skerry_proto::types::Ts;
     use skerry_raftstore::engine::memory::MemoryEngine;
     use skerry_storage::raw::{RawLimits, RawStore};

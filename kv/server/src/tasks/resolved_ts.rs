@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skerry_base::backoff::Backoff;
-use skerry_client::grpc::{GrpcTransport, describe_status};
+use skerry_client_core::grpc::{GrpcTransport, describe_status};
 use skerry_proto::kvrpcpb::CheckLeaderRequest;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_storage::txn::resolved::ResolvedTs;

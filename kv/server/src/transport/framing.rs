@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use prost::Message as _;
-use skerry_net::{ClientConnection, Dialer};
+use skerry_net::{ClientConnection, Dialer, DialerExt as _};
 use skerry_proto::tikvpb::BatchRaftMessage;
 use tokio::io::{
     AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader,

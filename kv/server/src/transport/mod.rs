@@ -22,8 +22,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use skerry_client::grpc::describe_status;
-use skerry_net::Dialer;
+use skerry_client_core::grpc::describe_status;
+use skerry_net::{Dialer, DialerExt as _};
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::{PeerId, RegionId, StoreId};

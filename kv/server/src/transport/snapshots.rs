@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skerry_client::grpc::describe_status;
+use skerry_client_core::grpc::describe_status;
 use skerry_proto::raft_serverpb::{Done, RaftMessage, SnapshotChunk};
 use skerry_proto::types::{PeerId, RegionId, StoreId};
 use skerry_raftstore::snapshot::{self, Activity, SnapshotReader, SnapshotWriter};

@@ -4,8 +4,8 @@
 use std::thread;
 
 use bytes::Bytes;
-use skerry_client::Transport;
-use skerry_client::message::{Request, Response};
+use skerry_client_core::Transport;
+use skerry_client_core::message::{Request, Response};
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;

@@ -22,7 +22,7 @@ enum Bug {
     Scheduler(skerry_scheduler::planted::Planted),
     Executor(skerry_storage::planted::Planted),
     Backup(skerry_backup::planted::Planted),
-    Client(skerry_client::planted::Planted),
+    Client(skerry_client_core::planted::Planted),
     Etcd(skerry_etcd::planted::Planted),
 }
 
@@ -186,7 +186,7 @@ fn bugs_planted_in_backups_are_found() {
 #[test]
 #[ignore = "nightly"]
 fn bugs_planted_in_watches_are_found() {
-    use skerry_client::planted::Planted::*;
+    use skerry_client_core::planted::Planted::*;
     use skerry_raftstore::planted::Planted::*;
     use skerry_storage::planted::Planted::*;
     find_all(&[

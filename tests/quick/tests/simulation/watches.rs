@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use skerry_client::{Client, Event, Watch, WatchOptions};
+use skerry_client_core::ClientExt as _;
 use skerry_sim::lab::{self, Lab, Setup};
 use skerry_sim::trace::SECOND;
 

@@ -13,6 +13,7 @@ use skerry_backup::manifest::{ClusterMetadata, KeyspaceSettings};
 use skerry_backup::{Error, Repository, Result};
 use skerry_base::time::Clock;
 use skerry_client::Client;
+use skerry_client_core::ClientExt as _;
 use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportRequest, ExportResponse, Load};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::keyspacepb::KeyspaceState;

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skerry_client::keys::KeyCodec;
+use skerry_client_core::keys::KeyCodec;
 use skerry_raftstore::engine::View;
 use skerry_storage::mvcc::{Key, Mvcc, MvccReader};
 

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use skerry_base::runtime::Runtime;
 use skerry_base::time::Clock as _;
-use skerry_client::message::{Request, Response};
-use skerry_client::transport::BoxFuture;
-use skerry_client::{Error, Result, Transport};
+use skerry_client::{Error, Result};
+use skerry_client_core::Transport;
+use skerry_client_core::message::{Request, Response};
+use skerry_client_core::transport::BoxFuture;
 use skerry_proto::gcpb::{CheckTimelineRequest, CheckTimelineResponse};
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};

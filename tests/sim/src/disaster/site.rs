@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use skerry_client::keys::KeyCodec;
+use skerry_client_core::keys::KeyCodec;
 use skerry_proto::codec::{KeyMode, encode_bytes};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::{self, Peer, Region, RegionEpoch, StoreLabel};

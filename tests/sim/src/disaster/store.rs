@@ -8,7 +8,7 @@ use futures_util::future::{BoxFuture, LocalBoxFuture, join3};
 use parking_lot::Mutex;
 use skerry_base::runtime::Runtime;
 use skerry_base::time::Clock as _;
-use skerry_client::grpc::scheduler_client::Fence;
+use skerry_client_core::grpc::scheduler_client::Fence;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::region::KeyBounds;

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use skerry_backup::Repository;
 use skerry_base::random::Rng;
 use skerry_client::{Error, Options, Result, Scan, Transaction};
+use skerry_client_core::ClientExt as _;
 use skerry_proto::kvrpcpb::BatchRollbackRequest;
 use skerry_proto::types::Ts;
 use skerry_scheduler::state::backup::BackupStatus;

@@ -9,7 +9,7 @@
 
 use bytes::Bytes;
 use skerry_base::time::splitmix64;
-use skerry_client::message::Response;
+use skerry_client_core::message::Response;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::kvrpcpb::{

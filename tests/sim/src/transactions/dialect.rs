@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use skerry_base::random::Rng;
-use skerry_client::message::{Request, Response};
+use skerry_client_core::message::{Request, Response};
 use skerry_proto::kvrpcpb::prewrite_request::{ForUpdateTsConstraint, PessimisticAction};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;

@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use skerry_client::message::{Request, Response};
-use skerry_client::transport::BoxFuture;
+use skerry_client_core::message::{Request, Response};
+use skerry_client_core::transport::BoxFuture;
 use skerry_proto::gcpb::ReportResponse;
 use skerry_proto::kvrpcpb::{
     CheckSecondaryLocksRequest, CheckSecondaryLocksResponse, CheckTxnStatusRequest,

@@ -10,7 +10,7 @@
 use bytes::Bytes;
 use skerry_base::key_scope::KeyScopes;
 use skerry_base::random::Rng;
-use skerry_client::message::{Request, Response};
+use skerry_client_core::message::{Request, Response};
 use skerry_net::{LimitedClient, Peer, SecurityConfig};
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;

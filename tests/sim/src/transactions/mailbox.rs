@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use skerry_client::Result;
-use skerry_client::message::Response;
+use skerry_client_core::message::Response;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::Ts;

@@ -37,6 +37,7 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use skerry_base::random::Rng;
+use skerry_client_core::ClientExt as _;
 use skerry_proto::gcpb::{RangeDeletion, ReportResponse};
 use skerry_proto::kvrpcpb;
 use skerry_proto::metapb::Peer;

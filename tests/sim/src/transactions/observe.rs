@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use skerry_client::message::{Request, Response};
+use skerry_client_core::message::{Request, Response};
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use skerry_client::message::Response;
+use skerry_client_core::message::Response;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::RawPutRequest;
 

@@ -29,7 +29,7 @@ use futures_util::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
 use skerry_base::runtime::Runtime;
 use skerry_base::time::Clock;
-use skerry_client::message::{Request, Response};
+use skerry_client_core::message::{Request, Response};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::kvrpcpb::{self, BatchGetRequest, FlushRequest, FlushResponse, PrewriteResponse};
 use skerry_proto::metapb::{Peer, Region};

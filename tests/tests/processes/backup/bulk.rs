@@ -1,6 +1,6 @@
 //! Restores and imports of some size: they split, ingest and resume. And stores that move the files themselves.
 
-use skerry_client::grpc::SchedulerClient;
+use skerry_client_core::grpc::SchedulerClient;
 use skerry_proto::codec::decode_bytes;
 use skerry_tests::client::{self, http};
 use skerry_tests::s3::{BUCKET, FakeS3};

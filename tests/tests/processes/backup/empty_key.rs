@@ -1,6 +1,6 @@
 //! The empty key goes wherever other keys go, although "empty" often means "none".
 
-use skerry_client::grpc::SchedulerClient;
+use skerry_client_core::grpc::SchedulerClient;
 use skerry_proto::codec::EMPTY_KEY;
 use skerry_tests::wait::until_async;
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_client::{Event, Ts, WatchOptions};
+use skerry_client_core::WatchOptionsExt as _;
 use skerry_proto::backuppb::Space;
 use skerry_proto::kvrpcpb::{ApiVersion, Mutation, PrewriteRequest};
 use skerry_tests::client::{RegionLeader, http, split_at_keys};

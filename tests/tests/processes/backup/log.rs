@@ -1,6 +1,7 @@
 //! Continuous backups and standbys.
 
 use skerry_client::{Event, Start, WatchOptions};
+use skerry_client_core::ClientExt as _;
 use skerry_proto::etcdserverpb::lease_client::LeaseClient;
 use skerry_proto::etcdserverpb::*;
 use skerry_tests::client::http_with_body;

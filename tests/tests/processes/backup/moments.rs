@@ -1,5 +1,6 @@
 //! What a restore brings back: a chosen moment, a range, a keyspace, expiry times and timestamps.
 
+use skerry_client_core::BackupExt as _;
 use skerry_proto::kvrpcpb::{ApiVersion, DeleteRangeRequest};
 use skerry_proto::types::Ts;
 use skerry_tests::client::{self, RegionLeader};

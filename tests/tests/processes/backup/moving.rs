@@ -1,5 +1,6 @@
 //! Moving in from a running cluster, and out and in again through a plain file.
 
+use skerry_client_core::BackupExt as _;
 use skerry_tests::client::http_with_body;
 use skerry_tests::wait::until;
 

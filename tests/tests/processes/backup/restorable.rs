@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use serde_json::Value;
+use skerry_client_core::BackupExt as _;
 use skerry_tests::client::{self, http, http_with_body};
 use skerry_tests::process::{TestEnv, ctl};
 use skerry_tests::wait::until;

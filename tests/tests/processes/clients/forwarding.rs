@@ -3,8 +3,9 @@
 use std::process::Command;
 
 use serde_json::Value;
-use skerry_client::grpc::{GrpcOptions, GrpcTransport, SchedulerClient};
-use skerry_client::{Error, Transport as _};
+use skerry_client::Error;
+use skerry_client_core::Transport as _;
+use skerry_client_core::grpc::{GrpcOptions, GrpcTransport, SchedulerClient};
 use skerry_proto::kvrpcpb::RawGetRequest;
 use skerry_tests::client::http;
 use skerry_tests::process::{Process, TestEnv, ctl};

@@ -1,8 +1,8 @@
 //! Where `raw-boundaries` allows it, raw keys with a long prefix are split, beside the keys of a transactional client.
 
 use futures_util::TryStreamExt as _;
-use skerry_client::grpc::SchedulerClient;
 use skerry_client::{Client, Scan};
+use skerry_client_core::grpc::SchedulerClient;
 use skerry_proto::codec::is_decodable;
 use skerry_tests::process::ctl;
 

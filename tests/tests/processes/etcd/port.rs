@@ -201,7 +201,7 @@ fn a_tenant_that_does_not_read_or_opens_many_streams_takes_only_its_share() {
         let mut kv = kv_client::KvClient::new(slow.clone());
         unread.spawn_on(
             async move { kv.range(all_keys_request()).await },
-            skerry_client::blocking::runtime(),
+            skerry_client_core::blocking::runtime(),
         );
     }
     let refusal = until("its share is used up", || unread.try_join_next());

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::Value;
 use skerry_client::Dialer;
-use skerry_client::grpc::SchedulerClient;
+use skerry_client_core::grpc::SchedulerClient;
 use skerry_proto::etcdserverpb::lease_client::LeaseClient;
 use skerry_proto::etcdserverpb::*;
 use skerry_tests::client::http;

@@ -1,6 +1,6 @@
 //! An etcd client uses its default port, which is the scheduler's.
 
-use skerry_client::blocking::block_on;
+use skerry_client_core::blocking::block_on;
 use skerry_proto::etcdserverpb::DeleteRangeRequest;
 use skerry_tests::etcd::{EtcdTestClient, all_keys_request};
 

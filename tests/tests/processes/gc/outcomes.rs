@@ -1,6 +1,6 @@
 //! Clients that get the outcome of a transaction wrong, as TiKV's Rust clients can. The stores must not believe them.
 
-use skerry_client::message::REQUEST_SOURCE;
+use skerry_client_core::message::REQUEST_SOURCE;
 use skerry_proto::kvrpcpb::{
     BatchRollbackRequest, CleanupRequest, CleanupResponse, ResolveLockRequest,
 };

@@ -6,6 +6,7 @@ mod failures;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use skerry_client::{Client, KeyspaceId};
+use skerry_client_core::ClientExt as _;
 use skerry_tests::client::{http_with_body, split_at_keys};
 use skerry_tests::http::{HttpConnection, percent_encode};
 use skerry_tests::process::{Process, TestEnv};

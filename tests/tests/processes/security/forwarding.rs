@@ -1,7 +1,7 @@
 //! The rules for calls that one store forwards to another.
 
 use futures_util::{StreamExt as _, stream};
-use skerry_client::grpc::SchedulerClient;
+use skerry_client_core::grpc::SchedulerClient;
 use skerry_net::CALLER_HEADER;
 use skerry_net::authority::CertSubject;
 use skerry_proto::kvrpcpb::*;

@@ -22,10 +22,10 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use skerry_client::grpc::endpoint;
 use skerry_client::{Client, Options};
-use skerry_net::Dialer;
+use skerry_client_core::grpc::endpoint;
 use skerry_net::authority::{Authority, CertDirectory};
+use skerry_net::{Dialer, DialerExt as _};
 use skerry_tests::process::{Launcher, ProcessOutput, TestEnv};
 use skerry_tests::wait::{WAIT_TIMEOUT, until_async};
 use skerry_tests::workload::{KeyPattern, RequestMode, Workload};

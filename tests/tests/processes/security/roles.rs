@@ -1,8 +1,8 @@
 //! What each role may do, also inside a stream and through a follower; limited clients; the audit log.
 
 use futures_util::TryStreamExt;
-use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_client::{Error, Scan};
+use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd;
 use skerry_proto::tikvpb::tikv_client::TikvClient;

@@ -9,8 +9,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use serde_json::Value;
-use skerry_client::blocking::{Client, Watch, block_on};
+use skerry_client::blocking::{Client, Watch};
 use skerry_client::{Change, Error, Event, Options, Scan, Start, WatchOptions};
+use skerry_client_core::blocking::block_on;
 use skerry_tests::process::{Process, TestEnv, ctl};
 use skerry_tests::wait::{Stopwatch, WAIT_TIMEOUT, until};
 

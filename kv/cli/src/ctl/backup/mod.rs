@@ -21,6 +21,7 @@ use skerry_backup::verify::verify;
 use skerry_backup::{Manifest, Repository};
 use skerry_base::size::format_size;
 use skerry_base::time::{Clock, SystemClock};
+use skerry_client_core::ClientExt as _;
 use skerry_scheduler::cluster::backups::BackupChange;
 use skerry_scheduler::state::backup::BackupSchedule;
 

@@ -12,6 +12,7 @@ use skerry_backup::restore::{
 use skerry_backup::standby::FollowOptions;
 use skerry_backup::text::{format_ts, ts_before};
 use skerry_base::time::{Clock, SystemClock};
+use skerry_client_core::ClientExt as _;
 use skerry_proto::types::Ts;
 
 use super::location::{LocationFlags, with_job_stats};

@@ -7,6 +7,7 @@ use serde_json::json;
 use skerry_admin::{AdminClient, open_location};
 use skerry_backup::standby::{self, FollowEvent, FollowOptions, PromoteOptions};
 use skerry_backup::text::format_ts;
+use skerry_client_core::ClientExt as _;
 
 use crate::ctl::output::{CommandOutput, output_from_json};
 use crate::ctl::progress_display::with_progress;

@@ -10,7 +10,7 @@ use humantime::{format_duration, parse_duration};
 use serde_json::json;
 use skerry_base::config::ByteSize;
 use skerry_base::size::format_size;
-use skerry_client::grpc::SchedulerClient;
+use skerry_client_core::grpc::SchedulerClient;
 use skerry_net::authority::CertDirectory;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::pdpb;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use skerry_base::runtime::Runtime;
 use skerry_net::pool::{ConnectionPool, Pooled};
-use skerry_net::{CALLER_HEADER, Dialer, TokioRuntime};
+use skerry_net::{CALLER_HEADER, Dialer, DialerExt as _, TokioRuntime};
 use skerry_proto::VERSION_LABEL;
 use skerry_proto::codec::{KeyMode, keyspace_bounds};
 use skerry_proto::gcpb::CheckTimelineResponse;
@@ -26,7 +26,7 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use self::commands::BatchCommandsProtocol;
 use self::stream::SharedStream;
 use self::timestamps::TsoProtocol;
-use crate::client::Client;
+use crate::client::{Client, ClientExt as _};
 use crate::error::{Error, ErrorDetails, ErrorKind, Result};
 use crate::message::{Request, Response};
 use crate::transport::{BoxFuture, Transport};
@@ -70,10 +70,20 @@ impl Client {
         let scheduler = SchedulerClient::connect_with(&addresses, dialer).await?;
         Client::from_scheduler(Arc::new(scheduler), GrpcOptions::STREAM).await
     }
+}
 
+/// Connects a [`Client`] through an existing scheduler client. Only for Skerry's own crates.
+#[allow(async_fn_in_trait, reason = "no caller is generic over this trait")]
+pub trait GrpcExt {
     /// Connects to the cluster of `scheduler`. If it has API V2, the client works in the keyspace `DEFAULT`.
-    #[doc(hidden)]
-    pub async fn from_scheduler(
+    async fn from_scheduler(
+        scheduler: Arc<SchedulerClient>,
+        options: GrpcOptions,
+    ) -> Result<Client>;
+}
+
+impl GrpcExt for Client {
+    async fn from_scheduler(
         scheduler: Arc<SchedulerClient>,
         options: GrpcOptions,
     ) -> Result<Client> {

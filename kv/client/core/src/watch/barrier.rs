@@ -5,7 +5,7 @@ use std::time::Duration;
 use skerry_proto::types::Ts;
 
 use crate::backoff::Backoff;
-use crate::client::Client;
+use crate::client::{Client, ClientExt as _};
 use crate::error::{Error, Result};
 
 /// Each report is a synced write of the scheduler.

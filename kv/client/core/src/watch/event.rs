@@ -103,15 +103,21 @@ impl WatchOptions {
     pub fn is_raw(&self) -> bool {
         self.space != Space::Transactional
     }
+}
 
+/// The watch options of backups. Only for Skerry's own crates.
+pub trait WatchOptionsExt {
     /// For backups: watches `space` across keyspaces, with keys as requests carry them, and reads twice a second.
     ///
     /// Commits are not held back. They come in parts, in any order, perhaps twice, and perhaps before a range deletion
     /// or a reload with a lower timestamp. Checkpoints mean what they always do.
     ///
     /// It aborts transactions, and delays range deletions, that hold its checkpoint back for too long.
-    #[doc(hidden)]
-    pub fn bulk(self, space: Space) -> WatchOptions {
+    fn bulk(self, space: Space) -> WatchOptions;
+}
+
+impl WatchOptionsExt for WatchOptions {
+    fn bulk(self, space: Space) -> WatchOptions {
         WatchOptions { space, is_bulk: true, ..self }
     }
 }

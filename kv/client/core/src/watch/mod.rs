@@ -30,14 +30,14 @@ use skerry_proto::watchpb::log_request::Read;
 use skerry_proto::watchpb::{Cursor, PageRequest, PageResponse, RegionsResponse, Token};
 
 use self::barrier::WatchBarrier;
-pub use self::event::{Change, Event, Start, WatchOptions};
+pub use self::event::{Change, Event, Start, WatchOptions, WatchOptionsExt};
 use self::history::{TimelinePoint, TimelineTracker};
 use self::requests::{InFlightRequests, Reply, RequestSlot};
 use self::sorter::EventSorter;
 use self::spans::{Span, Spans};
 use self::subject::WatchSubject;
 use crate::backoff::Backoff;
-use crate::client::Client;
+use crate::client::{Client, ClientExt as _};
 use crate::error::{Error, Result};
 use crate::planted::planted;
 
@@ -156,16 +156,6 @@ impl Watch {
         Box::pin(stream::try_unfold(self, |mut watch| async move {
             Ok(Some((watch.next().await?, watch)))
         }))
-    }
-
-    /// Has `reserve` called after each response, with the bytes that the watch holds for changes and for regions.
-    /// After an error the watch tries to hold less, and ends if it cannot.
-    #[doc(hidden)]
-    pub fn set_memory_callback(
-        &mut self,
-        reserve: impl FnMut(usize, usize) -> Result<()> + Send + Sync + 'static,
-    ) {
-        self.reserve = Box::new(reserve);
     }
 
     /// Returns the text from which [`Start::Token`] goes on after the last event. There is one after every checkpoint,
@@ -617,5 +607,24 @@ impl Watch {
             (rest.resume_ts, cursor.end) = (resume_ts, rest.end.clone());
         }
         self.sorter.mark_unverified(Some(cursor));
+    }
+}
+
+/// Accounts for the memory of a [`Watch`]. Only for Skerry's own crates.
+pub trait WatchExt {
+    /// Has `reserve` called after each response, with the bytes that the watch holds for changes and for regions.
+    /// After an error the watch tries to hold less, and ends if it cannot.
+    fn set_memory_callback(
+        &mut self,
+        reserve: impl FnMut(usize, usize) -> Result<()> + Send + Sync + 'static,
+    );
+}
+
+impl WatchExt for Watch {
+    fn set_memory_callback(
+        &mut self,
+        reserve: impl FnMut(usize, usize) -> Result<()> + Send + Sync + 'static,
+    ) {
+        self.reserve = Box::new(reserve);
     }
 }

@@ -193,7 +193,7 @@ impl Reporter {
         &self,
         replica: &OrphanedPeer,
         stores: &[metapb::Store],
-    ) -> skerry_client::grpc::scheduler_client::SchedulerResult<Option<RaftMessage>> {
+    ) -> skerry_client_core::grpc::scheduler_client::SchedulerResult<Option<RaftMessage>> {
         Ok(match self.scheduler.region_by_id(replica.region_id.get()).await?.region {
             Some(region) => {
                 replica.tombstone_if_removed(&region).filter(|_| has_live_majority(&region, stores))

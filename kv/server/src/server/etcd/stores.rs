@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skerry_base::time::{Clock as _, SystemClock};
-use skerry_client::grpc::endpoint;
+use skerry_client_core::grpc::endpoint;
+use skerry_net::DialerExt as _;
 use skerry_net::pool::ConnectionPool;
 use skerry_proto::etcdpb::etcd_client::EtcdClient;
 use skerry_proto::metapb::Store;

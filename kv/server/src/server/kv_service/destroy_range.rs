@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use skerry_base::time::{SystemClock, now_seconds};
 use skerry_client::{Client, Options};
+use skerry_client_core::DeleteRangeExt as _;
 use skerry_proto::kvrpcpb::{UnsafeDestroyRangeRequest, UnsafeDestroyRangeResponse};
 use skerry_proto::metapb::Region;
 use skerry_proto::region::KeyBounds;

@@ -6,8 +6,9 @@ use std::pin::pin;
 
 use bytes::Bytes;
 use futures_util::future::{Either, select};
-use skerry_client::message::Response;
 use skerry_client::{Change, Error, Event, Start, Watch, WatchOptions};
+use skerry_client_core::WatchOptionsExt as _;
+use skerry_client_core::message::Response;
 use skerry_proto::backuppb::Space;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::BatchGetRequest;

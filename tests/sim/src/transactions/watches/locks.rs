@@ -2,7 +2,7 @@
 //!
 //! They send each request once, and write [`deletions::value`].
 
-use skerry_client::message::Response;
+use skerry_client_core::message::Response;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::{BatchRollbackRequest, CommitRequest, Mutation, PrewriteRequest};
 use skerry_proto::types::Ts;

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use skerry_client::Event;
-use skerry_client::message::{Request, Response};
+use skerry_client_core::message::{Request, Response};
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::metapb::Region;

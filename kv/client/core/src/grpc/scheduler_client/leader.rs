@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::select_ok;
+use skerry_net::DialerExt as _;
 use skerry_proto::pdpb::pd_client::PdClient;
 use skerry_proto::pdpb::{GetMembersRequest, Member};
 use tokio::time::{sleep, timeout};

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, TryFutureExt as _};
 use parking_lot::RwLock;
-use skerry_net::Dialer;
+use skerry_net::{Dialer, DialerExt as _};
 use skerry_proto::etcdpb::tenants_client::TenantsClient;
 use skerry_proto::gcpb::gc_client::GcClient;
 use skerry_proto::health::HealthCheckRequest;

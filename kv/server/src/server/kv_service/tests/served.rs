@@ -217,7 +217,7 @@ async fn without_a_scheduler_calls_are_forwarded_to_the_stores_that_raft_knows()
 async fn a_bulk_loader_is_told_what_to_use_instead() {
     let served = serve(World::new().service.clone(), ServerConfig::default()).await;
     let channel =
-        skerry_client::grpc::endpoint(&served.address).expect("an address").connect_lazy();
+        skerry_client_core::grpc::endpoint(&served.address).expect("an address").connect_lazy();
     let request = hyper::Request::post("/import_sstpb.ImportSST/RawWrite").body(Default::default());
     let response = tower::ServiceExt::oneshot(channel, request.expect("a request")).await;
     let status =

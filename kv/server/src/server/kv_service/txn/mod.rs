@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
-use skerry_client::message::REQUEST_SOURCE;
+use skerry_client_core::message::REQUEST_SOURCE;
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
