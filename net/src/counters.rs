@@ -1,13 +1,16 @@
 //! Counts and logs refusals and reloads, and lists them for `/metrics`.
 
 use std::collections::BTreeMap;
-use std::fmt::{Display, Write as _};
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
+#[cfg(feature = "server")]
+use skerry_base::metrics::{MetricSample, render};
 
 use crate::now_s;
+#[cfg(feature = "server")]
 use crate::validity::ChainValidity;
 
 /// Each reason is logged at most once in this time, so that strangers cannot fill the log.
@@ -46,14 +49,6 @@ const LABELS: [&str; RefusalReason::Path as usize + 1] = [
     "plain", "no-certificate", "authority", "expired", "not-yet-valid", "usage", "revoked", "name", "protocol",
     "timeout", "slow-reader", "backlog", "http2", "streams", "too-many", "role", "keys", "path",
 ];
-
-/// One value of `/metrics`. Readings with the same name are adjacent.
-pub(crate) struct Reading {
-    name: &'static str,
-    help: &'static str,
-    pub(crate) label: (&'static str, &'static str),
-    pub(crate) value: u64,
-}
 
 /// An event for a server's log. Clients have no log, and link no logging library.
 pub(crate) enum SecurityEvent<'a> {
@@ -141,12 +136,14 @@ impl SecurityCounters {
         }
     }
 
-    /// `open` has the numbers of plain connections and of those with TLS.
-    pub(crate) fn readings(&self, open: [u64; 2], validity: Option<ChainValidity>) -> Vec<Reading> {
-        let mut readings = Vec::new();
+    /// Returns the text for `/metrics`. `open` has the numbers of plain connections and of those with TLS.
+    #[cfg(feature = "server")]
+    pub(crate) fn metrics(&self, open: [u64; 2], validity: Option<ChainValidity>) -> String {
+        let mut samples = Vec::new();
         let mut add = |name, help, label, values: &[(&'static str, u64)]| {
-            let reading = |&(of, value)| Reading { name, help, label: (label, of), value };
-            readings.extend(values.iter().map(reading));
+            for &(label_value, value) in values {
+                samples.push(MetricSample::new(name, help, value).with_label(label, label_value));
+            }
         };
         let help = "Connections that this process has accepted and that are open.";
         add("skerry_connections", help, "kind", &[("plain", open[0]), ("tls", open[1])]);
@@ -168,7 +165,7 @@ impl SecurityCounters {
             let results = [("ok", ok), ("failed", failed)];
             add("skerry_certificate_reloads_total", help, "result", &results);
         }
-        readings
+        render(Vec::new(), &samples)
     }
 }
 
@@ -178,15 +175,10 @@ fn should_log(logged_at_s: &AtomicU64) -> bool {
     logged_at_s.swap(period, Relaxed) != period
 }
 
-pub(crate) fn render(readings: &[Reading]) -> String {
-    let mut text = String::new();
-    for family in readings.chunk_by(|one, other| one.name == other.name) {
-        let Reading { name, help, .. } = family[0];
-        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
-        for Reading { label: (label, of), value, .. } in family {
-            let _ = writeln!(text, "{name}{{{label}=\"{of}\"}} {value}");
-        }
-    }
-    text
+/// Returns the first value in the text of `metrics` whose label has the value `label_value`.
+#[cfg(test)]
+pub(crate) fn metric_value(metrics: &str, label_value: &str) -> u64 {
+    let (_, rest) =
+        metrics.split_once(&format!("=\"{label_value}\"}} ")).expect("the metric exists");
+    rest.lines().next().and_then(|value| value.parse().ok()).expect("its value is an integer")
 }

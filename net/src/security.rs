@@ -8,7 +8,7 @@ use slog::{Discard, Logger, error, info, o, warn};
 
 use crate::Result;
 use crate::config::{SecurityConfig, TlsMode};
-use crate::counters::{self, Reading, SecurityCounters, SecurityEvent};
+use crate::counters::{SecurityCounters, SecurityEvent};
 use crate::credentials::Credentials;
 use crate::dial::Dialer;
 use crate::limits::ConnectionLimiter;
@@ -101,17 +101,13 @@ impl Security {
         )
     }
 
-    pub(crate) fn readings(&self) -> Vec<Reading> {
+    /// Returns the connections, refusals and certificates of the process, as text for `/metrics`.
+    pub fn metrics(&self) -> String {
         let trust = self.0.credentials.as_ref().map(|credentials| credentials.current());
         let validity = trust.and_then(|trust| trust.validity());
         let etcd = self.0.etcd_limiter.open_counts();
         let others = self.0.limiter.open_counts();
-        self.0.counters.readings([0, 1].map(|kind| etcd[kind] + others[kind]), validity)
-    }
-
-    /// Returns the connections, refusals and certificates of the process, as text for `/metrics`.
-    pub fn metrics(&self) -> String {
-        counters::render(&self.readings())
+        self.0.counters.metrics([0, 1].map(|kind| etcd[kind] + others[kind]), validity)
     }
 }
 

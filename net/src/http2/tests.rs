@@ -157,8 +157,7 @@ impl Client {
     }
 
     fn refusals(&self, reason: &str) -> u64 {
-        let readings = self.peer.0.counters.readings([0, 0], None);
-        readings.iter().find(|reading| reading.label.1 == reason).unwrap().value
+        crate::counters::metric_value(&self.peer.0.counters.metrics([0, 0], None), reason)
     }
 }
 

@@ -98,7 +98,7 @@ impl Port {
 }
 
 fn reading(security: &Security, label: &str) -> u64 {
-    security.readings().iter().find(|reading| reading.label.1 == label).unwrap().value
+    crate::counters::metric_value(&security.metrics(), label)
 }
 
 fn reload(security: &Security) {
