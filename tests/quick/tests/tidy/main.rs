@@ -7,6 +7,7 @@ mod documents;
 mod invariants;
 mod layers;
 mod scripts;
+mod style;
 mod tiers;
 
 use std::collections::BTreeSet;
@@ -14,9 +15,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Lines of a file, without its tests, beyond which a second concept must be hiding in it.
+/// The most lines of code in a file, not counting its tests. A longer file probably holds two concepts.
 const FILE_LINES_MAX: usize = 700;
-/// Lines of a function that still fit on a screen.
+/// The most lines of code in a function.
 const FUNCTION_LINES_MAX: usize = 70;
 /// Columns of a line of code (rustfmt keeps code below; this catches comments and strings).
 const COLUMNS_MAX: usize = 120;
@@ -133,11 +134,16 @@ fn every_file_says_what_it_is() {
     );
 }
 
+/// Counts the lines that are neither blank nor comments, so that no limit discourages either.
+fn count_code_lines<'a>(lines: impl Iterator<Item = &'a str>) -> usize {
+    lines.map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("//")).count()
+}
+
 #[test]
 fn files_hold_one_concept() {
     let mut broken = Vec::new();
     for file in rust_files() {
-        let lines = file.code().lines().count();
+        let lines = count_code_lines(file.code().lines());
         if lines > FILE_LINES_MAX {
             broken.push(format!("{} has {lines} lines", file.path));
         }
@@ -153,6 +159,11 @@ fn functions_fit_on_a_screen() {
     let mut broken = Vec::new();
     for file in rust_files() {
         for (line, name, length) in functions(&file.text) {
+            if length <= FUNCTION_LINES_MAX {
+                continue;
+            }
+
+            let length = count_code_lines(file.text.lines().skip(line - 1).take(length));
             if length > FUNCTION_LINES_MAX {
                 broken.push(format!("{}:{line} {name} has {length} lines", file.path));
             }
@@ -423,6 +434,7 @@ fn the_rules_themselves_can_fail() {
     assert!(SourceFile { path: "kv/src/a.rs".to_string(), text }.code().contains("checked"));
     let long = format!("fn scenario() {{\n{}}}\n", "    work();\n".repeat(FUNCTION_LINES_MAX));
     assert_eq!(functions(&long), vec![(1, "scenario".to_string(), FUNCTION_LINES_MAX + 2)]);
+    assert_eq!(count_code_lines(["work();", "", "  // Why."].into_iter()), 1);
     assert_eq!(function_name("    pub(crate) async fn go<T>("), Some("go"));
     assert_eq!(function_name("    // a comment about fn go("), None);
 }
