@@ -34,8 +34,8 @@ pub enum InvalidChange {
     NoPeer,
     #[error("{0} has another replica of the region")]
     StoreHasReplica(StoreId),
-    #[error("{0} is not there")]
+    #[error("{0} is not a member of the region")]
     PeerNotFound(Peer),
-    #[error("{0} is that already")]
+    #[error("{0} already has that role")]
     RoleUnchanged(Peer),
 }

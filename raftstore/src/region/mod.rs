@@ -24,20 +24,20 @@ pub(crate) mod state;
 
 /// Whether a region is in a joint configuration.
 pub fn is_joint(region: &metapb::Region) -> bool {
-    let is_between = |peer: &metapb::Peer| {
+    let has_joint_role = |peer: &metapb::Peer| {
         matches!(peer.role(), PeerRole::IncomingVoter | PeerRole::DemotingVoter)
     };
-    region.peers.iter().any(is_between)
+    region.peers.iter().any(has_joint_role)
 }
 
-/// Whether `region` has keys, and one replica: a voter on this store.
+/// Whether `region` has valid ids, a non-empty range, and exactly one replica, which is a voter on `store_id`.
 pub fn has_sole_voter_on(region: &metapb::Region, store_id: StoreId) -> bool {
-    let is_own = |peer: &metapb::Peer| {
+    let is_local_voter = |peer: &metapb::Peer| {
         peer.id > 0 && peer.store() == store_id && peer.role() == PeerRole::Voter
     };
     region.id > 0
         && !region.bounds().is_empty()
-        && matches!(&region.peers[..], [peer] if is_own(peer))
+        && matches!(&region.peers[..], [peer] if is_local_voter(peer))
 }
 
 /// Validates a split request.
@@ -51,6 +51,7 @@ pub fn check_split(
     if is_joint(region) {
         return Err(InvalidChange::Joint);
     }
+
     let mut previous = &region.start_key;
     for split in &request.requests {
         if split.split_key <= previous || !is_before_end(&split.split_key, &region.end_key) {
@@ -68,29 +69,31 @@ pub fn check_split(
 pub fn split(region: &metapb::Region, request: &BatchSplitRequest) -> Vec<metapb::Region> {
     let mut epoch = region.epoch();
     epoch.version += request.requests.len() as u64;
+
     let mut bounds: Vec<Bytes> = vec![region.start_key.clone()];
     bounds.extend(request.requests.iter().map(|split| split.split_key.clone()));
     bounds.push(region.end_key.clone());
-    let derived = if request.right_derive { bounds.len() - 2 } else { 0 };
-    let mut new = request.requests.iter();
-    let parts = bounds.windows(2).enumerate().map(|(position, ends)| {
+
+    let derived_position = if request.right_derive { request.requests.len() } else { 0 };
+    let mut splits = request.requests.iter();
+    let mut parts = Vec::with_capacity(bounds.len() - 1);
+    for (position, range) in bounds.windows(2).enumerate() {
         let mut part = metapb::Region {
-            start_key: ends[0].clone(),
-            end_key: ends[1].clone(),
+            start_key: range[0].clone(),
+            end_key: range[1].clone(),
             region_epoch: Some(epoch),
             ..region.clone()
         };
-        if position != derived {
-            let ids = new.next().expect("one new region for each key");
-            part.id = ids.new_region_id;
-            let peers = part.peers.iter_mut().zip(&ids.new_peer_ids);
-            for (peer, id) in peers {
+        if position != derived_position {
+            let split = splits.next().expect("each split key creates one region");
+            part.id = split.new_region_id;
+            for (peer, id) in part.peers.iter_mut().zip(&split.new_peer_ids) {
                 peer.id = *id;
             }
         }
-        part
-    });
-    parts.collect()
+        parts.push(part);
+    }
+    parts
 }
 
 /// Whether `left` ends where `right` starts.
@@ -100,16 +103,18 @@ pub fn precedes(left: &metapb::Region, right: &metapb::Region) -> bool {
 
 /// Checks that two regions are neighbours, with replicas in the same roles on the same stores.
 pub fn check_merge(source: &metapb::Region, target: &metapb::Region) -> Result<(), InvalidChange> {
-    if source.id == target.id || !precedes(source, target) && !precedes(target, source) {
+    let are_adjacent = precedes(source, target) || precedes(target, source);
+    if source.id == target.id || !are_adjacent {
         return Err(InvalidChange::NotNeighbours);
     }
     if is_joint(source) || is_joint(target) {
         return Err(InvalidChange::MergeWhileJoint);
     }
-    let has_twin = |peer: &metapb::Peer| {
-        target.peer_on_store(peer.store()).is_some_and(|twin| twin.role == peer.role)
+
+    let has_counterpart = |peer: &metapb::Peer| {
+        target.peer_on_store(peer.store()).is_some_and(|other| other.role == peer.role)
     };
-    if source.peers.len() == target.peers.len() && source.peers.iter().all(has_twin) {
+    if source.peers.len() == target.peers.len() && source.peers.iter().all(has_counterpart) {
         Ok(())
     } else {
         Err(InvalidChange::DifferentStores)
@@ -124,6 +129,7 @@ pub fn merge(source: &metapb::Region, target: &metapb::Region) -> metapb::Region
     } else {
         merged.end_key = source.end_key.clone();
     }
+
     let version = source.epoch().version.max(target.epoch().version);
     planted!(MergedVersionTooLow, let version = target.epoch().version);
     merged.region_epoch = Some(metapb::RegionEpoch { version, ..target.epoch() });
@@ -139,91 +145,96 @@ pub fn next_version(region: &metapb::Region) -> metapb::Region {
 
 /// Whether this version supports every change type in the request.
 pub fn are_changes_supported(request: &ChangePeerV2Request) -> bool {
-    let kind = |change: &ChangePeerRequest| ConfChangeType::try_from(change.change_type);
-    request.changes.iter().all(|change| kind(change).is_ok())
+    request.changes.iter().all(|change| ConfChangeType::try_from(change.change_type).is_ok())
 }
 
 /// Returns the region after a membership change, or the reason why the change is invalid.
+///
+/// A single change takes effect directly, several enter a joint configuration, and an empty request leaves it.
 pub fn change_peers(
     region: &metapb::Region,
     request: &ChangePeerV2Request,
 ) -> Result<metapb::Region, InvalidChange> {
-    let mut after = region.clone();
-    let moves = match &request.changes[..] {
-        [] => leave_joint(&mut after)?,
+    let mut new_region = region.clone();
+    let change_count = match &request.changes[..] {
+        [] => leave_joint(&mut new_region)?,
         _ if is_joint(region) => return Err(InvalidChange::Joint),
         [change] => {
-            apply_peer_change(&mut after, change, false)?;
+            apply_peer_change(&mut new_region, change, false)?;
             1
         }
         changes => {
             for (position, change) in changes.iter().enumerate() {
-                let id = |change: &ChangePeerRequest| change.peer.map(|peer| peer.store_id);
-                if changes[..position].iter().any(|earlier| id(earlier) == id(change)) {
+                let store_of = |change: &ChangePeerRequest| change.peer.map(|peer| peer.store_id);
+                if changes[..position].iter().any(|earlier| store_of(earlier) == store_of(change)) {
                     return Err(InvalidChange::DuplicateStore);
                 }
-                apply_peer_change(&mut after, change, true)?;
+                apply_peer_change(&mut new_region, change, true)?;
             }
-            if !is_joint(&after) {
+            if !is_joint(&new_region) {
                 // Raft would enter a joint configuration, but the region would not show it.
                 return Err(InvalidChange::NoVoterChanged);
             }
             changes.len() as u64
         }
     };
-    if !after
-        .peers
-        .iter()
-        .any(|peer| matches!(peer.role(), PeerRole::Voter | PeerRole::IncomingVoter))
-    {
+
+    let is_voter =
+        |peer: &metapb::Peer| matches!(peer.role(), PeerRole::Voter | PeerRole::IncomingVoter);
+    if !new_region.peers.iter().any(is_voter) {
         return Err(InvalidChange::NoVoterLeft);
     }
+
     let mut epoch = region.epoch();
-    epoch.conf_ver += moves;
-    after.region_epoch = Some(epoch);
-    Ok(after)
+    epoch.conf_ver += change_count;
+    new_region.region_epoch = Some(epoch);
+    Ok(new_region)
 }
 
 /// Leaves the joint configuration. Returns how many peers changed role.
 fn leave_joint(region: &mut metapb::Region) -> Result<u64, InvalidChange> {
-    let mut moves = 0;
+    let mut change_count = 0;
     for peer in &mut region.peers {
         let role = match peer.role() {
             PeerRole::IncomingVoter => PeerRole::Voter,
             PeerRole::DemotingVoter => PeerRole::Learner,
             role => role,
         };
-        moves += u64::from(role != peer.role());
+        change_count += u64::from(role != peer.role());
         peer.set_role(role);
     }
-    if moves == 0 { Err(InvalidChange::NotJoint) } else { Ok(moves) }
+    if change_count == 0 { Err(InvalidChange::NotJoint) } else { Ok(change_count) }
 }
 
+/// Adds, removes, promotes or demotes one peer. If `enters_joint`, new and demoted voters get their transitional roles.
 fn apply_peer_change(
     region: &mut metapb::Region,
     change: &ChangePeerRequest,
-    joint: bool,
+    enters_joint: bool,
 ) -> Result<(), InvalidChange> {
     let peer = change.peer.ok_or(InvalidChange::NoPeer)?;
-    let found = region.peers.iter().position(|other| other.store_id == peer.store_id);
-    if found.is_some_and(|position| region.peers[position].id != peer.id) {
+    let position = region.peers.iter().position(|other| other.store_id == peer.store_id);
+    if position.is_some_and(|position| region.peers[position].id != peer.id) {
         return Err(InvalidChange::StoreHasReplica(peer.store()));
     }
-    let role = found.map(|position| region.peers[position].role());
-    let voter = if joint { PeerRole::IncomingVoter } else { PeerRole::Voter };
-    let learner = if joint { PeerRole::DemotingVoter } else { PeerRole::Learner };
-    match (change.change_type(), role) {
+
+    let member = position.map(|position| (position, region.peers[position].role()));
+    let voter = if enters_joint { PeerRole::IncomingVoter } else { PeerRole::Voter };
+    let learner = if enters_joint { PeerRole::DemotingVoter } else { PeerRole::Learner };
+    match (change.change_type(), member) {
         (ConfChangeType::AddNode, None) => add_peer(region, peer, voter),
-        (ConfChangeType::AddNode, Some(PeerRole::Learner)) => set_peer_role(region, found, voter),
-        (ConfChangeType::AddLearnerNode, None) => add_peer(region, peer, PeerRole::Learner),
-        (ConfChangeType::AddLearnerNode, Some(PeerRole::Voter)) => {
-            set_peer_role(region, found, learner)
+        (ConfChangeType::AddNode, Some((position, PeerRole::Learner))) => {
+            region.peers[position].set_role(voter);
         }
-        (ConfChangeType::RemoveNode, Some(PeerRole::Voter)) if joint => {
+        (ConfChangeType::AddLearnerNode, None) => add_peer(region, peer, PeerRole::Learner),
+        (ConfChangeType::AddLearnerNode, Some((position, PeerRole::Voter))) => {
+            region.peers[position].set_role(learner);
+        }
+        (ConfChangeType::RemoveNode, Some((_, PeerRole::Voter))) if enters_joint => {
             return Err(InvalidChange::VoterNotDemoted);
         }
-        (ConfChangeType::RemoveNode, Some(_)) => {
-            region.peers.remove(found.expect("it has a role"));
+        (ConfChangeType::RemoveNode, Some((position, _))) => {
+            region.peers.remove(position);
         }
         (_, None) => return Err(InvalidChange::PeerNotFound(peer)),
         (_, Some(_)) => return Err(InvalidChange::RoleUnchanged(peer)),
@@ -236,18 +247,17 @@ fn add_peer(region: &mut metapb::Region, mut peer: metapb::Peer, role: PeerRole)
     region.peers.push(peer);
 }
 
-fn set_peer_role(region: &mut metapb::Region, position: Option<usize>, role: PeerRole) {
-    let position = position.expect("it has a role");
-    region.peers[position].set_role(role);
-}
-
 /// Whether the peers that `is_counted` are a majority of the voters, in both halves of a joint configuration.
 pub fn has_quorum(region: &metapb::Region, is_counted: impl Fn(&metapb::Peer) -> bool) -> bool {
-    [PeerRole::IncomingVoter, PeerRole::DemotingVoter].into_iter().all(|other_half| {
+    let has_majority_without = |excluded: PeerRole| {
         let voters =
-            region.peers.iter().filter(|peer| !peer.is_learner() && peer.role() != other_half);
-        2 * voters.clone().filter(|peer| is_counted(peer)).count() > voters.count()
-    })
+            region.peers.iter().filter(|peer| !peer.is_learner() && peer.role() != excluded);
+        let votes = voters.clone().filter(|peer| is_counted(peer)).count();
+        2 * votes > voters.count()
+    };
+
+    // The old configuration lacks the incoming voters, and the new one lacks the demoted voters.
+    has_majority_without(PeerRole::IncomingVoter) && has_majority_without(PeerRole::DemotingVoter)
 }
 
 #[cfg(test)]

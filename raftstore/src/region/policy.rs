@@ -1,7 +1,8 @@
 //! Region policies: the ways in which a region may differ from an ordinary one, and which regions do.
 //!
-//! A layer above may *reserve* a series of numbered ranges, each of which is meant to be exactly one region. It passes
-//! their layout and their [`RegionPolicy`] to the store when it opens it. For example, each etcd tenant has one.
+//! A layer above may *reserve* a series of numbered ranges, each of which is meant to be exactly one region. That layer
+//! passes their layout and their [`RegionPolicy`] when it opens the store. For example, each etcd tenant has a reserved
+//! range.
 //!
 //! A policy is not stored. It follows from a region's bounds, so all stores of a cluster need the same
 //! [`RegionPolicies`].
@@ -15,21 +16,21 @@ pub struct RegionPolicy {
     pub never_splits: bool,
     /// The region takes part in a merge only after the layer above has marked its range as deleted.
     pub merges_only_when_deleted: bool,
-    /// The leader tells its followers of each commit at once, instead of with the next append or heartbeat.
+    /// The leader notifies its followers of each commit at once, instead of with the next append or heartbeat.
     pub broadcasts_commits: bool,
-    /// Every voter shows what it has applied to the layer above, without asking the leader. To stay linearizable, the
-    /// leader serves no read that lacks a committed entry.
+    /// Every voter exposes its applied data to the layer above, without contacting the leader. To stay linearizable,
+    /// the leader serves no read that lacks a committed entry.
     pub publishes_replicas: bool,
     /// A follower that lags far refuses reads, so that the caller can forward them to the leader.
     pub refuses_reads_when_lagging: bool,
     /// The region has no resolved timestamp, and its log is not kept for watches.
     pub skips_change_feed: bool,
-    /// The region is not scanned for its size, which is the space that its reserved rows take in the engine.
+    /// The region's size is the space that its reserved rows take in the engine, so measuring it needs no scan.
     pub is_sized_by_engine: bool,
     /// The limits of the log grow with the region, as the cost of a snapshot does.
     pub scales_log_limits: bool,
-    /// A snapshot may have gigabytes. Building it stops when it is of no more use or would fill the disk, and the
-    /// leader keeps its log while the receiver catches up.
+    /// A snapshot may be gigabytes large. Its build is aborted if it is no longer needed or would fill the disk, and
+    /// the leader keeps its log while the receiver catches up.
     pub has_large_snapshots: bool,
     /// Installing a snapshot may take minutes. A starting store does not wait for it, and the replica sends no
     /// responses until it is done.
@@ -51,6 +52,7 @@ pub struct ReservedRanges {
 }
 
 impl ReservedRanges {
+    /// Returns the range whose start key is exactly `key`.
     fn range_starting_at(&self, key: &[u8]) -> Option<RangeId> {
         let number = key.strip_prefix(self.prefix)?.strip_suffix(self.suffix)?;
         let number = u32::from_be_bytes(number.try_into().ok()?);
@@ -67,6 +69,7 @@ pub struct RegionPolicies {
 }
 
 impl RegionPolicies {
+    /// Returns the reserved ranges' policy if `region` is exactly one of them, and otherwise the default policy.
     pub fn for_region(self, region: &Region) -> RegionPolicy {
         match self.reserved {
             Some(reserved) if self.range_of(region).is_some() => reserved.policy,

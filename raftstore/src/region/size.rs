@@ -12,11 +12,12 @@ pub struct SizeEstimate {
     pub region_size: RegionSize,
     /// Whether this is a measurement plus all later writes, and so an approximate upper bound.
     pub is_upper_bound: bool,
-    /// Whether it says anything about the region. After a start or a snapshot it counts only the later writes.
+    /// Whether the estimate covers the whole region. After a restart or a snapshot, it counts only the later writes.
     pub is_known: bool,
 }
 
 impl SizeEstimate {
+    /// Returns the estimate for a region that was just measured.
     pub fn measured(region_size: RegionSize) -> SizeEstimate {
         SizeEstimate { region_size, is_upper_bound: true, is_known: true }
     }

@@ -45,12 +45,12 @@ pub(crate) fn normal_state(
     RegionLocalState { region: Some(region.clone()), merge, ..RegionLocalState::default() }
 }
 
-/// The state of the destroyed replica `own`. It lists that replica even if the region no longer does, so that late
+/// The state of the destroyed replica `peer`. It lists that replica even if the region no longer does, so that late
 /// messages for it can be recognised.
-pub(crate) fn tombstone_state(region: &metapb::Region, own: metapb::Peer) -> RegionLocalState {
+pub(crate) fn tombstone_state(region: &metapb::Region, peer: metapb::Peer) -> RegionLocalState {
     let mut region = region.clone();
-    if region.peer_by_id(own.peer_id()).is_none() {
-        region.peers.push(own);
+    if region.peer_by_id(peer.peer_id()).is_none() {
+        region.peers.push(peer);
     }
     RegionLocalState { state: PeerState::Tombstone.into(), ..normal_state(&region, None) }
 }
@@ -61,12 +61,13 @@ pub(crate) fn region_gone_state(region: &metapb::Region) -> RegionLocalState {
     RegionLocalState { state, is_region_gone: true, ..normal_state(region, None) }
 }
 
+/// Adds the write of a region's state to `batch`.
 pub(crate) fn put_region_state(batch: &mut WriteBatch, state: &RegionLocalState) {
     let region = state.region.as_ref().expect("every state has a region");
     batch.put(ColumnFamily::Raft, keys::region_state(region.id), state.encode_to_vec());
 }
 
-/// Adds the states of a region that has just come into being.
+/// Adds the initial region state and apply state of a new region to `batch`.
 pub(crate) fn put_new_region(
     batch: &mut WriteBatch,
     region: &metapb::Region,
@@ -86,7 +87,7 @@ pub(crate) fn newest_commit(engine: &dyn Engine, region_id: RegionId) -> Result<
     Ok(stored.and_then(|state| RaftApplyState::decode(state).ok()?.newest_commit))
 }
 
-/// Returns `None` if this store has never had the region's data or tombstone.
+/// Reads a region's stored state. Returns `None` if this store has never had the region's data or tombstone.
 pub(crate) fn region_state(
     engine: &dyn Engine,
     region_id: RegionId,
@@ -99,12 +100,9 @@ pub(crate) fn region_state(
 
 /// The hard state of a new region. Keeps any vote cast by an uninitialised predecessor on this store.
 pub(crate) fn initial_hard_state(former: &HardState) -> HardState {
-    let mut state = HardState { commit: INITIAL_INDEX, ..HardState::default() };
-    state.term = former.term.max(INITIAL_TERM);
-    if former.term == state.term {
-        state.vote = former.vote;
-    }
-    state
+    let term = former.term.max(INITIAL_TERM);
+    let vote = if former.term == term { former.vote } else { raft::INVALID_ID };
+    HardState { term, vote, commit: INITIAL_INDEX, ..HardState::default() }
 }
 
 /// Returns the raft state to store with a log that ends at `last_index`. Caps the commit index: later entries may be
@@ -125,23 +123,23 @@ pub(crate) fn hard_state(region_id: RegionId, state: &RaftLocalState) -> Result<
 /// Converts a region's peers to a raft configuration.
 pub(crate) fn conf_state(region: &metapb::Region) -> ConfState {
     let mut state = ConfState::default();
-    let mut is_joint = false;
     for peer in &region.peers {
-        let (incoming, outgoing, learner) = match peer.role() {
-            PeerRole::Voter => (true, true, false),
-            PeerRole::Learner => (false, false, true),
-            PeerRole::IncomingVoter => (true, false, false),
-            PeerRole::DemotingVoter => (false, true, false),
-        };
-        is_joint |= incoming != outgoing;
-        incoming.then(|| state.voters.push(peer.id));
-        outgoing.then(|| state.voters_outgoing.push(peer.id));
-        learner.then(|| state.learners.push(peer.id));
-        if peer.role() == PeerRole::DemotingVoter {
-            state.learners_next.push(peer.id);
+        match peer.role() {
+            PeerRole::Voter => {
+                state.voters.push(peer.id);
+                state.voters_outgoing.push(peer.id);
+            }
+            PeerRole::Learner => state.learners.push(peer.id),
+            PeerRole::IncomingVoter => state.voters.push(peer.id),
+            PeerRole::DemotingVoter => {
+                state.voters_outgoing.push(peer.id);
+                state.learners_next.push(peer.id);
+            }
         }
     }
-    if !is_joint {
+
+    // Raft treats any configuration with outgoing voters as joint.
+    if !super::is_joint(region) {
         state.voters_outgoing.clear();
     }
     state
@@ -155,15 +153,14 @@ pub(crate) fn corrupted(region_id: RegionId, reason: String) -> Error {
 /// The error for a corrupt raft log, with a kind that the caller chooses.
 pub(crate) fn corrupted_log(kind: CorruptionKind, region_id: RegionId, reason: &str) -> Error {
     let reason = format!(
-        "{reason}; put its current files back, or move the data directory aside and let it join anew"
+        "{reason}; put its current files back, or move the data directory aside and let it join again"
     );
     Error::corrupted(kind, format!("the raft log of {region_id}"), reason)
 }
 
 /// Converts a request to raft's configuration change.
 pub(crate) fn to_conf_change(request: &ChangePeerV2Request) -> ConfChangeV2 {
-    let mut change = ConfChangeV2::default();
-    let single = |change: &raft_cmdpb::ChangePeerRequest| {
+    let to_single_change = |change: &raft_cmdpb::ChangePeerRequest| {
         let kind = match change.change_type() {
             eraftpb::ConfChangeType::AddNode => ConfChangeType::AddNode,
             eraftpb::ConfChangeType::RemoveNode => ConfChangeType::RemoveNode,
@@ -172,7 +169,9 @@ pub(crate) fn to_conf_change(request: &ChangePeerV2Request) -> ConfChangeV2 {
         let node_id = change.peer.unwrap_or_default().id;
         ConfChangeSingle { change_type: kind, node_id, ..ConfChangeSingle::default() }
     };
-    change.set_changes(request.changes.iter().map(single).collect::<Vec<_>>().into());
+
+    let mut change = ConfChangeV2::default();
+    change.set_changes(request.changes.iter().map(to_single_change).collect::<Vec<_>>().into());
     // Raft must never leave a joint configuration automatically: the region's epoch would not advance.
     change.transition = match request.changes.len() {
         0 | 1 => ConfChangeTransition::Auto,

@@ -15,7 +15,7 @@ fn region() -> metapb::Region {
     }
 }
 
-fn cut(keys: &[&'static str], right_derive: bool) -> BatchSplitRequest {
+fn split_request(keys: &[&'static str], right_derive: bool) -> BatchSplitRequest {
     let split = |(number, key): (usize, &&'static str)| SplitRequest {
         split_key: (*key).into(),
         new_region_id: 100 + number as u64,
@@ -24,22 +24,22 @@ fn cut(keys: &[&'static str], right_derive: bool) -> BatchSplitRequest {
     BatchSplitRequest { requests: keys.iter().enumerate().map(split).collect(), right_derive }
 }
 
-fn shapes(parts: &[metapb::Region]) -> Vec<String> {
+fn describe(parts: &[metapb::Region]) -> Vec<String> {
     parts.iter().map(|part| format!("{part:#} {}", part.bounds())).collect()
 }
 
 #[test]
 fn the_parts_tile_the_region_and_either_end_keeps_the_id() {
-    let right = split(&region(), &cut(&["f", "m"], true));
+    let right = split(&region(), &split_request(&["f", "m"], true));
     assert_eq!(
-        shapes(&right),
+        describe(&right),
         [
             "r100 c3v9 {p200@s1 p201@s2 p202@s3} [b, f)",
             "r101 c3v9 {p210@s1 p211@s2 p212@s3} [f, m)",
             "r1 c3v9 {p11@s1 p12@s2 p13@s3} [m, y)",
         ]
     );
-    let left = split(&region(), &cut(&["f", "m"], false));
+    let left = split(&region(), &split_request(&["f", "m"], false));
     assert_eq!(left[0].id, 1);
     assert_eq!((left[1].id, left[2].id), (100, 101));
     assert_eq!(left[0].start_key, "b");
@@ -49,40 +49,40 @@ fn the_parts_tile_the_region_and_either_end_keeps_the_id() {
 #[test]
 fn cuts_outside_or_out_of_order_are_refused() {
     for keys in [&["b"][..], &["y"], &["z"], &["a"], &["m", "f"], &["m", "m"], &[]] {
-        assert!(check_split(&region(), &cut(keys, true)).is_err(), "{keys:?}");
+        assert!(check_split(&region(), &split_request(keys, true)).is_err(), "{keys:?}");
     }
-    assert_eq!(check_split(&region(), &cut(&["bb", "x"], true)), Ok(()));
-    let harms: [fn(&mut SplitRequest); 3] = [
+    assert_eq!(check_split(&region(), &split_request(&["bb", "x"], true)), Ok(()));
+    let corruptions: [fn(&mut SplitRequest); 3] = [
         |split| split.new_peer_ids.truncate(2),
         |split| split.new_peer_ids.push(9),
         |split| split.new_region_id = 0,
     ];
-    for harm in harms {
-        let mut request = cut(&["f", "m"], true);
-        harm(&mut request.requests[1]);
+    for corrupt in corruptions {
+        let mut request = split_request(&["f", "m"], true);
+        corrupt(&mut request.requests[1]);
         assert!(check_split(&region(), &request).is_err(), "{request:?}");
     }
 }
 
 #[test]
 fn only_neighbours_on_the_same_stores_merge_and_either_may_keep_its_id() {
-    let parts = split(&region(), &cut(&["f", "m"], true));
+    let parts = split(&region(), &split_request(&["f", "m"], true));
     let [left, middle, right] = &parts[..] else { panic!("three parts") };
     let middle = &next_version(middle);
     assert_eq!(
-        shapes(&[merge(middle, left), merge(middle, right)]),
+        describe(&[merge(middle, left), merge(middle, right)]),
         ["r100 c3v11 {p200@s1 p201@s2 p202@s3} [b, m)", "r1 c3v11 {p11@s1 p12@s2 p13@s3} [f, y)"]
     );
     assert_eq!((check_merge(middle, left), check_merge(middle, right)), (Ok(()), Ok(())));
     assert!(check_merge(left, right).is_err() && check_merge(left, left).is_err());
-    let harms: [fn(&mut metapb::Region); 3] = [
+    let corruptions: [fn(&mut metapb::Region); 3] = [
         |region| region.peers.truncate(2),
         |region| region.peers[0].store_id = 4,
         |region| region.peers[0].set_role(PeerRole::Learner),
     ];
-    for harm in harms {
+    for corrupt in corruptions {
         let mut other = left.clone();
-        harm(&mut other);
+        corrupt(&mut other);
         assert!(check_merge(middle, &other).is_err() && check_merge(&other, middle).is_err());
     }
 }
@@ -114,7 +114,7 @@ fn one_change_is_made_at_once_and_several_go_through_the_joint_configuration() {
     assert_eq!(format!("{joint:#}"), "r1 c5v7 {p11@s1(demoting) p12@s2 p13@s3 p14@s4(incoming)}");
     assert!(is_joint(&joint));
     assert!(changed(&joint, &[change(RemoveNode, 12, 2)]).is_err(), "while joint, only leaving");
-    assert!(check_split(&joint, &cut(&["f"], true)).is_err());
+    assert!(check_split(&joint, &split_request(&["f"], true)).is_err());
     let left = changed(&joint, &[]).expect("leaving");
     assert_eq!(left, "r1 c7v7 {p11@s1(learner) p12@s2 p13@s3 p14@s4}");
 }
