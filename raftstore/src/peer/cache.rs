@@ -16,9 +16,11 @@ use crate::shared::store_context::StoreCounters;
 /// The memory an entry uses in addition to its data.
 const OVERHEAD_BYTES: usize = 64;
 
+/// The newest entries of one replica's log.
 #[derive(Debug, Default)]
 pub(super) struct EntryCache {
     entries: VecDeque<Entry>,
+    /// The memory that `entries` use, including their overhead.
     bytes: usize,
     counters: Arc<StoreCounters>,
 }
@@ -35,12 +37,14 @@ impl EntryCache {
 
     pub(super) fn get(&self, index: u64) -> Option<&Entry> {
         let first = self.first()?;
-        self.entries.get(usize::try_from(index.checked_sub(first)?).expect("in memory"))
+        let offset = index.checked_sub(first)?;
+        self.entries.get(usize::try_from(offset).expect("the offset fits in usize"))
     }
 
     /// Appends entries, first removing those that they overwrite.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
+
         while self.entries.back().is_some_and(|last| last.index >= first.index) {
             let replaced = self.entries.pop_back();
             self.count_dropped(replaced.as_ref());
@@ -48,7 +52,8 @@ impl EntryCache {
         if let Some(last) = self.entries.back() {
             assert_eq!(last.index + 1, first.index, "a gap in the log");
         }
-        let bytes = entries.iter().map(size).sum::<usize>();
+
+        let bytes = entries.iter().map(memory_bytes).sum::<usize>();
         self.bytes += bytes;
         self.counters.cached_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.entries.extend(entries.iter().cloned());
@@ -60,11 +65,14 @@ impl EntryCache {
             let oldest = self.entries.pop_front();
             self.count_dropped(oldest.as_ref());
         }
+
         if self.entries.is_empty() {
+            // Free the buffer too: an emptied queue keeps its capacity.
             self.entries = VecDeque::new();
         }
     }
 
+    /// Evicts all entries up to and including index `last`.
     pub(super) fn drop_up_to(&mut self, last: u64) {
         self.shrink(last, 0);
     }
@@ -73,8 +81,9 @@ impl EntryCache {
         self.drop_up_to(u64::MAX);
     }
 
+    /// Subtracts a removed entry from the size of this cache and from the store's total.
     fn count_dropped(&mut self, entry: Option<&Entry>) {
-        let bytes = entry.map_or(0, size);
+        let bytes = entry.map_or(0, memory_bytes);
         self.bytes -= bytes;
         self.counters.cached_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
     }
@@ -86,7 +95,7 @@ impl Drop for EntryCache {
     }
 }
 
-fn size(entry: &Entry) -> usize {
+fn memory_bytes(entry: &Entry) -> usize {
     entry.data.len() + entry.context.len() + OVERHEAD_BYTES
 }
 

@@ -7,7 +7,7 @@
 //!
 //! So each worker round reads little and the send queues stay short, however far behind the followers are.
 //!
-//! What it does not do: it does not limit cached entries, which are sent at once.
+//! Cached entries need no credit, and are sent at once.
 
 use raft::eraftpb::Message;
 
@@ -17,10 +17,11 @@ use crate::message::credits::Credit;
 /// A batch of old entries in flight to a follower.
 #[derive(Debug)]
 pub(super) struct CatchUpBatch {
+    /// The follower's peer id.
     to: u64,
-    /// The index of its last entry.
-    last: u64,
-    /// In ticks.
+    /// The index of the batch's last entry.
+    last_index: u64,
+    /// The tick at which the batch was sent.
     sent_at: u64,
     /// Released when the batch is acknowledged or times out.
     _credit: Credit,
@@ -30,16 +31,19 @@ impl Peer {
     /// Releases the credit of acknowledged and timed-out batches, then retries deferred reads.
     pub(super) fn continue_catch_up(&mut self) {
         let raft = &self.raft_group.raft;
-        let patience = self.environment.config.election_ticks as u64;
+        let timeout = self.environment.config.election_ticks as u64;
         self.catch_up.retain(|batch| {
             let progress = raft.prs().get(batch.to);
-            let lacks = progress.is_some_and(|progress| progress.matched < batch.last);
-            lacks && self.ticks - batch.sent_at < patience
+            let is_unacknowledged =
+                progress.is_some_and(|progress| progress.matched < batch.last_index);
+            is_unacknowledged && self.ticks - batch.sent_at < timeout
         });
+
         if raft.msgs.is_empty() {
             // Any remaining reads were for messages that raft never created.
             self.raft_group.mut_store().catch_up.release_unsent();
         }
+
         if self.awaits_catch_up_credit() && self.environment.credits.may_catch_up() {
             for context in self.raft_group.mut_store().catch_up.take_deferred() {
                 self.raft_group.on_entries_fetched(context);
@@ -57,10 +61,15 @@ impl Peer {
         let (Some(first), Some(last)) = (message.entries.first(), message.entries.last()) else {
             return;
         };
-        let to = message.to;
-        let last = last.index;
-        if let Some(credit) = self.raft_group.mut_store().catch_up.take_credit(first.index..=last) {
-            self.catch_up.push(CatchUpBatch { to, last, sent_at: self.ticks, _credit: credit });
+
+        let indexes = first.index..=last.index;
+        if let Some(credit) = self.raft_group.mut_store().catch_up.take_credit(indexes) {
+            self.catch_up.push(CatchUpBatch {
+                to: message.to,
+                last_index: last.index,
+                sent_at: self.ticks,
+                _credit: credit,
+            });
         }
     }
 
@@ -69,6 +78,6 @@ impl Peer {
         self.catch_up.clear();
         let storage = self.raft_group.mut_store();
         storage.catch_up.release_unsent();
-        drop(storage.catch_up.take_deferred());
+        storage.catch_up.take_deferred();
     }
 }

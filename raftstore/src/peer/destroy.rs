@@ -38,42 +38,50 @@ const DESTROY_TASK: u64 = u64::MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lifecycle {
     Alive,
-    Stopping { applier_stopped: bool },
+    /// Waiting for the apply worker, log writes and any snapshot installation to finish.
+    Stopping {
+        applier_stopped: bool,
+    },
+    /// The tombstone is being written and the log deleted.
     Destroying,
+    /// The raft worker may drop the replica.
     Destroyed,
 }
 
 /// What a replica leaves behind, apart from its tombstone.
 #[derive(Debug, Default)]
 pub(super) struct DestroyPlan {
-    /// Whether the whole region no longer exists, so that its other replicas must end too.
+    /// Whether the whole region no longer exists, so that its other replicas must be destroyed too.
     pub(super) is_region_gone: bool,
-    /// New regions that keep parts of its data ([`super::replace`]).
+    /// New regions that take over parts of the replica's data ([`super::replace`]).
     pub(super) successors: Vec<Arc<metapb::Region>>,
-    /// Written together with them.
+    /// Writes that only the log has. They are stored in one batch with the tombstone and the successors.
     pub(super) writes: WriteBatch,
 }
 
 impl Peer {
-    /// Step 1. Starts destroying the replica.
+    /// Starts destroying the replica: responds to all pending requests and stops its applier (step 1).
     pub(super) fn start_destroy(&mut self, reason: &'static str, effects: &mut Effects) {
         if self.lifecycle != Lifecycle::Alive {
             return;
         }
         info!(self.environment.logger, "destroying replica"; "region" => self.region().id, "peer" => self.peer.id,
             "reason" => reason);
+
         self.drop_delegate();
         self.environment.lag_tracker.remove(self.region_id());
-        self.refuse_pending_writes();
+        self.refuse_unproposed_writes();
         self.refuse_pending_reads();
         for proposal in std::mem::take(&mut self.proposals) {
             proposal.waiters.unknown("the replica was removed before the command was decided");
         }
+
+        // An uninitialised replica was never registered with the apply worker.
         let applier_stopped = !self.is_initialised();
         if !applier_stopped {
-            let region_id = self.region_id();
-            let serial = self.serial;
-            effects.apply.push(ApplyMessage::Remove { region_id, serial });
+            effects
+                .apply
+                .push(ApplyMessage::Remove { region_id: self.region_id(), serial: self.serial });
         }
         self.lifecycle = Lifecycle::Stopping { applier_stopped };
         self.continue_destroy(effects);
@@ -81,8 +89,8 @@ impl Peer {
 
     /// Refuses all pending requests, because another replica of the region takes this uninitialised one's place.
     pub fn on_replaced(&mut self) {
-        assert!(!self.is_initialised(), "{} is replaced", self.region());
-        self.refuse_pending_writes();
+        assert!(!self.is_initialised(), "replacing an initialised replica of {}", self.region());
+        self.refuse_unproposed_writes();
         self.refuse_pending_reads();
         self.lifecycle = Lifecycle::Destroyed;
     }
@@ -90,23 +98,19 @@ impl Peer {
     /// Replies to all pending requests, because the store is stopping.
     pub fn stop(&mut self) {
         self.set_published_role(None);
-        self.refuse_pending_writes();
+        self.refuse_unproposed_writes();
         self.refuse_pending_reads();
         for proposal in std::mem::take(&mut self.proposals) {
             proposal.waiters.unknown("the store stopped before the command was decided");
         }
     }
 
-    fn refuse_pending_writes(&mut self) {
-        self.refuse_unproposed_writes();
-    }
-
     /// Handles another replica's claim that this one was removed.
     pub(super) fn handle_tombstone(&mut self, epoch: &metapb::RegionEpoch, effects: &mut Effects) {
-        // Believe it only if its configuration is newer than any in which this replica is known to be a member. Do not
-        // adopt its epoch: a region's epoch and peers must match, even in the tombstone.
-        let known = self.region().epoch().conf_ver.max(self.member_conf_ver);
-        if epoch.conf_ver <= known {
+        // Accept the claim only if its configuration is newer than any in which this replica is known to be a member.
+        // Do not adopt its epoch: a region's epoch and peers must match, even in the tombstone.
+        let known_conf_ver = self.region().epoch().conf_ver.max(self.member_conf_ver);
+        if epoch.conf_ver <= known_conf_ver {
             return;
         }
         self.start_destroy("another replica says that it was removed", effects);
@@ -120,29 +124,30 @@ impl Peer {
         self.continue_destroy(effects);
     }
 
-    /// Runs step 2 if nothing is in flight any more.
+    /// Writes the tombstone and then deletes the log (step 2), once the replica is stopping and has nothing in flight.
     pub(super) fn continue_destroy(&mut self, effects: &mut Effects) {
         let Lifecycle::Stopping { applier_stopped: true } = self.lifecycle else { return };
         if !self.unpersisted.is_empty() || self.installing.is_some() {
             return;
         }
         self.lifecycle = Lifecycle::Destroying;
+
         let region_id = self.region_id();
         let state = if self.destroy_plan.is_region_gone {
             region_gone_state(self.region())
         } else {
             tombstone_state(self.region(), self.peer)
         };
-        let raft = ColumnFamily::Raft;
         let id = region_id.get();
         let mut batch = std::mem::take(&mut self.destroy_plan.writes);
-        for region in self.destroy_plan.successors.iter() {
+        for region in &self.destroy_plan.successors {
             put_new_region(&mut batch, region, None);
         }
         put_region_state(&mut batch, &state);
         planted!(TombstoneForgotten, batch = super::planted::delete_state(id));
-        batch.delete(raft, keys::apply_state(id));
-        batch.delete(raft, keys::snapshot_raft_state(id));
+        batch.delete(ColumnFamily::Raft, keys::apply_state(id));
+        batch.delete(ColumnFamily::Raft, keys::snapshot_raft_state(id));
+
         let task =
             LogTask::new(region_id, self.serial, DESTROY_TASK, vec![LogOperation::Clean(id)]);
         effects.apply.push(ApplyMessage::SyncDataThenLog { data: batch, task });
@@ -151,30 +156,39 @@ impl Peer {
     /// Called when a split has created the region on disk while this replica was being destroyed. Repeats step 2 so
     /// that the tombstone is written last; step 3 then releases the split's range and deletes its data.
     pub fn on_split_during_destroy(&mut self, effects: &mut Effects) {
-        assert!(!self.is_initialised() && self.is_destroying(), "{} is here", self.region());
+        assert!(
+            !self.is_initialised() && self.is_destroying(),
+            "the replica of {} must be uninitialised and stopping",
+            self.region()
+        );
         if matches!(self.lifecycle, Lifecycle::Destroying | Lifecycle::Destroyed) {
             self.lifecycle = Lifecycle::Stopping { applier_stopped: true };
         }
         self.continue_destroy(effects);
     }
 
+    /// Whether log task `number` is the one that completes the destruction.
     pub(super) fn is_destroy_task(&self, number: u64) -> bool {
         number == DESTROY_TASK && self.lifecycle == Lifecycle::Destroying
     }
 
-    /// Step 3.
+    /// Removes the replica from the store's meta, starts its successors, and schedules the deletion of its data (step
+    /// 3).
     pub(super) fn finish_destroy(&mut self, effects: &mut Effects) {
         self.lifecycle = Lifecycle::Destroyed;
+
         let mut meta = self.environment.meta.lock();
-        let held = meta.region(self.region_id()).cloned();
+        let former_region = meta.region(self.region_id()).cloned();
         meta.remove(self.region_id(), self.peer.peer_id());
-        // Under the same lock, so that no clean-up takes their data for a leftover.
+
+        // Register the successors under the same lock, so that no cleanup mistakes their data for a leftover.
         for region in std::mem::take(&mut self.destroy_plan.successors) {
             meta.set_region(region.clone(), region.peers[0].peer_id());
             effects.workers.push(super::replace::create_peer_message(region));
         }
         drop(meta);
-        if let Some(region) = held {
+
+        if let Some(region) = former_region {
             effects.background.push(BackgroundTask::CleanRange { range: region.bounds().into() });
         }
     }
@@ -198,10 +212,11 @@ impl Peer {
     pub(super) fn tick_stale_peer_check(&mut self, effects: &mut Effects) {
         self.leaderless_ticks =
             if self.has_recent_leader() { 0 } else { self.leaderless_ticks + 1 };
-        let patience = self.environment.config.stale_peer_ticks;
-        if self.leaderless_ticks == 0 || !self.leaderless_ticks.is_multiple_of(patience) {
+        let timeout = self.environment.config.stale_peer_ticks;
+        if self.leaderless_ticks == 0 || !self.leaderless_ticks.is_multiple_of(timeout) {
             return;
         }
+
         let members = self.region().peers.iter().copied();
         let others: Vec<metapb::Peer> = members
             .chain(self.peer_cache.values().copied())
@@ -210,7 +225,8 @@ impl Peer {
         for other in others {
             self.send_extra(other, ExtraMessageType::MsgCheckStalePeer, None, effects);
         }
-        if self.leaderless_ticks.is_multiple_of(PEER_CHECKS_MAX * patience) {
+
+        if self.leaderless_ticks.is_multiple_of(PEER_CHECKS_MAX * timeout) {
             effects.orphaned.push(OrphanedPeer { region_id: self.region_id(), peer: self.peer });
         }
     }

@@ -10,21 +10,26 @@
 use skerry_base::time::splitmix64;
 use skerry_proto::metapb::Region;
 
-/// Returns the member's election timeout in ticks. `own` is the member's own random number.
+/// Returns the election timeout of peer `member` in ticks, from `ticks_min` to less than twice that. `random` chooses
+/// the point within the member's slot.
 pub(super) fn election_timeout(
     region: &Region,
     member: u64,
     term: u64,
-    own: u64,
-    shortest: usize,
+    random: u64,
+    ticks_min: usize,
 ) -> usize {
-    let before = region.peers.iter().filter(|peer| peer.id < member).count() as u64;
+    // All members compute the same rotation, so each gets a different slot.
+    let rank = region.peers.iter().filter(|peer| peer.id < member).count() as u64;
     let members = region.peers.len().max(1) as u64;
-    let shared = splitmix64(splitmix64(region.id) ^ term);
-    let turn = (before + shared % members) % members;
-    let spread = u64::try_from(shortest).expect("a small number");
-    let more = (1 + turn * spread / members + own % (spread / members / 2).max(1)).min(spread - 1);
-    shortest + usize::try_from(more).expect("below the shortest")
+    let rotation = splitmix64(splitmix64(region.id) ^ term) % members;
+    let slot = (rank + rotation) % members;
+
+    let span = u64::try_from(ticks_min).expect("a tick count fits in u64");
+    let slot_start = 1 + slot * span / members;
+    let half_slot = (span / members / 2).max(1);
+    let delay = (slot_start + random % half_slot).min(span - 1);
+    ticks_min + usize::try_from(delay).expect("the delay is less than ticks_min")
 }
 
 #[cfg(test)]
@@ -40,11 +45,11 @@ mod tests {
     fn timeouts(members: u64, term: u64) -> Vec<usize> {
         let peers = (1..=members).map(|id| Peer { id, store_id: id, ..Peer::default() }).collect();
         let region = Region { id: 7, peers, ..Region::default() };
-        let of = |id: u64| {
-            let own = splitmix64(id ^ term << 8);
-            election_timeout(&region, id, term, own, SHORTEST)
+        let timeout = |id: u64| {
+            let random = splitmix64(id ^ term << 8);
+            election_timeout(&region, id, term, random, SHORTEST)
         };
-        (1..=members).map(of).collect()
+        (1..=members).map(timeout).collect()
     }
 
     #[test]

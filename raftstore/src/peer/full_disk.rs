@@ -11,8 +11,8 @@
 //!    ([`crate::shared::disk_space`]), but deletes and membership changes must still commit.
 //! 5. It also resumes if the region has become smaller than its own copy. Otherwise a disk that is full of data that
 //!    clients have since deleted would stay full for ever.
-//! 6. No leader knows what the others send, so the follower drops appends that exceed its store's budget. It tells the
-//!    leader, which pauses it for a while before it tries again.
+//! 6. No leader knows what the others send, so the follower drops appends that exceed its store's budget. It notifies
+//!    the leader, which pauses it for a while before it tries again.
 //! 7. While no majority is left without a follower that cannot catch up, the leader refuses deletes too.
 //!
 //! Raft has no switch for step 2. Only its progress state `Snapshot` sends nothing and is not ended by a heartbeat
@@ -41,10 +41,11 @@ use crate::region::has_quorum;
 const PAUSED: u64 = u64::MAX;
 
 /// How many bytes of puts an exhausted follower is still sent if the majority needs it. A new leader serves no read
-/// until the writes that were in flight are committed. Above the error of the estimate ([`super::log_size`]).
+/// until the writes that were in flight are committed. The value exceeds the error of the log's size estimate
+/// ([`super::log_size`]).
 const EXHAUSTED_BACKLOG_BYTES_MAX: u64 = 512 << 10;
 
-/// Step 5 needs a saving of one part in this many, because sizes are estimates.
+/// Catching up counts as freeing space (step 5) only if it saves one part in this many, because sizes are estimates.
 const SAVING_DIVISOR: u64 = 8;
 
 /// A follower that lacks no more bytes than this still counts as caught up.
@@ -53,7 +54,7 @@ const CAUGHT_UP_BYTES_MAX: u64 = 64 << 10;
 /// For how many election timeouts a follower is paused after it has dropped an append.
 const BACKOFF_TIMEOUTS: u64 = 2;
 
-/// What a follower on a full disk tells its leader.
+/// A report from a follower on a full disk to its leader.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SpaceReport {
     /// Catching up frees space if the region is smaller than this many bytes (step 5).
@@ -91,7 +92,7 @@ impl SpaceReport {
 struct DroppedAppend {
     /// The follower stays paused until this time.
     backoff_until: Duration,
-    /// Its matched index when the leader learned of it.
+    /// The follower's matched index when the leader learned of the drop.
     matched: u64,
 }
 
@@ -106,7 +107,7 @@ pub(super) struct FullDiskState {
     shrinking: BTreeMap<u64, u64>,
     /// Leader: by peer id, the followers that have dropped an append (step 6).
     dropped: BTreeMap<u64, DroppedAppend>,
-    /// Follower: the applied index at which it last had its copy measured.
+    /// Follower: the applied index at which its copy of the region was last measured.
     measured_index: u64,
 }
 
@@ -121,7 +122,7 @@ fn is_paused(progress: &Progress) -> bool {
     progress.pending_snapshot == PAUSED
 }
 
-/// Whether a snapshot is really on its way to the follower.
+/// Whether a snapshot is being sent to the follower. Raft's state alone would also include paused followers.
 pub(super) fn is_receiving_snapshot(progress: &Progress) -> bool {
     progress.state == ProgressState::Snapshot && !is_paused(progress)
 }
@@ -138,7 +139,8 @@ fn resume(progress: &mut Progress) {
 impl Peer {
     // ---- Leadership ---------------------------------------------------------------------------------
 
-    /// Ranks a replica's disk. One that is merely short of space is as good as any.
+    /// Returns the usage of a replica's disk for comparisons. A disk that is only short of space ranks like one with
+    /// enough.
     fn disk_usage_rank(&self, peer: &metapb::Peer) -> DiskUsage {
         self.environment.disk_space.usage_of(peer.store()).max(DiskUsage::Short)
     }
@@ -152,16 +154,17 @@ impl Peer {
         if !self.is_leader() {
             return Vec::new();
         }
-        let own = self.disk_usage_rank(&self.peer);
+
+        let local_rank = self.disk_usage_rank(&self.peer);
         let is_better = |peer: &&metapb::Peer| {
             !peer.is_learner()
-                && self.disk_usage_rank(peer) < own
+                && self.disk_usage_rank(peer) < local_rank
                 && self.is_recently_active(peer.peer_id())
         };
         self.region().peers.iter().filter(is_better).copied().collect()
     }
 
-    /// Step 1.
+    /// Transfers leadership to a voter with more disk space, if this store's disk is full (step 1).
     pub fn transfer_leader_off_full_disk(&mut self) {
         planted!(FullLeaderStays, return);
         if self.is_active() && self.raft_group.raft.lead_transferee.is_none() {
@@ -172,7 +175,8 @@ impl Peer {
         }
     }
 
-    /// Whether this is a follower that its leader may have paused. It cannot tell, so it leaves all reads to others.
+    /// Whether this is a follower that its leader may have paused. A follower is not notified of a pause, so it refuses
+    /// all reads while its disk is full.
     pub(super) fn may_be_paused(&self) -> bool {
         self.environment.disk_space.local_usage() >= DiskUsage::Full && !self.is_leader()
     }
@@ -183,7 +187,8 @@ impl Peer {
         self.full_disks.has_paused && self.raft_group.raft.prs().get(peer_id).is_some_and(is_paused)
     }
 
-    /// Must precede the proposal of an entry that adds data, because raft sends an entry as soon as it is proposed.
+    /// Pauses the followers that have no space for the next entry. Must precede the proposal of an entry that adds
+    /// data, because raft sends an entry as soon as it is proposed.
     pub(super) fn prepare_for_put(&mut self) {
         self.full_disks.last_put_index = self.raft_group.raft.raft_log.last_index() + 1;
         self.update_paused_followers();
@@ -216,7 +221,8 @@ impl Peer {
             }
         }
 
-        // Raft may have asked for a snapshot just before the pause. It would be built in vain, and hold the log.
+        // Raft may have requested a snapshot just before the pause. It would be built in vain, and block log
+        // truncation.
         let storage = self.raft_group.store();
         let truncated = storage.log.truncated().index;
         let mut followers = self.raft_group.raft.prs().iter().map(|(_, progress)| progress);
@@ -234,7 +240,8 @@ impl Peer {
             peer.id != self.peer.id && !peer.is_learner() && self.is_recently_active(peer.peer_id())
         };
         let mut candidates: Vec<_> = region.peers.iter().filter(is_candidate).collect();
-        // Cached, because a report may change a key during the sort.
+
+        // The sort keys are cached, because a disk usage report may change one during the sort.
         candidates.sort_by_cached_key(|peer| {
             let progress = self.raft_group.raft.prs().get(peer.id);
             (self.disk_usage_rank(peer), Reverse(progress.map(|progress| progress.next_idx)))
@@ -250,7 +257,8 @@ impl Peer {
         quorum
     }
 
-    /// Whether a follower may be sent what it lacks. `is_needed` means that nothing commits without it.
+    /// Whether a follower may be sent its missing entries or a snapshot. `is_needed` means that there is no quorum
+    /// without it.
     fn may_replicate_to(&self, follower: &metapb::Peer, is_needed: bool) -> bool {
         let Some(progress) = self.raft_group.raft.prs().get(follower.id) else { return true };
         let storage = self.raft_group.store();
@@ -292,7 +300,8 @@ impl Peer {
             return true;
         }
 
-        // Raft stores nothing of these, and the leader needs the response to find the end of this log.
+        // Raft stores nothing of a stale or mismatched append, and the leader needs the response to find the end of
+        // this log.
         let raft = &self.raft_group.raft;
         let log = &raft.raft_log;
         let is_stale = message.term < raft.term || message.index < log.committed;
@@ -318,6 +327,7 @@ impl Peer {
         self.send_extra_message(leader, SpaceReport::AppendDropped.encode(), effects);
     }
 
+    /// Pauses a follower that has dropped an append, for [`BACKOFF_TIMEOUTS`] election timeouts.
     fn back_off(&mut self, peer_id: u64) {
         let now = self.environment.clock.monotonic();
         let pause = Duration::from_millis(BACKOFF_TIMEOUTS * self.environment.config.election_ms());
@@ -369,6 +379,7 @@ impl Peer {
         if !self.is_leader() || !self.ticks.is_multiple_of(self.environment.config.log_gc_ticks) {
             return;
         }
+
         let followers = self.raft_group.raft.prs();
         self.full_disks.shrinking.retain(|id, index| {
             followers.get(*id).is_some_and(|progress| progress.matched < *index)
@@ -383,10 +394,11 @@ impl Peer {
         }
     }
 
-    /// Responds to that request, or has this replica measured for the next one.
+    /// Sends the leader the region size below which catching up would free space here. If entries were applied since
+    /// the last measurement, starts a new one instead, for the leader's next request.
     pub(super) fn send_catch_up_limit(&mut self, leader: metapb::Peer, effects: &mut Effects) {
-        if !self.is_initialised() || self.installing.is_some() || self.measurement.written.is_some()
-        {
+        let is_measuring = self.measurement.written.is_some();
+        if !self.is_initialised() || self.installing.is_some() || is_measuring {
             return;
         }
         if self.full_disks.measured_index != self.applied.applied_index {
@@ -394,21 +406,26 @@ impl Peer {
             return self.measure(effects);
         }
 
-        // A snapshot lies beside the old copy until it is installed.
-        let own_bytes = self.size.region_size.bytes;
+        // The snapshot must also fit in the free space, because the old copy stays until it is installed.
+        let local_bytes = self.size.region_size.bytes;
         let free_bytes = self.environment.disk_space.snapshot_bytes_max();
-        let bytes_max = (own_bytes - own_bytes / SAVING_DIVISOR).min(free_bytes);
+        let bytes_max = (local_bytes - local_bytes / SAVING_DIVISOR).min(free_bytes);
         self.send_extra_message(leader, SpaceReport::CatchUpLimit(bytes_max).encode(), effects);
     }
 
     /// Handles the report of a follower whose copy of the region is at `version`.
     pub(super) fn note_space_report(&mut self, peer_id: u64, version: u64, report: SpaceReport) {
-        let progress = self.raft_group.raft.prs().get(peer_id).filter(|_| self.is_leader());
-        let Some(next_index) = progress.map(|progress| progress.next_idx) else { return };
+        if !self.is_leader() {
+            return;
+        }
+        let Some(progress) = self.raft_group.raft.prs().get(peer_id) else { return };
+        let next_index = progress.next_idx;
+
         let bytes_max = match report {
             SpaceReport::CatchUpLimit(bytes_max) => bytes_max,
             SpaceReport::AppendDropped => return self.back_off(peer_id),
         };
+
         if !self.size.is_upper_bound || self.size.region_size.bytes >= bytes_max {
             self.full_disks.shrinking.remove(&peer_id);
             return;

@@ -1,28 +1,28 @@
-//! Hibernation: the replicas of an idle region sleep, without ticks or heartbeats.
+//! Hibernation: the replicas of an idle region stop ticking and sending heartbeats.
 //!
-//! 1. The leader counts quiet ticks: those with no reads, no writes, and every member caught up.
-//! 2. After enough of them, it sends a hibernate request right after a heartbeat. A follower sleeps, and confirms it,
-//!    if it has applied the leader's whole log and has nothing in flight.
-//! 3. If all followers confirm before the next heartbeat, the leader sleeps too. Otherwise that heartbeat wakes them,
-//!    and the leader tries again later.
+//! 1. The leader counts idle ticks: those with no reads, no writes, and every member caught up.
+//! 2. After enough of them, it sends a hibernate request right after a heartbeat. A follower hibernates, and confirms
+//!    it, if it has applied the leader's whole log and has nothing in flight.
+//! 3. If all followers confirm before the next heartbeat, the leader hibernates too. Otherwise that heartbeat wakes
+//!    them, and the leader tries again later.
 //! 4. A command, a message, or a result from another actor wakes a replica. A woken leader's first message
 //!    wakes its followers; a follower that was woken alone asks its leader to wake.
 //! 5. Stores exchange liveness heartbeats on behalf of all their regions ([`crate::store`]). When a store goes silent
 //!    or restarts, a follower wakes if its leader is on that store, and a leader if one of its followers is.
 //!
-//! A sleeping replica's tick counters are paused. Only leases expire by the clock.
+//! A hibernating replica's tick counters are paused. Only leases expire by the clock.
 //!
 //! **Invariants.**
 //!
-//! 1. A leader sleeps only after all members have the same log, committed and applied.
+//! 1. A leader hibernates only after all members have the same log, committed and applied.
 //! 2. A woken follower's election timer counts from the last liveness heartbeat of its leader's *store*. The leader's
 //!    own last message is no later than that, so its lease expires before the follower can vote.
-//! 3. No replica sleeps through the silence of a store that it depends on, and none sleeps forever.
+//! 3. No replica hibernates through the silence of a store that it depends on, and none hibernates forever.
 //!
 //! Checked by `raft_seeds_hold`, `a_dead_leader_is_replaced_as_soon_as_if_no_replica_had_slept` and
 //! `a_replica_that_was_removed_in_its_sleep_does_not_stay`.
 //!
-//! What it does not do: a region stays awake if it has a learner, a membership change in progress, or a replica on a
+//! A region stays awake if it has a learner, a membership change in progress, or a replica on a
 //! store that is dead or takes longer than a heartbeat interval to respond. Each round of garbage collection wakes all
 //! regions, by default every ten minutes.
 
@@ -39,17 +39,17 @@ use crate::message::effects::Effects;
 use crate::planted::planted;
 use crate::region::size::RegionSize;
 
-/// If nothing has changed, a sleeping leader reports to the scheduler only once in this many report intervals.
+/// If nothing has changed, a hibernating leader reports to the scheduler only once in this many report intervals.
 const IDLE_REPORT_EVERY: u32 = 5;
 /// A *sweep* is the raft worker's visit to all its replicas, once per report interval. After this many sweeps, a
-/// sleeping replica is woken to re-check its membership.
+/// hibernating replica is woken to re-check its membership.
 const SWEEPS_MAX: u32 = 10;
 
 /// A replica's hibernation state.
 #[derive(Debug, Default)]
 pub(super) struct HibernateState {
     is_hibernating: bool,
-    /// Leader: consecutive quiet ticks.
+    /// Leader: consecutive idle ticks.
     idle_ticks: u64,
     /// Leader: the last index and the count of keys read at the previous tick. A change means activity.
     last_activity: (u64, u64),
@@ -59,38 +59,39 @@ pub(super) struct HibernateState {
     sent_request: Option<HibernateRequest>,
     /// Follower: a hibernate request and its sender, for [`Peer::try_hibernate`] to handle.
     received_request: Option<(metapb::Peer, SleepPoint)>,
-    /// How many sweeps have found the replica asleep.
+    /// How many sweeps have found the replica hibernating.
     sweeps: u32,
 }
 
 /// A leader's hibernate request, and the followers that have not confirmed it.
 #[derive(Debug)]
 struct HibernateRequest {
-    /// The term and the end of the log at which the region is to sleep.
+    /// The term and the end of the log at which the region is to hibernate.
     point: SleepPoint,
     unconfirmed: BTreeSet<PeerId>,
 }
 
 impl Peer {
-    /// A sleeping replica needs no ticks.
+    /// Whether the replica is hibernating, and so needs no ticks.
     pub fn is_hibernating(&self) -> bool {
         self.hibernation.is_hibernating
     }
 
-    /// Wakes the replica. `silence` returns the ticks since a store was last heard from.
-    pub fn wake(&mut self, silence: impl Fn(StoreId) -> u64) {
+    /// Wakes the replica. `ticks_since_heard` returns the ticks since a store was last heard from.
+    pub fn wake(&mut self, ticks_since_heard: impl Fn(StoreId) -> u64) {
         if !self.hibernation.is_hibernating {
             return;
         }
         self.hibernation = HibernateState::default();
+
         // Resume the election timer from the last sign of the leader's store (invariant 2). Starting at zero would
         // delay a failover; starting expired could break a live leader's lease.
         let timeout = self.environment.config.election_ticks;
         let leader = self.leader().filter(|_| !self.is_leader());
-        let silent = leader.map_or(0, |leader| silence(leader.store()));
-        let silent = usize::try_from(silent).unwrap_or(timeout).min(timeout);
-        planted!(WokenImpatient, let silent = timeout);
-        self.raft_group.raft.election_elapsed = silent;
+        let silent_ticks = leader.map_or(0, |leader| ticks_since_heard(leader.store()));
+        let silent_ticks = usize::try_from(silent_ticks).unwrap_or(timeout).min(timeout);
+        planted!(WokenImpatient, let silent_ticks = timeout);
+        self.raft_group.raft.election_elapsed = silent_ticks;
     }
 
     /// Whether the replica must wake when `store` goes silent or restarts.
@@ -104,53 +105,62 @@ impl Peer {
         }
     }
 
-    /// Called when the periodic sweep finds this replica asleep. Returns whether it should wake to re-check its
+    /// Called when the periodic sweep finds this replica hibernating. Returns whether it should wake to re-check its
     /// membership.
     pub fn on_sweep(&mut self, effects: &mut Effects) -> bool {
         self.hibernation.sweeps += 1;
         let config = &self.environment.config;
         let interval = Duration::from_millis(config.report_ticks * config.tick_ms);
         let age = self.environment.clock.monotonic().saturating_sub(self.reported_at);
-        // A sleeping leader still reports: promptly if it has unreported traffic, otherwise rarely.
-        let has_news =
+
+        // A hibernating leader still reports: promptly if it has unreported traffic, otherwise rarely.
+        let has_traffic =
             self.written_since_report != RegionSize::default() || self.read_flow.keys() > 0;
-        let intervals = if has_news { 1 } else { IDLE_REPORT_EVERY };
+        let intervals = if has_traffic { 1 } else { IDLE_REPORT_EVERY };
+
         // A sweep may come a tick early. Half an interval of slack keeps it from skipping a report.
         if age + interval / 2 >= interval * intervals {
             self.report(effects);
             self.check_split_if_large(effects);
         }
+
         self.measure_if_due(effects);
         self.hibernation.sweeps >= SWEEPS_MAX
     }
 
-    /// On a leader, counts quiet ticks. On a follower, makes sure that the leader is awake too.
+    /// On a leader, counts idle ticks. On a follower, makes sure that the leader is awake too.
     pub(super) fn tick_hibernate(&mut self, effects: &mut Effects) {
         if !self.is_leader() {
             return self.wake_leader(effects);
         }
-        let needed = self.environment.config.hibernate_after_ticks;
+
+        let idle_ticks_min = self.environment.config.hibernate_after_ticks;
+
         // Lease reads bypass this worker, so only the read counter reveals them.
-        let seen = (self.raft_group.raft.raft_log.last_index(), self.read_flow.keys());
-        let is_used = seen != std::mem::replace(&mut self.hibernation.last_activity, seen);
-        self.hibernation.idle_ticks = if needed > 0 && !is_used && self.is_group_quiescent() {
-            self.hibernation.idle_ticks + 1
+        let activity = (self.raft_group.raft.raft_log.last_index(), self.read_flow.keys());
+        let was_used = activity != self.hibernation.last_activity;
+        self.hibernation.last_activity = activity;
+        if idle_ticks_min > 0 && !was_used && self.is_group_quiescent() {
+            self.hibernation.idle_ticks += 1;
         } else {
-            0
-        };
-        // Ask only on a tick that sends heartbeats: followers then have a whole interval to confirm before the next.
+            self.hibernation.idle_ticks = 0;
+        }
+
+        // Send requests only on a tick that sends heartbeats: followers then have a whole interval to confirm before
+        // the next.
         let sends_heartbeats = !self.raft_group.raft.msgs.is_empty() || self.is_only_replica();
         self.hibernation.is_due =
-            needed > 0 && self.hibernation.idle_ticks >= needed && sends_heartbeats;
+            idle_ticks_min > 0 && self.hibernation.idle_ticks >= idle_ticks_min && sends_heartbeats;
     }
 
     /// Asks the leader to wake after every two missed heartbeats. This follower may have been woken alone, and would
-    /// otherwise time out and campaign against a sleeping leader.
+    /// otherwise time out and campaign against a hibernating leader.
     fn wake_leader(&mut self, effects: &mut Effects) {
         let two_heartbeats = 2 * self.environment.config.heartbeat_ticks as u64;
         let Some(leader) = self.leader() else { return };
-        let silence = self.last_heard.get(&leader.peer_id()).map_or(0, |tick| self.ticks - tick);
-        if silence > 0 && silence.is_multiple_of(two_heartbeats) {
+        let silent_ticks =
+            self.last_heard.get(&leader.peer_id()).map_or(0, |tick| self.ticks - tick);
+        if silent_ticks > 0 && silent_ticks.is_multiple_of(two_heartbeats) {
             self.send_extra(leader, ExtraMessageType::MsgRegionWakeUp, None, effects);
         }
     }
@@ -162,15 +172,18 @@ impl Peer {
         if std::mem::take(&mut self.hibernation.is_due) && self.is_group_quiescent() {
             self.send_hibernate_requests(effects);
         }
+
         // Follower: decide only now that the preceding heartbeat has been handled.
         if let Some((leader, point)) = self.hibernation.received_request.take() {
             self.try_hibernate_follower(leader, point, effects);
         }
+
         // Leader: the confirmations count only if the log has not grown since the request (invariant 1).
-        let last = self.raft_group.raft.raft_log.last_index();
-        let asked = self.hibernation.sent_request.as_ref();
-        let all_confirmed =
-            asked.is_some_and(|it| it.unconfirmed.is_empty() && it.point.index == last);
+        let last_index = self.raft_group.raft.raft_log.last_index();
+        let request = self.hibernation.sent_request.as_ref();
+        let all_confirmed = request.is_some_and(|request| {
+            request.unconfirmed.is_empty() && request.point.index == last_index
+        });
         if all_confirmed && self.is_group_quiescent() && !self.raft_group.has_ready() {
             self.hibernate();
         }
@@ -178,7 +191,8 @@ impl Peer {
 
     fn send_hibernate_requests(&mut self, effects: &mut Effects) {
         let raft = &self.raft_group.raft;
-        // `asked_at_tick` tells requests apart, so that a late response to an earlier one is ignored.
+
+        // `asked_at_tick` distinguishes requests, so that a late response to an earlier one is ignored.
         let point = SleepPoint {
             term: raft.term,
             index: raft.raft_log.last_index(),
@@ -186,10 +200,12 @@ impl Peer {
         };
         let members = self.region().peers.iter().copied();
         let others: Vec<metapb::Peer> = members.filter(|peer| peer.id != self.peer.id).collect();
-        // If this attempt fails, wait a full quiet period before the next.
+
+        // If this attempt fails, wait a full idle period before the next.
         self.hibernation.idle_ticks = 0;
         let unconfirmed = others.iter().map(metapb::Peer::peer_id).collect();
         self.hibernation.sent_request = Some(HibernateRequest { point, unconfirmed });
+
         for other in others {
             self.send_extra(other, ExtraMessageType::MsgHibernateRequest, Some(point), effects);
         }
@@ -207,12 +223,14 @@ impl Peer {
         effects: &mut Effects,
     ) {
         let raft = &self.raft_group.raft;
+
         // The request may be stale: it must come from the current leader and match this log.
-        let follows = raft.state == StateRole::Follower
+        let matches_request = raft.state == StateRole::Follower
             && raft.leader_id == leader.id
             && (raft.term, raft.raft_log.last_index()) == (point.term, point.index);
+
         // No refusal is needed: without a confirmation the leader stays awake.
-        if follows && self.is_quiescent() && !self.raft_group.has_ready() {
+        if matches_request && self.is_quiescent() && !self.raft_group.has_ready() {
             self.hibernate();
             self.send_extra(leader, ExtraMessageType::MsgHibernateResponse, Some(point), effects);
         }
@@ -220,15 +238,15 @@ impl Peer {
 
     /// Records a follower's confirmation, if it is for the current request.
     pub(super) fn on_hibernate_response(&mut self, from: metapb::Peer, point: &SleepPoint) {
-        if let Some(asked) =
-            self.hibernation.sent_request.as_mut().filter(|asked| asked.point == *point)
+        if let Some(request) = &mut self.hibernation.sent_request
+            && request.point == *point
         {
-            asked.unconfirmed.remove(&from.peer_id());
+            request.unconfirmed.remove(&from.peer_id());
         }
     }
 
     fn hibernate(&mut self) {
-        // While the replica sleeps, no tick will free the cache, or notice that a follower has caught up.
+        // While the replica hibernates, no tick will free the cache, or notice that a follower has caught up.
         self.evict_applied_entries();
         self.environment.lag_tracker.remove(self.region_id());
         self.hibernation = HibernateState { is_hibernating: true, ..HibernateState::default() };
@@ -242,12 +260,12 @@ impl Peer {
     /// Whether the whole log is committed and applied, and nothing is in flight.
     fn is_quiescent(&self) -> bool {
         let log = &self.raft_group.raft.raft_log;
-        let last = log.last_index();
+        let last_index = log.last_index();
         self.is_active()
             && self.is_initialised()
             && self.is_idle()
-            && (log.committed, self.applied.applied_index) == (last, last)
-            // Everything below times out by ticks, which stop during sleep.
+            && (log.committed, self.applied.applied_index) == (last_index, last_index)
+            // Everything below times out by ticks, which stop during hibernation.
             && self.no_vote_ticks == 0
             && !self.is_frozen()
             && self.deferred_transfer.is_none()
@@ -259,10 +277,10 @@ impl Peer {
     /// Whether this replica is a quiescent leader, and all members are caught-up voters that responded recently.
     fn is_group_quiescent(&self) -> bool {
         let raft = &self.raft_group.raft;
-        let last = raft.raft_log.last_index();
-        let may_sleep = |peer: &metapb::Peer| {
+        let last_index = raft.raft_log.last_index();
+        let may_hibernate = |peer: &metapb::Peer| {
             let is_caught_up =
-                raft.prs().get(peer.id).is_some_and(|progress| progress.matched == last);
+                raft.prs().get(peer.id).is_some_and(|progress| progress.matched == last_index);
             let is_alive = self.is_recently_active(peer.peer_id());
             peer.role() == PeerRole::Voter && is_caught_up && (peer.id == self.peer.id || is_alive)
         };
@@ -272,10 +290,10 @@ impl Peer {
             && raft.lead_transferee.is_none()
             && !raft.has_pending_conf()
             && !self.raft_group.store().outgoing.is_pending()
-            // Stay awake to tell the scheduler that a follower has recovered, and to compact the log.
+            // Stay awake to notify the scheduler that a follower has recovered, and to compact the log.
             && self.reported_unhealthy.is_empty()
             && self.due_compaction().is_none()
-            && self.region().peers.iter().all(may_sleep)
+            && self.region().peers.iter().all(may_hibernate)
     }
 
     fn is_only_replica(&self) -> bool {

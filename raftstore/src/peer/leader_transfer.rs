@@ -18,6 +18,7 @@ use crate::shared::store_context::StoreCounters;
 const TIMEOUTS_WITHOUT_LEASE: u64 = 5;
 
 impl Peer {
+    /// Whether this store's disk has been stalled for at least `hang_ticks`.
     pub(super) fn is_disk_hanging(&self) -> bool {
         let environment = &self.environment;
         environment.disk_health.stalled_ticks() >= environment.config.hang_ticks
@@ -28,11 +29,10 @@ impl Peer {
         if !self.is_leader() || self.raft_group.raft.lead_transferee.is_some() {
             return;
         }
-        let better = self.region().peers.iter().filter(|peer| is_better(peer.store())).copied();
-        if self.try_transfer_leader(
-            &better.collect::<Vec<_>>(),
-            "the disk of this store is slow or hangs",
-        ) {
+
+        let members = self.region().peers.iter().copied();
+        let candidates: Vec<_> = members.filter(|peer| is_better(peer.store())).collect();
+        if self.try_transfer_leader(&candidates, "the disk of this store is slow or hangs") {
             StoreCounters::add(&self.environment.counters.leaders_evicted, 1);
         }
     }
@@ -40,11 +40,12 @@ impl Peer {
     /// Starts another transfer if a failed one has left this leader without a lease.
     pub(super) fn tick_transfer_retry(&mut self) {
         let raft = &self.raft_group.raft;
-        let patience = TIMEOUTS_WITHOUT_LEASE * self.environment.config.election_ticks as u64;
+        let retry_interval = TIMEOUTS_WITHOUT_LEASE * self.environment.config.election_ticks as u64;
         let has_failed = self.is_leader()
             && self.lease.is_revoked(raft.term)
             && raft.lead_transferee.is_none()
-            && self.ticks - self.transfer_started_at >= patience;
+            && self.ticks - self.transfer_started_at >= retry_interval;
+
         if has_failed {
             StoreCounters::add(&self.environment.counters.transfers_failed, 1);
             let members = self.region().peers.clone();
@@ -53,6 +54,7 @@ impl Peer {
         }
     }
 
+    /// Starts a transfer to the best of `candidates`. Returns `false` if none is eligible.
     pub(super) fn try_transfer_leader(
         &mut self,
         candidates: &[metapb::Peer],

@@ -15,6 +15,7 @@ use super::Peer;
 use crate::shared::local_reader::ReadDelegate;
 use crate::shared::replica_table::ReplicaRole;
 
+/// A replica's leader lease. Its expiry is a time on the store's monotonic clock.
 #[derive(Debug, Default)]
 pub(super) struct LeaderLease {
     expires_at: Option<Duration>,
@@ -41,8 +42,9 @@ impl LeaderLease {
         self.revoked_term == Some(term)
     }
 
+    /// Extends the lease to `until`, unless it was revoked in `term`. Never shortens it.
     fn renew(&mut self, term: u64, until: Duration) {
-        if self.revoked_term != Some(term) {
+        if !self.is_revoked(term) {
             self.expires_at = self.expires_at.max(Some(until));
         }
     }
@@ -67,6 +69,7 @@ impl Peer {
         {
             return;
         }
+
         self.lease.renew(self.raft_group.raft.term, sent_at + self.environment.config.lease());
         if let (Some(delegate), Some(until)) = (&self.delegate, self.lease.expires_at()) {
             delegate.set_lease(until);
@@ -99,9 +102,11 @@ impl Peer {
         if !self.is_leader() || self.applied_term != term || !self.may_serve_reads() {
             return;
         }
+
         let region = self.region().clone();
         let current = self.delegate.as_ref();
         if current.is_none_or(|delegate| delegate.term != term || delegate.region != region) {
+            // Complete the new delegate before publishing it, because readers use it at once.
             let delegate = ReadDelegate::new(region, self.peer, term, self.read_flow.clone());
             let delegate = Arc::new(delegate);
             delegate.raise_read_floor(self.reads.floor());
@@ -110,7 +115,8 @@ impl Peer {
             self.environment.read_delegates.set(delegate.clone());
             self.delegate = Some(delegate);
         }
-        let delegate = self.delegate.as_ref().expect("made above");
+
+        let delegate = self.delegate.as_ref().expect("the delegate was set above");
         delegate.set_applied(self.applied.applied_index);
     }
 
@@ -118,24 +124,28 @@ impl Peer {
     pub(super) fn drop_delegate(&mut self) {
         if self.delegate.take().is_some() {
             self.environment.read_delegates.remove(self.region_id());
-            // At once: proposals may be answered as unknown next, which takes their locks out of memory.
+
+            // Withdraw the role now, not at the end of the round: proposals may get the reply *unknown* next, which
+            // releases their in-memory locks.
             self.set_published_role(None);
         }
     }
 
-    /// Called last in a round, and so before its messages leave.
+    /// Publishes this replica's role in the store's replica table. Called last in a round, and so before the round's
+    /// messages are sent.
     pub fn publish_role(&mut self) {
-        let is_whole = self.is_active() && self.is_initialised() && self.installing.is_none();
+        let has_data = self.is_active() && self.is_initialised() && self.installing.is_none();
         let term = self.raft_group.raft.term;
         let is_leader = self.delegate.as_ref().is_some_and(|delegate| delegate.term == term);
         let role = ReplicaRole { epoch: self.region().epoch(), term, is_leader };
-        self.set_published_role(
-            (is_whole && !self.is_frozen() && !self.policy().skips_change_feed).then_some(role),
-        );
+        let is_published = has_data && !self.is_frozen() && !self.policy().skips_change_feed;
+        self.set_published_role(is_published.then_some(role));
     }
 
+    /// Updates the replica table if the role has changed. `None` withdraws the role.
     pub(super) fn set_published_role(&mut self, role: Option<ReplicaRole>) {
-        if std::mem::replace(&mut self.published_role, role) != role {
+        if self.published_role != role {
+            self.published_role = role;
             self.environment.replicas.set_role(self.region_id(), role);
         }
     }

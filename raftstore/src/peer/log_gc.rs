@@ -3,11 +3,12 @@
 //! The leader proposes the truncation, so that all replicas agree on where their logs start. The entries are deleted
 //! later, in the background, once their effects are durable in the data engine.
 //!
-//! The limits are meant for regions that split. The policy of a larger region may let them grow with it, as the cost of
-//! its snapshot does. After a large snapshot, the log also waits while the follower installs it and catches up.
+//! The limits on a log's length and size are meant for regions that split. The policy of a larger region may scale them
+//! with its size, because its snapshots cost more. After a large snapshot, entries are also kept while the follower
+//! installs it and catches up.
 //!
-//! While the store is watched, the entries of the last 30 seconds stay, because watches read them. The limits still
-//! win, so no watch can fill a disk, and then the older half goes.
+//! While the store is watched, the entries of the last 30 seconds are kept, because watches read them. If the log then
+//! exceeds its limits, its older half is truncated anyway, so that no watch can fill a disk.
 //!
 //! Cache eviction is decided here too. A leader keeps recent entries for slightly lagging followers, as long as the
 //! region receives writes and the store's caches are within their limit. Other replicas evict entries that the apply
@@ -35,42 +36,58 @@ use crate::planted::planted;
 use crate::shared::lag::{self, Lag, Lags};
 use crate::shared::store_context::StoreContext;
 
-/// How much the limit on the number of entries grows at most. The log engine indexes each of them in memory.
+/// The largest factor by which the limit on the number of entries is scaled. The log engine indexes every entry in
+/// memory.
 const COUNT_SCALE_MAX: u64 = 32;
-/// For installing and catching up, a follower gets this multiple of the time that building and sending took.
+/// To install a snapshot and catch up, a follower gets this multiple of the time that it took to build and send the
+/// snapshot.
 const HOLD_FACTOR: u64 = 2;
-/// How long a watch may pause and still go on from the log.
+/// How long a watch may pause and still resume from the log.
 const RETENTION: Duration = Duration::from_secs(30);
 
 /// Keeps entries for followers that have just received a large snapshot, and for watches.
 #[derive(Debug, Default)]
 pub(super) struct LogRetention {
-    /// The tick at which the latest snapshot was ordered.
+    /// The tick at which the latest snapshot build was requested.
     pub(super) snapshot_requested_at: u64,
-    /// By peer id: the snapshot's index, and the tick until which the log is kept for it.
-    followers: BTreeMap<u64, (u64, u64)>,
-    /// Applied indexes, each with the time at which it was seen.
+    /// The followers that have just received a large snapshot, by peer id.
+    followers: BTreeMap<u64, SnapshotHold>,
+    /// Recent applied indexes, each with the time at which it was sampled, oldest first.
     recent: VecDeque<(u64, Duration)>,
-    /// The newest of them that has outlived [`RETENTION`].
+    /// The highest applied index that was sampled at least [`RETENTION`] ago.
     expired: u64,
 }
 
+/// Keeps the entries after a snapshot while its receiver installs it.
+#[derive(Debug)]
+struct SnapshotHold {
+    snapshot_index: u64,
+    /// The tick at which the hold ends.
+    expires_at: u64,
+}
+
 impl Peer {
-    /// Called when a snapshot has arrived, before raft forgets its index.
+    /// Keeps the log for a follower that has received a large snapshot. Must be called before raft learns of the
+    /// delivery and forgets the snapshot's index.
     pub(super) fn retain_log_for(&mut self, follower: PeerId) {
-        let progress = self.raft_group.raft.prs().get(follower.get());
-        if let Some(progress) = progress.filter(|_| self.policy().has_large_snapshots) {
-            let until =
-                self.ticks + HOLD_FACTOR * (self.ticks - self.log_retention.snapshot_requested_at);
-            self.log_retention.followers.insert(follower.get(), (progress.pending_snapshot, until));
+        let Some(progress) = self.raft_group.raft.prs().get(follower.get()) else { return };
+        if !self.policy().has_large_snapshots {
+            return;
         }
+
+        let elapsed_ticks = self.ticks - self.log_retention.snapshot_requested_at;
+        let hold = SnapshotHold {
+            snapshot_index: progress.pending_snapshot,
+            expires_at: self.ticks + HOLD_FACTOR * elapsed_ticks,
+        };
+        self.log_retention.followers.insert(follower.get(), hold);
     }
 
-    /// The factor for the log's limits.
+    /// Returns the factor by which this region's log limits are scaled. It is 1 for an ordinary region.
     pub(super) fn log_limit_factor(&self) -> u64 {
-        let usual = self.environment.config.region_size_max.bytes();
+        let region_bytes_max = self.environment.config.region_size_max.bytes();
         if self.policy().scales_log_limits {
-            (self.size.region_size.bytes / usual).max(1)
+            (self.size.region_size.bytes / region_bytes_max).max(1)
         } else {
             1
         }
@@ -81,26 +98,34 @@ impl Peer {
         if !self.ticks.is_multiple_of(self.environment.config.log_gc_ticks) {
             return;
         }
-        let last = self.raft_group.raft.raft_log.last_index();
-        if std::mem::replace(&mut self.last_index_at_log_gc, last) == last {
+
+        let last_index = self.raft_group.raft.raft_log.last_index();
+        let is_unchanged = last_index == self.last_index_at_log_gc;
+        self.last_index_at_log_gc = last_index;
+        if is_unchanged {
             self.evict_applied_entries();
         }
-        self.log_retention.followers.retain(|_, (_, until)| *until > self.ticks);
+        self.log_retention.followers.retain(|_, hold| hold.expires_at > self.ticks);
         self.record_applied_index();
+
         if !self.is_leader() {
             return;
         }
         self.record_lag();
+
+        // An unsent snapshot blocks truncation. Discard it if no follower needs it, or if the log has grown too long.
         let truncated = self.raft_group.store().log.truncated().index;
         let applied = self.applied.applied_index;
         if self.replicated_index() >= truncated || self.exceeds_log_limits(truncated, applied) {
             self.raft_group.store().outgoing.discard();
         }
+
         if let Some(index) = self.due_compaction() {
             self.propose_compaction(index, None);
         }
     }
 
+    /// Samples the applied index, and expires the samples that are older than [`RETENTION`].
     fn record_applied_index(&mut self) {
         let index = self.applied.applied_index;
         let now = self.environment.clock.monotonic();
@@ -108,18 +133,23 @@ impl Peer {
         if recent.back().map_or(*expired, |(index, _)| *index) < index {
             recent.push_back((index, now));
         }
-        while let Some(&(index, _)) = recent.front().filter(|(_, seen)| *seen + RETENTION <= now) {
+
+        while let Some(&(index, sampled_at)) = recent.front()
+            && sampled_at + RETENTION <= now
+        {
             *expired = index;
             recent.pop_front();
         }
     }
 
-    /// Returns the highest index that may be truncated as far as watches are concerned.
+    /// Returns the highest index that watches allow to be truncated. If `is_forced`, that covers at least the older
+    /// half of the applied entries.
     fn retention_limit(&self, is_forced: bool) -> u64 {
         let StoreContext { replicas, clock, .. } = &self.environment;
         if self.policy().skips_change_feed || !replicas.is_watched(clock.monotonic()) {
             return u64::MAX;
         }
+
         let truncated = self.raft_group.store().log.truncated().index;
         let applied = self.applied.applied_index;
         let mut limit = if is_forced { (truncated + applied).div_ceil(2) } else { truncated };
@@ -147,6 +177,7 @@ impl Peer {
                 lags.insert(peer.peer_id(), lag);
             }
         }
+
         self.environment.lag_tracker.record(
             self.region_id(),
             lags,
@@ -160,13 +191,15 @@ impl Peer {
         let limit = self.compaction_limit();
         let replicated = self.replicated_index().min(limit);
         if self.exceeds_log_limits(replicated.max(truncated), limit) {
+            // The slowest follower is too far behind to wait for.
             return Some(limit.min(self.retention_limit(true)));
         }
+
         let index = replicated.min(self.retention_limit(false));
         let threshold = self.environment.config.log_gc_threshold;
-        let is_worth_it = index.saturating_sub(truncated) >= threshold
+        let is_due = index.saturating_sub(truncated) >= threshold
             || self.exceeds_log_limits(truncated, replicated);
-        is_worth_it.then_some(index)
+        is_due.then_some(index)
     }
 
     /// Whether the entries in `from + 1..=to` are too many or too large to keep for a follower.
@@ -177,7 +210,7 @@ impl Peer {
         let bytes = || storage.bytes_after(from).saturating_sub(storage.bytes_after(to));
         let scale = self.log_limit_factor();
         to.saturating_sub(from) > config.log_gc_count_max * scale.min(COUNT_SCALE_MAX)
-            || to > from && bytes() > config.log_gc_size_max.bytes().saturating_mul(scale)
+            || (to > from && bytes() > config.log_gc_size_max.bytes().saturating_mul(scale))
     }
 
     /// Compacts now, because this region's old entries pin whole log files. Truncates the entries that all replicas
@@ -187,6 +220,7 @@ impl Peer {
         if !self.is_active() || !self.is_leader() {
             return;
         }
+
         let truncated = self.raft_group.store().log.truncated().index;
         let limit = self.compaction_limit();
         let replicated = self.replicated_index().min(limit);
@@ -200,17 +234,19 @@ impl Peer {
     /// Evicts cached entries that are no longer needed.
     pub(super) fn trim_cache(&mut self) {
         let StoreContext { config, counters, .. } = &self.environment;
-        let held = counters.cached_bytes.load(Ordering::Relaxed);
-        let keeps = self.is_leader() && held <= config.entry_caches_size_max.bytes();
+        let store_cached_bytes = counters.cached_bytes.load(Ordering::Relaxed);
+        let keeps_applied =
+            self.is_leader() && store_cached_bytes <= config.entry_caches_size_max.bytes();
         planted!(CacheKept, return);
-        let usual = config.entry_cache_size.as_usize();
+        let bytes_max = config.entry_cache_size.as_usize();
         let log = &mut self.raft_group.mut_store().log;
+
         // Only followers can still need the entries that the apply worker has. Later ones will be read again.
-        log.evict(self.last_applying_index, if keeps { usual } else { 0 });
-        log.evict(u64::MAX, usual);
+        log.evict(self.last_applying_index, if keeps_applied { bytes_max } else { 0 });
+        log.evict(u64::MAX, bytes_max);
     }
 
-    /// Evicts all entries that the apply worker has. For idle regions.
+    /// Evicts all entries that were handed to the apply worker. Used when the region is idle.
     pub(super) fn evict_applied_entries(&mut self) {
         self.raft_group.mut_store().log.evict(self.last_applying_index, 0);
     }
@@ -223,15 +259,25 @@ impl Peer {
 
     /// The highest index that may be truncated.
     fn compaction_limit(&self) -> u64 {
-        let in_flight = self.raft_group.raft.prs().iter().filter_map(|(_, progress)| {
-            is_receiving_snapshot(progress).then_some(progress.pending_snapshot)
-        });
-        let building = self.raft_group.store().outgoing.is_pending();
-        let building = building.then(|| self.raft_group.store().log.truncated().index);
-        let installing = self.log_retention.followers.iter().filter_map(|(id, (index, _))| {
-            Some(self.raft_group.raft.prs().get(*id)?.matched.max(*index))
-        });
-        in_flight.chain(building).chain(installing).fold(self.applied.applied_index, u64::min)
+        let storage = self.raft_group.store();
+        let followers = self.raft_group.raft.prs();
+        let mut limit = self.applied.applied_index;
+
+        // A follower needs the entries after its snapshot, whether that is being built, sent or installed.
+        if storage.outgoing.is_pending() {
+            limit = limit.min(storage.log.truncated().index);
+        }
+        for (_, progress) in followers.iter() {
+            if is_receiving_snapshot(progress) {
+                limit = limit.min(progress.pending_snapshot);
+            }
+        }
+        for (peer_id, hold) in &self.log_retention.followers {
+            if let Some(progress) = followers.get(*peer_id) {
+                limit = limit.min(progress.matched.max(hold.snapshot_index));
+            }
+        }
+        limit
     }
 
     /// Proposes to truncate the log up to and including `index`.
@@ -240,13 +286,15 @@ impl Peer {
             // Frozen followers take no snapshots, so they need the log.
             return Waiters::Admin(reply).refuse(Refusal::Busy("the region is being merged"));
         }
+
         let store = self.raft_group.store();
         let allowed = store.log.truncated().index + 1..=self.applied.applied_index;
         if !allowed.contains(&index) {
-            let reason = format!("entries {allowed:?} may go");
+            let reason = format!("the compaction index must be in {allowed:?}");
             return Waiters::Admin(reply).refuse(Refusal::Admin(reason));
         }
-        let compact_term = raft::Storage::term(store, index).expect("it is in the log");
+
+        let compact_term = raft::Storage::term(store, index).expect("the index is in the log");
         let request = CompactLogRequest { compact_index: index, compact_term };
         let data = self.encode_admin(admin_request::Command::CompactLog(request));
         self.propose(data, Waiters::Admin(reply));

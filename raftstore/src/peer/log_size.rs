@@ -4,7 +4,7 @@
 //!    difference between two checkpoints is the size of the entries between them.
 //! 2. Entries from before the replica started are estimated on demand, from a few samples.
 //!
-//! What it does not do: overwritten entries keep counting until the log is truncated past them.
+//! Overwritten entries keep counting until the log is truncated past them.
 
 use std::cell::OnceCell;
 use std::collections::VecDeque;
@@ -18,12 +18,20 @@ const SAMPLES: u64 = 4;
 /// Fewer pre-existing entries than this are not worth sampling, and count as zero.
 const PREEXISTING_ENTRIES_MIN: u64 = 50;
 
+/// The running total of appended bytes, up to and including the entry at `index`.
+#[derive(Debug)]
+struct Checkpoint {
+    index: u64,
+    appended: u64,
+}
+
+/// The size estimate of one log. *Pre-existing* entries are those that the log had when tracking started.
 #[derive(Debug)]
 pub(super) struct LogSize {
     /// Bytes that were appended so far.
     appended: u64,
-    /// Pairs of an index and the value of `appended` at that index, in order.
-    checkpoints: VecDeque<(u64, u64)>,
+    /// The checkpoints, in index order.
+    checkpoints: VecDeque<Checkpoint>,
     /// The index of the last pre-existing entry.
     preexisting_last_index: u64,
     /// The mean size of a pre-existing entry, once sampled.
@@ -45,14 +53,16 @@ impl LogSize {
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         self.preexisting_last_index = self.preexisting_last_index.min(first.index - 1);
-        while self.checkpoints.back().is_some_and(|(index, _)| *index >= first.index) {
+        while self.checkpoints.back().is_some_and(|checkpoint| checkpoint.index >= first.index) {
             self.checkpoints.pop_back();
         }
+
         for entry in entries {
             self.appended += (entry.data.len() + entry.context.len()) as u64;
-            let noted = self.checkpoints.back().map_or(0, |(_, sum)| *sum);
-            if self.appended - noted >= STEP_BYTES {
-                self.checkpoints.push_back((entry.index, self.appended));
+            let baseline = self.checkpoints.back().map_or(0, |checkpoint| checkpoint.appended);
+            if self.appended - baseline >= STEP_BYTES {
+                self.checkpoints
+                    .push_back(Checkpoint { index: entry.index, appended: self.appended });
             }
         }
     }
@@ -60,27 +70,29 @@ impl LogSize {
     /// Records that the log now starts after `truncated`.
     pub(super) fn truncate(&mut self, truncated: u64) {
         // Keep the last checkpoint before the log as the baseline.
-        while self.checkpoints.get(1).is_some_and(|(index, _)| *index <= truncated) {
+        while self.checkpoints.get(1).is_some_and(|checkpoint| checkpoint.index <= truncated) {
             self.checkpoints.pop_front();
         }
     }
 
     /// Estimates the size of the entries after `index`. `bytes_of` reads the size of one entry.
     pub(super) fn bytes_after(&self, index: u64, bytes_of: impl Fn(u64) -> u64) -> u64 {
-        let before = self.checkpoints.partition_point(|(noted, _)| *noted <= index).checked_sub(1);
-        let appended = self.appended - before.map_or(0, |position| self.checkpoints[position].1);
-        let found = self.preexisting_last_index.saturating_sub(index);
-        if found == 0
-            || self.preexisting_entry_bytes.get().is_none() && found < PREEXISTING_ENTRIES_MIN
-        {
+        let position = self.checkpoints.partition_point(|checkpoint| checkpoint.index <= index);
+        let baseline = if position == 0 { 0 } else { self.checkpoints[position - 1].appended };
+        let appended = self.appended - baseline;
+
+        let preexisting = self.preexisting_last_index.saturating_sub(index);
+        let is_sampled = self.preexisting_entry_bytes.get().is_some();
+        if preexisting == 0 || (!is_sampled && preexisting < PREEXISTING_ENTRIES_MIN) {
             return appended;
         }
-        let each = *self.preexisting_entry_bytes.get_or_init(|| {
-            let samples = found.min(SAMPLES);
-            let sampled = (0..samples).map(|number| index + 1 + number * found / samples);
-            sampled.map(bytes_of).sum::<u64>() / samples
+
+        let mean_bytes = *self.preexisting_entry_bytes.get_or_init(|| {
+            let samples = preexisting.min(SAMPLES);
+            let indexes = (0..samples).map(|number| index + 1 + number * preexisting / samples);
+            indexes.map(bytes_of).sum::<u64>() / samples
         });
-        appended + found * each
+        appended + preexisting * mean_bytes
     }
 }
 
@@ -108,12 +120,12 @@ mod tests {
         assert_eq!(
             size.bytes_after(55, no_lookup),
             50 * 64 * KIB + 2 * 64 * KIB,
-            "up to the note before"
+            "counted from the preceding checkpoint"
         );
         size.truncate(55);
         assert_eq!(size.bytes_after(55, no_lookup), 52 * 64 * KIB);
         assert_eq!(size.bytes_after(105, no_lookup), 0);
-        assert!(size.checkpoints.len() <= 14, "notes in front of the log go: {size:?}");
+        assert!(size.checkpoints.len() <= 14, "old checkpoints are dropped: {size:?}");
     }
 
     #[test]
@@ -130,7 +142,7 @@ mod tests {
         assert_eq!(
             size.bytes_after(0, no_lookup),
             1_024 * KIB + 50 * 38,
-            "what is replaced counts still"
+            "overwritten entries still count"
         );
     }
 }

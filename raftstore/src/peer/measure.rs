@@ -1,4 +1,5 @@
-//! Keeps a leader's idea of its region's size from staying too high, so that the scheduler can find regions to merge.
+//! Corrects a leader's estimate of its region's size when it is too high, so that the scheduler can find regions to
+//! merge.
 //!
 //! Writes only ever raise the estimate ([`super::split`]). So the leader has the region measured when its size is not
 //! known, after deletes, and once an hour, because pairs expire without any write.
@@ -18,27 +19,32 @@ use crate::region::size::{RegionSize, SizeEstimate};
 /// The age at which a measurement is repeated.
 const AGE_MAX: Duration = Duration::from_secs(3_600);
 
+/// A replica's latest request to measure its region.
 #[derive(Debug, Default)]
 pub(super) struct MeasurementState {
     /// Whether data was deleted since the last request.
     pub(super) has_deletes: bool,
     /// When the last request was made.
     requested_at: Duration,
-    /// While a request is waiting: what was written since.
+    /// The data written since the request, or `None` if no measurement is in progress.
     pub(super) written: Option<RegionSize>,
 }
 
 impl Peer {
-    /// Called on a new leader. It needs the size at once if the limits of its log depend on it.
+    /// Makes a new leader measure its region at once, if the size is unknown or the log's limits depend on it.
     pub(super) fn measure_if_unknown(&mut self, effects: &mut Effects) {
-        // A follower adds up all overwrites, and no split check corrects it.
-        self.size.is_known &= !self.size.region_size.needs_split(&self.environment.config);
+        // A follower counts every overwrite as growth and runs no split checks, so a large estimate is unreliable.
+        if self.size.region_size.needs_split(&self.environment.config) {
+            self.size.is_known = false;
+        }
+
         if !self.size.is_known || self.policy().scales_log_limits {
             self.size.is_upper_bound = false;
             self.measure_if_due(effects);
         }
     }
 
+    /// Returns the size for a report to the scheduler, or `None` while a measurement has yet to determine it.
     pub(super) fn size_to_report(&self) -> Option<SizeEstimate> {
         (self.size.is_known || !self.is_measuring_enabled()).then_some(self.size)
     }
@@ -48,7 +54,8 @@ impl Peer {
             || self.policy().is_sized_by_engine
     }
 
-    /// Called once per report interval, and after a merge.
+    /// Makes a leader measure its region if the estimate may be out of date. Called once per report interval, and after
+    /// a merge.
     pub(super) fn measure_if_due(&mut self, effects: &mut Effects) {
         let now = self.environment.clock.monotonic();
         let is_old = now.saturating_sub(self.measurement.requested_at) > AGE_MAX;
@@ -61,9 +68,11 @@ impl Peer {
     /// Requests a measurement, unless one is in progress.
     pub(super) fn measure(&mut self, effects: &mut Effects) {
         if self.is_measuring_enabled() && self.measurement.written.is_none() {
-            let requested_at = self.environment.clock.monotonic();
-            let written = Some(RegionSize::default());
-            self.measurement = MeasurementState { has_deletes: false, requested_at, written };
+            self.measurement = MeasurementState {
+                has_deletes: false,
+                requested_at: self.environment.clock.monotonic(),
+                written: Some(RegionSize::default()),
+            };
             effects.background.push(BackgroundTask::Measure(self.region().clone()));
         }
     }
@@ -80,10 +89,14 @@ impl Peer {
             return;
         }
         if region.bounds() != self.region().bounds() {
+            // The region was split or merged meanwhile, so the result is for another range.
             return self.measure_if_due(effects);
         }
-        // It may have missed the last writes, but not all those of the hours for which it may have waited.
-        let written = std::cmp::min_by_key(written, self.written_since_split_check, |it| it.bytes);
+
+        // The measurement may have missed the latest writes. It may also have been queued for hours, and then includes
+        // most writes since the request, so add the smaller amount.
+        let written =
+            std::cmp::min_by_key(written, self.written_since_split_check, |amount| amount.bytes);
         self.size = SizeEstimate::measured(size + written);
         self.report(effects);
 

@@ -30,6 +30,7 @@ use crate::region::{are_changes_supported, change_peers};
 const TRANSFER_LAG_MAX: u64 = 128;
 
 impl Peer {
+    /// Validates and proposes a membership change.
     pub(super) fn propose_membership(
         &mut self,
         epoch: &metapb::RegionEpoch,
@@ -39,6 +40,7 @@ impl Peer {
         if let Err(refusal) = self.check_membership(epoch, &request) {
             return reply.refuse(refusal);
         }
+
         self.propose_writes();
         let change = to_conf_change(&request);
         let data = self.encode_admin(admin_request::Command::ChangePeerV2(request));
@@ -51,6 +53,7 @@ impl Peer {
         }
     }
 
+    /// Checks that a change is valid now, and that the group can still commit afterwards.
     fn check_membership(
         &self,
         epoch: &metapb::RegionEpoch,
@@ -67,37 +70,42 @@ impl Peer {
         if self.raft_group.raft.has_pending_conf() {
             return Err(Refusal::Busy("another membership change is in progress"));
         }
-        let after = change_peers(self.region(), request)?;
-        let own = after.peer_by_id(self.peer.peer_id()).map(metapb::Peer::role);
-        let votes = matches!(
-            own,
+
+        let new_region = change_peers(self.region(), request)?;
+        let new_role = new_region.peer_by_id(self.peer.peer_id()).map(metapb::Peer::role);
+        let remains_voter = matches!(
+            new_role,
             Some(PeerRole::Voter | PeerRole::IncomingVoter | PeerRole::DemotingVoter)
         );
+
         // Leaving the joint configuration must always be possible: a leader that it demotes steps down.
-        if !votes && !request.changes.is_empty() {
-            let reason = "the leader hands over before it leaves or becomes a learner".to_string();
+        if !remains_voter && !request.changes.is_empty() {
+            let reason =
+                "the leader must transfer leadership before it is removed or demoted".to_string();
             return Err(Refusal::Admin(reason));
         }
-        self.check_promoted(&after)?;
-        self.check_quorum_after(&after)
+        self.check_promoted(&new_region)?;
+        self.check_quorum_after(&new_region)
     }
 
     /// Checks that every new voter is a learner that needs no snapshot; otherwise the group might be unable to commit
     /// for a long time. An uninitialised replica must not vote either: its vote can be lost when a split initialises
     /// it, or when a restart finds an earlier replica's tombstone.
-    fn check_promoted(&self, after: &metapb::Region) -> std::result::Result<(), Refusal> {
+    fn check_promoted(&self, new_region: &metapb::Region) -> std::result::Result<(), Refusal> {
         let raft = &self.raft_group.raft;
-        for peer in after.peers.iter().filter(|peer| !peer.is_learner()) {
-            let Some(before) = self.region().peer_by_id(peer.peer_id()) else {
+        for peer in new_region.peers.iter().filter(|peer| !peer.is_learner()) {
+            let Some(member) = self.region().peer_by_id(peer.peer_id()) else {
                 return Err(Refusal::Admin(format!("{peer} must be added as a learner first")));
             };
-            let was_learner = before.is_learner();
-            if was_learner && self.is_follower_paused(peer.id) {
+            if !member.is_learner() {
+                continue;
+            }
+
+            if self.is_follower_paused(peer.id) {
                 return Err(Refusal::Admin(format!("{peer} lags because its disk is full")));
             }
-            let lags = |matched: u64| matched < self.raft_group.store().log.truncated().index;
-            if was_learner && raft.prs().get(peer.id).is_none_or(|progress| lags(progress.matched))
-            {
+            let truncated = self.raft_group.store().log.truncated().index;
+            if raft.prs().get(peer.id).is_none_or(|progress| progress.matched < truncated) {
                 return Err(Refusal::Admin(format!("{peer} still needs a snapshot")));
             }
         }
@@ -105,22 +113,24 @@ impl Peer {
     }
 
     /// Checks that a majority of the resulting voters has been heard from recently.
-    fn check_quorum_after(&self, after: &metapb::Region) -> std::result::Result<(), Refusal> {
-        let patience = 2 * self.environment.config.election_ticks as u64;
-        let voters = after
+    fn check_quorum_after(&self, new_region: &metapb::Region) -> std::result::Result<(), Refusal> {
+        let timeout = 2 * self.environment.config.election_ticks as u64;
+        let voters = new_region
             .peers
             .iter()
             .filter(|peer| matches!(peer.role(), PeerRole::Voter | PeerRole::IncomingVoter));
+
         // Messages from before this replica became leader do not show that their sender follows it.
-        let lately = |tick: &u64| *tick > self.leader_since && tick + patience >= self.ticks;
+        let is_recent = |tick: &u64| *tick > self.leader_since && tick + timeout >= self.ticks;
         let is_alive = |peer: &&metapb::Peer| {
             peer.id == self.peer.id
                 || self.region().peer_by_id(peer.peer_id()).is_none()
-                || self.last_heard.get(&peer.peer_id()).is_some_and(lately)
+                || self.last_heard.get(&peer.peer_id()).is_some_and(is_recent)
         };
-        let count = voters.clone().count();
-        let alive = voters.filter(is_alive).count();
-        if alive > count / 2 {
+
+        let voter_count = voters.clone().count();
+        let alive_count = voters.filter(is_alive).count();
+        if alive_count > voter_count / 2 {
             Ok(())
         } else {
             // Retryable: a new leader has not heard from its followers yet, but soon will.
@@ -136,41 +146,45 @@ impl Peer {
         effects: &mut Effects,
     ) {
         info!(self.environment.logger, "peers have changed: {}", region);
-        let Some(own) = region.peer_by_id(self.peer.peer_id()).copied() else {
+        let Some(local_peer) = region.peer_by_id(self.peer.peer_id()).copied() else {
             return self.on_removed(region, effects);
         };
-        self.peer = own;
+        self.peer = local_peer;
+
         let is_new = |peer: &metapb::Peer| self.region().peer_by_id(peer.peer_id()).is_none();
-        let has_new = region.peers.iter().any(is_new);
+        let has_new_member = region.peers.iter().any(is_new);
         self.last_heard.retain(|id, _| region.peer_by_id(*id).is_some());
         for peer in &region.peers {
             self.last_heard.entry(peer.peer_id()).or_insert(self.ticks);
         }
+
         self.raft_group.mut_store().set_region(region.clone());
+
         // A pending snapshot has already given raft a configuration newer than this change.
         if self.raft_group.snap().is_none() {
             self.apply_conf_change(change);
         }
-        if has_new {
+        if has_new_member {
             // The first heartbeat creates the new replica, so send it now.
             self.raft_group.ping();
         }
         self.step_down_if_demoted();
-        let mut meta = self.environment.meta.lock();
-        meta.set_region(region, own.peer_id());
-        drop(meta);
+
+        self.environment.meta.lock().set_region(region, local_peer.peer_id());
+
         self.update_delegate();
         self.report(effects);
     }
 
+    /// Updates raft's configuration to match the region, which already includes `change`.
     fn apply_conf_change(&mut self, change: &ConfChangeV2) {
-        let applied = self.raft_group.apply_conf_change(change);
-        applied.expect("apply has checked that the change is possible");
+        self.raft_group.apply_conf_change(change).expect("the apply worker validated the change");
         planted!(JointLeftEarly if change.changes.len() > 1, super::planted::leave_joint(self));
         assert_same_configuration(self);
     }
 
-    /// Raft would let a leader that became a learner keep leading, and no other would ever be elected.
+    /// Makes a leader that became a learner step down. Raft would let it keep leading, and no other would ever be
+    /// elected.
     fn step_down_if_demoted(&mut self) {
         if self.is_leader() && self.peer.is_learner() {
             let term = self.raft_group.raft.term;
@@ -179,8 +193,11 @@ impl Peer {
         }
     }
 
+    /// Destroys this replica after it has applied its own removal.
     fn on_removed(&mut self, region: Arc<metapb::Region>, effects: &mut Effects) {
         if self.is_leader() {
+            // The followers must learn that the removal is committed. No further Ready is taken, so send the heartbeats
+            // directly.
             self.raft_group.ping();
             let messages = std::mem::take(&mut self.raft_group.raft.msgs);
             self.send_all(messages, effects);
@@ -189,14 +206,14 @@ impl Peer {
         self.start_destroy("it was removed from the region", effects);
     }
 
-    /// Hands leadership over, to the named peer or to the best of several.
+    /// Transfers leadership to the requested peer, or to the best of several.
     pub(super) fn transfer_leader(
         &mut self,
         request: &TransferLeaderRequest,
         reply: Reply<AdminResult>,
     ) {
-        let named = request.peer.as_slice();
-        let candidates = if request.peers.is_empty() { named } else { &request.peers[..] };
+        let candidates =
+            if request.peers.is_empty() { request.peer.as_slice() } else { &request.peers[..] };
         match self.best_transferee(candidates) {
             Some(transferee) => {
                 self.begin_transfer(transferee);
@@ -228,23 +245,27 @@ impl Peer {
         self.seed_election_timeout();
     }
 
+    /// Whether `peer` is a voter that has disk space, the latest region change, and nearly the whole log.
     fn is_eligible_transferee(&self, peer: &metapb::Peer) -> bool {
         let raft = &self.raft_group.raft;
         let member = self.region().peer_by_id(peer.peer_id());
-        let votes = member.is_some_and(|member| {
+        let is_voter = member.is_some_and(|member| {
             matches!(member.role(), PeerRole::Voter | PeerRole::IncomingVoter)
         });
-        let last = raft.raft_log.last_index();
-        let needs = self.proposed_change_index.max(last.saturating_sub(TRANSFER_LAG_MAX));
-        votes
+        let last_index = raft.raft_log.last_index();
+        let matched_min =
+            self.proposed_change_index.max(last_index.saturating_sub(TRANSFER_LAG_MAX));
+
+        is_voter
             && !self.has_fuller_disk(peer)
             && !self.is_follower_paused(peer.id)
             && raft.prs().get(peer.id).is_some_and(|progress| {
-                let follows = progress.state == ProgressState::Replicate;
+                let is_replicating = progress.state == ProgressState::Replicate;
+
                 // A follower that was unreachable stays in the probe state until the next write, which an idle region
                 // may never get.
-                let has_all = progress.recent_active && progress.matched == last;
-                progress.matched >= needs && (follows || has_all)
+                let is_caught_up = progress.recent_active && progress.matched == last_index;
+                progress.matched >= matched_min && (is_replicating || is_caught_up)
             })
     }
 }

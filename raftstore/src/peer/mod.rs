@@ -24,7 +24,7 @@
 //!
 //! Checked by `raft_seeds_hold` and `what_was_proposed_by_a_replica_or_store_that_ends_is_unknown`.
 //!
-//! What a replica does not do: it knows nothing of workers, queues, threads or files.
+//! A replica knows nothing of workers, queues, threads or files.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -96,11 +96,13 @@ const UNCOMMITTED_BYTES_MAX: u64 = 256 << 20;
 /// One replica of one region.
 pub struct Peer {
     environment: StoreContext,
+    /// Distinguishes this instance from earlier replicas of the region on this store.
     serial: PeerSerial,
     peer: metapb::Peer,
     raft_group: RawNode<PeerStorage>,
     /// The state last reported by the apply worker.
     applied: RaftApplyState,
+    /// The term of the last applied entry.
     applied_term: u64,
     /// The index of the last entry handed to the apply worker.
     last_applying_index: u64,
@@ -109,13 +111,15 @@ pub struct Peer {
     /// The index of the last proposed region change. No other change is allowed until it is applied.
     proposed_change_index: u64,
     pending_writes: PendingWrites,
+    /// Proposals that raft has accepted and that have not been handed to the apply worker, in order.
     proposals: VecDeque<Proposal>,
     reads: ReadIndexQueue,
     lease: LeaderLease,
+    /// The state with which other threads serve lease reads. Only a leader has one.
     delegate: Option<Arc<ReadDelegate>>,
     /// The number of log tasks created so far.
     last_log_task: u64,
-    /// Handed to the log writer and not yet durable, in order.
+    /// The tasks that were handed to the log writer and are not durable yet, in order.
     unpersisted: VecDeque<ready::UnpersistedReady>,
     /// The last index at the previous log GC check.
     last_index_at_log_gc: u64,
@@ -131,6 +135,7 @@ pub struct Peer {
     /// What the replica leaves behind when it is destroyed.
     destroy_plan: destroy::DestroyPlan,
     merge: merge::MergeState,
+    /// Raft's role and term when [`Peer::handle_role_change`] last ran.
     role: StateRole,
     term: u64,
     /// Remaining ticks in which vote requests are ignored, to honour a leader's lease from before a restart.
@@ -143,9 +148,9 @@ pub struct Peer {
     peer_cache: BTreeMap<PeerId, metapb::Peer>,
     /// The highest `conf_ver` at which another replica has addressed this one as a member.
     member_conf_ver: u64,
-    /// The tick when it became leader.
+    /// The tick at which this replica became leader.
     leader_since: u64,
-    /// The tick of its last attempt to transfer leadership.
+    /// The tick of the last attempt to transfer leadership.
     transfer_started_at: u64,
     /// The tick when each replica was last heard from.
     last_heard: BTreeMap<PeerId, u64>,
@@ -163,8 +168,9 @@ pub struct Peer {
     /// When `written_since_report` and `read_flow` were last reset.
     reported_at: Duration,
     hibernation: hibernate::HibernateState,
-    /// Its entry in [`crate::shared::published`].
+    /// This replica's entry in [`crate::shared::published`].
     published: Option<(RangeId, PublishedReplica)>,
+    /// The role that was last written to the store's replica table.
     published_role: Option<ReplicaRole>,
 }
 
@@ -175,7 +181,7 @@ pub struct PeerStatus {
     pub region: Arc<metapb::Region>,
     pub peer: metapb::Peer,
     pub term: u64,
-    /// The peer it voted for in this term, or 0.
+    /// The peer that the replica voted for in this term, or 0.
     pub vote: u64,
     pub is_leader: bool,
     /// The leader's peer id, or 0 if unknown.
@@ -190,9 +196,9 @@ pub struct PeerStatus {
     pub last_index: u64,
     /// Whether a snapshot is being installed.
     pub is_installing: bool,
-    /// Whether it is being destroyed. Its region may then have the epoch of the removal but the earlier peers.
+    /// Whether the replica is being destroyed. Its region may then have the epoch of the removal but the earlier peers.
     pub is_destroying: bool,
-    /// End of its lease on the store's clock.
+    /// When the leader lease expires, on the store's monotonic clock.
     pub lease: Option<Duration>,
     pub is_hibernating: bool,
     /// The merge step that is stored with the region.
@@ -200,25 +206,23 @@ pub struct PeerStatus {
 }
 
 impl Peer {
-    /// Creates a replica. `applied` is its apply state in the data engine. `born` is the hard state of a replica just
-    /// created by a split, which is still being written.
+    /// Creates a replica. `applied` is its apply state in the data engine. `split_hard_state` is the hard state of a
+    /// replica just created by a split, which is still being written.
     pub fn new(
         environment: &StoreContext,
         serial: PeerSerial,
         new: &NewPeer,
         (applied, applied_term): (RaftApplyState, u64),
-        born: Option<HardState>,
+        split_hard_state: Option<HardState>,
         effects: &mut Effects,
     ) -> Result<Peer> {
+        let region_id = new.region.region_id();
         let engine = environment.log.clone();
         let cache = EntryCache::new(&environment.counters);
-        let log = ReplicaLog::open(new.region.region_id(), engine, &applied, born, cache)?;
+        let log = ReplicaLog::open(region_id, engine, &applied, split_hard_state, cache)?;
         let storage = PeerStorage::new(new.region.clone(), log, environment.credits.clone());
-        let raft_config = raft_config(environment, new.peer.id, applied.applied_index);
-        let logger = raft_logger(environment, new);
-        let raft_group = RawNode::new(&raft_config, storage, &logger)
-            .map_err(|error| crate::Error::Config(format!("raft: {error}")))?;
-        let no_vote_ticks = no_vote_ticks(environment, &new.origin);
+        let raft_group = new_raft_group(environment, new, storage, applied.applied_index)?;
+
         let mut peer = Peer {
             environment: environment.clone(),
             serial,
@@ -246,7 +250,7 @@ impl Peer {
             merge: merge::MergeState::default(),
             role: StateRole::Follower,
             term: raft_group.raft.term,
-            no_vote_ticks,
+            no_vote_ticks: no_vote_ticks(environment, &new.origin),
             ticks: 0,
             leaderless_ticks: 0,
             peer_cache: BTreeMap::new(),
@@ -266,6 +270,7 @@ impl Peer {
             published_role: None,
             raft_group,
         };
+
         peer.seed_election_timeout();
         peer.set_merge(new.merge.clone());
         peer.register_applier(effects);
@@ -327,15 +332,18 @@ impl Peer {
         if self.lifecycle != Lifecycle::Alive {
             return;
         }
+
         self.ticks += 1;
         self.no_vote_ticks = self.no_vote_ticks.saturating_sub(1);
+
         // Pause the election timer of a replica that must not become leader: raft asserts that a new leader's log is
         // durable, a replica installing a snapshot takes no Ready, and one on a hung disk could not write.
         let may_campaign = self.unpersisted.is_empty() && self.installing.is_none();
-        if self.is_leader() || may_campaign && !self.is_disk_hanging() {
+        if self.is_leader() || (may_campaign && !self.is_disk_hanging()) {
             self.raft_group.tick();
             self.seed_election_timeout();
         }
+
         self.tick_transfer_retry();
         self.tick_proposals();
         self.tick_reads();
@@ -348,14 +356,12 @@ impl Peer {
     }
 
     /// Handles a command from a client or the scheduler.
-    pub fn handle_command(&mut self, command: Command, effects: &mut Effects) {
+    pub fn handle_command(&mut self, command: Command, _effects: &mut Effects) {
         let Command { context, kind } = command;
         match kind {
             CommandKind::Write { batch, reply } => self.write(&context, batch, reply),
             CommandKind::Read { consistency, reply } => self.read(&context, consistency, reply),
-            CommandKind::Admin { request, reply } => {
-                self.handle_admin(&context, request, reply, effects)
-            }
+            CommandKind::Admin { request, reply } => self.handle_admin(&context, request, reply),
         }
     }
 
@@ -364,27 +370,32 @@ impl Peer {
         if applied.removed {
             return self.on_applier_stopped(effects);
         }
+
         let ApplyResult { state, term, proposed_at, changes, written, has_deletes, .. } = applied;
         self.applied = state;
         self.applied_term = term;
         for change in changes {
             self.on_region_change(change, effects);
         }
+
         // One of the changes may have removed this replica (invariant 3).
         if !self.is_active() {
             return;
         }
+
         self.raft_group.advance_apply_to(state.applied_index);
         self.on_proposal_applied(proposed_at);
         self.update_delegate();
         self.retry_deferred_reads();
         self.serve_reads();
+
         self.measurement.has_deletes |= has_deletes;
         self.record_written(written, effects);
         self.step_deferred_transfer(effects);
     }
 
-    /// Adopts an applied change. Even a dying replica handles splits and merges, because they are already on disk.
+    /// Adopts an applied change. Even a replica that is being destroyed handles splits and merges, because they are
+    /// already on disk.
     fn on_region_change(&mut self, change: RegionChange, effects: &mut Effects) {
         match change {
             RegionChange::Membership { region, change } if self.is_active() => {
@@ -400,9 +411,11 @@ impl Peer {
             RegionChange::Compacted { first } => {
                 let truncated = self.applied.truncated_state.unwrap_or_default();
                 self.raft_group.mut_store().truncate(truncated);
-                let region_id = self.region_id();
-                let serial = self.serial;
-                effects.background.push(BackgroundTask::CompactLog { region_id, serial, first });
+                effects.background.push(BackgroundTask::CompactLog {
+                    region_id: self.region_id(),
+                    serial: self.serial,
+                    first,
+                });
             }
         }
     }
@@ -412,6 +425,7 @@ impl Peer {
         if !self.is_initialised() {
             return;
         }
+
         effects.apply.push(ApplyMessage::Register(Box::new(ApplyRegistration {
             serial: self.serial,
             peer: self.peer,
@@ -437,6 +451,7 @@ impl Peer {
         self.find_peer(PeerId::new(leader))
     }
 
+    /// Looks a peer up among the region's members, and then among the senders of recent messages.
     fn find_peer(&self, id: PeerId) -> Option<metapb::Peer> {
         let member = self.region().peer_by_id(id).copied();
         member.or_else(|| self.peer_cache.get(&id).copied())
@@ -461,12 +476,17 @@ impl Peer {
     /// in which raft may have drawn a new timeout.
     fn seed_election_timeout(&mut self) {
         let raft = &self.raft_group.raft;
-        let own = [self.peer.id, raft.term, raft.state as u64]
+        let random = [self.peer.id, raft.term, raft.state as u64]
             .iter()
             .fold(splitmix64(self.environment.seed), |mixed, part| splitmix64(mixed ^ part));
-        let shortest = self.environment.config.election_ticks;
-        let timeout =
-            election_slots::election_timeout(self.region(), self.peer.id, raft.term, own, shortest);
+        let ticks_min = self.environment.config.election_ticks;
+        let timeout = election_slots::election_timeout(
+            self.region(),
+            self.peer.id,
+            raft.term,
+            random,
+            ticks_min,
+        );
         self.raft_group.raft.set_randomized_election_timeout(timeout);
     }
 
@@ -478,8 +498,10 @@ impl Peer {
         if (role, term) == (self.role, self.term) {
             return;
         }
-        let led = self.role == StateRole::Leader;
-        (self.role, self.term) = (role, term);
+
+        let was_leader = self.role == StateRole::Leader;
+        self.role = role;
+        self.term = term;
         self.deferred_transfer = None;
         self.lease.expire();
         self.drop_delegate();
@@ -487,19 +509,24 @@ impl Peer {
         self.reset_reads_on_role_change();
         self.stop_catch_up();
         planted!(AnswersAtStepDown if role != StateRole::Leader, planted::refuse_proposals(self));
+
         if role == StateRole::Leader {
             self.leader_since = self.ticks;
             StoreCounters::add(&self.environment.counters.elections_won, 1);
             info!(self.environment.logger, "became leader of {}", self.region_id(); "term" => term);
+
             self.last_heard =
                 self.region().peers.iter().map(|peer| (peer.peer_id(), self.ticks)).collect();
+
+            // Any entry of an earlier term may be a region change, so allow none until all of them are applied.
             self.proposed_change_index = self.raft_group.raft.raft_log.last_index();
             self.full_disks = full_disk::FullDiskState::for_leader(self.proposed_change_index);
+
             self.check_split_if_large(effects);
             self.measure_if_unknown(effects);
             self.reset_flow();
             self.report(effects);
-        } else if led {
+        } else if was_leader {
             self.environment.lag_tracker.remove(self.region_id());
             info!(self.environment.logger, "lost leadership of {}", self.region_id(); "term" => term);
         }
@@ -515,21 +542,38 @@ impl Peer {
         if origin == PeerOrigin::Disk {
             self.resume_installation(effects);
         }
+
         let is_alone = self.region().peers.len() == 1;
         let campaign = matches!(origin, PeerOrigin::Split { campaign: true, .. }) || is_alone;
         if campaign && self.is_initialised() {
             let _ = self.raft_group.campaign();
             self.seed_election_timeout();
         }
-        messages.into_iter().try_for_each(|message| self.step(message, effects))
+
+        for message in messages {
+            self.step(message, effects)?;
+        }
+        Ok(())
     }
+}
+
+fn new_raft_group(
+    environment: &StoreContext,
+    new: &NewPeer,
+    storage: PeerStorage,
+    applied_index: u64,
+) -> Result<RawNode<PeerStorage>> {
+    let config = raft_config(environment, new.peer.id, applied_index);
+    let logger = raft_logger(environment, new);
+    RawNode::new(&config, storage, &logger)
+        .map_err(|error| crate::Error::Config(format!("raft: {error}")))
 }
 
 /// The raft crate's logger, limited to warnings and errors. This crate logs leader and membership changes itself.
 fn raft_logger(environment: &StoreContext, new: &NewPeer) -> Logger {
-    let loud = LevelFilter::new(environment.logger.clone(), Level::Warning);
-    let of_peer = slog::o!("region" => new.region.id, "peer" => new.peer.id);
-    Logger::root(loud.ignore_res(), of_peer)
+    let warnings = LevelFilter::new(environment.logger.clone(), Level::Warning);
+    let fields = slog::o!("region" => new.region.id, "peer" => new.peer.id);
+    Logger::root(warnings.ignore_res(), fields)
 }
 
 fn raft_config(environment: &StoreContext, id: u64, applied: u64) -> raft::Config {
@@ -565,6 +609,7 @@ fn check_context(peer: &Peer, context: &RequestContext) -> std::result::Result<(
     if requested != PeerId::default() && requested != actual {
         return Err(Refusal::PeerMismatch { requested, actual });
     }
+
     match context.term {
         Some(term) if term != Term::new(peer.raft_group.raft.term) => Err(Refusal::StaleCommand),
         _ => Ok(()),
@@ -575,18 +620,21 @@ fn check_context(peer: &Peer, context: &RequestContext) -> std::result::Result<(
 /// the store restarted. A replica created by a message soon after startup may also have existed, without a trace.
 fn no_vote_ticks(environment: &StoreContext, origin: &PeerOrigin) -> usize {
     let config = &environment.config;
-    let whole = config.election_ticks;
+    let timeout = config.election_ticks;
     let since_start = environment.clock.monotonic().saturating_sub(environment.started_at);
-    let passed = since_start.as_millis() / u128::from(config.tick_ms);
+    let elapsed_ticks = since_start.as_millis() / u128::from(config.tick_ms);
+
     planted!(VoteAfterRestart, return 0);
     match origin {
-        PeerOrigin::Disk => whole,
-        PeerOrigin::Message => whole.saturating_sub(usize::try_from(passed).unwrap_or(usize::MAX)),
+        PeerOrigin::Disk => timeout,
+        PeerOrigin::Message => {
+            timeout.saturating_sub(usize::try_from(elapsed_ticks).unwrap_or(usize::MAX))
+        }
         PeerOrigin::Split { .. } => 0,
     }
 }
 
-/// Raft's configuration must be the region's after every applied change.
+/// Asserts that raft's configuration equals the region's, as it must after every applied change.
 fn assert_same_configuration(peer: &Peer) {
     let mut raft_state = peer.raft_group.raft.prs().conf().to_conf_state();
     let mut region_state = conf_state(peer.region());
@@ -601,5 +649,6 @@ fn assert_same_configuration(peer: &Peer) {
         }
         state.auto_leave = false;
     }
+
     assert_eq!(raft_state, region_state, "raft and {} disagree", peer.region());
 }

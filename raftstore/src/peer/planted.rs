@@ -6,16 +6,21 @@ use super::Peer;
 use crate::engine::{ColumnFamily, WriteBatch, keys};
 use crate::message::reply::Refusal;
 
+/// `TombstoneForgotten`: deletes the region's state instead of writing a tombstone.
 pub(super) fn delete_state(region_id: u64) -> WriteBatch {
     let mut batch = WriteBatch::new();
     batch.delete(ColumnFamily::Raft, keys::region_state(region_id));
     batch
 }
 
+/// `JointLeftEarly`: makes raft leave a joint configuration without a log entry.
 pub(super) fn leave_joint(peer: &mut Peer) {
-    peer.raft_group.apply_conf_change(&ConfChangeV2::default()).expect("it was entered just now");
+    peer.raft_group
+        .apply_conf_change(&ConfChangeV2::default())
+        .expect("the configuration is joint");
 }
 
+/// `AnswersAtStepDown`: refuses proposals whose entries may still commit.
 pub(super) fn refuse_proposals(peer: &mut Peer) {
     for proposal in std::mem::take(&mut peer.proposals) {
         proposal.waiters.refuse(Refusal::StaleCommand);

@@ -1,7 +1,7 @@
 //! A replica's [`RegionPolicy`], and two things that it decides: whether the replica is published, and may be merged.
 //!
 //! Only voters are published in [`crate::shared::published`], because a learner may be gigabytes behind. A follower on
-//! a full disk is left out too, because its data stands still.
+//! a full disk is left out too, because its leader may have stopped replicating to it.
 
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Term;
@@ -16,20 +16,20 @@ impl Peer {
         self.environment.policies.for_region(self.region())
     }
 
-    /// Called last in a round, and so before its effects can replace or remove the data.
+    /// Updates or withdraws this replica's published entry. Called last in a round, and so before the round's effects
+    /// can replace or remove the data.
     pub fn publish_replica(&mut self) {
-        let is_voter =
-            || self.region().peer_by_id(self.peer.peer_id()).is_some_and(|it| !it.is_learner());
-        let range = self.environment.policies.published_range(self.region()).filter(|_| {
-            self.is_active() && !self.is_frozen() && is_voter() && !self.may_be_paused()
-        });
+        let range = self.environment.policies.published_range(self.region());
+        let range = range.filter(|_| self.may_be_published());
         if let Some((former, _)) = self.published.take_if(|(former, _)| Some(*former) != range) {
             self.environment.published.remove(former);
         }
         let Some(range) = range else { return };
-        let leader = self.leader().filter(|_| self.has_recent_leader()).map(|it| it.store());
+
+        let leader = self.leader().filter(|_| self.has_recent_leader()).map(|peer| peer.store());
         let term = Term::new(self.raft_group.raft.term);
-        // From then on raft votes for a successor, which is a tick before `leader` is withdrawn.
+
+        // After an election timeout raft votes for a new leader. That is one tick before `leader` becomes `None`.
         let has_timed_out =
             self.raft_group.raft.election_elapsed >= self.environment.config.election_ticks;
         let leaders_lost = self.published.as_ref().map_or(0, |(_, former)| {
@@ -38,6 +38,7 @@ impl Peer {
                 && former.term == term;
             former.leaders_lost + u64::from(is_lost)
         });
+
         let replica = PublishedReplica {
             region: self.region().clone(),
             leader,
@@ -51,7 +52,15 @@ impl Peer {
         }
     }
 
-    /// A deleted range stays deleted, so the result holds until the merge is done.
+    /// Whether this replica is a voter that serves its range and receives new entries.
+    fn may_be_published(&self) -> bool {
+        let member = self.region().peer_by_id(self.peer.peer_id());
+        let is_voter = member.is_some_and(|peer| !peer.is_learner());
+        self.is_active() && !self.is_frozen() && is_voter && !self.may_be_paused()
+    }
+
+    /// Refuses to merge a region whose policy requires its range to be deleted first. A deleted range stays deleted, so
+    /// the result holds until the merge is done.
     pub(super) fn check_policy_allows_merge(&self, region: &Region) -> Result<(), Refusal> {
         let policy = self.environment.policies.for_region(region);
         if policy.merges_only_when_deleted && !self.environment.is_range_deleted(region) {

@@ -24,23 +24,22 @@ use skerry_proto::raft_cmdpb::{
 
 use super::{Peer, check_context, epoch_not_match};
 use crate::engine::{ColumnFamily, Operation, WriteBatch, keys};
-use crate::message::effects::Effects;
 use crate::message::reply::{Refusal, Reply};
 use crate::message::{AdminResult, Proposal, RequestContext, Waiters, WriteReceipt};
 use crate::planted::planted;
 
 /// The approximate overhead of an entry.
 const HEADER_BYTES: usize = 128;
-/// The same for each operation in it.
+/// The approximate overhead of each operation in an entry.
 const OPERATION_BYTES: usize = 16;
 
-/// Returns what `batch` adds to an entry.
+/// Returns the number of bytes that `batch` adds to an entry.
 fn entry_bytes(batch: &WriteBatch) -> usize {
     batch.byte_size() + OPERATION_BYTES * batch.operations().len()
 }
 
-/// The key of a commit record has a timestamp, which that of a lock lacks. It does not count against the limit, so that
-/// every value that could be prewritten also fits into a one-phase commit. That is how a restore writes it.
+/// The size of the timestamp in a commit record's key, which a lock's key lacks. It does not count against the entry
+/// size limit, so that every value that could be prewritten also fits into a one-phase commit, which restores use.
 const COMMIT_TS_BYTES: usize = 8;
 
 /// Returns the size of `batch` that counts against `entry-size-max`.
@@ -78,17 +77,20 @@ impl Peer {
         if let Err(refusal) = self.check_write(context, &batch) {
             return reply.refuse(refusal);
         }
-        let limit = self.environment.config.entry_size_max.as_usize() / 2;
+
+        let batch_bytes_max = self.environment.config.entry_size_max.as_usize() / 2;
         let bytes = entry_bytes(&batch);
-        if self.pending_writes.bytes + bytes > limit {
+        if self.pending_writes.bytes + bytes > batch_bytes_max {
             self.propose_writes();
         }
+
         self.pending_writes.version = self.region().epoch().version;
         self.pending_writes.bytes += bytes;
         self.pending_writes.requests.extend(batch.into_operations().into_iter().map(to_request));
         self.pending_writes.replies.push(reply);
     }
 
+    /// Checks that this replica may propose `batch`, and that all its keys are in the region.
     fn check_write(
         &self,
         context: &RequestContext,
@@ -98,6 +100,7 @@ impl Peer {
         if !self.is_leader() {
             return Err(self.not_leader());
         }
+
         let is_frozen = self.is_frozen();
         planted!(FrozenTakesWrites, let is_frozen = false);
         if is_frozen {
@@ -107,15 +110,17 @@ impl Peer {
         if context.epoch.version != region.epoch().version {
             return Err(epoch_not_match(region));
         }
+
         let bytes = bytes_against_limit(batch);
         let bytes_max = self.environment.config.entry_size_max.as_usize();
         if bytes > bytes_max {
             let region_id = self.region_id();
             return Err(Refusal::EntryTooLarge { region_id, bytes, bytes_max });
         }
-        let outside =
+
+        let outside_key =
             batch.operations().iter().find_map(|operation| key_outside_region(region, operation));
-        match outside {
+        match outside_key {
             None => self.check_followers_have_space(),
             Some(key) => Err(Refusal::KeyNotInRegion { key, region: region.clone() }),
         }
@@ -126,15 +131,19 @@ impl Peer {
         if self.pending_writes.is_empty() {
             return;
         }
+
         let writes = std::mem::take(&mut self.pending_writes);
         let waiters = Waiters::Write(writes.replies);
         if writes.version != self.region().epoch().version {
+            // A split or merge was applied after the keys were checked.
             return waiters.refuse(epoch_not_match(self.region()));
         }
+
         let is_put = |request: &Request| matches!(request.command, Some(request::Command::Put(_)));
         if writes.requests.iter().any(is_put) {
             self.prepare_for_put();
         }
+
         let command = RaftCmdRequest {
             header: Some(self.header()),
             requests: writes.requests,
@@ -167,24 +176,28 @@ impl Peer {
     /// Registers the waiters for the entry that raft has just appended.
     pub(super) fn track_proposal(&mut self, waiters: Waiters) {
         let raft = &self.raft_group.raft;
-        let index = raft.raft_log.last_index();
-        let term = raft.term;
-        let proposed_at = self.environment.clock.monotonic();
-        self.proposals.push_back(Proposal { index, term, proposed_at, waiters });
+        self.proposals.push_back(Proposal {
+            index: raft.raft_log.last_index(),
+            term: raft.term,
+            proposed_at: self.environment.clock.monotonic(),
+            waiters,
+        });
     }
 
     /// Replies *unknown* to proposals that are still undecided long after leadership was lost. A new leader would have
     /// settled them quickly, so there probably is none. Their entries may still be applied later.
     pub(super) fn tick_proposals(&mut self) {
         let config = &self.environment.config;
-        let patience = Duration::from_millis(config.tick_ms * config.unknown_after_ticks);
+        let timeout = Duration::from_millis(config.tick_ms * config.unknown_after_ticks);
         let now = self.environment.clock.monotonic();
-        let led = self.is_leader().then_some(self.raft_group.raft.term);
-        let is_given_up = |proposal: &Proposal| {
-            Some(proposal.term) != led && now.saturating_sub(proposal.proposed_at) >= patience
+        let leader_term = self.is_leader().then_some(self.raft_group.raft.term);
+        let has_timed_out = |proposal: &Proposal| {
+            Some(proposal.term) != leader_term
+                && now.saturating_sub(proposal.proposed_at) >= timeout
         };
-        while self.proposals.front().is_some_and(is_given_up) {
-            let proposal = self.proposals.pop_front().expect("looked at above");
+
+        while self.proposals.front().is_some_and(has_timed_out) {
+            let proposal = self.proposals.pop_front().expect("the queue is not empty");
             proposal.waiters.unknown("leadership was lost, and the command is still undecided");
         }
     }
@@ -192,12 +205,13 @@ impl Peer {
     /// The refusal for a proposal that raft dropped.
     pub(super) fn dropped_proposal_refusal(&self) -> Refusal {
         if self.is_leader() {
-            Refusal::Busy("the leader is handing over or has too much to commit")
+            Refusal::Busy("a leader transfer is in progress, or too many entries are uncommitted")
         } else {
             self.not_leader()
         }
     }
 
+    /// Returns the header for a command that is proposed now.
     pub(super) fn header(&self) -> RaftRequestHeader {
         RaftRequestHeader {
             region_id: self.region().id,
@@ -213,13 +227,14 @@ impl Peer {
         context: &RequestContext,
         request: admin_request::Command,
         reply: Reply<AdminResult>,
-        effects: &mut Effects,
     ) {
-        let checked = check_context(self, context)
-            .and_then(|()| if self.is_leader() { Ok(()) } else { Err(self.not_leader()) });
-        if let Err(refusal) = checked {
+        if let Err(refusal) = check_context(self, context) {
             return reply.refuse(refusal);
         }
+        if !self.is_leader() {
+            return reply.refuse(self.not_leader());
+        }
+
         match request {
             admin_request::Command::CompactLog(request) => {
                 self.propose_compaction(request.compact_index, Some(reply));
@@ -228,7 +243,7 @@ impl Peer {
                 self.transfer_leader(&request, reply);
             }
             admin_request::Command::Splits(request) => {
-                self.propose_split(&context.epoch, request, reply, effects);
+                self.propose_split(&context.epoch, request, reply);
             }
             admin_request::Command::ChangePeerV2(request) => {
                 self.propose_membership(&context.epoch, request, reply);
@@ -237,10 +252,14 @@ impl Peer {
         }
     }
 
+    /// Encodes an admin command as the data of an entry.
     pub(super) fn encode_admin(&self, command: admin_request::Command) -> Vec<u8> {
-        let admin_request = Some(AdminRequest { command: Some(command) });
-        let header = Some(self.header());
-        RaftCmdRequest { header, requests: Vec::new(), admin_request }.encode_to_vec()
+        let request = RaftCmdRequest {
+            header: Some(self.header()),
+            requests: Vec::new(),
+            admin_request: Some(AdminRequest { command: Some(command) }),
+        };
+        request.encode_to_vec()
     }
 
     /// Allows a region change only if the applied region is known to be the latest, and no merge forbids it.
@@ -261,31 +280,28 @@ impl Peer {
     }
 }
 
-/// The key of an operation, if it lies outside of the region.
+/// Returns an operation's key without its one-byte data prefix, if the operation reaches outside the region.
 fn key_outside_region(region: &Arc<metapb::Region>, operation: &Operation) -> Option<Bytes> {
-    let inside = |data_key: &Bytes| {
-        let key = keys::region_key(data_key).expect("user data has a data prefix");
-        region.contains_key(key)
-    };
     match operation {
         Operation::Put(_, key, _) | Operation::Delete(_, key) => {
-            (!inside(key)).then(|| key.slice(1..))
+            let region_key = keys::region_key(key).expect("user data has a data prefix");
+            if region.contains_key(region_key) { None } else { Some(key.slice(1..)) }
         }
         Operation::DeleteRange(_, range) => {
             let space =
                 keys::DataSpace::from_key(&range.start).expect("user data has a data prefix");
             let (start, end) = space.range(&region.start_key, &region.end_key);
-            (range.start < start || range.end > end || range.end.is_empty())
-                .then(|| range.start.slice(1..))
+            let is_outside = range.start < start || range.end > end || range.end.is_empty();
+            if is_outside { Some(range.start.slice(1..)) } else { None }
         }
     }
 }
 
+/// Converts an engine operation to its form in a raft entry.
 fn to_request(operation: Operation) -> Request {
     let command = match operation {
         Operation::Put(family, key, value) => {
-            let column_family = wire_family(family);
-            request::Command::Put(PutRequest { column_family, key, value })
+            request::Command::Put(PutRequest { column_family: wire_family(family), key, value })
         }
         Operation::Delete(family, key) => {
             request::Command::Delete(DeleteRequest { column_family: wire_family(family), key })

@@ -50,20 +50,25 @@ const DEFERRED_MAX: usize = 1_024;
 /// How many entries a follower may lack before `refuses_reads_when_lagging` applies. Catching up can take minutes.
 const FOLLOWER_LAG_MAX: u64 = 16;
 
+/// A read that waits for a read index, or for that index to be applied.
 #[derive(Debug)]
 struct PendingRead {
     context: RequestContext,
     consistency: Consistency,
     reply: Reply<RegionView>,
+    /// How many ticks the read has waited, over all its rounds.
     ticks: u64,
 }
 
 /// Reads that share one ReadIndex request.
 #[derive(Debug)]
 struct ReadIndexRound {
+    /// The unique id that raft returns with the read index.
     context: Vec<u8>,
     sent_at: Duration,
+    /// Ticks since the round started.
     ticks: usize,
+    /// The read index, once a quorum has confirmed it.
     index: Option<u64>,
     reads: Vec<PendingRead>,
 }
@@ -71,6 +76,7 @@ struct ReadIndexRound {
 /// A replica's pending reads.
 #[derive(Debug, Default)]
 pub(super) struct ReadIndexQueue {
+    /// The reads that will form the next round.
     queued: Vec<PendingRead>,
     rounds: VecDeque<ReadIndexRound>,
     /// Rounds started so far. Makes each context unique.
@@ -112,20 +118,25 @@ impl Peer {
         if let Err(refusal) = self.check_read(context, consistency) {
             return reply.refuse(refusal);
         }
-        // Before the view: an apply worker may raise it.
+
+        // Read the applied index before taking the view. An apply worker may raise it, and the view must include it.
         let applied = self.delegate.as_ref().map_or(0, |delegate| delegate.applied());
         let view = self.environment.engine.view();
         let now = self.environment.clock.monotonic();
         if consistency == Consistency::Leader && self.has_lease(now, applied) {
-            let region = self.region().clone();
-            let term = Term::new(self.raft_group.raft.term);
-            let reads = self.read_flow.clone();
-            return reply.done(RegionView { view, region, term, reads });
+            return reply.done(RegionView {
+                view,
+                region: self.region().clone(),
+                term: Term::new(self.raft_group.raft.term),
+                reads: self.read_flow.clone(),
+            });
         }
+
         let read = PendingRead { context: *context, consistency, reply, ticks: 0 };
         self.reads.queued.push(read);
     }
 
+    /// Checks that this replica may serve a read. Runs when the read arrives, and again when its round completes.
     fn check_read(
         &self,
         context: &RequestContext,
@@ -157,14 +168,17 @@ impl Peer {
         if self.reads.queued.is_empty() || self.is_splitting() || !self.can_request_read_index() {
             return;
         }
+
+        // The context must be unique across replicas, restarts and rounds (invariant 1).
         self.reads.rounds_started += 1;
         planted!(ReusedReadContext, self.reads.rounds_started -= 1);
         let parts =
             [self.peer.id, self.environment.incarnation, self.serial.0, self.reads.rounds_started];
-        let joining = self.reads.queued.iter();
-        let timestamp = joining.filter_map(|read| timestamp_of(read.consistency)).max();
+        let reads = self.reads.queued.iter();
+        let timestamp = reads.filter_map(|read| timestamp_of(read.consistency)).max();
         let parts = parts.into_iter().chain(timestamp);
         let context: Vec<u8> = parts.flat_map(u64::to_be_bytes).collect();
+
         let round = ReadIndexRound {
             context: context.clone(),
             sent_at: self.environment.clock.monotonic(),
@@ -188,15 +202,19 @@ impl Peer {
     /// Handles a follower's ReadIndex request. Holds it back while it could miss a commit below its timestamp.
     pub(super) fn step_read_index(&mut self, message: Message) {
         let timestamp = message.entries.first().and_then(|entry| context_timestamp(&entry.data));
-        let is_prepared = match timestamp {
-            _ if self.is_leader() && !self.can_request_read_index() => false,
-            Some(timestamp) if self.is_leader() => {
-                let guard = self.environment.read_guard.get();
-                guard.is_some_and(|guard| guard.prepare(self.region(), timestamp))
-            }
-            // Nothing to guard: there is no timestamp, or raft will forward the request to the leader.
-            _ => true,
+        let is_prepared = if !self.is_leader() {
+            // Raft forwards the request to the leader.
+            true
+        } else if !self.can_request_read_index() {
+            false
+        } else if let Some(timestamp) = timestamp {
+            let guard = self.environment.read_guard.get();
+            guard.is_some_and(|guard| guard.prepare(self.region(), timestamp))
+        } else {
+            // A round without transactional reads needs no guard.
+            true
         };
+
         if is_prepared {
             // If raft rejects the request, the follower retries.
             let _ = self.raft_group.step(message);
@@ -214,18 +232,20 @@ impl Peer {
 
     /// Records the read indexes that raft has confirmed. Each confirmation also renews the lease.
     pub(super) fn on_read_states(&mut self, states: Vec<ReadState>) {
-        let can_forward = !self.is_leader() && self.policy().refuses_reads_when_lagging;
+        let refuses_when_lagging = !self.is_leader() && self.policy().refuses_reads_when_lagging;
         for state in states {
             let rounds = &mut self.reads.rounds;
-            let found = rounds.iter_mut().find(|round| round.context == state.request_ctx);
-            let Some(round) = found else { continue };
-            if can_forward && state.index > self.applied.applied_index + FOLLOWER_LAG_MAX {
+            let round = rounds.iter_mut().find(|round| round.context == state.request_ctx);
+            let Some(round) = round else { continue };
+
+            if refuses_when_lagging && state.index > self.applied.applied_index + FOLLOWER_LAG_MAX {
                 for read in std::mem::take(&mut round.reads) {
                     read.reply.refuse(Refusal::Busy("this replica is catching up"));
                 }
                 rounds.retain(|round| !round.reads.is_empty());
                 continue;
             }
+
             round.index = Some(state.index);
             let sent_at = round.sent_at;
             self.renew_lease(sent_at);
@@ -240,9 +260,11 @@ impl Peer {
         if self.installing.is_some() || !self.reads.rounds.iter().any(is_ready) {
             return;
         }
+
         let rounds = std::mem::take(&mut self.reads.rounds);
         let view = self.environment.engine.view();
         let region = self.region().clone();
+
         // Read the clock after taking the view: the leader's read floor no longer covers late rounds (invariant 3).
         let now = self.environment.clock.monotonic();
         let is_late = |round: &ReadIndexRound| now.saturating_sub(round.sent_at) > ROUND_AGE_MAX;
@@ -252,6 +274,7 @@ impl Peer {
             rounds.into_iter().partition(is_ready);
         self.reads.rounds = waiting;
         self.reads.queued.extend(late.into_iter().flat_map(|round| round.reads));
+
         let term = Term::new(self.raft_group.raft.term);
         for read in ready.into_iter().flat_map(|round| round.reads) {
             match self.check_read(&read.context, read.consistency) {
@@ -273,15 +296,17 @@ impl Peer {
     /// applies all of these before it has a lease.
     pub(super) fn update_read_floor(&mut self) {
         if self.is_leader() && self.policy().publishes_replicas {
-            // Followers show their entries to watches without asking.
+            // Followers expose applied entries to watches without requesting a read index.
             return self.raise_read_floor(self.raft_group.raft.raft_log.committed);
         }
         if self.reads.floor == 0 || !self.is_leader() {
             return;
         }
-        let since = self.environment.clock.monotonic().saturating_sub(self.reads.granted_at);
+
+        let since_grant = self.environment.clock.monotonic().saturating_sub(self.reads.granted_at);
+
         // Allow 20% for clock drift.
-        if since <= ROUND_AGE_MAX * 6 / 5 {
+        if since_grant <= ROUND_AGE_MAX * 6 / 5 {
             self.raise_read_floor(self.raft_group.raft.raft_log.committed);
         }
     }
@@ -304,24 +329,25 @@ impl Peer {
     pub(super) fn tick_reads(&mut self) {
         self.retry_deferred_reads();
         let config = &self.environment.config;
-        let patience = config.election_ticks;
-        let wait_max = config.read_wait_ticks;
-        for round in self.reads.rounds.iter_mut() {
+        let round_timeout = config.election_ticks;
+        let read_timeout = config.read_wait_ticks;
+
+        // Raft may have dropped an unconfirmed round. Its reads join the next one, which has a new context.
+        for mut round in std::mem::take(&mut self.reads.rounds) {
             round.ticks += 1;
-        }
-        let rounds = std::mem::take(&mut self.reads.rounds);
-        for round in rounds {
-            if round.index.is_none() && round.ticks >= patience {
-                self.reads.queued.extend(round.reads)
+            if round.index.is_none() && round.ticks >= round_timeout {
+                self.reads.queued.extend(round.reads);
             } else {
-                self.reads.rounds.push_back(round)
+                self.reads.rounds.push_back(round);
             }
         }
-        let rounds = self.reads.rounds.iter_mut().flat_map(|round| round.reads.iter_mut());
-        for read in rounds.chain(self.reads.queued.iter_mut()) {
+
+        let in_rounds = self.reads.rounds.iter_mut().flat_map(|round| round.reads.iter_mut());
+        for read in in_rounds.chain(self.reads.queued.iter_mut()) {
             read.ticks += 1;
         }
-        let is_late = |read: &mut PendingRead| read.ticks > wait_max;
+
+        let is_late = |read: &mut PendingRead| read.ticks > read_timeout;
         let mut late: Vec<PendingRead> = self.reads.queued.extract_if(.., is_late).collect();
         for round in &mut self.reads.rounds {
             late.extend(round.reads.extract_if(.., is_late));

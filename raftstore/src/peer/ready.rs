@@ -60,20 +60,26 @@ impl Peer {
     pub fn ready(&mut self, effects: &mut Effects) {
         // First, because an absorbed replica must acknowledge nothing more.
         self.drive_merge(effects);
-        // A dying replica must not use raft, and one that is installing a snapshot has no data to apply entries to.
+
+        // A stopping replica must not use raft, and one that is installing a snapshot has no data to apply entries to.
         if !self.is_active() || self.installing.is_some() {
             return;
         }
+
         // Submit the round's requests only now, so that writes share an entry and reads share a heartbeat.
         self.propose_writes();
         self.begin_read_round();
+
         // A tick may have changed the role. Drop the old role's lease and requests before sending anything.
         self.handle_role_change(effects);
         self.choose_commit_broadcast();
+
         // Disk states, and the positions of followers, may have changed since the last round.
         self.update_paused_followers();
+
         // Credit may have been released since the last round, so retry reads for lagging followers.
         self.continue_catch_up();
+
         // Completing one Ready can produce another.
         while self.is_active() && self.raft_group.has_ready() && self.may_take_ready() {
             // The messages may raise a follower's commit index. Lease reads here must not lag behind follower reads.
@@ -82,6 +88,7 @@ impl Peer {
             self.handle_ready(ready, effects);
             self.handle_role_change(effects);
         }
+
         // A Ready had to wait. Heartbeats and votes cannot, or a slow disk would cause elections.
         if self.is_active() && self.installing.is_none() && self.raft_group.has_ready() {
             self.send_urgent(effects);
@@ -91,6 +98,7 @@ impl Peer {
             self.request_snapshot_build(effects);
             self.report_recovery(effects);
             self.report_paused_followers(effects);
+
             // Hibernation comes last: any message sent after it would wake the receiver again.
             self.try_hibernate(effects);
         }
@@ -121,28 +129,35 @@ impl Peer {
         self.last_log_task
     }
 
+    /// Sends a Ready's messages, schedules its committed entries, and queues its log write.
     fn handle_ready(&mut self, mut ready: Ready, effects: &mut Effects) {
         // Only a leader has these messages. It may replicate entries in parallel with writing them itself.
         self.send_all(ready.take_messages(), effects);
         self.on_read_states(ready.take_read_states());
+
         // Committed entries are already durable, so they need not wait for this Ready's write. That write overwrites
-        // everything after `kept`.
-        let kept = ready.entries().first().map_or(u64::MAX, |first| first.index - 1);
-        self.schedule_apply(ready.take_committed_entries(), kept, effects);
+        // everything after `last_retained`.
+        let last_retained = ready.entries().first().map_or(u64::MAX, |first| first.index - 1);
+        self.schedule_apply(ready.take_committed_entries(), last_retained, effects);
+
         let hard_state = ready.hs().cloned();
         planted!(VoteNotPersisted if ready.entries().is_empty() && ready.snapshot().is_empty(), let hard_state = None);
         planted!(CommitForgotten if !ready.must_sync(), let hard_state = None);
         let ready_number = ready.number();
         let task = self.next_task();
+
         // Check this before `append` below replaces the storage's hard state.
         let has_vote =
             ready.hs().is_some_and(|state| self.raft_group.store().log.changes_term_or_vote(state));
+
         // These messages promise that something is durable, so they must wait for the write.
         let must_sync = ready.must_sync();
         let mut messages = ready.take_persisted_messages();
         planted!(AcknowledgeBeforePersist, self.send_all(std::mem::take(&mut messages), effects));
+
         // Heartbeat and vote responses acknowledge no entries, so a large append must not delay them.
-        let answers = messages.extract_if(.., |message| is_urgent_response(message)).collect();
+        let responses = messages.extract_if(.., |message| is_urgent_response(message)).collect();
+
         // A snapshot clears the log, so its operations come before any append.
         let (mut operations, data) = if ready.snapshot().is_empty() {
             (Vec::new(), None)
@@ -150,17 +165,20 @@ impl Peer {
             self.accept_snapshot(&ready, task)
         };
         if data.is_some() && self.policy().installs_snapshots_in_background {
-            // It must count as pending until it is installed. The leader probes again afterwards.
+            // The replica must count as pending until the snapshot is installed. The leader probes again afterwards.
             messages.clear();
         }
+
         let credit = self.environment.credits.for_log(ready.entries());
+
         // A snapshot may be followed by entries that arrived while it was waiting.
         let entries = ready.take_entries();
         operations.extend(self.raft_group.mut_store().append(task, entries, hard_state.as_ref()));
+
         // Raft can carry on during the write. It counts the entries as durable only after `on_persist_ready`.
         self.raft_group.advance_append_async(ready);
         if !operations.is_empty() {
-            // The log writer sends the acknowledgements. Other messages are held until it reports to `persisted`.
+            // The log writer sends the acknowledgements. Other messages are held until it reports to `on_persisted`.
             let acknowledgements =
                 if must_sync { self.take_acknowledgements(&mut messages) } else { Vec::new() };
             self.unpersisted.push_back(UnpersistedReady { task, ready_number, has_vote, messages });
@@ -181,52 +199,59 @@ impl Peer {
             self.raft_group.on_persist_ready(ready_number);
             self.send_all(messages, effects);
         }
+
         // Last, so that the responses also wait for a vote in the task queued above.
-        self.send_after_vote(answers, effects);
+        self.send_after_vote(responses, effects);
     }
 
     /// Takes the responses to appends out of `messages`, ready to be sent. Unlike others, sending them has no effect on
     /// this replica.
     fn take_acknowledgements(&self, messages: &mut Vec<Message>) -> Vec<RaftMessage> {
-        let taken =
-            messages.extract_if(.., |it| it.get_msg_type() == MessageType::MsgAppendResponse);
-        taken
-            .filter_map(|it| {
-                Some(self.build_raft_message(self.find_peer(PeerId::new(it.to))?, &it))
-            })
-            .collect()
+        let is_acknowledgement =
+            |message: &mut Message| message.get_msg_type() == MessageType::MsgAppendResponse;
+        let mut acknowledgements = Vec::new();
+        for message in messages.extract_if(.., is_acknowledgement) {
+            if let Some(to_peer) = self.find_peer(PeerId::new(message.to)) {
+                acknowledgements.push(self.build_raft_message(to_peer, &message));
+            }
+        }
+        acknowledgements
     }
 
     /// Sends messages that promise only a term and a vote, as soon as those are durable.
-    pub(super) fn send_after_vote(&mut self, answers: Vec<Message>, effects: &mut Effects) {
+    pub(super) fn send_after_vote(&mut self, responses: Vec<Message>, effects: &mut Effects) {
         match self.unpersisted.iter_mut().rev().find(|task| task.has_vote) {
-            Some(vote) => vote.messages.extend(answers),
-            None => self.send_all(answers, effects),
+            Some(vote) => vote.messages.extend(responses),
+            None => self.send_all(responses, effects),
         }
     }
 
-    /// Called when the log writer has completed task `ready_number`.
+    /// Called when the log writer has completed task `number`.
     pub fn on_persisted(&mut self, number: u64, effects: &mut Effects) {
-        // A dying replica's last task deletes its log, and belongs to no Ready.
+        // A stopping replica's last task deletes its log, and belongs to no Ready.
         if self.is_destroy_task(number) {
             return self.finish_destroy(effects);
         }
+
         // Tasks complete in order, so all earlier ones are durable too.
         while self.unpersisted.front().is_some_and(|first| first.task <= number) {
-            let done = self.unpersisted.pop_front().expect("looked at above");
+            let done = self.unpersisted.pop_front().expect("the queue is not empty");
             if self.is_active() {
                 self.raft_group.mut_store().log.persisted(done.task);
                 if self.raft_group.store().log.may_notify_raft() {
                     // This also covers earlier Readies that were withheld while an overwrite was in flight.
                     self.raft_group.on_persist_ready(done.ready_number);
                 }
+
                 // The held acknowledgements are now true, and the entries can be read back from disk.
                 self.send_all(done.messages, effects);
                 self.trim_cache();
             }
-            // Even for a dying replica: its destruction waits for the installation that starts here.
+
+            // Even for a stopping replica: its destruction waits for the installation that starts here.
             self.on_snapshot_persisted(done.task, effects);
         }
+
         // A leader transfer or the replica's destruction may have been waiting for these writes.
         self.step_deferred_transfer(effects);
         self.continue_destroy(effects);
@@ -241,11 +266,13 @@ impl Peer {
         if self.is_idle() {
             return false;
         }
+
         let raft = &self.raft_group.raft;
         let holds_messages = |task: &UnpersistedReady| task.has_vote || !task.messages.is_empty();
+
         // Raft applies only entries that it knows to be durable here.
         raft.raft_log.committed > raft.raft_log.persisted
-            || self.is_leader() && self.commit_needs_own_disk()
+            || (self.is_leader() && self.commit_needs_own_disk())
             || self.unpersisted.iter().any(holds_messages)
             || !self.reads.is_empty()
             // The rest is rare: a new term, a change of the region or the leader, or a snapshot.
@@ -262,31 +289,38 @@ impl Peer {
         let raft = &self.raft_group.raft;
         let others = || self.region().peers.iter().filter(|peer| peer.id != self.peer.id);
         let is_ahead = |peer: &metapb::Peer| {
-            raft.prs().get(peer.id).is_some_and(|it| it.matched > raft.raft_log.committed)
+            raft.prs()
+                .get(peer.id)
+                .is_some_and(|progress| progress.matched > raft.raft_log.committed)
         };
         !self.unpersisted.is_empty()
             && (others().all(|peer| peer.role() != PeerRole::Voter) || others().any(is_ahead))
     }
 
-    /// Sends committed entries to the apply worker. `kept` is the last index that the current Ready does not overwrite.
-    fn schedule_apply(&mut self, entries: Vec<Entry>, kept: u64, effects: &mut Effects) {
+    /// Sends committed entries to the apply worker. `last_retained` is the last index that the current Ready does not
+    /// overwrite.
+    fn schedule_apply(&mut self, entries: Vec<Entry>, last_retained: u64, effects: &mut Effects) {
         let Some(last) = entries.last() else { return };
         let last_index = last.index;
         let last_term = last.term;
         assert_eq!(entries[0].index, self.last_applying_index + 1, "entries for apply have a gap");
         self.last_applying_index = last_index;
+
         let raft_log = &self.raft_group.raft.raft_log;
+
         // The apply worker stores this commit index, and a restart refuses a log that lacks that entry. Other replicas
         // may have committed entries that are not durable here yet, so cap it.
-        let durable = self.raft_group.store().log.durable_up_to().min(kept);
+        let durable = self.raft_group.store().log.durable_up_to().min(last_retained);
         let commit_index = raft_log.committed.min(durable).max(last_index);
         let commit_term = raft_log.term(commit_index).unwrap_or(last_term);
+
         let committed_at = self.environment.clock.monotonic();
         let proposals = self.take_proposals(last_index, last_term);
         for proposal in &proposals {
-            let took = committed_at.saturating_sub(proposal.proposed_at);
-            self.environment.counters.latencies.commit.observe(took.as_secs_f64());
+            let latency = committed_at.saturating_sub(proposal.proposed_at);
+            self.environment.counters.latencies.commit.observe(latency.as_secs_f64());
         }
+
         effects.apply.push(ApplyMessage::Apply(Box::new(ApplyTask {
             region_id: self.region_id(),
             serial: self.serial,
@@ -301,12 +335,12 @@ impl Peer {
 
     /// Takes the proposals that the entry at `index` and `term` settles: those up to its index or from earlier terms.
     fn take_proposals(&mut self, index: u64, term: u64) -> Vec<Proposal> {
-        let decided = |proposal: &Proposal| proposal.index <= index || proposal.term < term;
-        let mut taken = Vec::new();
-        while self.proposals.front().is_some_and(decided) {
-            taken.extend(self.proposals.pop_front());
+        let is_decided = |proposal: &Proposal| proposal.index <= index || proposal.term < term;
+        let mut proposals = Vec::new();
+        while self.proposals.front().is_some_and(is_decided) {
+            proposals.extend(self.proposals.pop_front());
         }
-        taken
+        proposals
     }
 
     pub(super) fn send_all(&mut self, messages: Vec<Message>, effects: &mut Effects) {
@@ -319,13 +353,13 @@ impl Peer {
         // Without a known store the message cannot be routed. Raft tolerates the loss.
         let Some(to_peer) = self.find_peer(PeerId::new(message.to)) else { return };
         match message.get_msg_type() {
-            // Raft made it before the pause, for example in response to a rejected probe.
+            // Raft created this append before the pause, for example in response to a rejected probe.
             MessageType::MsgAppend if self.is_follower_paused(message.to) => return,
             // Catch-up entries hold their credit until the follower acknowledges them.
             MessageType::MsgAppend => self.track_catch_up_batch(&message),
             // The target may win an election at any moment from now on, so the lease is no longer safe.
             MessageType::MsgTimeoutNow => self.revoke_lease(),
-            // A heartbeat wakes the followers that had agreed to sleep.
+            // A heartbeat wakes the followers that had agreed to hibernate.
             MessageType::MsgHeartbeat => self.cancel_hibernate_request(),
             // The follower may now serve entries that this leader has not applied, so lease reads must wait for them.
             MessageType::MsgReadIndexResp if self.role == StateRole::Leader => {
@@ -336,19 +370,21 @@ impl Peer {
         effects.send.push(self.build_raft_message(to_peer, &message));
     }
 
+    /// Wraps a raft message in the envelope that routes it between stores.
     fn build_raft_message(&self, to_peer: metapb::Peer, message: &Message) -> RaftMessage {
         let region = self.region();
         // These messages can create the replica on the receiving store, which needs the range to check for overlaps.
-        let begins = match message.get_msg_type() {
+        let may_create_replica = match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => true,
             MessageType::MsgHeartbeat => message.commit == 0,
             _ => false,
         };
-        let (start_key, end_key) = if begins && self.is_initialised() {
+        let (start_key, end_key) = if may_create_replica && self.is_initialised() {
             (region.start_key.clone(), region.end_key.clone())
         } else {
             (Bytes::new(), Bytes::new())
         };
+
         RaftMessage {
             region_id: region.id,
             from_peer: Some(self.peer),

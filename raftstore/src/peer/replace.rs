@@ -19,9 +19,11 @@ use crate::apply::extract_writes;
 use crate::message::effects::Effects;
 use crate::message::{NewPeer, PeerOrigin, WorkerMessage};
 use crate::region::next_version;
+use crate::region::size::SizeEstimate;
 
 impl Peer {
-    /// Does nothing unless the replica is still as the order describes it.
+    /// Destroys this replica and creates the successors in `order`. Does nothing if the replica has changed since the
+    /// scheduler's inventory, or if the successors are invalid.
     pub fn replace(&mut self, order: Replacement, effects: &mut Effects) -> Result<()> {
         let Replacement { replica, successors } = order;
         if !self.matches_inventory(&replica.unwrap_or_default())
@@ -29,6 +31,8 @@ impl Peer {
         {
             return Ok(());
         }
+
+        // The lost majority may have committed the unapplied entries, so the successors get their writes too.
         if !successors.is_empty() {
             let log = &self.raft_group.store().log;
             let first = self.applied.applied_index + 1;
@@ -36,6 +40,7 @@ impl Peer {
             let tail = if first < end { log.entries(first, end, usize::MAX) } else { Vec::new() };
             self.destroy_plan.writes = extract_writes(self.region(), &tail)?;
         }
+
         for successor in &successors {
             warn!(self.environment.logger, "rebuilding a region that has lost its majority";
                 "region" => self.region().id, "as" => %successor);
@@ -45,42 +50,42 @@ impl Peer {
         Ok(())
     }
 
-    fn matches_inventory(&self, listed: &Replica) -> bool {
+    /// Whether this replica is idle, and its log is exactly as the scheduler's inventory lists it.
+    fn matches_inventory(&self, inventory: &Replica) -> bool {
         let log = &self.raft_group.raft.raft_log;
         self.is_active()
             && self.is_idle()
             && self.raft_group.snap().is_none()
             && log.committed == self.applied.applied_index
-            && listed.peer.is_some_and(|peer| peer.id == self.peer.id)
-            && (listed.applied_index, listed.last_index) == (log.committed, log.last_index())
+            && inventory.peer.is_some_and(|peer| peer.id == self.peer.id)
+            && (inventory.applied_index, inventory.last_index) == (log.committed, log.last_index())
     }
 
     /// Whether `successors` are newer regions of this store alone, in order and within the replica's range.
     fn are_valid_successors(&self, successors: &[Region]) -> bool {
-        let own = next_version(self.region());
+        let next = next_version(self.region());
         let store_id = self.environment.store_id;
         let meta = self.environment.meta.lock();
-        let fits = |region: &Region| {
+        let is_valid = |region: &Region| {
             self.is_initialised()
                 && crate::region::has_sole_voter_on(region, store_id)
-                && own.bounds().encloses(&region.bounds())
-                && region.epoch().version >= own.epoch().version
+                && next.bounds().encloses(&region.bounds())
+                && region.epoch().version >= next.epoch().version
                 && meta.peer(region.region_id()).is_none()
         };
-        let ascend =
+        let is_ascending =
             |pair: &[Region]| !pair[0].end_key.is_empty() && pair[0].end_key <= pair[1].start_key;
-        successors.iter().all(fits) && successors.windows(2).all(ascend)
+        successors.iter().all(is_valid) && successors.windows(2).all(is_ascending)
     }
 }
 
 /// The message that starts a new region whose states are on disk.
 pub(super) fn create_peer_message(region: Arc<Region>) -> WorkerMessage {
     let peer = region.peers[0];
-    let origin = PeerOrigin::Split { campaign: true, size: Default::default() };
     WorkerMessage::Create(Box::new(NewPeer {
         region,
         peer,
-        origin,
+        origin: PeerOrigin::Split { campaign: true, size: SizeEstimate::default() },
         merge: None,
         messages: Vec::new(),
     }))

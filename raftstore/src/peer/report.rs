@@ -16,19 +16,25 @@ use crate::region::size::RegionSize;
 const CONF_CHANGE_REPORT_TICKS: u64 = 10;
 /// Ticks between adding a follower's read counts to the store's.
 const FOLLOWER_READS_TICKS: u64 = 10;
+/// The fewest voters with which a region survives the loss of one.
+const FAULT_TOLERANT_VOTERS_MIN: usize = 3;
 
 impl Peer {
+    /// Sends a leader's periodic report, and repeats its split check and measurement if they are due.
     pub(super) fn tick_report(&mut self, effects: &mut Effects) {
         if !self.is_leader() {
             return self.tick_follower_reads();
         }
+
         let is_settled = self.region().peers.iter().all(|peer| peer.role() == PeerRole::Voter);
-        let usual = self.environment.config.report_ticks;
-        let interval = if is_settled { usual } else { usual.min(CONF_CHANGE_REPORT_TICKS) };
+        let report_ticks = self.environment.config.report_ticks;
+        let interval =
+            if is_settled { report_ticks } else { report_ticks.min(CONF_CHANGE_REPORT_TICKS) };
         if self.ticks.is_multiple_of(interval) {
             self.report(effects);
         }
-        if self.ticks.is_multiple_of(usual) {
+
+        if self.ticks.is_multiple_of(report_ticks) {
             // The scheduler may have missed an earlier split request.
             self.check_split_if_large(effects);
             self.measure_if_due(effects);
@@ -47,11 +53,13 @@ impl Peer {
         if !self.is_leader() {
             return;
         }
+
         let now = self.environment.clock.monotonic();
         let pending = self.pending_peers();
         let down = self.down_peers();
         self.reported_unhealthy =
             pending.iter().chain(down.iter().map(|(id, _)| id)).copied().collect();
+
         effects.reports.push(RegionReport {
             region: skerry_proto::metapb::Region::clone(self.region()),
             leader: self.peer,
@@ -65,7 +73,7 @@ impl Peer {
         });
     }
 
-    /// Follower reads count towards the store's load. A region's report covers only reads at its leader.
+    /// Periodically adds a follower's reads to the store's load. A region's report covers only reads at its leader.
     fn tick_follower_reads(&self) {
         if self.ticks.is_multiple_of(FOLLOWER_READS_TICKS) {
             let RegionSize { keys, bytes, .. } = self.read_flow.take();
@@ -87,47 +95,56 @@ impl Peer {
         if self.reported_unhealthy.is_empty() || !self.is_leader() {
             return false;
         }
+
         let pending = self.pending_peers();
         let down = self.down_peers();
-        let is_unwell = |id: &PeerId| pending.contains(id) || down.iter().any(|(it, _)| it == id);
-        !self.reported_unhealthy.iter().all(is_unwell)
+        let is_unhealthy =
+            |id: &PeerId| pending.contains(id) || down.iter().any(|(down_id, _)| down_id == id);
+        !self.reported_unhealthy.iter().all(is_unhealthy)
     }
 
-    /// Whether a voter is pending or down, or there are too few to lose one.
+    /// Whether a voter is pending or down, or the region has too few voters to survive the loss of one.
     pub(super) fn needs_repair(&self) -> bool {
-        let unwell =
-            [self.pending_peers(), self.down_peers().into_iter().map(|(id, _)| id).collect()]
-                .concat();
+        let mut unhealthy = self.pending_peers();
+        unhealthy.extend(self.down_peers().into_iter().map(|(id, _)| id));
+
         let mut voters = self.region().peers.iter().filter(|peer| !peer.is_learner());
-        voters.clone().count() < 3 || voters.any(|peer| unwell.contains(&peer.peer_id()))
+        voters.clone().count() < FAULT_TOLERANT_VOTERS_MIN
+            || voters.any(|peer| unhealthy.contains(&peer.peer_id()))
     }
 
     /// Replicas that need a snapshot to catch up, or would if the log's limits were not scaled, and those that are
     /// paused because their disks are full.
     fn pending_peers(&self) -> Vec<PeerId> {
-        let truncated = self.raft_group.store().log.truncated().index;
-        let usual = self.environment.config.log_gc_size_max.bytes();
-        let is_far = |matched| {
-            let storage = self.raft_group.store();
-            let uncommitted = || storage.bytes_after(self.raft_group.raft.raft_log.committed);
-            self.log_limit_factor() > 1 && storage.bytes_after(matched) > usual + uncommitted()
+        let raft = &self.raft_group.raft;
+        let storage = self.raft_group.store();
+        let truncated = storage.log.truncated().index;
+        let unscaled_bytes_max = self.environment.config.log_gc_size_max.bytes();
+        let is_far_behind = |matched| {
+            // Uncommitted entries do not count as lag.
+            self.log_limit_factor() > 1
+                && storage.bytes_after(matched)
+                    > unscaled_bytes_max + storage.bytes_after(raft.raft_log.committed)
         };
-        let lags = |(id, progress): (&u64, &raft::Progress)| {
-            (progress.state == ProgressState::Snapshot
+
+        let mut pending = Vec::new();
+        for (id, progress) in raft.prs().iter() {
+            if progress.state == ProgressState::Snapshot
                 || progress.matched < truncated
-                || is_far(progress.matched))
-            .then_some(PeerId::new(*id))
-        };
-        let mut pending: Vec<PeerId> = self.raft_group.raft.prs().iter().filter_map(lags).collect();
+                || is_far_behind(progress.matched)
+            {
+                pending.push(PeerId::new(*id));
+            }
+        }
         pending.sort_unstable();
         pending
     }
 
     /// Replicas that have been silent for more than an election timeout, and for how many ticks.
     fn down_peers(&self) -> Vec<(PeerId, u64)> {
-        let patience = self.environment.config.election_ticks as u64;
+        let timeout = self.environment.config.election_ticks as u64;
         let others = self.last_heard.iter().filter(|(id, _)| id.get() != self.peer.id);
         let silences = others.map(|(id, tick)| (*id, self.ticks - tick));
-        silences.filter(|(_, ticks)| *ticks > patience).collect()
+        silences.filter(|(_, ticks)| *ticks > timeout).collect()
     }
 }

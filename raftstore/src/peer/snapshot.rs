@@ -29,11 +29,13 @@ use slog::{info, warn};
 
 use super::Peer;
 use super::full_disk::is_receiving_snapshot;
+use super::measure::MeasurementState;
 use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, WriteBatch, keys};
 use crate::message::effects::Effects;
 use crate::message::{ApplyMessage, BackgroundTask, StoreMessage, WorkerMessage};
 use crate::planted::planted;
+use crate::region::size::SizeEstimate;
 use crate::region::state::{
     conf_state, local_state, normal_state, put_region_state, region_gone_state,
 };
@@ -55,7 +57,8 @@ fn region_of(message: &Message) -> Option<metapb::Region> {
     RaftSnapshotData::decode(message.get_snapshot().data.clone()).ok()?.region
 }
 
-/// Whether a leader can have made this snapshot. The log and the installation rely on that.
+/// Whether the snapshot's term, range and members are such as a correct leader would send. The log and the installation
+/// rely on that.
 fn is_consistent(message: &Message, region: &metapb::Region) -> bool {
     let metadata = message.get_snapshot().get_metadata();
     metadata.term <= message.term
@@ -68,28 +71,29 @@ impl Peer {
     pub(super) fn request_snapshot_build(&mut self, effects: &mut Effects) {
         if self.raft_group.store().outgoing.start_build() {
             self.log_retention.snapshot_requested_at = self.ticks;
-            let region_id = self.region_id();
-            let serial = self.serial;
-            effects.apply.push(ApplyMessage::Snapshot { region_id, serial });
+            effects
+                .apply
+                .push(ApplyMessage::Snapshot { region_id: self.region_id(), serial: self.serial });
         }
     }
 
     /// Handles the result of a snapshot build.
     pub fn on_snapshot_built(
         &mut self,
-        built: std::result::Result<Box<raft::eraftpb::Snapshot>, BuildError>,
+        result: std::result::Result<Box<raft::eraftpb::Snapshot>, BuildError>,
     ) {
-        if let Err(reason) = &built {
+        if let Err(reason) = &result {
             warn!(self.environment.logger, "a snapshot could not be built";
                 "region" => self.region().id, "reason" => %reason);
         }
-        let is_there = built.is_ok();
-        if let Ok(snapshot) = &built {
+        let succeeded = result.is_ok();
+        if let Ok(snapshot) = &result {
             self.raft_group.mut_store().outgoing.stored_index = Some(snapshot.get_metadata().index);
         }
         let storage = self.raft_group.store();
-        storage.outgoing.on_built(built.ok().filter(|snapshot| storage.can_send(snapshot)));
-        if is_there && self.is_active() {
+        storage.outgoing.on_built(result.ok().filter(|snapshot| storage.can_send(snapshot)));
+
+        if succeeded && self.is_active() {
             // Raft takes the snapshot when the follower responds, so prompt it now. A failed build waits for the next
             // regular heartbeat, since an immediate retry would fail again.
             self.raft_group.ping();
@@ -106,28 +110,29 @@ impl Peer {
             let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
             self.raft_group.report_snapshot(to.get(), status);
         }
+
+        // Retry with the same files if possible, to avoid another build.
         if !arrived {
             let region_id = self.region_id().get();
             let snapshots = &self.environment.snapshots;
             let storage = self.raft_group.store();
             storage.outgoing.offer_again(self.log_limit_factor() > 1, |snapshot| {
                 let metadata = snapshot.get_metadata();
-                let term = metadata.term;
-                let index = metadata.index;
-                storage.can_send(snapshot)
-                    && snapshots.contains(SnapshotId { region_id, term, index }, Side::Sender)
+                let id = SnapshotId { region_id, term: metadata.term, index: metadata.index };
+                storage.can_send(snapshot) && snapshots.contains(id, Side::Sender)
             });
         }
     }
 
-    /// Has the built snapshots removed once no follower waits for one. A store that gives many replicas away would
-    /// otherwise keep a second copy of each.
+    /// Schedules the removal of built snapshots once no follower waits for one. A store from which many replicas are
+    /// moved would otherwise keep a second copy of each.
     pub(super) fn tick_outgoing_snapshot(&mut self, effects: &mut Effects) {
         let outgoing = &self.raft_group.store().outgoing;
         let Some(index) = outgoing.stored_index else { return };
         if !self.is_leader() {
             outgoing.discard();
         }
+
         let is_being_sent =
             self.raft_group.raft.prs().iter().any(|(_, progress)| is_receiving_snapshot(progress));
         if !outgoing.is_pending() && !is_being_sent {
@@ -137,7 +142,7 @@ impl Peer {
         }
     }
 
-    /// Step 1. Returns whether raft may see this snapshot, and reserves its range unless it is stale.
+    /// Returns whether raft may see this snapshot, and reserves its range unless it is stale (step 1).
     pub(super) fn check_and_reserve_snapshot(
         &mut self,
         message: &Message,
@@ -149,30 +154,34 @@ impl Peer {
             || message.term < self.raft_group.raft.term;
         if is_stale {
             // Let raft respond with its current position, unless the snapshot contradicts the committed entry.
-            let committed = &self.raft_group.raft.raft_log;
-            return metadata.index != committed.committed
-                || committed.match_term(metadata.index, metadata.term)
+            let log = &self.raft_group.raft.raft_log;
+            return metadata.index != log.committed
+                || log.match_term(metadata.index, metadata.term)
                 || message.term < self.raft_group.raft.term;
         }
+
         if !is_consistent(message, &region) {
             return false;
         }
-        let names_us = region.peer_by_id(self.peer.peer_id()).is_some();
-        let is_under_way = self.raft_group.snap().is_some() || self.installing.is_some();
-        if !names_us || region.id != self.region().id || is_under_way {
+        let lists_this_replica = region.peer_by_id(self.peer.peer_id()).is_some();
+        let has_pending_snapshot = self.raft_group.snap().is_some() || self.installing.is_some();
+        if !lists_this_replica || region.id != self.region().id || has_pending_snapshot {
             return false;
         }
         if region.epoch().version <= self.region().epoch().version && self.may_be_absorbed_here() {
             // The target could take over the range, and write to it, in the middle of the installation.
             return false;
         }
+
         let mut meta = self.environment.meta.lock();
         let region_id = self.region_id();
-        let is_born = meta.region(region_id).is_some() || meta.reserved_child(region_id).is_some();
-        if is_born && !self.is_initialised() {
+        let region_exists =
+            meta.region(region_id).is_some() || meta.reserved_child(region_id).is_some();
+        if region_exists && !self.is_initialised() {
             // A split applied here has created the region, and its replica is about to replace this one.
             return false;
         }
+
         let conflict = meta.snapshot_conflict(&region);
         planted!(SnapshotOverRegion, let conflict = None);
         if let Some(other) = conflict {
@@ -180,25 +189,28 @@ impl Peer {
             info!(self.environment.logger, "a snapshot has to wait for its range";
                 "region" => region.id, "held by" => %other);
             effects.store.push(StoreMessage::Unpark(region.region_id()));
+
             // The overlapping replica may be stale. Wake it so that it checks its membership.
             effects.workers.push(WorkerMessage::Wake { region_id: other.region_id() });
             return false;
         }
+
         let id = SnapshotId { region_id: region.id, term: metadata.term, index: metadata.index };
         meta.accept_snapshot(Arc::new(region));
         drop(meta);
+
         // The reservation protects the files from now on. If they were already removed, raft resends them.
-        let is_here = self.environment.snapshots.contains(id, Side::Receiver);
-        if !is_here {
+        let has_files = self.environment.snapshots.contains(id, Side::Receiver);
+        if !has_files {
             info!(self.environment.logger, "the files of a snapshot are gone"; "snapshot" => %id);
             let mut meta = self.environment.meta.lock();
             meta.release_snapshot(self.region_id());
         }
-        is_here
+        has_files
     }
 
-    /// Step 2. Releases the range if raft ignored the snapshot.
-    pub(super) fn release_refused_snapshot(&mut self, _: &mut Effects) {
+    /// Releases the reserved range if raft ignored the snapshot (step 2).
+    pub(super) fn release_refused_snapshot(&mut self) {
         // Raft also ignores a duplicate of the snapshot being installed, whose range must stay reserved.
         if self.raft_group.snap().is_none() && self.installing.is_none() {
             let mut meta = self.environment.meta.lock();
@@ -206,20 +218,28 @@ impl Peer {
         }
     }
 
-    /// Step 3. Returns the log operations, and the data engine batch that must be durable before them.
+    /// Replaces the log and the region with those of the Ready's snapshot (step 3). Returns the log operations, and the
+    /// data engine batch that must be durable before them.
     pub(super) fn accept_snapshot(
         &mut self,
         ready: &Ready,
         task: u64,
     ) -> (Vec<LogOperation>, Option<WriteBatch>) {
+        assert!(self.installing.is_none(), "a Ready was taken during a snapshot installation");
+        assert!(self.unpersisted.is_empty(), "a snapshot was accepted with log writes in flight");
+
         let snapshot = ready.snapshot();
         let metadata = snapshot.get_metadata();
-        let data =
-            RaftSnapshotData::decode(snapshot.data.clone()).expect("it was decoded on receipt");
-        let region = Arc::new(data.region.expect("it was checked on receipt"));
+        let data = RaftSnapshotData::decode(snapshot.data.clone())
+            .expect("the snapshot was decoded on receipt");
+        let region = Arc::new(data.region.expect("the region was checked on receipt"));
         let index = metadata.index;
         let term = metadata.term;
-        assert!(index > self.applied.applied_index, "a snapshot goes back in {region}");
+        assert!(
+            index > self.applied.applied_index,
+            "snapshot of {region} is not ahead of the applied index"
+        );
+
         let state = RaftApplyState {
             applied_index: index,
             truncated_state: Some(RaftTruncatedState { index, term }),
@@ -227,24 +247,34 @@ impl Peer {
             commit_term: term,
             newest_commit: data.newest_commit,
         };
+
         let storage = self.raft_group.mut_store();
         let operations =
             storage.restore(region.clone(), RaftTruncatedState { index, term }, ready.hs());
         let raft_state = local_state(storage.log.hard_state(), index);
+
         let mut batch = WriteBatch::new();
-        let applying = PeerState::Applying.into();
-        let local =
-            RegionLocalState { state: applying, ..normal_state(&region, data.merge.clone()) };
-        put_region_state(&mut batch, &local);
-        // The snapshot overwrites a neighbour that was absorbed meanwhile, so that must never start again.
+        let region_state = RegionLocalState {
+            state: PeerState::Applying.into(),
+            ..normal_state(&region, data.merge.clone())
+        };
+        put_region_state(&mut batch, &region_state);
+
+        // The snapshot overwrites the data of neighbours that were absorbed meanwhile, so they must never start again.
         let absorbed = self.environment.meta.lock().absorbed_by(&region);
         planted!(SourceSurvivesSnapshot, let absorbed = None);
         for source in absorbed.iter() {
             put_region_state(&mut batch, &region_gone_state(source));
         }
-        let raft = ColumnFamily::Raft;
-        batch.put(raft, keys::apply_state(region.id), state.encode_to_vec());
-        batch.put(raft, keys::snapshot_raft_state(region.id), raft_state.encode_to_vec());
+
+        // With these states, recovery can reset the log and repeat the installation after a crash.
+        batch.put(ColumnFamily::Raft, keys::apply_state(region.id), state.encode_to_vec());
+        batch.put(
+            ColumnFamily::Raft,
+            keys::snapshot_raft_state(region.id),
+            raft_state.encode_to_vec(),
+        );
+
         let id = SnapshotId { region_id: region.id, term, index };
         self.drop_delegate();
         self.abandon_proposals_up_to(index);
@@ -256,16 +286,18 @@ impl Peer {
     /// never be applied here.
     fn abandon_proposals_up_to(&mut self, index: u64) {
         while self.proposals.front().is_some_and(|proposal| proposal.index <= index) {
-            let proposal = self.proposals.pop_front().expect("looked at above");
+            let proposal = self.proposals.pop_front().expect("the queue is not empty");
             proposal.waiters.unknown("its entry was superseded by a snapshot");
         }
     }
 
-    /// Starts step 4 once step 3 is durable.
+    /// Starts loading the snapshot's files (step 4), if `task` is the one that made its acceptance durable.
     pub(super) fn on_snapshot_persisted(&mut self, task: u64, effects: &mut Effects) {
-        let Some(installing) = self.installing.as_ref().filter(|it| it.task == task) else {
+        let Some(installing) = &self.installing else { return };
+        if installing.task != task {
             return;
-        };
+        }
+
         effects.background.push(BackgroundTask::InstallSnapshot {
             id: installing.id,
             region: installing.region.clone(),
@@ -274,48 +306,62 @@ impl Peer {
         });
     }
 
-    /// Repeats step 4 if recovery has left it to the replica.
+    /// Restarts an installation that a shutdown interrupted (step 4), if the store's recovery has left it to the
+    /// replica.
     pub(super) fn resume_installation(&mut self, effects: &mut Effects) {
         if !self.environment.meta.lock().has_accepted_snapshot(self.region_id()) {
             return;
         }
+
         let region = self.region().clone();
-        let merge = self.merge.step.clone();
-        let state = self.applied;
-        let RaftTruncatedState { index, term } = state.truncated_state.unwrap_or_default();
-        let id = SnapshotId { region_id: region.id, term, index };
-        self.installing = Some(InstallingSnapshot { task: 0, id, region, merge, state });
+        let RaftTruncatedState { index, term } = self.applied.truncated_state.unwrap_or_default();
+        // The acceptance is already durable, so it gets the number 0, which no task of this replica has.
+        self.installing = Some(InstallingSnapshot {
+            task: 0,
+            id: SnapshotId { region_id: region.id, term, index },
+            region,
+            merge: self.merge.step.clone(),
+            state: self.applied,
+        });
         self.on_snapshot_persisted(0, effects);
     }
 
-    /// Step 5. Resumes the replica from the snapshot's state.
+    /// Resumes the replica from the state of the installed snapshot (step 5).
     pub fn on_snapshot_installed(&mut self, effects: &mut Effects) {
         let installing = self.installing.take().expect("an installation was in progress");
         let InstallingSnapshot { region, merge, state, .. } = installing;
         info!(self.environment.logger, "snapshot installed"; "region" => region.id, "index" => state.applied_index);
+
         let mut meta = self.environment.meta.lock();
         let former = meta.region(region.region_id()).cloned();
         meta.release_snapshot(region.region_id());
         let absorbed = meta.set_merged_region(region.clone(), self.peer.peer_id());
         drop(meta);
+
         // The region may have shrunk. Clear the parts of its old range that no region here owns.
         for former in former.iter().chain(&absorbed) {
             effects.background.push(BackgroundTask::CleanRange { range: former.bounds().into() });
         }
+
         self.set_merge(merge);
         self.applied = state;
         self.applied_term = state.commit_term;
-        (self.size, self.measurement) = Default::default();
+        self.size = SizeEstimate::default();
+        self.measurement = MeasurementState::default();
         self.last_applying_index = state.applied_index;
-        self.peer = *region.peer_by_id(self.peer.peer_id()).expect("checked when it was accepted");
+        self.peer =
+            *region.peer_by_id(self.peer.peer_id()).expect("the snapshot lists this replica");
         effects.store.push(StoreMessage::Unpark(region.region_id()));
+
         if self.is_destroying() {
             return self.continue_destroy(effects);
         }
         if self.policy().installs_snapshots_in_background {
-            // Responses to minutes of heartbeats would each make the leader send entries.
+            // Drop the heartbeat responses that accumulated during the installation: each would make the leader send
+            // entries.
             self.raft_group.raft.msgs.clear();
         }
+
         self.register_applier(effects);
         self.raft_group.advance_apply_to(state.applied_index);
         super::assert_same_configuration(self);

@@ -26,16 +26,18 @@ use crate::message::{AdminResult, BackgroundTask, NewPeer, PeerOrigin, Waiters, 
 use crate::region::size::{RegionSize, SizeEstimate};
 
 impl Peer {
+    /// Validates and proposes a split.
     pub(super) fn propose_split(
         &mut self,
         epoch: &metapb::RegionEpoch,
         request: BatchSplitRequest,
         reply: Reply<AdminResult>,
-        _: &mut Effects,
     ) {
         if let Err(refusal) = self.check_split(epoch, &request) {
             return reply.refuse(refusal);
         }
+
+        // Propose the collected writes first: after the split, their epoch would be stale.
         self.propose_writes();
         let data = self.encode_admin(admin_request::Command::Splits(request));
         if self.propose(data, Waiters::Admin(Some(reply))) {
@@ -54,6 +56,7 @@ impl Peer {
             return Err(epoch_not_match(region));
         }
         self.check_region_change_allowed()?;
+
         // This also protects a range that is not in use yet, which could otherwise never get its region.
         let policies = self.environment.policies;
         if !request.requests.iter().all(|split| policies.allows_split_at(&split.split_key)) {
@@ -69,37 +72,41 @@ impl Peer {
         crate::region::check_split(region, request).map_err(Refusal::from)
     }
 
-    /// Adopts an applied split. Starts the children, except for those in `gone`, whose ranges are cleared.
+    /// Adopts an applied split. Starts the children, except for those in `skipped_ids`, whose ranges are cleared.
     pub(super) fn on_split_applied(
         &mut self,
         region: Arc<metapb::Region>,
         children: &[Arc<metapb::Region>],
-        gone: &[RegionId],
+        skipped_ids: &[RegionId],
         effects: &mut Effects,
     ) {
         info!(self.environment.logger, "region split"; "region" => region.id, "into" => children.len() + 1);
+
         let store = self.environment.store_id;
         let mut parts = vec![(region.clone(), self.peer.peer_id())];
-        let (dead, born): (Vec<_>, Vec<_>) =
-            children.iter().partition(|child| gone.contains(&child.region_id()));
-        for child in &born {
+        let (skipped, created): (Vec<_>, Vec<_>) =
+            children.iter().partition(|child| skipped_ids.contains(&child.region_id()));
+        for child in &created {
             let peer = child.peer_on_store(store).expect("children have the parent's stores");
             parts.push(((*child).clone(), peer.peer_id()));
         }
-        let former = self.region().region_id();
+        let parent_id = self.region().region_id();
         self.raft_group.mut_store().set_region(region);
-        self.environment.meta.lock().split(&parts, former);
-        let leads = self.is_active() && self.is_leader();
-        let campaign = leads && self.applied_term == self.raft_group.raft.term;
+        self.environment.meta.lock().split(&parts, parent_id);
+
+        let is_leader = self.is_active() && self.is_leader();
+        let campaign = is_leader && self.applied_term == self.raft_group.raft.term;
         let region_size = self.size.region_size / parts.len() as u64;
-        // Only a leader's share is soon corrected by a measurement.
+
+        // Equal shares are a guess. It counts as known only on a leader, where a measurement soon corrects it.
         let size = SizeEstimate {
             region_size,
             is_upper_bound: false,
-            is_known: self.size.is_known && leads,
+            is_known: self.size.is_known && is_leader,
         };
-        for child in born {
-            let peer = *child.peer_on_store(store).expect("looked at above");
+
+        for child in created {
+            let peer = *child.peer_on_store(store).expect("children have the parent's stores");
             effects.workers.push(WorkerMessage::Create(Box::new(NewPeer {
                 region: child.clone(),
                 peer,
@@ -108,10 +115,12 @@ impl Peer {
                 messages: Vec::new(),
             })));
         }
-        for child in dead {
+        for child in skipped {
             effects.background.push(BackgroundTask::CleanRange { range: child.bounds().into() });
         }
-        (self.size, self.written_since_split_check) = (size, RegionSize::default());
+
+        self.size = size;
+        self.written_since_split_check = RegionSize::default();
         if self.is_active() {
             self.check_split_if_large(effects);
             self.update_delegate();
@@ -124,9 +133,12 @@ impl Peer {
         self.written_since_split_check += written;
         self.size.region_size += written;
         self.written_since_report += written;
-        self.measurement.written = self.measurement.written.map(|earlier| earlier + written);
-        let due = self.environment.config.split_check_size.bytes();
-        if self.is_leader() && self.written_since_split_check.bytes >= due {
+        if let Some(written_since_request) = &mut self.measurement.written {
+            *written_since_request += written;
+        }
+
+        let threshold = self.environment.config.split_check_size.bytes();
+        if self.is_leader() && self.written_since_split_check.bytes >= threshold {
             self.request_split_check(effects);
         }
     }
@@ -139,7 +151,7 @@ impl Peer {
         }
     }
 
-    /// Takes new settings, under which the region may be too large.
+    /// Adopts new settings, and checks whether the region is too large under them.
     pub fn reconfigure(&mut self, config: Arc<RaftConfig>, effects: &mut Effects) {
         self.environment.config = config;
         self.check_split_if_large(effects);
@@ -148,13 +160,16 @@ impl Peer {
     fn request_split_check(&mut self, effects: &mut Effects) {
         self.written_since_split_check = RegionSize::default();
         if self.policy().never_splits {
-            // Has it measured with its next report.
+            // This makes the next periodic report measure the region instead.
             self.size.is_upper_bound = false;
             return;
         }
-        let region = self.region().clone();
-        let size = self.size;
-        effects.background.push(BackgroundTask::CheckSplit { region, halve: false, size });
+
+        effects.background.push(BackgroundTask::CheckSplit {
+            region: self.region().clone(),
+            halve: false,
+            size: self.size,
+        });
     }
 
     /// Handles the result of a split check. If there are split keys, asks the scheduler for new ids.
@@ -168,6 +183,7 @@ impl Peer {
         if !self.is_active() || epoch != self.region().epoch() {
             return;
         }
+
         // A measurement may have arrived meanwhile, and the check may have missed data written while it ran.
         if size.is_upper_bound || !self.size.is_upper_bound {
             self.size = SizeEstimate {
@@ -175,10 +191,13 @@ impl Peer {
                 ..size
             };
         }
+
         if self.is_leader() && !keys.is_empty() {
-            let region = self.region().clone();
-            let peer = self.peer;
-            effects.split_requests.push(AskSplit { region, peer, keys });
+            effects.split_requests.push(AskSplit {
+                region: self.region().clone(),
+                peer: self.peer,
+                keys,
+            });
         }
     }
 }

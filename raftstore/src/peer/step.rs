@@ -37,10 +37,12 @@ impl Peer {
     /// acknowledged entries, and is fatal to the store.
     pub fn step(&mut self, envelope: RaftMessage, effects: &mut Effects) -> Result<()> {
         let (Some(from), Some(to)) = (envelope.from_peer, envelope.to_peer) else { return Ok(()) };
+
         // Raft knows nothing of epochs or tombstones, so filter out removed and replaced replicas first.
         if !self.is_active() || !self.check_envelope(&envelope, from, to, effects) {
             return Ok(());
         }
+
         // Any message shows that the sender is alive, even one that is dropped below.
         self.record_sender(from);
         self.record_merge_version(from, envelope.merge_version);
@@ -48,16 +50,18 @@ impl Peer {
             self.step_extra(from, extra, epoch_of(&envelope), effects);
             return Ok(());
         }
+
         let Ok(message) = Message::parse_from_bytes(&envelope.message) else {
-            self.refuse_message("it cannot be read");
+            self.refuse_message("it cannot be decoded");
             return Ok(());
         };
+
         // Only the envelope was checked above, but raft acts on the ids inside it.
         let is_addressed = message.from == from.id && message.to == to.id;
         if is_addressed && is_plausible(&message) && self.may_step(&message)? {
-            self.step_raft(message, effects)
+            self.step_raft(message, effects);
         } else {
-            self.refuse_message("it failed validation")
+            self.refuse_message("it failed validation");
         }
         Ok(())
     }
@@ -79,6 +83,7 @@ impl Peer {
             self.on_region_gone(from, effects);
             return false;
         }
+
         let epoch = epoch_of(envelope);
         if to.id > self.peer.id {
             // Peer ids only grow and a store has one replica per region, so this one must have been removed.
@@ -93,6 +98,7 @@ impl Peer {
             }
             return false;
         }
+
         if envelope.is_tombstone {
             // The sender claims that this replica was removed. The epoch decides whether to believe it.
             self.handle_tombstone(&epoch, effects);
@@ -103,6 +109,7 @@ impl Peer {
             self.send_tombstone(from, envelope, effects);
             return false;
         }
+
         // This replica is a member at the sender's `conf_ver`, so only a newer tombstone may destroy it.
         self.member_conf_ver = self.member_conf_ver.max(epoch.conf_ver);
         true
@@ -120,13 +127,14 @@ impl Peer {
         self.peer_cache.insert(from.peer_id(), from);
         self.last_heard.insert(from.peer_id(), self.ticks);
         let region = self.raft_group.store().region();
-        if let Some(forgotten) = evict_non_member(&mut self.peer_cache, region) {
-            self.last_heard.remove(&forgotten);
+        if let Some(evicted) = evict_non_member(&mut self.peer_cache, region) {
+            self.last_heard.remove(&evicted);
         }
     }
 
+    /// Logs and counts a dropped message.
     fn refuse_message(&self, reason: &'static str) {
-        debug!(self.environment.logger, "a message is dropped"; "region" => self.region().id, "reason" => reason);
+        debug!(self.environment.logger, "dropped a raft message"; "region" => self.region().id, "reason" => reason);
         StoreCounters::add(&self.environment.counters.messages_refused, 1);
     }
 
@@ -176,6 +184,7 @@ impl Peer {
             MsgRequestVoteResponse, MsgSnapshot, MsgTimeoutNow, MsgTransferLeader,
         };
         self.check_leader_completeness(message)?;
+
         Ok(match message.get_msg_type() {
             // Dropping entries while the disk is behind bounds memory. The leader resends them.
             MsgAppend => {
@@ -204,62 +213,79 @@ impl Peer {
         !self.is_leader() || message.index <= self.raft_group.raft.raft_log.last_index()
     }
 
-    /// Fails if a leader of this or a later term has another entry in the place of a committed one.
+    /// Fails if a leader of this or a later term has a different entry at an index that is committed here.
     fn check_leader_completeness(&self, message: &Message) -> Result<()> {
         let raft = &self.raft_group.raft;
+        if message.term < raft.term {
+            return Ok(());
+        }
+
         let snapshot = message.get_snapshot().get_metadata();
         let base = match message.get_msg_type() {
-            _ if message.term < raft.term => return Ok(()),
             MessageType::MsgAppend if is_contiguous(message) => (message.index, message.log_term),
             MessageType::MsgSnapshot => (snapshot.index, snapshot.term),
             _ => return Ok(()),
         };
+
         // Logs that agree in an entry agree in all before it, so the last committed one decides.
         let log = &raft.raft_log;
         let entries =
-            [base].into_iter().chain(message.entries.iter().map(|it| (it.index, it.term)));
+            [base].into_iter().chain(message.entries.iter().map(|entry| (entry.index, entry.term)));
         let Some((index, term)) = entries.take_while(|(index, _)| *index <= log.committed).last()
         else {
             return Ok(());
         };
+
         // Of a truncated entry, only an upper bound of its term is known.
-        let known = index.max(log.first_index() - 1);
-        match log.term(known) {
-            Ok(own) if term > own || term < own && known == index => Err(Error::corrupted(
-                CorruptionKind::Diverged { region_id: self.region_id().get() },
-                format!("region {}", self.region_id().get()),
-                format!(
-                    "its leader lacks committed entries: entry {index} is of term {term} there. Another node was \
-                     probably started from an old copy of its data directory, and this one may have the only copy of \
-                     acknowledged writes. See \"Old copies\" in docs/operate/recovery.md"
-                ),
-            )),
-            _ => Ok(()),
+        let known_index = index.max(log.first_index() - 1);
+        let Ok(local_term) = log.term(known_index) else { return Ok(()) };
+        let has_diverged =
+            if known_index == index { term != local_term } else { term > local_term };
+        if !has_diverged {
+            return Ok(());
         }
+
+        Err(Error::corrupted(
+            CorruptionKind::Diverged { region_id: self.region_id().get() },
+            format!("region {}", self.region_id().get()),
+            format!(
+                "its leader lacks committed entries: entry {index} is of term {term} there. Another node was \
+                 probably started from an old copy of its data directory, and this one may have the only copy of \
+                 acknowledged writes. See \"Old copies\" in docs/operate/recovery.md"
+            ),
+        ))
     }
 
+    /// Returns whether a heartbeat's commit index is within this log. Fails if it proves that acknowledged entries were
+    /// lost.
     fn check_heartbeat_commit(&self, message: &Message) -> Result<bool> {
         let raft = &self.raft_group.raft;
         let commit = message.commit;
         let last = raft.raft_log.last_index();
-        // After a restart no leader is known, and that of an idle region sends nothing but heartbeats.
+
+        // After a restart no leader is known, and the leader of an idle region sends only heartbeats, so trust any
+        // member.
         let is_member = || self.region().peers.iter().any(|peer| peer.id == message.from);
-        let is_leader =
-            raft.leader_id == message.from || raft.leader_id == raft::INVALID_ID && is_member();
+        let is_from_leader =
+            raft.leader_id == message.from || (raft.leader_id == raft::INVALID_ID && is_member());
+
         // A leader caps a heartbeat's commit index at what this replica has acknowledged.
-        if commit > last && message.term == raft.term && is_leader {
+        if commit > last && message.term == raft.term && is_from_leader {
             let reason = format!(
                 "it has lost acknowledged entries: it ends with {last}, the leader knows that it had {commit}"
             );
             let kind = CorruptionKind::LostEntries { region_id: self.region_id().get() };
             return Err(corrupted_log(kind, self.region_id(), &reason));
         }
+
         // From any sender but the current leader, such an index proves no loss. Raft would panic on it.
         Ok(commit <= last)
     }
 
+    /// Passes a validated message to raft, unless it must be deferred or dropped in the replica's current state.
     fn step_raft(&mut self, message: Message, effects: &mut Effects) {
         let kind = message.get_msg_type();
+
         // Raft cannot undo a snapshot, so check its files and reserve its key range first.
         if kind == MessageType::MsgSnapshot && !self.check_and_reserve_snapshot(&message, effects) {
             return;
@@ -283,16 +309,18 @@ impl Peer {
             // A rejection would make raft send the entries again at once.
             return self.report_dropped_append(message.from, effects);
         }
-        let stepped = self.raft_group.step(message);
-        if let Err(error) = stepped {
-            debug!(self.environment.logger, "raft refuses a message"; "kind" => ?kind, "error" => %error);
+
+        if let Err(error) = self.raft_group.step(message) {
+            debug!(self.environment.logger, "raft rejected a message"; "kind" => ?kind, "error" => %error);
         }
+
         // Raft may have drawn a random timeout. Replace it to keep runs reproducible.
         self.seed_election_timeout();
         if kind == MessageType::MsgSnapshot {
             // If raft ignored the snapshot, the range reserved above must not stay blocked.
-            self.release_refused_snapshot(effects);
+            self.release_refused_snapshot();
         }
+
         // If the message deposed this leader, lease reads on other threads must stop at once.
         self.handle_role_change(effects);
     }
@@ -310,10 +338,10 @@ impl Peer {
         if !self.is_active() || !self.is_idle() {
             return;
         }
-        let Some((invited_at, message)) = self.deferred_transfer.take() else { return };
-        let age_max =
-            u64::try_from(self.environment.config.election_ticks).expect("a small number");
-        if self.ticks - invited_at < age_max {
+
+        let Some((received_at, message)) = self.deferred_transfer.take() else { return };
+        let age_max = self.environment.config.election_ticks as u64;
+        if self.ticks - received_at < age_max {
             self.step_raft(message, effects);
         }
     }
@@ -365,6 +393,7 @@ fn is_plausible(message: &Message) -> bool {
         metadata.term,
     ];
     let needs_term = message.get_msg_type() != MessageType::MsgReadIndex;
+
     // Skerry's followers never request snapshots.
     (message.term > 0) == needs_term
         && message.request_snapshot == 0
@@ -374,14 +403,21 @@ fn is_plausible(message: &Message) -> bool {
 /// Checks that an append's indexes are consecutive and its terms never decrease, starting from its base entry. Only
 /// index 0 may have term 0: raft uses term 0 for entries that it lacks, so such a base would falsely match.
 fn is_contiguous(message: &Message) -> bool {
+    if (message.index == 0) != (message.log_term == 0) {
+        return false;
+    }
+
     let mut index = message.index;
     let mut term = message.log_term;
-    (index == 0) == (term == 0)
-        && message.entries.iter().all(|entry| {
-            let follows = entry.index == index + 1 && entry.term >= term.max(1);
-            (index, term) = (entry.index, entry.term);
-            follows && term <= message.term
-        })
+    for entry in message.entries.iter() {
+        let follows = entry.index == index + 1 && entry.term >= term.max(1);
+        if !follows || entry.term > message.term {
+            return false;
+        }
+        index = entry.index;
+        term = entry.term;
+    }
+    true
 }
 
 /// Evicts one non-member if there are too many addresses, and returns its id.
@@ -392,10 +428,11 @@ fn evict_non_member(
     if addresses.len() <= CACHED_PEERS_MAX {
         return None;
     }
-    let is_stranger = |id: &&PeerId| region.peer_by_id(**id).is_none();
-    let stranger = addresses.keys().find(is_stranger).copied()?;
-    addresses.remove(&stranger);
-    Some(stranger)
+
+    let is_non_member = |id: &&PeerId| region.peer_by_id(**id).is_none();
+    let evicted = addresses.keys().find(is_non_member).copied()?;
+    addresses.remove(&evicted);
+    Some(evicted)
 }
 
 #[cfg(test)]

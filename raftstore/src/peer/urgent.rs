@@ -38,14 +38,17 @@ impl Peer {
 
     /// Whether incoming entries must be dropped (step 3).
     pub(super) fn is_append_backlog_full(&self) -> bool {
-        let usual = self.environment.config.message_size_max.as_usize();
-        let waiting = self.raft_group.raft.raft_log.unstable().entries_size;
-        !self.environment.credits.has_capacity() && waiting >= MESSAGES_WAITING_MAX * usual
+        let message_bytes_max = self.environment.config.message_size_max.as_usize();
+        let waiting_bytes = self.raft_group.raft.raft_log.unstable().entries_size;
+        !self.environment.credits.has_capacity()
+            && waiting_bytes >= MESSAGES_WAITING_MAX * message_bytes_max
     }
 
     /// Sends urgent messages without taking a Ready (step 2).
     pub(super) fn send_urgent(&mut self, effects: &mut Effects) {
+        // The messages may raise a follower's commit index, and lease reads must not lag behind follower reads.
         self.update_read_floor();
+
         let raft = &mut self.raft_group.raft;
         let urgent: Vec<Message> = match raft.state {
             StateRole::Leader => std::mem::take(&mut raft.msgs),
@@ -54,8 +57,11 @@ impl Peer {
             }
             StateRole::PreCandidate | StateRole::Candidate => return,
         };
-        let answered = std::mem::take(&mut raft.read_states);
-        self.on_read_states(answered);
+
+        let read_states = std::mem::take(&mut raft.read_states);
+        self.on_read_states(read_states);
+
+        // Queue the write of a new vote first, so that the messages wait for it.
         self.write_vote(effects);
         self.send_after_vote(urgent, effects);
     }

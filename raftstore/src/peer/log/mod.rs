@@ -35,8 +35,8 @@
 //! | `truncate(3@1)`         | 4@2 5@2             | 1@1 2@1 3@1 4@2 5@2 | 5             | yes             |
 //!
 //! Task 2 makes the log durable only up to 3, because the entry 4 that it wrote is no longer the log's entry 4. Raft
-//! hears of task 2 only when task 3 is done too ([`may_notify_raft`]). Truncated entries are deleted from the disk
-//! later, in the background.
+//! is notified of task 2 only when task 3 is done too ([`may_notify_raft`]). Truncated entries are deleted from the
+//! disk later, in the background.
 //!
 //! # Invariants
 //!
@@ -124,19 +124,22 @@ impl ReplicaLog {
         };
         self.assert_may_append(&entries, state.term);
 
-        // Entries after `kept` are overwritten. Their old versions must not count as durable, whether they are on the
-        // disk already or on their way there.
-        let kept = first.index - 1;
-        self.durable = self.durable.min(kept);
+        // Entries after `last_retained` are overwritten. Their old versions must not count as durable, whether they are
+        // on the disk already or on their way there.
+        let last_retained = first.index - 1;
+        self.durable = self.durable.min(last_retained);
         let mut overwrites = false;
-        for earlier in self.pending_appends.iter_mut().filter(|earlier| earlier.last > kept) {
-            earlier.last = kept;
+        for earlier in
+            self.pending_appends.iter_mut().filter(|earlier| earlier.last > last_retained)
+        {
+            earlier.last = last_retained;
             overwrites = true;
         }
 
         self.pending_appends.push_back(PendingAppend { task, last: last.index, overwrites });
         self.cache.append(&entries);
-        (self.last_index, self.last_term) = (last.index, last.term);
+        self.last_index = last.index;
+        self.last_term = last.term;
         self.set_hard_state(state);
         vec![LogOperation::Append(self.region_id.get(), entries), self.state_operation()]
     }
@@ -145,12 +148,14 @@ impl ReplicaLog {
         let first = entries[0].index;
         assert!(first > self.hard_state.commit, "entry {first} is committed (invariant 3)");
         assert!(first <= self.last_index + 1, "a gap before entry {first} (invariant 1)");
+
         let mut index = first - 1;
         let mut term = self.term(first - 1);
         for entry in entries {
             assert_eq!(entry.index, index + 1, "a gap after entry {index} (invariant 1)");
             assert!(entry.term >= term, "the term decreases after entry {index} (invariant 2)");
-            (index, term) = (entry.index, entry.term);
+            index = entry.index;
+            term = entry.term;
         }
         assert!(term <= current_term, "entry {index} is of a future term (invariant 2)");
     }
@@ -230,9 +235,13 @@ impl ReplicaLog {
     ) -> Vec<LogOperation> {
         assert!(last.index >= self.hard_state.commit, "a commit is undone (invariant 3)");
         assert!(self.pending_appends.is_empty(), "a write would outlive its entries (invariant 5)");
+
         self.truncated = last;
-        (self.last_index, self.last_term, self.durable) = (last.index, last.term, last.index);
+        self.last_index = last.index;
+        self.last_term = last.term;
+        self.durable = last.index;
         self.cache.clear();
+
         let state = state.unwrap_or(&self.hard_state).clone();
         assert!(last.term <= state.term, "the snapshot is of a future term (invariant 2)");
         self.set_hard_state(HardState { commit: last.index, ..state });
@@ -253,19 +262,22 @@ impl ReplicaLog {
     pub(super) fn entries(&self, low: u64, high: u64, bytes_max: usize) -> Vec<Entry> {
         let is_inside = self.truncated.index < low && low <= high && high <= self.last_index + 1;
         assert!(is_inside, "entries {low}..{high} are not in the log (invariant 1)");
+
         // The older part comes from the disk, and the rest from the cache.
-        let cached = self.first_cached();
+        let first_cached = self.first_cached();
         let mut entries = Vec::new();
-        if low < cached {
-            let read = self.engine.entries(self.region_id.get(), low, high.min(cached), bytes_max);
-            entries = read.unwrap_or_else(|error| exit_on_error(&error));
-            if (entries.len() as u64) < high.min(cached) - low {
-                // They have filled `bytes_max`.
+        if low < first_cached {
+            let result =
+                self.engine.entries(self.region_id.get(), low, high.min(first_cached), bytes_max);
+            entries = result.unwrap_or_else(|error| exit_on_error(&error));
+            if (entries.len() as u64) < high.min(first_cached) - low {
+                // The entries from the disk already fill `bytes_max`.
                 return entries;
             }
         }
+
         let mut bytes: usize = entries.iter().map(entry_bytes).sum();
-        for index in low.max(cached)..high {
+        for index in low.max(first_cached)..high {
             let entry = self.cache.get(index).expect("the cache reaches the end (invariant 5)");
             bytes += entry_bytes(entry);
             if bytes > bytes_max && !entries.is_empty() {
@@ -286,7 +298,7 @@ impl ReplicaLog {
         self.look_up_term(index).unwrap_or_else(|error| exit_on_error(&error))
     }
 
-    /// Reads a term from wherever it is. Recovery uses this too, and must not stop the store.
+    /// Reads an entry's term from the cache or the disk. Returns errors, because recovery must not stop the store.
     fn look_up_term(&self, index: u64) -> Result<u64> {
         if index == self.truncated.index {
             return Ok(self.truncated.term);
@@ -310,6 +322,7 @@ impl ReplicaLog {
         &self.hard_state
     }
 
+    /// Returns the index and term of the last truncated entry.
     pub(super) fn truncated(&self) -> RaftTruncatedState {
         self.truncated
     }
@@ -318,6 +331,7 @@ impl ReplicaLog {
         self.last_index
     }
 
+    /// Returns the index up to which every entry is on the disk.
     pub(super) fn durable_up_to(&self) -> u64 {
         self.durable
     }

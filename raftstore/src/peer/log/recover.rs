@@ -30,12 +30,12 @@ use crate::region::state::{corrupted, hard_state};
 impl ReplicaLog {
     /// Opens the log of a region. Fails if it has lost entries that the apply state relies on.
     ///
-    /// `unwritten` is the hard state of a region that a split has just made. It is still being written.
+    /// `split_hard_state` is the hard state of a region that a split has just made. It is still being written.
     pub(in crate::peer) fn open(
         region_id: RegionId,
         engine: Arc<dyn LogEngine>,
         apply_state: &RaftApplyState,
-        unwritten: Option<HardState>,
+        split_hard_state: Option<HardState>,
         cache: EntryCache,
     ) -> Result<ReplicaLog> {
         let stored = engine.state(region_id.get())?;
@@ -45,13 +45,17 @@ impl ReplicaLog {
             None => (HardState::default(), truncated.index),
         };
         check_complete(region_id, engine.as_ref(), apply_state, stored.is_some(), last_index)?;
-        let mut state = unwritten.unwrap_or(stored_state);
+
+        let mut state = split_hard_state.unwrap_or(stored_state);
+
         // A new commit index alone triggers no write, so the apply state may know a higher one.
         state.commit = state.commit.max(apply_state.commit_index).max(apply_state.applied_index);
+
         // The term is at least that of the last committed entry (invariant 2), if the replica has any data yet.
         if apply_state.applied_index > 0 {
             state.term = state.term.max(apply_state.commit_term);
         }
+
         let mut log = ReplicaLog {
             region_id,
             engine,
@@ -83,34 +87,38 @@ fn check_complete(
             "entries were truncated before they were applied".to_string(),
         ));
     }
+
     // The raft state may be missing only if no entry of the log has been applied.
     if !has_state && applied.applied_index != truncated.index {
         return Err(corrupted(region_id, "its raft state is missing".to_string()));
     }
+
     // The log must reach the last entry known to be committed...
-    let known = applied.commit_index.max(applied.applied_index);
-    if last_index < known {
-        let reason = format!("it ends with entry {last_index}, entry {known} was committed");
+    let committed = applied.commit_index.max(applied.applied_index);
+    if last_index < committed {
+        let reason = format!("it ends with entry {last_index}, entry {committed} was committed");
         return Err(corrupted(region_id, reason));
     }
+
     // ...and hold that very entry, not one from another term.
     if applied.commit_index > truncated.index
         && let Some(entry) = log.entry(region_id.get(), applied.commit_index)?
         && entry.term != applied.commit_term
     {
-        let index = entry.index;
-        let term = applied.commit_term;
         let reason = format!(
-            "entry {index} has term {}, but the committed entry has term {term}",
-            entry.term
+            "entry {} has term {}, but the committed entry has term {}",
+            entry.index, entry.term, applied.commit_term
         );
         return Err(corrupted(region_id, reason));
     }
+
     // The engine must really have the range that the states describe.
     let bounds = log.bounds(region_id.get())?;
     let (first, last) =
         bounds.map_or((u64::MAX, truncated.index), |bounds| (bounds.first, bounds.last));
-    if first > truncated.index + 1 && last_index > truncated.index || last < last_index {
+    let lacks_start = first > truncated.index + 1 && last_index > truncated.index;
+    let lacks_end = last < last_index;
+    if lacks_start || lacks_end {
         let reason = format!(
             "entries {}..={last_index} are needed, {first}..={last} are present",
             truncated.index + 1

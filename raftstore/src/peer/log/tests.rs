@@ -69,7 +69,9 @@ fn the_example_in_the_header_is_what_happens() {
     let mut tasks = BTreeMap::new();
     for row in rows {
         let (name, arguments) = row[1].trim_matches('`').split_once('(').expect("it is a call");
-        let numbers = arguments.split(|it: char| !it.is_ascii_digit()).flat_map(str::parse::<u64>);
+        let numbers = arguments
+            .split(|character: char| !character.is_ascii_digit())
+            .flat_map(str::parse::<u64>);
         match (name, &numbers.collect::<Vec<u64>>()[..]) {
             ("append", &[task, first, term, .., last, _]) => {
                 tasks.insert(task, fixture.append(task, first..=last, term));
@@ -145,6 +147,7 @@ fn entries_that_were_replaced_twice_wait_for_the_last_of_them() {
     let mut fixture = Fixture::new();
     let first = fixture.append(1, 6..=10, 6);
     let second = fixture.append(2, 7..=12, 7);
+
     // The first leader is back, with the same entries as before.
     let third = fixture.append(3, 7..=8, 6);
     fixture.write(1, first);
@@ -195,8 +198,11 @@ fn a_crash_inside_the_acceptance_of_a_snapshot_leaves_a_raft_state_to_begin_with
     assert_eq!((log.last_index, log.hard_state().commit), (100, 100));
 }
 
-/// Loads a log after `harm` has corrupted it. It has entries 6 to 10 of term 6, applied up to 8 and committed up to 9.
-fn found(harm: impl FnOnce(&mut RaftApplyState, &mut Vec<LogOperation>)) -> Result<ReplicaLog> {
+/// Loads a log after `corrupt` has corrupted it. It has entries 6 to 10 of term 6, applied up to 8 and committed up to
+/// 9.
+fn open_corrupted(
+    corrupt: impl FnOnce(&mut RaftApplyState, &mut Vec<LogOperation>),
+) -> Result<ReplicaLog> {
     let mut applied = RaftApplyState {
         newest_commit: None,
         applied_index: 8,
@@ -208,7 +214,7 @@ fn found(harm: impl FnOnce(&mut RaftApplyState, &mut Vec<LogOperation>)) -> Resu
     let state = HardState { term: 6, commit: 7, ..HardState::default() };
     let mut batch =
         vec![LogOperation::Append(1, entries), LogOperation::State(1, local_state(&state, 10))];
-    harm(&mut applied, &mut batch);
+    corrupt(&mut applied, &mut batch);
     let log = Arc::new(MemoryLog::new());
     log.write(batch, Durability::Synced).expect("memory is written");
     open(log, &applied)
@@ -216,13 +222,13 @@ fn found(harm: impl FnOnce(&mut RaftApplyState, &mut Vec<LogOperation>)) -> Resu
 
 #[test]
 fn a_start_knows_what_was_committed_and_refuses_a_log_that_has_lost_of_it() {
-    let log = found(|_, _| {}).expect("it is whole");
+    let log = open_corrupted(|_, _| {}).expect("it is whole");
     assert_eq!((log.hard_state().commit, log.last_index, log.last_term), (9, 10, 6));
-    let newer = found(|applied, _| applied.applied_index = 10).expect("it is whole");
+    let newer = open_corrupted(|applied, _| applied.applied_index = 10).expect("it is whole");
     assert_eq!(newer.hard_state().commit, 10, "what is applied was committed");
 
-    type Harm = fn(&mut RaftApplyState, &mut Vec<LogOperation>);
-    let harms: [(Harm, &str); 6] = [
+    type Corrupt = fn(&mut RaftApplyState, &mut Vec<LogOperation>);
+    let cases: [(Corrupt, &str); 6] = [
         (|applied, _| applied.commit_index = 11, "it ends with entry 10, entry 11 was committed"),
         (|applied, _| applied.applied_index = 11, "it ends with entry 10, entry 11 was committed"),
         (
@@ -239,8 +245,8 @@ fn a_start_knows_what_was_committed_and_refuses_a_log_that_has_lost_of_it() {
             "entries 6..=11 are needed, 6..=10",
         ),
     ];
-    for (harm, case) in harms {
-        let error = found(harm).err().expect(case);
+    for (corrupt, case) in cases {
+        let error = open_corrupted(corrupt).err().expect(case);
         let expected = CorruptionKind::RaftLog { region_id: 1 };
         assert_eq!(error.corruption_kind(), Some(&expected), "{case}: {error}");
     }

@@ -1,5 +1,5 @@
 //! Limits the old entries that raft reads from disk for lagging followers. Each batch holds *credit* from the worker's
-//! byte budget, and `catch_up.rs` releases it. Raft reads through a shared reference, hence the cells.
+//! byte budget, and [`crate::peer::catch_up`] releases it. Raft reads through a shared reference, hence the cells.
 
 use std::cell::RefCell;
 use std::ops::RangeInclusive;
@@ -30,13 +30,14 @@ impl CatchUpReads {
     /// Returns whether there is credit for a read. If not, the read is remembered for later.
     pub(super) fn admit(&self, context: GetEntriesContext) -> bool {
         let has_credit = self.credits.may_catch_up();
-        let mut wanted = self.deferred.borrow_mut();
-        if !has_credit && wanted.len() < DEFERRED_MAX {
-            wanted.push(context);
+        let mut deferred = self.deferred.borrow_mut();
+        if !has_credit && deferred.len() < DEFERRED_MAX {
+            deferred.push(context);
         }
         has_credit
     }
 
+    /// Charges credit for entries that were just read, and holds it until they are sent.
     pub(super) fn charge(&self, entries: &[Entry]) {
         if let Some(last) = entries.last() {
             self.unsent.borrow_mut().push((last.index, self.credits.for_catch_up(entries)));
@@ -45,9 +46,10 @@ impl CatchUpReads {
 
     /// Takes the credit that was charged when these entries were read for a follower.
     pub(crate) fn take_credit(&mut self, entries: RangeInclusive<u64>) -> Option<Credit> {
-        let read = self.unsent.get_mut();
-        let found = read.iter().position(|(last, _)| entries.contains(last))?;
-        Some(read.swap_remove(found).1)
+        let unsent = self.unsent.get_mut();
+        let position = unsent.iter().position(|(last_index, _)| entries.contains(last_index))?;
+        let (_, credit) = unsent.swap_remove(position);
+        Some(credit)
     }
 
     /// Releases the credit of entries that were read but will not be sent.

@@ -7,7 +7,7 @@
 //! * It wants entries from the disk for a lagging follower, but the worker's byte budget (*credit*) for such reads is
 //!   used up ([`CatchUpReads`]).
 //!
-//! The three changes that move the log's ends pass through here, to keep the estimate of its size current.
+//! Appends, truncations and snapshot restores pass through here, to keep the estimate of the log's size current.
 
 mod catch_up;
 mod outgoing;
@@ -27,6 +27,7 @@ use crate::engine::log::LogOperation;
 use crate::message::credits::Credits;
 use crate::region::state::conf_state;
 
+/// The state that raft reads: a replica's log, its region, and its snapshot for followers.
 pub(super) struct PeerStorage {
     region: Arc<metapb::Region>,
     pub(super) log: ReplicaLog,
@@ -37,10 +38,13 @@ pub(super) struct PeerStorage {
 
 impl PeerStorage {
     pub(super) fn new(region: Arc<metapb::Region>, log: ReplicaLog, credits: Arc<Credits>) -> Self {
-        let size = LogSize::new(log.last_index());
-        let outgoing = OutgoingSnapshot::default();
-        let catch_up = CatchUpReads::new(credits);
-        PeerStorage { region, log, size, outgoing, catch_up }
+        PeerStorage {
+            region,
+            size: LogSize::new(log.last_index()),
+            log,
+            outgoing: OutgoingSnapshot::default(),
+            catch_up: CatchUpReads::new(credits),
+        }
     }
 
     /// The region as of the applied index.
@@ -57,7 +61,7 @@ impl PeerStorage {
         !self.region.peers.is_empty()
     }
 
-    /// See [`ReplicaLog::append`].
+    /// Appends entries, and returns the operations that `task` must write. See [`ReplicaLog::append`].
     pub(super) fn append(
         &mut self,
         task: u64,
@@ -68,7 +72,7 @@ impl PeerStorage {
         self.log.append(task, entries, state)
     }
 
-    /// See [`ReplicaLog::truncate`].
+    /// Drops the entries up to and including `last`. See [`ReplicaLog::truncate`].
     pub(super) fn truncate(&mut self, last: RaftTruncatedState) {
         self.size.truncate(last.index);
         self.log.truncate(last);
@@ -115,11 +119,13 @@ impl raft::Storage for PeerStorage {
         if low <= self.log.truncated().index {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
+
         // Only reads from the disk for a follower cost credit. Raft cannot defer its other reads.
         let needs_credit = context.can_async() && low < self.log.first_cached();
         if needs_credit && !self.catch_up.admit(context) {
             return Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
         }
+
         let bytes_max = max_size.into().and_then(|size| usize::try_from(size).ok());
         let entries = self.log.entries(low, high, bytes_max.unwrap_or(usize::MAX));
         if needs_credit {
@@ -147,9 +153,11 @@ impl raft::Storage for PeerStorage {
     }
 
     fn snapshot(&self, request_index: u64, _: u64) -> raft::Result<Snapshot> {
-        let fits = |it: &Snapshot| self.can_send(it) && it.get_metadata().index >= request_index;
+        let is_usable = |snapshot: &Snapshot| {
+            self.can_send(snapshot) && snapshot.get_metadata().index >= request_index
+        };
         self.outgoing
-            .take(fits)
+            .take(is_usable)
             .ok_or(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }
 }

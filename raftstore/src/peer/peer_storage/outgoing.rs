@@ -1,5 +1,5 @@
-//! The snapshot that raft wants to send. It is built in the background while raft keeps asking for it. Raft asks
-//! through a shared reference, hence the cells.
+//! The snapshot that raft wants to send. It is built in the background while raft polls for it. Raft polls through a
+//! shared reference, so the state is kept in cells.
 
 use std::cell::RefCell;
 
@@ -31,11 +31,11 @@ pub(crate) struct OutgoingSnapshot {
 }
 
 impl OutgoingSnapshot {
-    /// Returns the built snapshot if it `fits`. Otherwise notes that one is wanted.
-    pub(super) fn take(&self, fits: impl Fn(&Snapshot) -> bool) -> Option<Snapshot> {
+    /// Returns the built snapshot if it `is_usable`. Otherwise requests a new one, unless a build is running.
+    pub(super) fn take(&self, is_usable: impl Fn(&Snapshot) -> bool) -> Option<Snapshot> {
         let next = match self.build.take() {
-            BuildState::Built(snapshot, times) if fits(&snapshot) => {
-                self.taken.replace(Some((snapshot.clone(), times + 1)));
+            BuildState::Built(snapshot, attempts) if is_usable(&snapshot) => {
+                self.taken.replace(Some((snapshot.clone(), attempts + 1)));
                 return Some(*snapshot);
             }
             BuildState::Building => BuildState::Building,
@@ -47,45 +47,49 @@ impl OutgoingSnapshot {
 
     /// Returns true if the caller must request a build, and marks the build as started.
     pub(crate) fn start_build(&self) -> bool {
-        let is_wanted = matches!(*self.build.borrow(), BuildState::Requested);
-        if is_wanted {
+        let is_requested = matches!(*self.build.borrow(), BuildState::Requested);
+        if is_requested {
             self.build.replace(BuildState::Building);
         }
-        is_wanted
+        is_requested
     }
 
     /// Records the result of a build. After a failure (`None`), raft may ask again.
     pub(crate) fn on_built(&self, snapshot: Option<Box<Snapshot>>) {
-        self.build.replace(snapshot.map_or(BuildState::Idle, |it| BuildState::Built(it, 0)));
+        let state = match snapshot {
+            Some(snapshot) => BuildState::Built(snapshot, 0),
+            None => BuildState::Idle,
+        };
+        self.build.replace(state);
     }
 
-    /// After a failed transfer, offers raft the same snapshot again if it still `fits`. A large one is offered for
+    /// After a failed transfer, offers raft the same snapshot again if it still `is_usable`. A large one is offered for
     /// as long as its files are kept: a busy receiver must not cause minutes of building.
-    pub(crate) fn offer_again(&self, is_large: bool, fits: impl Fn(&Snapshot) -> bool) {
-        let Some((snapshot, times)) = self.taken.take() else { return };
+    pub(crate) fn offer_again(&self, is_large: bool, is_usable: impl Fn(&Snapshot) -> bool) {
+        let Some((snapshot, attempts)) = self.taken.take() else { return };
         let has_newer =
             matches!(*self.build.borrow(), BuildState::Building | BuildState::Built(..));
-        if fits(&snapshot) && (is_large || times < SEND_ATTEMPTS_MAX) && !has_newer {
-            self.build.replace(BuildState::Built(snapshot, times));
+        if is_usable(&snapshot) && (is_large || attempts < SEND_ATTEMPTS_MAX) && !has_newer {
+            self.build.replace(BuildState::Built(snapshot, attempts));
         }
     }
 
-    /// Whether a snapshot is wanted, being built, or waiting for raft to take it.
+    /// Whether a snapshot is requested, being built, or waiting for raft to take it.
     pub(crate) fn is_pending(&self) -> bool {
         !matches!(*self.build.borrow(), BuildState::Idle)
     }
 
-    /// Like [`OutgoingSnapshot::discard`], but also drops a request for which no build has started.
+    /// Drops a built snapshot, or a request for which no build has started. A running build continues.
     pub(crate) fn cancel(&self) {
         if !matches!(*self.build.borrow(), BuildState::Building) {
-            self.build.take();
+            self.build.replace(BuildState::Idle);
         }
     }
 
     /// Discards a built snapshot that raft has not taken. Raft asks again if it still needs one.
     pub(crate) fn discard(&self) {
         if matches!(*self.build.borrow(), BuildState::Built(..)) {
-            self.build.take();
+            self.build.replace(BuildState::Idle);
         }
     }
 }

@@ -22,7 +22,7 @@ fn storage_with_twenty_entries() -> PeerStorage {
 
 /// Otherwise the snapshot would be sent and discarded repeatedly.
 #[test]
-fn a_snapshot_from_which_a_follower_could_not_go_on_is_ordered_anew() {
+fn a_snapshot_from_which_a_follower_could_not_go_on_is_ordered_again() {
     let mut storage = storage_with_twenty_entries();
     storage.truncate(RaftTruncatedState { index: 10, term: 6 });
     let snapshot = |index, voters: &[u64]| {
@@ -49,6 +49,7 @@ fn a_snapshot_from_which_a_follower_could_not_go_on_is_ordered_anew() {
         storage.outgoing.on_built(built);
         assert_eq!(taken(&storage), expected);
     }
+
     // The log was truncated after the snapshot was built.
     assert_eq!(taken(&storage), None);
     assert!(storage.outgoing.start_build());
