@@ -82,7 +82,6 @@ use crate::txn::commands::pessimistic_lock::{
 };
 use crate::txn::{LockAdmission, SafePoints};
 
-mod limited_clients;
 mod range_deletions;
 
 /// Permit size for one step of a region-wide command: roughly the size of its keys and records.
@@ -673,6 +672,27 @@ impl TxnStore {
         // Only the leader's latches and in-memory locks are meaningful, whatever the client allows.
         let context = RequestContext { replica_read: false, ..*context };
         Ok(self.storage.async_snapshot(&context).await?)
+    }
+}
+
+/// Isolates limited clients (those restricted to a key scope) from the transactions of others. The service knows the
+/// caller of a request, and decides which checks apply (`kv/server/src/server/kv_service/isolation.rs`).
+impl TxnStore {
+    /// Names the cluster's limited clients, if any. Call it once, before the first request.
+    pub fn set_limited_clients(&self, scopes: KeyScopes) {
+        self.waits.set_scopes(self.limited_clients.get_or_init(|| scopes).clone());
+    }
+
+    /// Whether the cluster has limited clients, whose locks may have the start timestamps of others.
+    pub fn has_limited_clients(&self) -> bool {
+        planted!(OutcomeBelieved, return false);
+        self.limited_clients.get().is_some_and(|scopes| scopes.count() > 0)
+    }
+
+    /// Rejects a timestamp that is ahead of the scheduler, however slightly. Usually waits for the scheduler.
+    pub async fn check_issued_strictly(&self, ts: Ts) -> Result<()> {
+        planted!(ReadAheadAllowed, return Ok(()));
+        self.horizon.check_strictly(ts).await
     }
 }
 
