@@ -15,6 +15,7 @@ use crate::txn::error::{Result, lock_infos};
 use crate::txn::timestamps::concurrency::ConcurrencyManager;
 use crate::txn::{WriteCommand, WriteEffect};
 
+/// Checks an async-commit transaction's secondary keys in one region.
 #[derive(Clone, Debug)]
 pub struct CheckSecondaryLocks {
     /// Some of the transaction's keys.
@@ -37,7 +38,7 @@ impl SecondaryLocksStatus {
     pub fn to_wire(&self) -> Result<CheckSecondaryLocksResponse> {
         let (locks, commit_ts) = match self {
             SecondaryLocksStatus::Locked(locks) => (lock_infos(locks)?, Ts::ZERO),
-            SecondaryLocksStatus::Committed(at) => (Vec::new(), *at),
+            SecondaryLocksStatus::Committed(commit_ts) => (Vec::new(), *commit_ts),
             SecondaryLocksStatus::RolledBack => (Vec::new(), Ts::ZERO),
         };
         Ok(CheckSecondaryLocksResponse { locks, commit_ts: commit_ts.get(), ..Default::default() })
@@ -68,13 +69,15 @@ impl WriteCommand for CheckSecondaryLocks {
         let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
         let mut locks = Vec::with_capacity(self.keys.len());
         for key in &self.keys {
-            // The record comes first: if a lock stands beside its own commit, the commit counts.
+            // Check the record first: if a key has both a lock and a commit of the transaction, the commit wins.
             if let TxnKeyState::Committed(commit_ts) = mvcc.recorded_state(key, self.start_ts)? {
                 return WriteEffect::from_mvcc(mvcc, SecondaryLocksStatus::Committed(commit_ts));
             }
-            let held = mvcc.reader.locks_without_large_secondaries(key)?;
-            match held.into_iter().find(|lock| lock.start_ts == self.start_ts) {
-                // Only a faulty client's secondary lock lists keys, and those lists could exceed any response.
+
+            let holders = mvcc.reader.locks_without_large_secondaries(key)?;
+            match holders.into_iter().find(|lock| lock.start_ts == self.start_ts) {
+                // Omit the secondary keys. Only a faulty client lists any here, and they could exceed the response
+                // limit.
                 Some(lock) if !lock.is_pessimistic() => {
                     account::charge(account::LOCK_BYTES + key.as_bytes().len())?;
                     locks.push((key.clone(), Lock { secondaries: Vec::new(), ..lock }));
@@ -86,6 +89,7 @@ impl WriteCommand for CheckSecondaryLocks {
                 }
             }
         }
+
         WriteEffect::from_mvcc(mvcc, SecondaryLocksStatus::Locked(locks))
     }
 }

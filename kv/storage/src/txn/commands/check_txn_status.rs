@@ -34,6 +34,7 @@ use crate::txn::{WriteCommand, WriteEffect};
 /// sends `u64::MAX`, the Java client `i64::MAX`.
 const SENTINEL_TS_MIN: Ts = Ts::compose(i64::MAX as u64 >> Ts::LOGICAL_BITS, 0);
 
+/// Looks up a transaction's status at its primary key, and rolls the transaction back if it has expired.
 #[derive(Clone, Debug)]
 pub struct CheckTxnStatus {
     /// The primary key named by the blocking lock.
@@ -55,11 +56,14 @@ pub struct CheckTxnStatus {
     pub verify_is_primary: bool,
 }
 
+/// The status of a transaction after a [`CheckTxnStatus`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxnStatus {
+    /// Committed at this timestamp.
     Committed(Ts),
-    /// With the action that this command took, if any.
+    /// Rolled back, with the action that this command took, if any.
     RolledBack(Action),
+    /// The primary key is still locked.
     Alive {
         /// The current primary lock.
         lock: Box<Lock>,
@@ -79,10 +83,10 @@ impl WriteCommand for CheckTxnStatus {
         vec![self.primary.clone()]
     }
 
-    /// The result must stay true, so later commit timestamps must be chosen above all of these.
+    /// The result must stay true, so later commit timestamps must be chosen above all real timestamps in the request.
     fn required_max_ts(&self) -> Ts {
-        let of_asker = [self.caller_start_ts, self.current_ts].into_iter();
-        of_asker.filter(|ts| *ts < SENTINEL_TS_MIN).fold(self.start_ts, Ts::max)
+        let caller_timestamps = [self.caller_start_ts, self.current_ts].into_iter();
+        caller_timestamps.filter(|ts| *ts < SENTINEL_TS_MIN).fold(self.start_ts, Ts::max)
     }
 
     fn process(
@@ -92,11 +96,11 @@ impl WriteCommand for CheckTxnStatus {
     ) -> Result<WriteEffect<TxnStatus>> {
         let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
         let lock = mvcc.reader.txn_lock(&self.primary, self.start_ts)?;
-        let answer = match lock {
+        let status = match lock {
             Some(lock) => self.check_existing_lock(&mut mvcc, lock)?,
             None => self.check_missing_lock(&mut mvcc)?,
         };
-        WriteEffect::from_mvcc(mvcc, answer)
+        WriteEffect::from_mvcc(mvcc, status)
     }
 }
 
@@ -104,8 +108,8 @@ impl TxnStatus {
     /// Builds the response. `primary` is the user key.
     pub fn to_wire(&self, primary: &Bytes) -> CheckTxnStatusResponse {
         match self {
-            TxnStatus::Committed(at) => {
-                CheckTxnStatusResponse { commit_version: at.get(), ..Default::default() }
+            TxnStatus::Committed(commit_ts) => {
+                CheckTxnStatusResponse { commit_version: commit_ts.get(), ..Default::default() }
             }
             TxnStatus::RolledBack(action) => {
                 CheckTxnStatusResponse { action: (*action).into(), ..Default::default() }
@@ -138,9 +142,11 @@ impl CheckTxnStatus {
         }
     }
 
+    /// Determines the status when the primary key still has the transaction's lock.
     fn check_existing_lock(&self, mvcc: &mut Mvcc<'_>, mut lock: Lock) -> Result<TxnStatus> {
-        let user = self.primary.user_key()?;
-        if self.verify_is_primary && lock.primary != user {
+        let user_key = self.primary.user_key()?;
+        if self.verify_is_primary && lock.primary != user_key {
+            // A delayed lock request left this lock, and the transaction has changed its primary key since.
             if lock.is_pessimistic() && !self.resolving_pessimistic_lock {
                 let status = self.check_missing_lock(mvcc)?;
                 // A rollback has removed the lock already.
@@ -149,13 +155,16 @@ impl CheckTxnStatus {
                 }
                 return Ok(status);
             }
-            return Err(Error::PrimaryMismatch { key: user, lock: Box::new(lock) });
+            return Err(Error::PrimaryMismatch { key: user_key, lock: Box::new(lock) });
         }
+
+        // An async commit may have succeeded even if its lock has expired. Only its secondary locks can decide that.
         if lock.use_async_commit && !self.force_sync_commit {
             return Ok(TxnStatus::Alive { lock: Box::new(lock), is_pushed: false });
         }
+
         if lock.is_expired(self.current_ts) {
-            // No lock should stand beside its own commit. If one does, the commit counts.
+            // A key should never have both a lock and a commit of the same transaction. If it does, the commit wins.
             if let TxnKeyState::Committed(commit_ts) =
                 mvcc.recorded_state(&self.primary, self.start_ts)?
             {
@@ -169,32 +178,42 @@ impl CheckTxnStatus {
             mvcc.roll_back(&self.primary, self.start_ts, RollbackRetention::Protected)?;
             return Ok(TxnStatus::RolledBack(Action::TtlExpireRollback));
         }
+
         // Push the commit above the caller, which can then read past the lock. A lock without `min_commit_ts` belongs
         // to a client that does not expect this, and a read of the newest version has no timestamp to push above.
-        let caller = self.caller_start_ts;
-        let is_newest = caller >= SENTINEL_TS_MIN;
-        if lock.min_commit_ts != Ts::ZERO && !is_newest && caller >= lock.min_commit_ts {
-            lock.min_commit_ts = caller.next().max(self.current_ts);
+        let caller_ts = self.caller_start_ts;
+        let reads_newest = caller_ts >= SENTINEL_TS_MIN;
+        if lock.min_commit_ts != Ts::ZERO && !reads_newest && caller_ts >= lock.min_commit_ts {
+            lock.min_commit_ts = caller_ts.next().max(self.current_ts);
             mvcc.changes.put_lock(&self.primary, &lock);
         }
-        let is_above = caller != Ts::ZERO && lock.min_commit_ts > caller;
-        Ok(TxnStatus::Alive { lock: Box::new(lock), is_pushed: is_above || is_newest })
+
+        let commits_above_caller = caller_ts != Ts::ZERO && lock.min_commit_ts > caller_ts;
+        Ok(TxnStatus::Alive {
+            lock: Box::new(lock),
+            is_pushed: commits_above_caller || reads_newest,
+        })
     }
 
+    /// Determines the status when the primary key has no lock: the transaction has ended, or its lock has not arrived.
     fn check_missing_lock(&self, mvcc: &mut Mvcc<'_>) -> Result<TxnStatus> {
         match mvcc.recorded_state(&self.primary, self.start_ts)? {
             TxnKeyState::Committed(commit_ts) => return Ok(TxnStatus::Committed(commit_ts)),
             TxnKeyState::RolledBack => return Ok(TxnStatus::RolledBack(Action::NoAction)),
             TxnKeyState::Absent | TxnKeyState::Reserved(_) | TxnKeyState::Prewritten(_) => {}
         }
+
         if !self.rollback_if_not_exist {
-            let start_ts = self.start_ts;
-            let primary = self.primary.user_key()?;
-            return Err(Error::TxnNotFound { start_ts, primary });
+            return Err(Error::TxnNotFound {
+                start_ts: self.start_ts,
+                primary: self.primary.user_key()?,
+            });
         }
         if self.resolving_pessimistic_lock {
             return Ok(TxnStatus::RolledBack(Action::LockNotExistDoNothing));
         }
+
+        // The rollback record makes a delayed prewrite fail, so the reported status stays true.
         mvcc.roll_back(&self.primary, self.start_ts, RollbackRetention::Protected)?;
         Ok(TxnStatus::RolledBack(Action::LockNotExistRollback))
     }

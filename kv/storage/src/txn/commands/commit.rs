@@ -11,6 +11,7 @@ use crate::txn::error::Result;
 use crate::txn::timestamps::concurrency::ConcurrencyManager;
 use crate::txn::{WriteCommand, WriteEffect};
 
+/// Commits transaction `start_ts` at `commit_ts`, for its keys in one region.
 #[derive(Clone, Debug)]
 pub struct Commit {
     pub keys: Vec<Key>,

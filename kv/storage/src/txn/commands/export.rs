@@ -3,10 +3,10 @@
 //! A full export returns what a scan at its timestamp would. An incremental one returns every version committed
 //! since an earlier timestamp, so that any moment in between can be restored.
 //!
-//! A range deletion leaves no versions to return. So an incremental export also sums up the keys as they now appear at
-//! the earlier timestamp. If that is not the sum that the earlier export saw, the backup reads the range in full.
+//! A range deletion leaves no versions to return. So an incremental export also computes a checksum of the keys as they
+//! now appear at the earlier timestamp. If it differs from the earlier export's, the backup reads the range in full.
 //!
-//! Spans without a new commit record are skipped, but for their locks ([`crate::storage::incremental`]).
+//! Spans without a new commit record are skipped, and only checked for locks ([`crate::storage::incremental`]).
 
 use std::sync::Arc;
 
@@ -33,6 +33,7 @@ use crate::txn::timestamps::concurrency::ConcurrencyManager;
 /// The most locks in one response.
 const LOCKS_MAX: usize = 1_024;
 
+/// Reads one page of a backup. If locks block the page, the response has those locks instead.
 #[derive(Clone, Debug, Default)]
 pub struct Export {
     /// The range, as region boundaries.
@@ -41,13 +42,20 @@ pub struct Export {
     pub rules: ReadRules,
     /// The earlier timestamp of an incremental export.
     pub since_ts: Option<Ts>,
-    /// Set if the previous page ended amid the versions of the key at `start`: those up to here are still to come.
+    /// Set if the previous page ended among the versions of the key at `start`. This page continues at this version.
     pub resume_ts: Option<Ts>,
-    /// What the previous backup has of the range.
+    /// The spans in which the previous backup has stored the range.
     pub spans: Vec<Span>,
     pub change_log: Arc<ChangeLog>,
-    /// The range's in-memory locks, from before the view.
+    /// The range's in-memory locks, collected before the view is taken.
     pub memory_locks: Vec<(Key, Arc<Lock>)>,
+}
+
+/// The point at which a full page ended, and the next one starts.
+struct PageEnd {
+    key: Key,
+    /// The first version that did not fit, if the page already has newer versions of `key`.
+    resume_ts: Option<Ts>,
 }
 
 impl ReadCommand for Export {
@@ -75,9 +83,10 @@ impl ReadCommand for Export {
     fn run(&self, view: &RegionView) -> Result<ExportResponse> {
         check_key(&view.region, &data_key(&self.start))?;
         let end = self.spans.first().map_or(&self.end, |span| &span.end);
-        let Some(inside) = view.region.bounds().clamp(&KeyBounds::new(&self.start, end)) else {
+        let Some(bounds) = view.region.bounds().clamp(&KeyBounds::new(&self.start, end)) else {
             return Ok(ExportPage::default().into_response(end.clone()));
         };
+
         let incremental = IncrementalExport::new(
             &self.change_log,
             view,
@@ -90,8 +99,9 @@ impl ReadCommand for Export {
                 let (start, end) = data_range(&self.start, &skipped.next);
                 (skipped, KeyRange { start, end })
             }
-            None => self.read(&*view.view, inside, incremental.position)?,
+            None => self.read(&*view.view, bounds, incremental.position)?,
         };
+
         // Locks are checked last, when it is known how far the page reaches.
         let locks = self.blocking_locks(&*view.view, &range)?;
         planted!(ExportIgnoresLocks, let locks = Vec::new());
@@ -103,7 +113,7 @@ impl ReadCommand for Export {
 }
 
 impl Export {
-    /// Returns the first page of `bounds`, and the data keys that it reaches.
+    /// Returns the first page of `bounds`, and the range of data keys that the page covers.
     fn read(
         &self,
         view: &dyn View,
@@ -113,49 +123,54 @@ impl Export {
         let (start, end) = data_range(bounds.start, bounds.end);
         let mut page = ExportPage::default();
         let mut range = KeyRange { start, end };
+
         let mut next = Bytes::copy_from_slice(bounds.end);
-        let mut resume = None;
-        if let Some((key, ts)) = self.fill_page(&mut page, &mut position, view, &range)? {
-            next = Bytes::copy_from_slice(region_key(key.as_bytes()).expect("it is a data key"));
-            (range.end, resume) = (key.versions_end(), ts);
+        let mut resume_ts = None;
+        if let Some(page_end) = self.fill_page(&mut page, &mut position, view, &range)? {
+            let boundary = region_key(page_end.key.as_bytes()).expect("a record has a data key");
+            next = Bytes::copy_from_slice(boundary);
+            range.end = page_end.key.versions_end();
+            resume_ts = page_end.resume_ts;
         }
-        Ok((
-            ExportResponse {
-                resume_ts: resume.map_or(0, Ts::get),
-                position,
-                ..page.into_response(next)
-            },
-            range,
-        ))
+
+        let response = ExportResponse {
+            resume_ts: resume_ts.map_or(0, Ts::get),
+            position,
+            ..page.into_response(next)
+        };
+        Ok((response, range))
     }
 
-    /// Adds the keys of `range` until the page is full. Returns the key, and perhaps the version, at which it stopped.
+    /// Adds the keys of `range` to `page`. Returns where it stopped if the page became full. Clears `position` if the
+    /// next backup must not skip this span.
     fn fill_page(
         &self,
         page: &mut ExportPage,
         position: &mut Option<Position>,
         view: &dyn View,
         range: &KeyRange,
-    ) -> Result<Option<(Key, Option<Ts>)>> {
-        let mut writes = SteppingCursor::new(view.cursor(ColumnFamily::Write, range)?);
-        writes.seek_to_first()?;
-        while let Some(version) = writes.key() {
+    ) -> Result<Option<PageEnd>> {
+        let mut records = SteppingCursor::new(view.cursor(ColumnFamily::Write, range)?);
+        records.seek_to_first()?;
+        while let Some(version) = records.key() {
             let (key, newest_ts) = split_version(version)?;
             let key = Key::from_encoded(key);
             if page.is_full() {
-                return Ok(Some((key, None)));
+                return Ok(Some(PageEnd { key, resume_ts: None }));
             }
             page.count_read(version.len());
+
             planted!(NewerVersionSkipped, let newest_ts = Ts::ZERO);
             if newest_ts > self.rules.ts {
                 // The next backup needs this version, though no later entry writes it.
                 *position = None;
             }
-            let resume = self.resume_ts.filter(|_| key.as_bytes() == range.start);
-            if let Some(ts) = self.add_key(page, view, &mut writes, &key, resume)? {
-                return Ok(Some((key, Some(ts))));
+
+            let resume_ts = self.resume_ts.filter(|_| key.as_bytes() == range.start);
+            if let Some(ts) = self.add_key(page, view, &mut records, &key, resume_ts)? {
+                return Ok(Some(PageEnd { key, resume_ts: Some(ts) }));
             }
-            writes.seek(&key.versions_end())?;
+            records.seek(&key.versions_end())?;
         }
         Ok(None)
     }
@@ -165,48 +180,57 @@ impl Export {
         &self,
         page: &mut ExportPage,
         view: &dyn View,
-        writes: &mut SteppingCursor<'_>,
+        records: &mut SteppingCursor<'_>,
         key: &Key,
-        resume: Option<Ts>,
+        resume_ts: Option<Ts>,
     ) -> Result<Option<Ts>> {
-        writes.seek(&key.with_ts(resume.unwrap_or(self.rules.ts)))?;
+        records.seek(&key.with_ts(resume_ts.unwrap_or(self.rules.ts)))?;
         let mut is_first = true;
-        while let Some((commit_ts, write)) = seek_change(writes, key)? {
-            // A version is identified by its key and timestamp, so the sums need no values.
-            let is_put = write.kind == RecordKind::Put;
-            let sum = || pair_checksum(key.as_bytes(), &commit_ts.get().to_le_bytes());
-            if is_first && is_put && resume.is_none() {
-                page.sum += sum();
+        while let Some((commit_ts, record)) = seek_change(records, key)? {
+            // A version is identified by its key and timestamp, so the checksums need no values.
+            let is_put = record.kind == RecordKind::Put;
+            let checksum = || pair_checksum(key.as_bytes(), &commit_ts.get().to_le_bytes());
+            if is_first && is_put && resume_ts.is_none() {
+                page.sum += checksum();
             }
-            match self.since_ts {
-                None if is_put => add_version(page, view, key, commit_ts, write)?,
-                Some(since) if commit_ts > since => {
-                    // A busy key can have more history than any page may hold.
-                    if !is_first && page.is_full() {
-                        return Ok(Some(commit_ts));
-                    }
-                    add_version(page, view, key, commit_ts, write)?;
-                    is_first = false;
-                    writes.step_forward()?;
-                    continue;
+
+            let Some(since_ts) = self.since_ts else {
+                // A full export needs only the visible version.
+                if is_put {
+                    add_version(page, view, key, commit_ts, record)?;
                 }
-                Some(_) if is_put => page.sum_since += sum(),
-                _ => {}
+                break;
+            };
+            if commit_ts <= since_ts {
+                // This is the version that the earlier export should have seen.
+                if is_put {
+                    page.sum_since += checksum();
+                }
+                break;
             }
-            break;
+
+            // A busy key can have more history than any page may hold.
+            if !is_first && page.is_full() {
+                return Ok(Some(commit_ts));
+            }
+            add_version(page, view, key, commit_ts, record)?;
+            is_first = false;
+            records.step_forward()?;
         }
         Ok(None)
     }
 
+    /// Returns up to [`LOCKS_MAX`] locks, in memory or stored, that block reading `range`.
     fn blocking_locks(&self, view: &dyn View, range: &KeyRange) -> Result<Vec<(Key, Lock)>> {
         let mut blocking = Vec::new();
-        for (key, lock) in
-            self.memory_locks.iter().filter(|(key, _)| range.contains(key.as_bytes()))
-        {
-            if self.rules.check_lock(key, lock)? != LockCheck::Ignore {
+        for (key, lock) in &self.memory_locks {
+            if range.contains(key.as_bytes())
+                && self.rules.check_lock(key, lock)? != LockCheck::Ignore
+            {
                 blocking.push((key.clone(), Lock::clone(lock)));
             }
         }
+
         let mut cursor = view.cursor(ColumnFamily::Lock, range)?;
         let mut is_valid = cursor.seek_to_first()?;
         while is_valid && blocking.len() < LOCKS_MAX {
@@ -217,24 +241,27 @@ impl Export {
             }
             is_valid = cursor.next()?;
         }
+
         blocking.truncate(LOCKS_MAX);
         Ok(blocking)
     }
 }
 
+/// Adds a put or delete to `page`, and loads its value if that is not stored in the record.
 fn add_version(
     page: &mut ExportPage,
     view: &dyn View,
     key: &Key,
     commit_ts: Ts,
-    write: WriteRecord,
+    record: WriteRecord,
 ) -> Result<()> {
-    let is_delete = write.kind == RecordKind::Delete;
-    let value = match write.short_value {
+    let is_delete = record.kind == RecordKind::Delete;
+    let value = match record.short_value {
         Some(value) => value,
         None if is_delete => Bytes::new(),
-        None => load_long_value(view, key, write.start_ts)?,
+        None => load_long_value(view, key, record.start_ts)?,
     };
+
     let key = key.user_key()?;
     page.count_read(key.len() + value.len());
     page.records.push(backuppb::Record {

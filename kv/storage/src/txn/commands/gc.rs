@@ -20,7 +20,7 @@
 use std::sync::Arc;
 
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange};
+use skerry_raftstore::engine::{ColumnFamily, Cursor};
 
 use crate::mvcc::key::split_version;
 use crate::mvcc::{Changes, Key, RecordKind, RecordRef};
@@ -33,12 +33,12 @@ use crate::txn::{RegionCommand, WriteCommand, WriteEffect, range_in_region};
 const COMMAND_RECORDS_MAX: usize = 4_096;
 /// The batch size at which a command stops early, since keys may be long.
 const COMMAND_BYTES_MAX: usize = 256 << 10;
-/// Keys that one command latches.
+/// The most keys that one command latches.
 const COMMAND_KEYS_MAX: usize = 512;
 /// The most records that a search examines with one view.
 const SEARCH_RECORDS_MAX: usize = 16_384;
 
-/// Drops garbage of some keys.
+/// Drops the obsolete versions of some keys.
 #[derive(Clone, Debug)]
 pub(crate) struct GcKeys {
     pub keys: Vec<Key>,
@@ -91,77 +91,85 @@ impl WriteCommand for GcKeys {
         _: &Arc<ConcurrencyManager>,
     ) -> Result<WriteEffect<GcResult>> {
         let mut changes = Changes::new();
-        let mut collected = GcResult::default();
-        let first = self.resume_at.map_or(0, |place| place.key_index);
-        for key_index in first..self.keys.len() {
-            let begin = ResumePoint {
-                key_index,
-                ts: self.safe_point,
-                filter: GcFilter::default(),
-                pending_delete_ts: None,
+        let mut result = GcResult::default();
+        let first_index = self.resume_at.map_or(0, |start| start.key_index);
+        for key_index in first_index..self.keys.len() {
+            let start = match self.resume_at {
+                Some(point) if point.key_index == key_index => point,
+                _ => ResumePoint {
+                    key_index,
+                    ts: self.safe_point,
+                    filter: GcFilter::default(),
+                    pending_delete_ts: None,
+                },
             };
-            let place =
-                self.resume_at.filter(|place| place.key_index == key_index).unwrap_or(begin);
-            collected.resume_at = self.collect(view, place, &mut changes, &mut collected)?;
-            if collected.resume_at.is_some() {
+            result.resume_at = self.collect(view, start, &mut changes, &mut result)?;
+            if result.resume_at.is_some() {
                 break;
             }
         }
+
         let batch = changes.into_batch();
-        collected.bytes = batch.byte_size();
-        Ok(WriteEffect { batch, ..WriteEffect::output(collected) })
+        result.bytes = batch.byte_size();
+        Ok(WriteEffect { batch, ..WriteEffect::output(result) })
     }
 }
 
 impl GcKeys {
-    /// Drops one key's garbage, starting at `place`. Returns where to resume if a limit is reached.
+    /// Drops one key's garbage, starting at `start`. Returns where to resume if a limit is reached.
     fn collect(
         &self,
         view: &RegionView,
-        place: ResumePoint,
+        start: ResumePoint,
         changes: &mut Changes,
-        collected: &mut GcResult,
+        result: &mut GcResult,
     ) -> Result<Option<ResumePoint>> {
-        let key = &self.keys[place.key_index];
+        let key = &self.keys[start.key_index];
         let mut cursor = view.view.version_cursor(ColumnFamily::Write, &key.versions_range())?;
-        let mut valid = cursor.seek(&key.with_ts(place.ts))?;
-        let ResumePoint { mut filter, mut pending_delete_ts, .. } = place;
-        while valid {
+        let mut is_valid = cursor.seek(&key.with_ts(start.ts))?;
+        let ResumePoint { mut filter, mut pending_delete_ts, .. } = start;
+
+        while is_valid {
             let (_, ts) = split_version(cursor.key())?;
             assert!(ts <= self.safe_point, "{key:?}: garbage at {ts} above {}", self.safe_point);
-            let write = RecordRef::decode(cursor.value())?;
-            let before = filter;
-            let verdict = filter.decide(write.kind);
-            if verdict != GcDecision::Keep {
-                if collected.records >= self.records_max || changes.byte_size() >= self.bytes_max {
+            let record = RecordRef::decode(cursor.value())?;
+
+            let filter_before = filter;
+            let decision = filter.decide(record.kind);
+            if decision != GcDecision::Keep {
+                if result.records >= self.records_max || changes.byte_size() >= self.bytes_max {
+                    // The next run examines this record again, so it needs the filter's state from before it.
                     return Ok(Some(ResumePoint {
                         ts,
-                        filter: before,
+                        filter: filter_before,
                         pending_delete_ts,
-                        ..place
+                        ..start
                     }));
                 }
-                if verdict == GcDecision::RemoveLast {
+
+                if decision == GcDecision::RemoveLast {
                     pending_delete_ts = Some(ts);
                 } else {
-                    collected.records += 1;
+                    result.records += 1;
                     changes.delete_record(key, ts);
                 }
-                if write.kind == RecordKind::Put && write.short_value.is_none() {
-                    changes.delete_value(key, write.start_ts);
+                if record.kind == RecordKind::Put && record.short_value.is_none() {
+                    changes.delete_value(key, record.start_ts);
                 }
             }
-            valid = cursor.next()?;
+            is_valid = cursor.next()?;
         }
+
+        // All older records are gone, so removing the delete cannot make a put visible again.
         if let Some(ts) = pending_delete_ts {
-            collected.records += 1;
+            result.records += 1;
             changes.delete_record(key, ts);
         }
         Ok(None)
     }
 }
 
-/// Decides about the records of one key at or below the safe point, from new to old.
+/// Decides which records of one key are garbage. It must see those at or below the safe point, newest first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct GcFilter {
     /// Whether the newest put or delete has been seen.
@@ -172,6 +180,7 @@ struct GcFilter {
 enum GcDecision {
     Keep,
     Remove,
+    /// Remove this delete only after all the older records that it hides.
     RemoveLast,
 }
 
@@ -217,39 +226,48 @@ impl GcRegion {
     /// Returns the next keys with garbage, and the key to resume at (`None` at the end of the region).
     fn search(&mut self, cursor: &mut dyn Cursor) -> Result<(Vec<Key>, Option<Key>)> {
         let mut keys = Vec::new();
-        let mut current = None::<Key>;
-        let mut judge = GcFilter::default();
+        let mut current_key: Option<Key> = None;
+        let mut filter = GcFilter::default();
         // The timestamp of the record above the current one, if that is of the same key and above the safe point.
-        let mut newer = Ts::MAX;
-        let mut valid = cursor.seek_to_first()?;
-        let mut looked = 0;
-        let mut dropped = 0;
-        while valid {
-            let (bytes, ts) = split_version(cursor.key())?;
-            if current.as_ref().is_none_or(|key| key.as_bytes() != bytes) {
-                let key = Key::from_encoded(bytes);
-                let is_full = keys.len() >= COMMAND_KEYS_MAX || dropped >= COMMAND_RECORDS_MAX;
-                if is_full || looked >= SEARCH_RECORDS_MAX {
+        let mut newer_ts = Ts::MAX;
+        let mut is_valid = cursor.seek_to_first()?;
+        let mut scanned_records = 0;
+        let mut garbage_records = 0;
+
+        while is_valid {
+            let (encoded_key, ts) = split_version(cursor.key())?;
+            if current_key.as_ref().is_none_or(|key| key.as_bytes() != encoded_key) {
+                let key = Key::from_encoded(encoded_key);
+                let is_full =
+                    keys.len() >= COMMAND_KEYS_MAX || garbage_records >= COMMAND_RECORDS_MAX;
+                if is_full || scanned_records >= SEARCH_RECORDS_MAX {
                     return Ok((keys, Some(key)));
                 }
-                (current, judge, newer) = (Some(key), GcFilter::default(), Ts::MAX);
+                current_key = Some(key);
+                filter = GcFilter::default();
+                newer_ts = Ts::MAX;
             }
-            looked += 1;
+
+            scanned_records += 1;
             self.bytes += (cursor.key().len() + cursor.value().len()) as u64;
             let kind = RecordRef::decode(cursor.value())?.kind;
-            // A put becomes garbage when the safe point reaches the record above it. Others need no record above.
-            let own = if ts > self.safe_point { ts } else { Ts::MAX };
-            self.next_garbage_ts =
-                self.next_garbage_ts.min(if kind == RecordKind::Put { newer } else { own });
-            newer = own;
-            if ts <= self.safe_point && judge.decide(kind) != GcDecision::Keep {
-                dropped += 1;
-                let key = current.as_ref().expect("it was set for the first record of the key");
+
+            // A put becomes garbage when the safe point reaches the next newer record. Any other record becomes garbage
+            // when the safe point reaches the record itself.
+            let unreached_ts = if ts > self.safe_point { ts } else { Ts::MAX };
+            let garbage_ts = if kind == RecordKind::Put { newer_ts } else { unreached_ts };
+            self.next_garbage_ts = self.next_garbage_ts.min(garbage_ts);
+            newer_ts = unreached_ts;
+
+            if ts <= self.safe_point && filter.decide(kind) != GcDecision::Keep {
+                garbage_records += 1;
+                let key =
+                    current_key.as_ref().expect("the first record of a key sets the current key");
                 if keys.last() != Some(key) {
                     keys.push(key.clone());
                 }
             }
-            valid = cursor.next()?;
+            is_valid = cursor.next()?;
         }
         Ok((keys, None))
     }
@@ -259,24 +277,32 @@ impl RegionCommand for GcRegion {
     type Command = GcKeys;
 
     fn next_command(&mut self, view: &RegionView) -> Result<Option<GcKeys>> {
-        let region = if self.is_done { None } else { range_in_region(view, b"", b"") };
-        let Some(mut range) = region else { return Ok(None) };
-        if let Some(from) = &self.resume_key {
-            range = KeyRange { start: from.to_bytes(), end: range.end };
+        if self.is_done {
+            return Ok(None);
         }
-        let mut keys = Vec::new();
-        if !range.is_empty() {
-            let mut cursor = view.view.uncached_cursor(ColumnFamily::Write, &range)?;
-            let (found, from) = self.search(&mut *cursor)?;
-            (keys, self.resume_key) = (found, from);
+        let Some(mut range) = range_in_region(view, b"", b"") else { return Ok(None) };
+        if let Some(resume_key) = &self.resume_key {
+            range.start = resume_key.to_bytes();
         }
-        self.is_done = range.is_empty() || self.resume_key.is_none();
+        if range.is_empty() {
+            self.is_done = true;
+            return Ok(None);
+        }
+
+        let mut cursor = view.view.uncached_cursor(ColumnFamily::Write, &range)?;
+        let (keys, resume_key) = self.search(&mut *cursor)?;
+        self.is_done = resume_key.is_none();
+        self.resume_key = resume_key;
         if self.is_done && keys.is_empty() {
             return Ok(None);
         }
-        let safe_point = self.safe_point;
-        let records_max = COMMAND_RECORDS_MAX;
-        let bytes_max = COMMAND_BYTES_MAX;
-        Ok(Some(GcKeys { keys, safe_point, records_max, bytes_max, resume_at: None }))
+
+        Ok(Some(GcKeys {
+            keys,
+            safe_point: self.safe_point,
+            records_max: COMMAND_RECORDS_MAX,
+            bytes_max: COMMAND_BYTES_MAX,
+            resume_at: None,
+        }))
     }
 }

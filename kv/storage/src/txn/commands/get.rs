@@ -20,6 +20,7 @@ pub struct Get {
     pub rules: ReadRules,
 }
 
+/// The result of a [`Get`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GetResult {
     /// `None` if the key has no value at the read timestamp.
@@ -50,8 +51,11 @@ impl ReadCommand for Get {
         check_key(&view.region, self.key.as_bytes())?;
         let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
         let version = mvcc.get_with_rules(&self.key, &self.rules);
+
+        // Record the cost of the read even if it has failed.
         let statistics = mvcc.reader.statistics();
         statistics.record_read_flow(&view.reads);
+
         let version = version?;
         account::charge(version.as_ref().map_or(0, |version| version.value.len()))?;
         Ok(GetResult { version, statistics })
@@ -86,13 +90,14 @@ impl PairsResult {
         }
     }
 
-    pub(super) fn push(&mut self, key: Key, answer: Result<Version>) -> Result<()> {
-        let bytes = match &answer {
+    /// Adds a key with its value or blocking lock. Fails if the response becomes too large.
+    pub(super) fn push(&mut self, key: Key, entry: Result<Version>) -> Result<()> {
+        let bytes = match &entry {
             Ok(version) => version.value.len(),
             Err(locked) => key.as_bytes().len() + locked.charge_memory()?,
         };
         self.size.add(key.as_bytes().len() + bytes)?;
-        self.entries.push((key, answer));
+        self.entries.push((key, entry));
         Ok(())
     }
 
@@ -102,6 +107,7 @@ impl PairsResult {
         self.statistics.add(statistics);
     }
 
+    /// Moves the result out, leaving an empty one.
     pub(super) fn take(&mut self) -> PairsResult {
         std::mem::replace(self, PairsResult::new(0))
     }
@@ -119,7 +125,10 @@ impl ReadCommand for BatchGet {
     }
 
     fn check_memory_locks(&mut self, concurrency: &ConcurrencyManager) -> Result<()> {
-        self.keys.iter().try_for_each(|key| concurrency.check_key(key, &self.rules))
+        for key in &self.keys {
+            concurrency.check_key(key, &self.rules)?;
+        }
+        Ok(())
     }
 
     fn replica_read_rules(&mut self) -> Option<&mut ReadRules> {
@@ -127,45 +136,50 @@ impl ReadCommand for BatchGet {
     }
 
     fn run(&self, view: &RegionView) -> Result<PairsResult> {
-        let mut done = 0;
+        let mut keys_read = 0;
         let mut pairs = PairsResult::new(self.response_bytes_max);
-        while !self.read_slice(view, &mut done, &mut pairs)? {}
+        while !self.read_slice(view, &mut keys_read, &mut pairs)? {}
         Ok(pairs)
     }
 
     fn into_sliced(self, view: RegionView) -> impl FnMut() -> Result<Option<PairsResult>> + Send {
-        let mut done = 0;
+        let mut keys_read = 0;
         let mut pairs = PairsResult::new(self.response_bytes_max);
-        move || Ok(self.read_slice(&view, &mut done, &mut pairs)?.then(|| pairs.take()))
+        move || {
+            let is_complete = self.read_slice(&view, &mut keys_read, &mut pairs)?;
+            if is_complete { Ok(Some(pairs.take())) } else { Ok(None) }
+        }
     }
 }
 
 impl BatchGet {
-    /// Reads some of the keys after those that are `done`. Returns whether they were the last.
+    /// Reads the next slice of keys into `pairs`, and advances `keys_read`. Returns whether all keys are now read.
     fn read_slice(
         &self,
         view: &RegionView,
-        done: &mut usize,
+        keys_read: &mut usize,
         pairs: &mut PairsResult,
     ) -> Result<bool> {
-        let keys = self.keys[*done..].iter().take(SLICE_KEYS);
-        let before = pairs.size.bytes();
+        let keys = self.keys[*keys_read..].iter().take(SLICE_KEYS);
+        let bytes_before = pairs.size.bytes();
         let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+
         for key in keys {
             check_key(&view.region, key.as_bytes())?;
-            match mvcc.get_with_rules(key, &self.rules).transpose() {
-                Some(answer @ (Ok(_) | Err(Error::Locked { .. }))) => {
-                    pairs.push(key.clone(), answer)?
-                }
-                Some(Err(error)) => return Err(error),
-                None => {}
+            match mvcc.get_with_rules(key, &self.rules) {
+                Ok(Some(version)) => pairs.push(key.clone(), Ok(version))?,
+                Ok(None) => {}
+                Err(locked @ Error::Locked { .. }) => pairs.push(key.clone(), Err(locked))?,
+                Err(error) => return Err(error),
             }
-            *done += 1;
-            if pairs.size.bytes() - before >= SLICE_BYTES {
+
+            *keys_read += 1;
+            if pairs.size.bytes() - bytes_before >= SLICE_BYTES {
                 break;
             }
         }
+
         pairs.add_statistics(mvcc.reader.statistics(), view);
-        Ok(*done == self.keys.len())
+        Ok(*keys_read == self.keys.len())
     }
 }

@@ -10,6 +10,7 @@ use crate::txn::error::{Error, Result};
 use crate::txn::timestamps::concurrency::ConcurrencyManager;
 use crate::txn::{WriteCommand, WriteEffect};
 
+/// Keeps a transaction alive. Fails if its primary lock is gone.
 #[derive(Clone, Debug)]
 pub struct TxnHeartBeat {
     pub primary: Key,
@@ -39,20 +40,24 @@ impl WriteCommand for TxnHeartBeat {
     fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<u64>> {
         let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
         let Some(mut lock) = mvcc.reader.txn_lock(&self.primary, self.start_ts)? else {
-            let start_ts = self.start_ts;
-            let primary = self.primary.user_key()?;
-            return Err(Error::TxnNotFound { start_ts, primary });
+            return Err(Error::TxnNotFound {
+                start_ts: self.start_ts,
+                primary: self.primary.user_key()?,
+            });
         };
+
         // An async commit derives its timestamp from all its locks, so the bound must not be raised on just one.
-        let raises = !lock.use_async_commit && lock.min_commit_ts < self.min_commit_ts;
-        let prolongs = lock.ttl_ms < self.ttl_ms;
-        if raises || prolongs {
+        let raises_min_commit_ts =
+            !lock.use_async_commit && lock.min_commit_ts < self.min_commit_ts;
+        let extends_ttl = lock.ttl_ms < self.ttl_ms;
+        if raises_min_commit_ts || extends_ttl {
             lock.ttl_ms = lock.ttl_ms.max(self.ttl_ms);
-            if raises {
+            if raises_min_commit_ts {
                 lock.min_commit_ts = self.min_commit_ts;
             }
             mvcc.changes.put_lock(&self.primary, &lock);
         }
+
         WriteEffect::from_mvcc(mvcc, lock.ttl_ms)
     }
 }

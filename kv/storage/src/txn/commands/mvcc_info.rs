@@ -15,11 +15,13 @@ use crate::txn::range_in_region;
 /// Returns everything that the view holds for `key`, newest first. Does not raise `max_ts`.
 pub(crate) fn by_key(view: &RegionView, key: &Key) -> Result<MvccInfo> {
     check_key(&view.region, key.as_bytes())?;
+
     let mut info = MvccInfo::default();
     if let Some(bytes) = view.view.get(ColumnFamily::Lock, key.as_bytes())? {
         account::charge(bytes.len())?;
         info.lock = Some(lock_to_wire(Lock::decode(&bytes)?));
     }
+
     for_each_version(view, key, ColumnFamily::Write, |commit_ts, value| {
         info.writes.push(write_to_wire(commit_ts, RecordRef::decode(value)?));
         Ok(())
@@ -36,28 +38,32 @@ pub(crate) fn by_key(view: &RegionView, key: &Key) -> Result<MvccInfo> {
 /// the whole region.
 pub(crate) fn by_start_ts(view: &RegionView, start_ts: Ts) -> Result<Option<(Key, MvccInfo)>> {
     let Some(range) = range_in_region(view, b"", b"") else { return Ok(None) };
-    let mut touched = BTreeSet::new();
+    let mut touched_keys = BTreeSet::new();
+
+    // The transaction's first key may have either a lock or a record, so find the first of each.
     let mut locks = view.view.cursor(ColumnFamily::Lock, &range)?;
     scan_until(&mut *locks, |key, value| {
-        let found = Lock::decode_all_without_large_secondaries(value)?
-            .iter()
-            .any(|lock| lock.start_ts == start_ts);
-        touched.extend(found.then(|| Key::from_encoded(key)));
-        Ok(found)
+        let holders = Lock::decode_all_without_large_secondaries(value)?;
+        let is_match = holders.iter().any(|lock| lock.start_ts == start_ts);
+        if is_match {
+            touched_keys.insert(Key::from_encoded(key));
+        }
+        Ok(is_match)
     })?;
+
     let mut writes = view.view.cursor(ColumnFamily::Write, &range)?;
     scan_until(&mut *writes, |version, value| {
-        let found = RecordRef::decode(value)?.start_ts == start_ts;
-        touched.extend(
-            found
-                .then(|| split_version(version).map(|(key, _)| Key::from_encoded(key)))
-                .transpose()?,
-        );
-        Ok(found)
+        let is_match = RecordRef::decode(value)?.start_ts == start_ts;
+        if is_match {
+            let (key, _) = split_version(version)?;
+            touched_keys.insert(Key::from_encoded(key));
+        }
+        Ok(is_match)
     })?;
-    let Some(first) = touched.pop_first() else { return Ok(None) };
-    let info = by_key(view, &first)?;
-    Ok(Some((first, info)))
+
+    let Some(first_key) = touched_keys.pop_first() else { return Ok(None) };
+    let info = by_key(view, &first_key)?;
+    Ok(Some((first_key, info)))
 }
 
 /// Iterates from the start until `visit` returns `true`.
@@ -65,13 +71,14 @@ fn scan_until(
     cursor: &mut dyn Cursor,
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool>,
 ) -> Result<()> {
-    let mut valid = cursor.seek_to_first()?;
-    while valid && !visit(cursor.key(), cursor.value())? {
-        valid = cursor.next()?;
+    let mut is_valid = cursor.seek_to_first()?;
+    while is_valid && !visit(cursor.key(), cursor.value())? {
+        is_valid = cursor.next()?;
     }
     Ok(())
 }
 
+/// Calls `visit` with the timestamp and value of each version of `key` in `family`, newest first.
 fn for_each_version(
     view: &RegionView,
     key: &Key,
@@ -81,7 +88,8 @@ fn for_each_version(
     let mut cursor = view.view.cursor(family, &key.versions_range())?;
     scan_until(&mut *cursor, |version, value| {
         account::charge(account::PAIR_BYTES + value.len())?;
-        visit(split_version(version)?.1, value)?;
+        let (_, ts) = split_version(version)?;
+        visit(ts, value)?;
         Ok(false)
     })
 }
@@ -101,21 +109,22 @@ fn lock_to_wire(lock: Lock) -> MvccLock {
     }
 }
 
-fn write_to_wire(commit_ts: Ts, write: RecordRef<'_>) -> MvccWrite {
-    let op = match write.kind {
+fn write_to_wire(commit_ts: Ts, record: RecordRef<'_>) -> MvccWrite {
+    let op = match record.kind {
         RecordKind::Put => Op::Put,
         RecordKind::Delete => Op::Del,
         RecordKind::Lock => Op::Lock,
         RecordKind::Rollback => Op::Rollback,
     };
+
     // TiKV's tools expect a protected rollback to have the value "p".
-    let protected = if write.protected { &b"p"[..] } else { &b""[..] };
+    let marker = if record.protected { &b"p"[..] } else { &b""[..] };
     MvccWrite {
         r#type: op.into(),
-        start_ts: write.start_ts.get(),
+        start_ts: record.start_ts.get(),
         commit_ts: commit_ts.get(),
-        short_value: write.short_value.unwrap_or(protected).to_vec().into(),
-        has_overlapped_rollback: write.overlapped_rollback,
+        short_value: record.short_value.unwrap_or(marker).to_vec().into(),
+        has_overlapped_rollback: record.overlapped_rollback,
         ..MvccWrite::default()
     }
 }

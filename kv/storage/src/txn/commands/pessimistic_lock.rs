@@ -34,6 +34,7 @@ use crate::txn::{WriteCommand, WriteEffect};
 /// The most transactions that may share a key; further ones wait. Every change rewrites all holders' locks.
 pub(crate) const SHARED_HOLDERS_MAX: usize = 256;
 
+/// Acquires pessimistic locks on keys in one region.
 #[derive(Clone, Debug)]
 pub struct PessimisticLock {
     /// The keys, and whether each must not exist.
@@ -47,6 +48,7 @@ pub struct PessimisticLock {
     pub for_update_ts: Ts,
     /// Lower bound of the commit timestamp; 0 for none.
     pub min_commit_ts: Ts,
+    /// Return the newest value of each key.
     pub return_values: bool,
     /// Return whether each key has a value.
     pub check_existence: bool,
@@ -60,13 +62,13 @@ pub struct PessimisticLock {
     pub mode: LockMode,
 }
 
-/// How keys are to be held.
+/// Whether a lock excludes all other transactions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum LockMode {
-    /// By this transaction alone.
+    /// Only this transaction holds the keys.
     #[default]
     Exclusive,
-    /// Together with others that do not write them either.
+    /// Several transactions may hold the keys, and none of them may write them.
     Shared {
         /// Keys whose holders must not be joined, because a writer is waiting. Filled in by the executor.
         keys_with_waiting_writers: BTreeSet<Key>,
@@ -74,15 +76,17 @@ pub enum LockMode {
 }
 
 impl LockMode {
-    /// [`LockMode::Shared`] as a client asks for it.
+    /// The shared mode as a client requests it, before the executor has looked for waiting writers.
     pub const SHARED: LockMode = LockMode::Shared { keys_with_waiting_writers: BTreeSet::new() };
 
-    /// Whether a request may hold `key` beside the `others`.
-    fn can_share(&self, key: &Key, others: &[Lock]) -> bool {
-        let has_capacity = others.iter().all(|lock| lock.is_shared)
-            && others.len() < SHARED_HOLDERS_MAX
-            && others.iter().map(Lock::key_bytes).sum::<usize>() < Lock::BYTES_MAX;
-        matches!(self, LockMode::Shared { keys_with_waiting_writers } if has_capacity && !keys_with_waiting_writers.contains(key))
+    /// Whether a request in this mode may join the transactions that hold `other_locks` on `key`.
+    fn can_share(&self, key: &Key, other_locks: &[Lock]) -> bool {
+        let LockMode::Shared { keys_with_waiting_writers } = self else { return false };
+
+        let has_capacity = other_locks.iter().all(|lock| lock.is_shared)
+            && other_locks.len() < SHARED_HOLDERS_MAX
+            && other_locks.iter().map(Lock::key_bytes).sum::<usize>() < Lock::BYTES_MAX;
+        has_capacity && !keys_with_waiting_writers.contains(key)
     }
 }
 
@@ -100,7 +104,7 @@ pub enum PessimisticLockResult {
 pub struct KeyLockResult {
     /// The newest value, if it was requested or the lock was forced over a newer version.
     pub value: Option<Bytes>,
-    /// Whether it has a value, if that is known.
+    /// Whether the key has a value, if that is known.
     pub exists: Option<bool>,
     /// The commit timestamp of the newer version that the lock was forced over; 0 if there is none.
     pub locked_with_conflict_ts: Ts,
@@ -136,34 +140,40 @@ impl WriteCommand for PessimisticLock {
         _: &Arc<ConcurrencyManager>,
     ) -> Result<WriteEffect<PessimisticLockResult>> {
         self.check_request()?;
+
         let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
         let mut results = Vec::with_capacity(self.keys.len());
-        let mut seen = BTreeSet::new();
+        let mut locked_keys = BTreeSet::new();
         for (key, must_not_exist) in &self.keys {
-            let (own, others) = mvcc.reader.own_and_other_locks(key, self.start_ts)?;
-            let (result, lock) = match own {
-                Some(own) => {
-                    self.lock_again(&mut mvcc.reader, key, *must_not_exist, own, &others)?
+            let (own_lock, other_locks) = mvcc.reader.own_and_other_locks(key, self.start_ts)?;
+            let (result, lock) = match own_lock {
+                Some(own_lock) => {
+                    self.lock_again(&mut mvcc.reader, key, *must_not_exist, own_lock, &other_locks)?
                 }
-                None if others.is_empty() || self.mode.can_share(key, &others) => {
+                None if other_locks.is_empty() || self.mode.can_share(key, &other_locks) => {
                     self.lock_first_time(&mut mvcc, key, *must_not_exist)?
                 }
                 None => {
-                    let wait = PessimisticLockResult::Wait { key: key.clone(), locks: others };
+                    let wait = PessimisticLockResult::Wait { key: key.clone(), locks: other_locks };
                     return Ok(WriteEffect::output(wait));
                 }
             };
-            if let Some(lock) = lock.filter(|_| seen.insert(key)) {
+
+            // A request may name a key twice. It gets two results, but the lock is written once.
+            if let Some(lock) = lock
+                && locked_keys.insert(key)
+            {
                 mvcc.lock(key, lock, None)?;
             }
             results.push(result);
         }
+
         WriteEffect::from_mvcc(mvcc, PessimisticLockResult::Done(results))
     }
 }
 
 impl PessimisticLock {
-    /// Whether it asks for shared locks.
+    /// Whether the request is for shared locks.
     pub fn is_shared(&self) -> bool {
         self.mode != LockMode::Exclusive
     }
@@ -173,6 +183,7 @@ impl PessimisticLock {
         if !self.is_shared() {
             return Cow::Borrowed(self);
         }
+
         let keys_with_waiting_writers =
             self.keys().into_iter().filter(|key| waits.has_exclusive_waiter(key)).collect();
         Cow::Owned(PessimisticLock {
@@ -186,6 +197,7 @@ impl PessimisticLock {
             let text = "a forced lock request must have exactly one key";
             return Err(Error::Invalid(text.to_string()));
         }
+
         // `for_update_ts` may be below `start_ts`. A write between the two is an ordinary conflict.
         if self.for_update_ts == Ts::ZERO {
             let text = "a pessimistic lock needs a for_update_ts";
@@ -195,43 +207,48 @@ impl PessimisticLock {
     }
 
     /// Handles a key that the transaction has already locked: a duplicate request, or a later statement.
+    /// Returns the key's result, and the lock to write if it has changed.
     fn lock_again(
         &self,
         reader: &mut MvccReader<'_>,
         key: &Key,
         must_not_exist: bool,
         lock: Lock,
-        others: &[Lock],
+        other_locks: &[Lock],
     ) -> Result<(KeyLockResult, Option<Lock>)> {
         if !lock.is_pessimistic() {
-            let key = key.user_key()?;
-            let start_ts = self.start_ts;
-            let found = lock.kind;
-            return Err(Error::LockKindMismatch { key, start_ts, found });
+            return Err(Error::LockKindMismatch {
+                key: key.user_key()?,
+                start_ts: self.start_ts,
+                found: lock.kind,
+            });
         }
-        if !self.is_shared() && !others.is_empty() {
+        if !self.is_shared() && !other_locks.is_empty() {
             return Err(Error::LockStillShared { key: key.user_key()? });
         }
+
         // An earlier attempt forced the lock over a newer version, but its response was lost.
         let was_forced = self.force && lock.for_update_ts > self.for_update_ts;
         let for_update_ts = self.for_update_ts.max(lock.for_update_ts);
         let newest = reader.visible_put(key, for_update_ts)?;
         let conflict_ts = if was_forced { lock.for_update_ts } else { Ts::ZERO };
         let result = self.key_result(reader, key, must_not_exist, newest, conflict_ts)?;
+
         // A later statement may have chosen a new primary key, if the first statement failed to lock the old one.
-        let is_later = self.for_update_ts > lock.for_update_ts;
-        let raised = Lock {
-            primary: if is_later { self.primary.clone() } else { lock.primary.clone() },
+        let is_later_statement = self.for_update_ts > lock.for_update_ts;
+        let updated_lock = Lock {
+            primary: if is_later_statement { self.primary.clone() } else { lock.primary.clone() },
             for_update_ts,
             ttl_ms: lock.ttl_ms.max(self.ttl_ms),
             min_commit_ts: lock.min_commit_ts.max(self.min_commit_ts),
             is_shared: lock.is_shared && self.is_shared(),
             ..lock.clone()
         };
-        let is_changed = raised != lock;
-        Ok((result, is_changed.then_some(raised)))
+        let is_changed = updated_lock != lock;
+        Ok((result, is_changed.then_some(updated_lock)))
     }
 
+    /// Handles a key that the transaction has not locked yet. Returns the key's result, and the lock to write, if any.
     fn lock_first_time(
         &self,
         mvcc: &mut Mvcc<'_>,
@@ -240,8 +257,8 @@ impl PessimisticLock {
     ) -> Result<(KeyLockResult, Option<Lock>)> {
         let newest = mvcc.reader.newest_record(key, Ts::MAX)?;
         // A forced request reads the newer version, so it has seen the key as of that commit.
-        let newer = newest.clone().filter(|(ts, _)| self.force && *ts > self.for_update_ts);
-        let conflict_ts = newer.as_ref().map_or(Ts::ZERO, |(commit_ts, _)| *commit_ts);
+        let conflict = newest.clone().filter(|(ts, _)| self.force && *ts > self.for_update_ts);
+        let conflict_ts = conflict.as_ref().map_or(Ts::ZERO, |(commit_ts, _)| *commit_ts);
         let lock = Lock {
             for_update_ts: self.for_update_ts.max(conflict_ts),
             min_commit_ts: self.min_commit_ts,
@@ -249,41 +266,47 @@ impl PessimisticLock {
             ..Lock::new(LockKind::Pessimistic, self.primary.clone(), self.start_ts, self.ttl_ms)
         };
         mvcc.check_lock(key, &lock)?;
+
         let reader = &mut mvcc.reader;
-        let data = match newest {
-            Some((ts, write)) if write.kind.changes_data() => {
-                Some((ts, write)).filter(|(_, write)| write.kind == RecordKind::Put)
-            }
+        let visible_put = match newest {
+            Some((ts, record)) if record.kind == RecordKind::Put => Some((ts, record)),
+            Some((_, record)) if record.kind == RecordKind::Delete => None,
+            // The newest record changed nothing, so an older one determines the value.
             Some((ts, _)) => reader.visible_put(key, ts)?,
             None => None,
         };
-        let exists = data.is_some();
+        let exists = visible_put.is_some();
+
         // A forced request that would leave the key unlocked can promise nothing about the newer version, so the
         // statement must run again.
-        let is_refused = if exists { must_not_exist } else { self.lock_only_if_exists };
-        if let Some((commit_ts, write)) = newer.filter(|_| is_refused) {
-            return Err(Error::conflict(key, &lock, commit_ts, &write, Reason::PessimisticRetry));
+        let stays_unlocked = if exists { must_not_exist } else { self.lock_only_if_exists };
+        if stays_unlocked && let Some((commit_ts, record)) = conflict {
+            return Err(Error::conflict(key, &lock, commit_ts, &record, Reason::PessimisticRetry));
         }
-        let result = self.key_result(reader, key, must_not_exist, data, conflict_ts)?;
-        Ok((result, (exists || !self.lock_only_if_exists).then_some(lock)))
+
+        let result = self.key_result(reader, key, must_not_exist, visible_put, conflict_ts)?;
+        let should_lock = exists || !self.lock_only_if_exists;
+        Ok((result, should_lock.then_some(lock)))
     }
 
+    /// Builds a key's result from its visible put, if any. Fails if the key exists but must not.
     fn key_result(
         &self,
         reader: &mut MvccReader<'_>,
         key: &Key,
         must_not_exist: bool,
-        data: Option<(Ts, WriteRecord)>,
+        visible_put: Option<(Ts, WriteRecord)>,
         locked_with_conflict_ts: Ts,
     ) -> Result<KeyLockResult> {
-        if must_not_exist && data.is_some() {
+        if must_not_exist && visible_put.is_some() {
             return Err(Error::AlreadyExists { key: key.user_key()? });
         }
+
         let is_forced = locked_with_conflict_ts != Ts::ZERO;
         let wants_value = self.return_values || is_forced;
-        let exists = (wants_value || self.check_existence).then_some(data.is_some());
-        let value = match data {
-            Some((_, write)) if wants_value => Some(reader.load_value(key, write)?),
+        let exists = (wants_value || self.check_existence).then_some(visible_put.is_some());
+        let value = match visible_put {
+            Some((_, record)) if wants_value => Some(reader.load_value(key, record)?),
             _ => None,
         };
         account::charge(value.as_ref().map_or(0, Bytes::len))?;

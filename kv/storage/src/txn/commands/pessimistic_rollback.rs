@@ -25,6 +25,7 @@ pub struct PessimisticRollback {
 }
 
 impl PessimisticRollback {
+    /// Whether `lock` is a pessimistic lock of this transaction that no later request has renewed.
     pub fn should_release(&self, lock: &Lock) -> bool {
         lock.is_pessimistic()
             && lock.start_ts == self.start_ts
@@ -58,6 +59,7 @@ impl WriteCommand for PessimisticRollback {
 /// Searches a region for the pessimistic locks of a transaction.
 #[derive(Clone, Debug)]
 pub struct PessimisticRollbackRegion {
+    /// The template for each command, without keys.
     command: PessimisticRollback,
     search: LockSearch,
 }
@@ -74,8 +76,7 @@ impl RegionCommand for PessimisticRollbackRegion {
     type Command = PessimisticRollback;
 
     fn next_command(&mut self, view: &RegionView) -> Result<Option<PessimisticRollback>> {
-        let command = &self.command;
-        let keys = self.search.next_keys(view, |lock| command.should_release(lock))?;
+        let keys = self.search.next_keys(view, |lock| self.command.should_release(lock))?;
         Ok(keys.map(|keys| PessimisticRollback { keys, ..self.command.clone() }))
     }
 }

@@ -1,4 +1,4 @@
-//! Pipelined transactions: too large for their client's memory, they prewrite while they run.
+//! Pipelined transactions, which prewrite while they run because they are too large for their client's memory.
 //!
 //! 1. The client *flushes* its changes from time to time. A flush is a prewrite with a generation
 //!    ([`super::prewrite::CommitMode::Pipelined`]); it replaces the locks of earlier generations.
@@ -50,17 +50,19 @@ impl ReadCommand for BufferBatchGet {
 
     fn run(&self, view: &RegionView) -> Result<Self::Output> {
         let mut reader = MvccReader::new(&*view.view);
-        let mut found = Vec::new();
+        let mut entries = Vec::new();
         let mut size = ResponseSize::new(self.response_bytes_max);
+
         for key in &self.keys {
             check_key(&view.region, key.as_bytes())?;
-            let own = reader.txn_lock(key, self.start_ts)?;
-            let Some(lock) = own.filter(Lock::changes_data) else { continue };
+            let own_lock = reader.txn_lock(key, self.start_ts)?;
+            let Some(lock) = own_lock.filter(Lock::changes_data) else { continue };
             let value = reader.load_prewritten_value(key, lock)?;
             size.add(key.as_bytes().len() + value.as_ref().map_or(0, Bytes::len))?;
-            found.push((key.clone(), value));
+            entries.push((key.clone(), value));
         }
+
         reader.statistics().record_read_flow(&view.reads);
-        Ok(found)
+        Ok(entries)
     }
 }

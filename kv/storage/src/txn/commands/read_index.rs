@@ -20,11 +20,12 @@ use crate::txn::error::Result;
 use crate::txn::timestamps::concurrency::ConcurrencyManager;
 use crate::txn::{ReadCommand, encode_range};
 
+/// Prepares the leader for a read at another replica, and returns the index that the replica must apply.
 #[derive(Clone, Debug)]
 pub struct ReadIndex {
     /// The rules of the upcoming read.
     pub rules: ReadRules,
-    /// The ranges of user keys that it will read.
+    /// The ranges of user keys that the upcoming read covers.
     pub ranges: Vec<(Bytes, Bytes)>,
 }
 
@@ -37,16 +38,19 @@ impl ReadCommand for ReadIndex {
     }
 
     fn check_memory_locks(&mut self, concurrency: &ConcurrencyManager) -> Result<()> {
-        let mut ranges = self.ranges.iter().map(|(start, end)| encode_range(start, end));
-        ranges.try_for_each(|range| concurrency.check_range(&range, &self.rules))
+        for (start, end) in &self.ranges {
+            concurrency.check_range(&encode_range(start, end), &self.rules)?;
+        }
+        Ok(())
     }
 
     fn run(&self, view: &RegionView) -> Result<u64> {
-        let stored = view.view.get(ColumnFamily::Raft, &keys::apply_state(view.region.id))?;
-        let Some(stored) = stored else { return Ok(0) };
-        let state = RaftApplyState::decode(stored).map_err(|error| {
-            let what = format!("the apply state of {}", view.region);
-            skerry_raftstore::Error::corrupted(CorruptionKind::Record, what, error)
+        let encoded = view.view.get(ColumnFamily::Raft, &keys::apply_state(view.region.id))?;
+        let Some(encoded) = encoded else { return Ok(0) };
+
+        let state = RaftApplyState::decode(encoded).map_err(|error| {
+            let subject = format!("the apply state of {}", view.region);
+            skerry_raftstore::Error::corrupted(CorruptionKind::Record, subject, error)
         })?;
         Ok(state.applied_index)
     }

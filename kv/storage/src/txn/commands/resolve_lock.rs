@@ -4,8 +4,8 @@
 //! search ([`ResolveRegion`]) runs without latches and yields [`ResolveLocks`] commands for a few keys each. Each
 //! command rechecks its keys under their latches, and skips locks that were resolved meanwhile.
 //!
-//! Where the store has looked the outcomes up itself ([`crate::txn::resolver`]), it uses [`ResolveCheckedLocks`]. A store
-//! with ports does that for every search.
+//! Where the store has looked the outcomes up itself ([`crate::txn::resolver`]), it uses [`ResolveCheckedLocks`]. A
+//! store that serves network clients does that for every search.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +24,8 @@ use crate::txn::{RegionCommand, WriteCommand, WriteEffect, range_in_region};
 pub(crate) const COMMAND_LOCKS_MAX: usize = 256;
 /// The most locks that a search examines with one view.
 const SEARCH_LOCKS_MAX: usize = 4_096;
-/// The same for the keys that they name. The command reads each lock a few times, and is charged each time.
+/// The most bytes of primary and secondary keys in the locks that a search examines with one view. The command reads
+/// each lock a few times, and is charged for the memory each time.
 const SEARCH_BYTES_MAX: usize = 4 << 20;
 
 /// Maps each transaction's start timestamp to its commit timestamp, or to 0 if it was rolled back.
@@ -54,7 +55,8 @@ impl WriteCommand for ResolveLocks {
 
     fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
         let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
-        for key in self.keys.iter().collect::<BTreeSet<_>>() {
+        let unique_keys: BTreeSet<_> = self.keys.iter().collect();
+        for key in unique_keys {
             for Lock { start_ts, .. } in mvcc.reader.locks(key)? {
                 if let Some(commit_ts) = self.outcomes.get(&start_ts) {
                     commit_or_roll_back(&mut mvcc, key, start_ts, *commit_ts)?;
@@ -70,9 +72,10 @@ fn commit_or_roll_back(mvcc: &mut Mvcc<'_>, key: &Key, start_ts: Ts, commit_ts: 
     if commit_ts != Ts::ZERO {
         return mvcc.commit(key, start_ts, commit_ts);
     }
+
     let result = mvcc.roll_back(key, start_ts, RollbackRetention::Replaceable);
-    // No lock should stand beside its own commit. If one does, the commit counts, but the lock must go,
-    // or it would block readers and garbage collection forever.
+    // A key should never have both a lock and a commit of the same transaction. If it does, the commit wins, but the
+    // lock must be removed, or it would block readers and garbage collection forever.
     if let Err(Error::Committed { .. }) = result
         && let Some(lock) = mvcc.reader.txn_lock(key, start_ts)?
     {
@@ -88,7 +91,7 @@ fn commit_or_roll_back(mvcc: &mut Mvcc<'_>, key: &Key, start_ts: Ts, commit_ts: 
 pub struct ResolveLockLite {
     pub keys: Vec<Key>,
     pub start_ts: Ts,
-    /// 0 to roll back.
+    /// The commit timestamp, or 0 to roll back.
     pub commit_ts: Ts,
 }
 
@@ -121,7 +124,7 @@ impl WriteCommand for ResolveLockLite {
     }
 }
 
-/// Resolves locks whose outcomes were each checked at their own primary key. No state of a key makes it fail.
+/// Resolves locks whose outcomes were each checked at their own primary key. Succeeds whatever state the keys are in.
 #[derive(Clone, Debug)]
 pub struct ResolveCheckedLocks {
     /// Each lock with its commit timestamp, or 0 to roll it back.
@@ -141,13 +144,14 @@ impl WriteCommand for ResolveCheckedLocks {
 
     fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
         let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
-        for (key, checked, commit_ts) in &self.locks {
+        for (key, checked_lock, commit_ts) in &self.locks {
             // A later statement may have locked the key again, and the check says nothing about that lock.
             let is_same = |lock: &Lock| {
-                (&lock.primary, lock.is_pessimistic(), lock.for_update_ts)
-                    == (&checked.primary, checked.is_pessimistic(), checked.for_update_ts)
+                lock.primary == checked_lock.primary
+                    && lock.is_pessimistic() == checked_lock.is_pessimistic()
+                    && lock.for_update_ts == checked_lock.for_update_ts
             };
-            match mvcc.reader.txn_lock(key, checked.start_ts)?.filter(is_same) {
+            match mvcc.reader.txn_lock(key, checked_lock.start_ts)?.filter(is_same) {
                 None => {}
                 Some(lock) if lock.is_pessimistic() => mvcc.changes.delete_lock(key, &lock),
                 Some(lock) => {
@@ -161,15 +165,17 @@ impl WriteCommand for ResolveCheckedLocks {
 }
 
 /// Returns `commit_ts`, unless a faulty client has committed its primary key at a timestamp that `lock` cannot have.
-/// Such a lock must go all the same: it commits as early as it has promised, or rolls back if another commit is there.
+/// Such a lock must still be resolved: it commits at its `min_commit_ts` at the earliest, and is rolled back (the
+/// result is 0) if another commit already has that timestamp.
 fn valid_commit_ts(mvcc: &Mvcc<'_>, key: &Key, lock: &Lock, commit_ts: Ts) -> Result<Ts> {
     planted!(FaultyLockStays, return Ok(commit_ts));
     if commit_ts == Ts::ZERO {
         return Ok(Ts::ZERO);
     }
+
     let commit_ts = commit_ts.max(lock.min_commit_ts);
-    let other = mvcc.reader.record_at(key, commit_ts)?;
-    let is_taken = other.is_some_and(|other| other.kind != RecordKind::Rollback);
+    let record = mvcc.reader.record_at(key, commit_ts)?;
+    let is_taken = record.is_some_and(|record| record.kind != RecordKind::Rollback);
     Ok(if is_taken { Ts::ZERO } else { commit_ts })
 }
 
@@ -212,48 +218,53 @@ impl LockSearch {
         LockSearch { keys, ..LockSearch::default() }
     }
 
-    /// Returns the next keys with `wanted` locks, or `None` at the end. An empty list does not mean the end.
+    /// Returns the next keys whose locks match `filter`, or `None` at the end. An empty list does not mean the end.
     pub(crate) fn next_keys(
         &mut self,
         view: &RegionView,
-        wanted: impl Fn(&Lock) -> bool,
+        filter: impl Fn(&Lock) -> bool,
     ) -> Result<Option<Vec<Key>>> {
-        let region = if self.is_done {
-            None
-        } else {
-            range_in_region(view, &self.keys.start, &self.keys.end)
+        if self.is_done {
+            return Ok(None);
+        }
+        let Some(mut range) = range_in_region(view, &self.keys.start, &self.keys.end) else {
+            return Ok(None);
         };
-        let Some(mut range) = region else { return Ok(None) };
         if let Some(last_key) = &self.last_key {
             // Resume just after that key.
-            range = KeyRange { start: [last_key.as_bytes(), &[0]].concat().into(), end: range.end };
+            range.start = [last_key.as_bytes(), &[0]].concat().into();
         }
+        if range.is_empty() {
+            self.is_done = true;
+            return Ok(None);
+        }
+
         let mut keys = Vec::new();
-        let mut taken = 0;
-        if !range.is_empty() {
-            let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
-            let mut valid = cursor.seek_to_first()?;
-            let mut looked = 0;
-            let mut bytes = 0;
-            while valid {
-                let key = Key::from_encoded(cursor.key());
-                self.last_key = Some(key.clone());
-                let holders = Lock::decode_all(cursor.value())?;
-                if holders.iter().any(&wanted) {
-                    taken += holders.len();
-                    keys.push(key);
-                }
-                looked += 1;
-                bytes += holders.iter().map(Lock::key_bytes).sum::<usize>();
-                if taken >= COMMAND_LOCKS_MAX
-                    || looked >= SEARCH_LOCKS_MAX
-                    || bytes >= SEARCH_BYTES_MAX
-                {
-                    return Ok(Some(keys));
-                }
-                valid = cursor.next()?;
+        let mut selected_locks = 0;
+        let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
+        let mut is_valid = cursor.seek_to_first()?;
+        let mut scanned_keys = 0;
+        let mut scanned_bytes = 0;
+        while is_valid {
+            let key = Key::from_encoded(cursor.key());
+            self.last_key = Some(key.clone());
+            let holders = Lock::decode_all(cursor.value())?;
+            if holders.iter().any(&filter) {
+                selected_locks += holders.len();
+                keys.push(key);
             }
+
+            scanned_keys += 1;
+            scanned_bytes += holders.iter().map(Lock::key_bytes).sum::<usize>();
+            if selected_locks >= COMMAND_LOCKS_MAX
+                || scanned_keys >= SEARCH_LOCKS_MAX
+                || scanned_bytes >= SEARCH_BYTES_MAX
+            {
+                return Ok(Some(keys));
+            }
+            is_valid = cursor.next()?;
         }
+
         self.is_done = true;
         Ok((!keys.is_empty()).then_some(keys))
     }

@@ -45,8 +45,8 @@ impl WriteCommand for Rollback {
     }
 }
 
-/// A [`Rollback`] that fails with a prewritten lock whose primary key is neither among its keys nor rolled back. That
-/// transaction may have committed.
+/// A [`Rollback`] that is safe for secondary keys. It fails if it finds a prewritten lock whose primary key is neither
+/// among its own keys nor known to be rolled back, because that transaction may have committed.
 #[derive(Clone, Debug)]
 pub struct RollbackWithPrimary {
     pub rollback: Rollback,
@@ -77,7 +77,9 @@ impl WriteCommand for RollbackWithPrimary {
         let reader = MvccReader::new(&*view.view);
         let keys = &self.rollback.keys;
         let primaries: BTreeSet<_> = keys.iter().chain(&self.rolled_back).collect();
-        for key in keys.into_iter().collect::<BTreeSet<_>>() {
+
+        let unique_keys: BTreeSet<_> = keys.iter().collect();
+        for key in unique_keys {
             if let Some(lock) = reader.txn_lock(key, self.rollback.start_ts)?
                 && !lock.is_pessimistic()
                 && !primaries.contains(&Key::from_user_key(&lock.primary))
@@ -85,12 +87,13 @@ impl WriteCommand for RollbackWithPrimary {
                 return Err(Error::locked(key, &lock));
             }
         }
+
         self.rollback.process(view, concurrency)
     }
 }
 
 /// Rolls back one key, on behalf of a client that the transaction blocks. Fails if the lock has not expired, or
-/// belongs to an async commit: that may have been acknowledged, and only all of its keys together can tell.
+/// belongs to an async commit, which may have been acknowledged and can be decided only from all its keys together.
 #[derive(Clone, Debug)]
 pub struct Cleanup {
     pub key: Key,
@@ -128,6 +131,7 @@ impl WriteCommand for Cleanup {
         {
             return Err(Error::locked(&self.key, &lock));
         }
+
         mvcc.roll_back(&self.key, self.start_ts, RollbackRetention::Protected)?;
         WriteEffect::from_mvcc(mvcc, ())
     }

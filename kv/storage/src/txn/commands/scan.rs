@@ -34,15 +34,16 @@ pub struct Scan {
     /// Returns every n-th pair, starting with the first. 0 and 1 return all.
     pub sample_step: usize,
     pub rules: ReadRules,
+    /// The range's in-memory locks, collected before the view is taken.
     memory_locks: Vec<(Key, Arc<Lock>)>,
 }
 
-/// How far a scan has come.
+/// The state of a scan between two slices.
 #[derive(Default)]
 struct ScanProgress {
-    /// The key at which the previous slice has stopped.
-    last: Option<Key>,
-    /// The items so far, including those that sampling has left out.
+    /// The last key of the previous slice; `None` before the first slice and after the final one.
+    last_key: Option<Key>,
+    /// The number of values and locks found so far, including those that sampling has left out.
     items: usize,
 }
 
@@ -65,51 +66,61 @@ impl Scan {
     /// Clamps the range to the region. A forward scan must start in the region, because clients route it by its start.
     /// A reverse scan only has to overlap the region.
     fn clamp(&self, view: &RegionView) -> Result<KeyRange> {
-        let whole = encode_range(&self.start, &self.end);
+        let requested = encode_range(&self.start, &self.end);
         if !self.reverse {
             check_range_start(view, &self.start)?;
         }
-        let outside = || {
+
+        let not_in_region = || {
             crate::Error::Refused(Refusal::KeyNotInRegion {
-                key: whole.start.slice(1..),
+                // Strip the prefix of data keys.
+                key: requested.start.slice(1..),
                 region: view.region.clone(),
             })
         };
-        Ok(range_in_region(view, &self.start, &self.end).ok_or_else(outside)?)
+        Ok(range_in_region(view, &self.start, &self.end).ok_or_else(not_in_region)?)
     }
 
-    /// Scans on from `position` for a while. Returns whether the scan is complete.
+    /// Scans one slice into `pairs`, and advances `progress`. Returns whether the scan is complete.
+    ///
+    /// In-memory locks are checked only at the end, when it is known which keys the scan has covered.
     fn scan_slice(
         &self,
         view: &RegionView,
-        position: &mut ScanProgress,
+        progress: &mut ScanProgress,
         pairs: &mut PairsResult,
     ) -> Result<bool> {
         if encode_range(&self.start, &self.end).is_empty() {
             return Ok(true);
         }
+
         let range = self.clamp(view)?;
-        let keys_max = if position.last.is_none() { FIRST_SLICE_PAIRS } else { SLICE_PAIRS };
-        let rest = match position.last.take() {
+        let keys_max = if progress.last_key.is_none() { FIRST_SLICE_PAIRS } else { SLICE_PAIRS };
+        let remaining = match progress.last_key.take() {
             None => range.clone(),
-            Some(last) if self.reverse => KeyRange { end: last.to_bytes(), ..range.clone() },
-            Some(last) => KeyRange { start: last.versions_end(), ..range.clone() },
+            Some(last_key) if self.reverse => {
+                KeyRange { end: last_key.to_bytes(), ..range.clone() }
+            }
+            Some(last_key) => KeyRange { start: last_key.versions_end(), ..range.clone() },
         };
-        if rest.is_empty() {
-            return self.check_scanned_memory_locks(&range, None).map(|()| true);
+        if remaining.is_empty() {
+            self.check_scanned_memory_locks(&range, None)?;
+            return Ok(true);
         }
-        let mut walk =
-            Scanner::new(&*view.view, &rest, self.rules.clone(), self.reverse, self.key_only);
-        let mut keys = 0;
-        while pairs.entries.len() < self.limit && position.last.is_none() {
-            let Some((key, item)) = walk
-                .step((self.limit - pairs.entries.len()).saturating_mul(self.sample_step.max(1)))?
-            else {
+
+        let mut scanner =
+            Scanner::new(&*view.view, &remaining, self.rules.clone(), self.reverse, self.key_only);
+        let sample_step = self.sample_step.max(1);
+        let mut scanned_keys = 0;
+        while pairs.entries.len() < self.limit && progress.last_key.is_none() {
+            let items_needed = (self.limit - pairs.entries.len()).saturating_mul(sample_step);
+            let Some((key, item)) = scanner.step(items_needed)? else {
                 self.check_scanned_memory_locks(&range, None)?;
                 break;
             };
-            let is_sampled = position.items.is_multiple_of(self.sample_step.max(1));
-            position.items += usize::from(item.is_some());
+
+            let is_sampled = progress.items.is_multiple_of(sample_step);
+            progress.items += usize::from(item.is_some());
             match item {
                 Some(ScanItem::Value(key, version)) if is_sampled => {
                     pairs.push(key, Ok(version))?
@@ -119,27 +130,31 @@ impl Scan {
                 }
                 _ => {}
             }
-            keys += 1;
+
+            scanned_keys += 1;
             if pairs.entries.len() == self.limit {
                 self.check_scanned_memory_locks(&range, Some(&key))?;
-            } else if keys == keys_max || walk.statistics().processed_bytes >= SLICE_BYTES as u64 {
-                position.last = Some(key);
+            } else if scanned_keys == keys_max
+                || scanner.statistics().processed_bytes >= SLICE_BYTES as u64
+            {
+                progress.last_key = Some(key);
             }
         }
-        pairs.add_statistics(walk.statistics(), view);
-        Ok(position.last.is_none())
+
+        pairs.add_statistics(scanner.statistics(), view);
+        Ok(progress.last_key.is_none())
     }
 
-    /// Fails if an in-memory lock blocks a key between the scan's start and `last` (`None` for the whole range).
-    fn check_scanned_memory_locks(&self, range: &KeyRange, last: Option<&Key>) -> Result<()> {
+    /// Fails if an in-memory lock blocks a key between the scan's start and `last_key` (`None` for the whole range).
+    fn check_scanned_memory_locks(&self, range: &KeyRange, last_key: Option<&Key>) -> Result<()> {
         for (key, lock) in &self.memory_locks {
-            let is_reached = match last {
-                Some(last) if self.reverse => key >= last,
-                Some(last) => key <= last,
+            let is_reached = match last_key {
+                Some(last_key) if self.reverse => key >= last_key,
+                Some(last_key) => key <= last_key,
                 None => true,
             };
-            let is_inside = range.contains(key.as_bytes()) && is_reached;
-            if is_inside && self.rules.check_lock(key, lock)? != LockCheck::Ignore {
+            let was_scanned = range.contains(key.as_bytes()) && is_reached;
+            if was_scanned && self.rules.check_lock(key, lock)? != LockCheck::Ignore {
                 return Err(Error::locked(key, lock));
             }
         }
@@ -172,15 +187,18 @@ impl ReadCommand for Scan {
     }
 
     fn run(&self, view: &RegionView) -> Result<PairsResult> {
-        let mut position = ScanProgress::default();
+        let mut progress = ScanProgress::default();
         let mut pairs = PairsResult::new(self.response_bytes_max);
-        while !self.scan_slice(view, &mut position, &mut pairs)? {}
+        while !self.scan_slice(view, &mut progress, &mut pairs)? {}
         Ok(pairs)
     }
 
     fn into_sliced(self, view: RegionView) -> impl FnMut() -> Result<Option<PairsResult>> + Send {
-        let mut position = ScanProgress::default();
+        let mut progress = ScanProgress::default();
         let mut pairs = PairsResult::new(self.response_bytes_max);
-        move || Ok(self.scan_slice(&view, &mut position, &mut pairs)?.then(|| pairs.take()))
+        move || {
+            let is_complete = self.scan_slice(&view, &mut progress, &mut pairs)?;
+            if is_complete { Ok(Some(pairs.take())) } else { Ok(None) }
+        }
     }
 }

@@ -19,6 +19,7 @@ use crate::txn::error::Result;
 use crate::txn::timestamps::concurrency::ConcurrencyManager;
 use crate::txn::{ReadCommand, encode_range, range_in_region};
 
+/// Lists the locks in a range of one region.
 #[derive(Clone, Debug)]
 pub struct ScanLock {
     /// The highest start timestamp to include.
@@ -29,6 +30,7 @@ pub struct ScanLock {
     pub end: Bytes,
     /// The most locks to return; 0 for all.
     pub limit: usize,
+    /// The range's in-memory locks, collected before the view is taken.
     memory_locks: Vec<(Key, Arc<Lock>)>,
 }
 
@@ -56,27 +58,29 @@ impl ReadCommand for ScanLock {
             return Ok(Vec::new());
         };
         let limit = if self.limit == 0 { usize::MAX } else { self.limit };
-        let wanted = |lock: &Lock| lock.start_ts <= self.max_ts && !lock.one_phase;
-        let in_memory = self
-            .memory_locks
-            .iter()
-            .filter(|(key, lock)| range.contains(key.as_bytes()) && wanted(lock));
-        let mut found: BTreeMap<(Key, Ts), Lock> =
-            in_memory.map(|(key, lock)| ((key.clone(), lock.start_ts), (**lock).clone())).collect();
-        let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
-        let mut valid = cursor.seek_to_first()?;
-        let mut taken = 0;
-        while valid && taken < limit {
-            for lock in Lock::decode_all_without_large_secondaries(cursor.value())?
-                .into_iter()
-                .filter(wanted)
-            {
-                account::charge(3 * size_of::<Lock>() + cursor.key().len() + lock.key_bytes())?;
-                found.insert((Key::from_encoded(cursor.key()), lock.start_ts), lock);
-                taken += 1;
+        let is_listed = |lock: &Lock| lock.start_ts <= self.max_ts && !lock.one_phase;
+
+        // A lock may be both in memory and in the view. The map removes such duplicates, and sorts by key.
+        let mut locks: BTreeMap<(Key, Ts), Lock> = BTreeMap::new();
+        for (key, lock) in &self.memory_locks {
+            if range.contains(key.as_bytes()) && is_listed(lock) {
+                locks.insert((key.clone(), lock.start_ts), Lock::clone(lock));
             }
-            valid = cursor.next()?;
         }
-        Ok(found.into_iter().take(limit).map(|((key, _), lock)| (key, lock)).collect())
+
+        let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
+        let mut is_valid = cursor.seek_to_first()?;
+        let mut stored_count = 0;
+        while is_valid && stored_count < limit {
+            let holders = Lock::decode_all_without_large_secondaries(cursor.value())?;
+            for lock in holders.into_iter().filter(is_listed) {
+                account::charge(3 * size_of::<Lock>() + cursor.key().len() + lock.key_bytes())?;
+                locks.insert((Key::from_encoded(cursor.key()), lock.start_ts), lock);
+                stored_count += 1;
+            }
+            is_valid = cursor.next()?;
+        }
+
+        Ok(locks.into_iter().take(limit).map(|((key, _), lock)| (key, lock)).collect())
     }
 }

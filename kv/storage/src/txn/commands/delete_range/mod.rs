@@ -9,8 +9,9 @@
 //! ([`UnsafeDestroyRange::overlaps`]) have all acknowledged writes: one applied later would reappear after a leader
 //! change.
 //!
-//! Both also change what a read of the past finds. So the scheduler first gives them a timestamp ([`DeletionLog`]), by
-//! which backups and exports know what they have missed. `scheduler/src/cluster/range_deletions.rs` has the steps.
+//! Both also change the result of reads at earlier timestamps. So the scheduler first records them with a timestamp
+//! ([`DeletionLog`]), from which backups and exports learn what they have missed. The protocol is described in
+//! `scheduler/src/cluster/range_deletions.rs`.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -44,21 +45,24 @@ pub trait DeletionLog: Send + Sync {
     ) -> BoxFuture<'a, crate::Result<(Vec<RangeDeletion>, Ts)>>;
 }
 
-/// Ends the batch of a range deletion with its timestamp, for watches: it deletes a version of the first key from
-/// family `lock`, which has no versions. That changes nothing, so stores of every version can apply it.
+/// Appends a range deletion's timestamp to its batch, for watches to read. It is encoded as a delete of a version of
+/// the `first` key in the `lock` column family, which has no versions. That changes nothing, so stores of every release
+/// can apply it.
 pub(crate) fn append_deletion_ts(batch: &mut WriteBatch, range: &KeyRange, first: &Key, ts: Ts) {
     if range.contains(&first.with_ts(ts)) {
         batch.delete(ColumnFamily::Lock, first.with_ts(ts));
     }
 }
 
-/// Returns the range and the timestamp, or 0, if `operations` begin with the last part of a range deletion.
+/// If `operations` begin with the final operations of a range deletion, returns its range and its timestamp (0 if none
+/// was appended).
 pub(crate) fn parse_range_deletion(operations: &[Operation]) -> Option<(&KeyRange, Ts)> {
     let [Operation::DeleteRange(ColumnFamily::Default, range), rest @ ..] = operations else {
         return None;
     };
+
     let ts = match rest.first() {
-        // Unlike the key of a real lock, which the next write in the entry may delete, it has a suffix.
+        // The next write in the entry may delete a real lock. Only the marker's key has a timestamp suffix.
         Some(Operation::Delete(ColumnFamily::Lock, key))
             if Key::from_encoded(key).user_key().is_err() =>
         {
@@ -118,6 +122,7 @@ impl UnsafeDestroyRange {
             let text = "a range to be destroyed must start before its end";
             return Err(Error::Invalid(text.to_string()));
         }
+
         let (start, end) = match version {
             ApiVersion::V1 => (self.start.to_vec(), self.end.to_vec()),
             ApiVersion::V2 => (encode_bound(&self.start), encode_bound(&self.end)),
@@ -129,7 +134,7 @@ impl UnsafeDestroyRange {
         Ok(ranges.filter(|range| !range.is_empty()).collect())
     }
 
-    /// Returns the data keys of the transactional keys.
+    /// Returns the range as data keys of the transactional key space.
     pub fn transactional_range(&self) -> KeyRange {
         encode_range(&self.start, &self.end)
     }

@@ -27,18 +27,18 @@ use crate::mvcc::{Key, Lock, LockKind, RecordKind, RecordRef};
 use crate::planted::planted;
 use crate::txn::Result;
 
-/// A step ends with the key at which it has read this many locks or records, because writes to the range wait for it.
+/// A step ends after the key at which it has read this many locks or records, because it blocks writes to the range.
 const SCANNED_MAX: usize = 1 << 18;
 
 /// One atomic write of a range deletion.
 pub struct DeletionStep {
     pub batch: WriteBatch,
-    /// The data keys whose versions it removes.
+    /// The data keys whose versions the step removes.
     pub range: KeyRange,
     /// Whether those keys are gone afterwards. Otherwise the step removes only old versions of the last one.
     pub deletes_keys: bool,
-    /// Whether it takes the data from a prewritten lock. Watches and backups would miss that write, so a store that
-    /// can resolve locks does that instead, and computes the step again.
+    /// Whether the step strips the data from a prewritten lock. Watches and backups would miss that write, so a store
+    /// that can resolve locks does that instead, and computes the step again.
     pub rewrites_locks: bool,
     /// The key at which the next step starts, unless this is the last.
     pub next: Option<Key>,
@@ -47,7 +47,7 @@ pub struct DeletionStep {
 /// Computes steps from a view that was taken under the latches of the range.
 pub struct DeletionPlanner<'a> {
     pub view: &'a dyn View,
-    /// See [`crate::txn::SafePoints::gc_safe_point`].
+    /// No lock in the cluster needs a record at or below this timestamp ([`crate::txn::SafePoints::gc_safe_point`]).
     pub gc_safe_point: Ts,
     /// The size at which a step ends. Its last key and its locks can each add as much again.
     pub bytes_max: usize,
@@ -55,7 +55,9 @@ pub struct DeletionPlanner<'a> {
 
 /// Where a scan of records has ended.
 enum ScanEnd {
+    /// At the end of the range.
     Complete,
+    /// Just before this key, because the step is full.
     Before(Key),
     /// At a version of a key that has too many for one step. A newer put or delete hides that version.
     Within(Key, Ts),
@@ -79,6 +81,7 @@ impl DeletionPlanner<'_> {
                 next = Some(key);
             }
             ScanEnd::Within(key, ts) => {
+                // Discard the batch. This step only shrinks the key's history, and the next one starts over.
                 let successor = Key::from_user_key(&[&key.user_key()?[..], &[0]].concat());
                 range.end = range.end.min(successor.to_bytes());
                 let batch = self.remove_oldest_versions(&key, ts)?;
@@ -92,6 +95,7 @@ impl DeletionPlanner<'_> {
             }
         }
 
+        // The scan of records may have shortened the range.
         locks.retain(|(key, _)| range.contains(key));
         let rewrites_locks = !locks.is_empty();
         planted!(DeletionDropsLocks, let rewrites_locks = false);
@@ -99,12 +103,14 @@ impl DeletionPlanner<'_> {
             batch.put(ColumnFamily::Lock, key, lock);
         }
         planted!(DeletionDropsLocks, batch.delete_range(ColumnFamily::Lock, range.clone()));
+
         // Last, because watches recognize the deletion by this operation and the timestamp that follows it.
         batch.delete_range(ColumnFamily::Default, range.clone());
         Ok(DeletionStep { batch, range, deletes_keys: true, rewrites_locks, next })
     }
 
-    /// Collects the locks to rewrite, as keys and values. Returns the first key that it has not read.
+    /// Adds the locks to rewrite to `rewritten`, as keys and new values. Returns the first unread key if it stops
+    /// early.
     fn scan_locks(
         &self,
         range: &KeyRange,
@@ -116,9 +122,8 @@ impl DeletionPlanner<'_> {
         let mut bytes = 0;
         while is_valid && scanned < SCANNED_MAX && bytes < self.bytes_max {
             // A lock that changes data is never shared, so it is the whole entry.
-            if let Some(lock) =
-                Lock::decode_all(cursor.value())?.into_iter().find(Lock::changes_data)
-            {
+            let holders = Lock::decode_all(cursor.value())?;
+            if let Some(lock) = holders.into_iter().find(Lock::changes_data) {
                 let lock = Lock { kind: LockKind::Lock, short_value: None, ..lock }.encode();
                 bytes += cursor.key().len() + lock.len();
                 rewritten.push((Bytes::copy_from_slice(cursor.key()), lock));
@@ -129,7 +134,7 @@ impl DeletionPlanner<'_> {
         Ok(is_valid.then(|| Key::from_encoded(cursor.key())))
     }
 
-    /// Adds the changes of records to `batch`, for whole keys.
+    /// Adds the deletions and rewrites of the records in `range` to `batch`, key by key, until the step is full.
     fn scan_records(&self, range: &KeyRange, batch: &mut WriteBatch) -> Result<ScanEnd> {
         let mut cursor = self.view.uncached_cursor(ColumnFamily::Write, range)?;
         let mut is_valid = cursor.seek_to_first()?;
@@ -166,6 +171,7 @@ impl DeletionPlanner<'_> {
             scanned += 1;
             is_valid = cursor.next()?;
         }
+
         delete_records(batch, unneeded_from, &range.end);
         Ok(ScanEnd::Complete)
     }
@@ -196,7 +202,8 @@ impl DeletionPlanner<'_> {
     }
 }
 
-/// Whether `batch` has the form of a [`DeletionStep`]: it deletes a range of values, or only removes the data of versions.
+/// Whether `batch` has the form of a [`DeletionStep`]: it deletes a range of values, or only removes the data of
+/// versions.
 pub(crate) fn is_deletion_step(batch: &WriteBatch) -> bool {
     let deletes_range = |operation: &Operation| {
         matches!(operation, Operation::DeleteRange(ColumnFamily::Default, _))
@@ -220,6 +227,7 @@ fn put_without_data(batch: &mut WriteBatch, version: &[u8], record: RecordRef<'_
     batch.put(ColumnFamily::Write, Bytes::copy_from_slice(version), outcome.to_owned().encode());
 }
 
+/// Deletes the run of unneeded records from `start` up to `end`, if there is such a run.
 fn delete_records(batch: &mut WriteBatch, start: Option<Bytes>, end: &[u8]) {
     if let Some(start) = start {
         batch.delete_range(ColumnFamily::Write, KeyRange::new(start, Bytes::copy_from_slice(end)));
@@ -276,7 +284,9 @@ mod tests {
                 }
                 outcomes.push((key, start_ts, run(&engine, |mvcc| mvcc.state(key, start_ts))));
             }
-            keys.iter().for_each(|key| prewrite(&engine, key, RUNNING.into()));
+            for key in &keys {
+                prewrite(&engine, key, RUNNING.into());
+            }
             let newest = |key: &Key| run(&engine, |mvcc| mvcc.get(key, (RUNNING - 1).into()));
             let before = keys.each_ref().map(newest);
 

@@ -42,7 +42,7 @@ pub(super) enum KeyCheck {
 }
 
 impl Prewrite {
-    /// Checks one key by the table above.
+    /// Checks whether one key may be prewritten, following the table in the module docs.
     pub(super) fn check(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<KeyCheck> {
         let key = &mutation.key;
         if mutation.op == MutationOp::SharedLock
@@ -50,6 +50,7 @@ impl Prewrite {
         {
             return Err(self.lock_not_found_error(key, "the transaction does not share the key")?);
         }
+
         if self.is_pessimistic() {
             self.check_pessimistic(mvcc, mutation)
         } else {
@@ -57,12 +58,13 @@ impl Prewrite {
         }
     }
 
+    /// Checks a key of an optimistic transaction, which conflicts with any record newer than its start.
     fn check_optimistic(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<KeyCheck> {
         let key = &mutation.key;
         let start_ts = self.start_ts;
-        let wanted = self.base_lock(LockKind::Lock);
-        let (own, others) = mvcc.reader.own_and_other_locks(key, start_ts)?;
-        match own {
+        let requested_lock = self.base_lock(LockKind::Lock);
+        let (own_lock, other_locks) = mvcc.reader.own_and_other_locks(key, start_ts)?;
+        match own_lock {
             Some(lock) if lock.is_pessimistic() => {
                 return Err(Error::LockKindMismatch {
                     key: key.user_key()?,
@@ -70,46 +72,56 @@ impl Prewrite {
                     found: lock.kind,
                 });
             }
-            Some(lock) => return self.check_prewritten(&mut mvcc.reader, mutation, lock, &others),
+            Some(lock) => {
+                return self.check_prewritten(&mut mvcc.reader, mutation, lock, &other_locks);
+            }
             None => {}
         }
-        let checked = mvcc.check_lock(key, &wanted);
+
+        let lock_check = mvcc.check_lock(key, &requested_lock);
         planted!(OnePhaseIgnoresLock
-            if matches!(checked, Err(Error::Locked { .. })) && self.commit_mode == super::CommitMode::OnePhase,
-            let checked = self.check_unchanged(&mut mvcc.reader, mutation).map(drop));
-        checked?;
-        let has_demands = mutation.op.must_not_exist() || mutation.assertion != Assertion::None;
-        let newest = has_demands.then(|| mvcc.reader.newest_record(key, Ts::MAX)).transpose()?;
+            if matches!(lock_check, Err(Error::Locked { .. })) && self.commit_mode == super::CommitMode::OnePhase,
+            let lock_check = self.check_unchanged(&mut mvcc.reader, mutation).map(drop));
+        lock_check?;
+
+        let has_constraints = mutation.op.must_not_exist() || mutation.assertion != Assertion::None;
+        let newest =
+            if has_constraints { Some(mvcc.reader.newest_record(key, Ts::MAX)?) } else { None };
         self.check_constraints(&mut mvcc.reader, mutation, None, newest, true)
     }
 
+    /// Checks a key of a pessimistic transaction, which may or may not have locked it in advance.
     fn check_pessimistic(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<KeyCheck> {
         let reader = &mut mvcc.reader;
-        let (own, others) = reader.own_and_other_locks(&mutation.key, self.start_ts)?;
-        planted!(OnePhaseIgnoresLock if own.is_none() && self.commit_mode == super::CommitMode::OnePhase,
-            let others = Vec::new());
-        let reserved = match own {
+        let (own_lock, other_locks) = reader.own_and_other_locks(&mutation.key, self.start_ts)?;
+        planted!(OnePhaseIgnoresLock if own_lock.is_none() && self.commit_mode == super::CommitMode::OnePhase,
+            let other_locks = Vec::new());
+        let pessimistic_lock = match own_lock {
             Some(lock) if !lock.is_pessimistic() => {
-                return self.check_prewritten(reader, mutation, lock, &others);
+                return self.check_prewritten(reader, mutation, lock, &other_locks);
             }
-            Some(lock) => Some(self.check_pessimistic_lock(mutation, lock, &others)?),
-            None if others.is_empty() => None,
-            None => return Err(self.locked_error(mutation, others)?),
+            Some(lock) => Some(self.check_pessimistic_lock(mutation, lock, &other_locks)?),
+            None if other_locks.is_empty() => None,
+            None => return Err(self.locked_error(mutation, other_locks)?),
         };
-        let must_be_reserved = mutation.pessimistic_action == PessimisticAction::DoPessimisticCheck;
+
+        let needs_pessimistic_lock =
+            mutation.pessimistic_action == PessimisticAction::DoPessimisticCheck;
         // A pessimistic lock has kept other writers out. Otherwise, look for a conflict in the newest record.
-        let (newest, is_newest_seen) = match (&reserved, must_be_reserved) {
-            (Some(_), true) => (None, false),
-            (None, true) => (Some(self.check_unchanged(reader, mutation)?), true),
-            (_, false) => {
-                let (newest, is_newest_seen) = self.check_write_conflict(mvcc, mutation)?;
-                (Some(newest), is_newest_seen)
-            }
+        let (newest, is_newest_seen) = if !needs_pessimistic_lock {
+            let (newest, is_newest_seen) = self.check_write_conflict(mvcc, mutation)?;
+            (Some(newest), is_newest_seen)
+        } else if pessimistic_lock.is_some() {
+            (None, false)
+        } else {
+            (Some(self.check_unchanged(reader, mutation)?), true)
         };
-        self.check_constraints(&mut mvcc.reader, mutation, reserved, newest, is_newest_seen)
+
+        self.check_constraints(&mut mvcc.reader, mutation, pessimistic_lock, newest, is_newest_seen)
     }
 
-    /// Checks what the mutation itself demands of a key without conflicts. `newest` is `None` if it was not read.
+    /// Checks the mutation's existence constraint and assertion, on a key without conflicts. `newest` is `None` if the
+    /// newest record was not read.
     fn check_constraints(
         &self,
         reader: &mut MvccReader<'_>,
@@ -125,6 +137,7 @@ impl Prewrite {
             return Err(Error::AlreadyExists { key: mutation.key.user_key()? });
         }
         self.check_assertion(reader, mutation, newest)?;
+
         match mutation.op {
             MutationOp::CheckNotExists => Ok(KeyCheck::NoWrite),
             _ => Ok(KeyCheck::Lockable { own_lock, is_newest_seen }),
@@ -138,13 +151,14 @@ impl Prewrite {
         reader: &mut MvccReader<'_>,
         mutation: &Mutation,
         lock: Lock,
-        others: &[Lock],
+        other_locks: &[Lock],
     ) -> Result<KeyCheck> {
-        let is_later = self.generation() > lock.generation;
-        planted!(GenerationIgnored, let is_later = self.generation() != lock.generation);
-        if !is_later {
+        let is_later_flush = self.generation() > lock.generation;
+        planted!(GenerationIgnored, let is_later_flush = self.generation() != lock.generation);
+        if !is_later_flush {
             return Ok(KeyCheck::AlreadyPrewritten(lock));
         }
+
         if mutation.op.must_not_exist() {
             let exists = match lock.kind {
                 LockKind::Put => true,
@@ -155,9 +169,10 @@ impl Prewrite {
                 return Err(Error::AlreadyExists { key: mutation.key.user_key()? });
             }
         }
+
         match mutation.op {
             MutationOp::Put(_) | MutationOp::Insert(_) | MutationOp::Delete
-                if !others.is_empty() =>
+                if !other_locks.is_empty() =>
             {
                 Err(Error::LockStillShared { key: mutation.key.user_key()? })
             }
@@ -169,12 +184,13 @@ impl Prewrite {
         }
     }
 
-    /// Returns the error for other transactions' locks, which a pessimistic transaction has met.
+    /// Returns the error for a pessimistic transaction that finds the key locked by other transactions.
     fn locked_error(&self, mutation: &Mutation, mut locks: Vec<Lock>) -> Result<Error> {
         if mutation.pessimistic_action == PessimisticAction::DoPessimisticCheck {
             return self
                 .lock_not_found_error(&mutation.key, "another transaction has locked the key");
         }
+
         // The lock's owner cannot commit, because this transaction has locked the rows. A TTL of 0 makes the client
         // resolve it without waiting. Holders of a shared lock write nothing here, and may still commit.
         for lock in locks.iter_mut().filter(|lock| !lock.is_shared) {
@@ -183,19 +199,22 @@ impl Prewrite {
         Ok(Error::locked_by(&mutation.key, &locks))
     }
 
-    /// Checks the pessimistic lock of this transaction.
+    /// Checks that this transaction's pessimistic lock permits the mutation and is the one that the client expects.
     fn check_pessimistic_lock(
         &self,
         mutation: &Mutation,
         lock: Lock,
-        others: &[Lock],
+        other_locks: &[Lock],
     ) -> Result<Lock> {
-        if mutation.op != MutationOp::SharedLock && !others.is_empty() {
+        if mutation.op != MutationOp::SharedLock && !other_locks.is_empty() {
             return Err(Error::LockStillShared { key: mutation.key.user_key()? });
         }
+
         match mutation.expected_for_update_ts {
-            Some(expected) if expected != lock.for_update_ts => Err(self
-                .lock_not_found_error(&mutation.key, "it was taken with another for_update_ts")?),
+            Some(expected) if expected != lock.for_update_ts => {
+                let reason = "it was taken with another for_update_ts";
+                Err(self.lock_not_found_error(&mutation.key, reason)?)
+            }
             _ => Ok(lock),
         }
     }
@@ -225,39 +244,42 @@ impl Prewrite {
         mutation: &Mutation,
     ) -> Result<(NewestRecord, bool)> {
         let reader = &mut mvcc.reader;
-        let (seen, reason) = match mutation.pessimistic_action {
+        let (seen_ts, reason) = match mutation.pessimistic_action {
             PessimisticAction::DoConstraintCheck => (self.start_ts, Reason::LazyUniquenessCheck),
             _ => (self.for_update_ts, Reason::NotLockedKeyConflict),
         };
+
         let mut newest = reader.newest_record(&mutation.key, Ts::MAX)?;
         let mut is_newest_seen = true;
         if reason == Reason::NotLockedKeyConflict {
             // Skip the rollbacks of transactions that lost to this one, which has locked the rows. This is safe even if
             // one of them replaced our own rollback record. An unprotected record means that our primary key, which had
             // to be locked in advance, is rolled back too; a protected one is never replaced.
-            while let Some((commit_ts, write)) = &newest
-                && *commit_ts > seen
-                && write.kind == RecordKind::Rollback
-                && write.start_ts != self.start_ts
+            while let Some((commit_ts, record)) = &newest
+                && *commit_ts > seen_ts
+                && record.kind == RecordKind::Rollback
+                && record.start_ts != self.start_ts
             {
                 newest = reader.newest_record(&mutation.key, commit_ts.previous())?;
                 is_newest_seen = false;
             }
         }
-        let Some((commit_ts, write)) = &newest else { return Ok((None, is_newest_seen)) };
+        let Some((commit_ts, record)) = &newest else { return Ok((None, is_newest_seen)) };
+
+        // The transaction's own commit or rollback record can only be at or above its start timestamp.
         let state = if *commit_ts >= self.start_ts {
             mvcc.recorded_state(&mutation.key, self.start_ts)?
         } else {
             TxnKeyState::Absent
         };
         let reason = match state {
-            TxnKeyState::Absent if *commit_ts <= seen => return Ok((newest, is_newest_seen)),
+            TxnKeyState::Absent if *commit_ts <= seen_ts => return Ok((newest, is_newest_seen)),
             TxnKeyState::RolledBack => Reason::SelfRolledBack,
-            // Its own commit is a conflict too, whatever it claims to have seen. The caller then reports success.
+            // The transaction's own commit is a conflict too, even below `seen_ts`. The caller turns that into success.
             _ => reason,
         };
-        let wanted = self.base_lock(LockKind::Lock);
-        Err(Error::conflict(&mutation.key, &wanted, *commit_ts, write, reason))
+        let requested_lock = self.base_lock(LockKind::Lock);
+        Err(Error::conflict(&mutation.key, &requested_lock, *commit_ts, record, reason))
     }
 
     /// Checks the client's assertion that the key does or does not exist. Level *fast* uses only records already read.
@@ -270,29 +292,33 @@ impl Prewrite {
         if mutation.assertion == Assertion::None || self.assertion_level == AssertionLevel::Off {
             return Ok(());
         }
-        let data = match newest {
-            Some(newest) if newest.as_ref().is_none_or(|(_, write)| write.kind.changes_data()) => {
+
+        let newest_change = match newest {
+            Some(newest)
+                if newest.as_ref().is_none_or(|(_, record)| record.kind.changes_data()) =>
+            {
                 newest
             }
             _ if self.assertion_level == AssertionLevel::Fast => return Ok(()),
             _ => reader.newest_change(&mutation.key, Ts::MAX)?,
         };
-        let exists = data.as_ref().is_some_and(|(_, write)| write.kind == RecordKind::Put);
+        let exists =
+            newest_change.as_ref().is_some_and(|(_, record)| record.kind == RecordKind::Put);
         if exists == (mutation.assertion == Assertion::Exist) {
             return Ok(());
         }
+
         Err(Error::AssertionFailed(Box::new(AssertionFailed {
             key: mutation.key.user_key()?,
             start_ts: self.start_ts,
             assertion: mutation.assertion,
-            existing: data.map_or((Ts::ZERO, Ts::ZERO), |(ts, write)| (write.start_ts, ts)),
+            existing: newest_change
+                .map_or((Ts::ZERO, Ts::ZERO), |(ts, record)| (record.start_ts, ts)),
         })))
     }
 
     fn lock_not_found_error(&self, key: &Key, reason: &'static str) -> Result<Error> {
-        let key = key.user_key()?;
-        let start_ts = self.start_ts;
-        Ok(Error::PessimisticLockNotFound { key, start_ts, reason })
+        Ok(Error::PessimisticLockNotFound { key: key.user_key()?, start_ts: self.start_ts, reason })
     }
 }
 
@@ -306,11 +332,11 @@ fn change_at_or_below(
     newest: &NewestRecord,
 ) -> Result<NewestRecord> {
     match newest {
-        Some((ts, write)) if !write.kind.changes_data() => Ok(reader.newest_change(key, *ts)?),
+        Some((ts, record)) if !record.kind.changes_data() => Ok(reader.newest_change(key, *ts)?),
         other => Ok(other.clone()),
     }
 }
 
-fn is_put((_, write): (Ts, WriteRecord)) -> bool {
-    write.kind == RecordKind::Put
+fn is_put((_, record): (Ts, WriteRecord)) -> bool {
+    record.kind == RecordKind::Put
 }

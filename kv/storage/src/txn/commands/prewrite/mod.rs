@@ -38,6 +38,7 @@ use crate::txn::{WriteCommand, WriteEffect};
 
 mod checks;
 
+/// The first phase of a commit, for a transaction's keys in one region.
 #[derive(Clone, Debug)]
 pub struct Prewrite {
     /// If a key appears twice, the last mutation wins.
@@ -136,6 +137,7 @@ impl Mutation {
 }
 
 impl MutationOp {
+    /// The kind of lock that the operation writes, or `None` if it writes nothing.
     fn lock_kind(&self) -> Option<LockKind> {
         match self {
             MutationOp::Put(_) | MutationOp::Insert(_) => Some(LockKind::Put),
@@ -191,8 +193,8 @@ impl WriteCommand for Prewrite {
 
     /// An existence check is a read, and its result must stay true.
     fn required_max_ts(&self) -> Ts {
-        let reads = self.mutations.iter().any(|mutation| mutation.op.must_not_exist());
-        if reads { self.start_ts } else { Ts::ZERO }
+        let checks_existence = self.mutations.iter().any(|mutation| mutation.op.must_not_exist());
+        if checks_existence { self.start_ts } else { Ts::ZERO }
     }
 
     fn process(
@@ -200,41 +202,47 @@ impl WriteCommand for Prewrite {
         view: &RegionView,
         concurrency: &Arc<ConcurrencyManager>,
     ) -> Result<WriteEffect<PrewriteResult>> {
-        let last: BTreeMap<&Key, &Mutation> =
+        let last_mutations: BTreeMap<&Key, &Mutation> =
             self.mutations.iter().map(|mutation| (&mutation.key, mutation)).collect();
         let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
-        let mut checked = Vec::with_capacity(last.len());
-        let mut in_the_way = Vec::new();
-        let mut failed = None;
-        for mutation in last.into_values() {
+
+        let mut checked = Vec::with_capacity(last_mutations.len());
+        let mut lock_errors = Vec::new();
+        let mut assertion_error = None;
+        for mutation in last_mutations.into_values() {
             match self.check(&mut mvcc, mutation) {
-                Ok(found) => checked.push((mutation, found)),
-                // Report this last: it alarms people, and another error may be its real cause.
-                Err(error @ Error::AssertionFailed(_)) => failed = failed.or(Some(error)),
+                Ok(key_check) => checked.push((mutation, key_check)),
+                // Report a failed assertion last: it suggests inconsistent data, but another error may be its real
+                // cause.
+                Err(error @ Error::AssertionFailed(_)) => {
+                    assertion_error = assertion_error.or(Some(error))
+                }
                 // This may be a duplicate request, and the conflict may have arisen after the transaction committed.
                 Err(
                     error @ (Error::Locked { .. }
                     | Error::WriteConflict(_)
                     | Error::PessimisticLockNotFound { .. }),
                 ) => {
-                    let record = mvcc.recorded_state(&mutation.key, self.start_ts)?;
-                    if let TxnKeyState::Committed(commit_ts) = record {
+                    let state = mvcc.recorded_state(&mutation.key, self.start_ts)?;
+                    if let TxnKeyState::Committed(commit_ts) = state {
                         return Ok(WriteEffect::output(self.already_done_result(commit_ts)));
                     }
                     account::charge(mutation.key.as_bytes().len() + error.charge_memory()?)?;
                     match error {
-                        Error::Locked { .. } => in_the_way.push(error),
+                        // Collect all blocking locks, so that the client can resolve them together.
+                        Error::Locked { .. } => lock_errors.push(error),
                         _ => return Err(error),
                     }
                 }
                 Err(error) => return Err(error),
             }
         }
-        if !in_the_way.is_empty() {
-            return Ok(WriteEffect::output(PrewriteResult::Locked(in_the_way)));
+
+        if !lock_errors.is_empty() {
+            return Ok(WriteEffect::output(PrewriteResult::Locked(lock_errors)));
         }
-        if let Some(failed) = failed {
-            return Err(failed);
+        if let Some(assertion_error) = assertion_error {
+            return Err(assertion_error);
         }
         self.finish(mvcc, checked, concurrency)
     }
@@ -243,14 +251,16 @@ impl WriteCommand for Prewrite {
 impl Prewrite {
     /// Whether the request has the primary key, and nothing shows that its transaction has locks elsewhere.
     pub fn is_likely_whole_txn(&self) -> bool {
-        let keys = self.mutations.len();
+        let key_count = self.mutations.len();
         let primary = Key::from_user_key(&self.primary);
-        let has_all = match &self.commit_mode {
-            CommitMode::Async(secondaries) => secondaries.len() < keys,
+        let has_all_keys = match &self.commit_mode {
+            CommitMode::Async(secondaries) => secondaries.len() < key_count,
             CommitMode::Pipelined { .. } => false,
-            _ => self.txn_size <= keys as u64,
+            _ => self.txn_size <= key_count as u64,
         };
-        has_all && !self.is_pessimistic() && self.mutations.iter().any(|it| it.key == primary)
+        has_all_keys
+            && !self.is_pessimistic()
+            && self.mutations.iter().any(|mutation| mutation.key == primary)
     }
 
     /// Whether the transaction locks keys before it writes them.
@@ -268,10 +278,11 @@ impl Prewrite {
 
     /// Returns the result for a request whose work is already done, at `commit_ts`.
     fn already_done_result(&self, commit_ts: Ts) -> PrewriteResult {
-        let when = |asked| if asked { commit_ts } else { Ts::ZERO };
+        let is_async = matches!(self.commit_mode, CommitMode::Async(_));
+        let is_one_phase = self.commit_mode == CommitMode::OnePhase;
         PrewriteResult::Done {
-            min_commit_ts: when(matches!(self.commit_mode, CommitMode::Async(_))),
-            one_phase_commit_ts: when(self.commit_mode == CommitMode::OnePhase),
+            min_commit_ts: if is_async { commit_ts } else { Ts::ZERO },
+            one_phase_commit_ts: if is_one_phase { commit_ts } else { Ts::ZERO },
         }
     }
 
@@ -282,45 +293,58 @@ impl Prewrite {
         checked: Vec<(&Mutation, KeyCheck)>,
         concurrency: &Arc<ConcurrencyManager>,
     ) -> Result<WriteEffect<PrewriteResult>> {
-        let mut own_min_commit_ts = Ts::ZERO;
-        let mut shortcut = self.needs_synced_max_ts();
+        let mut existing_min_commit_ts = Ts::ZERO;
+        // Async and one-phase commit are possible only if every key allows them.
+        let mut use_shortcut = self.needs_synced_max_ts();
         let mut locks = Vec::with_capacity(checked.len());
-        for (mutation, found) in checked {
-            match found {
+        for (mutation, key_check) in checked {
+            match key_check {
                 KeyCheck::NoWrite => {}
                 KeyCheck::AlreadyPrewritten(lock) => {
                     // Left by an earlier attempt, which may have fallen back to two-phase commit.
-                    shortcut &= lock.use_async_commit && self.commit_mode != CommitMode::OnePhase;
-                    own_min_commit_ts = own_min_commit_ts.max(lock.min_commit_ts);
+                    use_shortcut &=
+                        lock.use_async_commit && self.commit_mode != CommitMode::OnePhase;
+                    existing_min_commit_ts = existing_min_commit_ts.max(lock.min_commit_ts);
                 }
                 KeyCheck::Lockable { own_lock, is_newest_seen } => {
                     // Two holders could choose the same commit timestamp, and their records would collide.
-                    shortcut &= mutation.op != MutationOp::SharedLock;
+                    use_shortcut &= mutation.op != MutationOp::SharedLock;
                     locks.push(self.build_lock(mutation, own_lock, is_newest_seen));
                 }
             }
         }
-        if shortcut && locks.is_empty() {
+
+        if !use_shortcut {
+            return Self::write_two_phase_locks(mvcc, locks);
+        }
+        if locks.is_empty() {
             // No new lock is written, so do not choose a new timestamp. A resolver that reads the existing locks must
             // derive the same commit timestamp as the client.
             let at_least = self.start_ts.next().max(self.min_commit_ts);
             let min_commit_ts =
-                if own_min_commit_ts == Ts::ZERO { at_least } else { own_min_commit_ts };
+                if existing_min_commit_ts == Ts::ZERO { at_least } else { existing_min_commit_ts };
             return Ok(WriteEffect::output(self.already_done_result(min_commit_ts)));
         }
-        let published = shortcut.then(|| self.publish(&locks, concurrency)).flatten();
-        let Some(published) = published else { return Self::write_two_phase_locks(mvcc, locks) };
-        let min_commit_ts = published.min_commit_ts();
+
+        let Some(memory_locks) = self.publish(&locks, concurrency) else {
+            return Self::write_two_phase_locks(mvcc, locks);
+        };
         if self.commit_mode == CommitMode::OnePhase {
-            return self.commit_one_phase(mvcc, locks, published);
+            return self.commit_one_phase(mvcc, locks, memory_locks);
         }
+
+        let min_commit_ts = memory_locks.min_commit_ts();
         for PendingLock { key, lock, value, .. } in locks {
             let lock = Lock { min_commit_ts, ..self.with_async_commit(&key, lock)? };
             mvcc.lock(&key, lock, value)?;
         }
-        let min_commit_ts = min_commit_ts.max(own_min_commit_ts);
-        let answer = PrewriteResult::Done { min_commit_ts, one_phase_commit_ts: Ts::ZERO };
-        Ok(WriteEffect { memory_locks: Some(published), ..WriteEffect::from_mvcc(mvcc, answer)? })
+
+        let min_commit_ts = min_commit_ts.max(existing_min_commit_ts);
+        let output = PrewriteResult::Done { min_commit_ts, one_phase_commit_ts: Ts::ZERO };
+        Ok(WriteEffect {
+            memory_locks: Some(memory_locks),
+            ..WriteEffect::from_mvcc(mvcc, output)?
+        })
     }
 
     /// Builds the lock for a free key. `previous_lock` is the transaction's own lock that it replaces.
@@ -330,7 +354,7 @@ impl Prewrite {
         previous_lock: Option<Lock>,
         is_newest_seen: bool,
     ) -> PendingLock {
-        let kind = mutation.op.lock_kind().expect("what writes nothing is never free");
+        let kind = mutation.op.lock_kind().expect("a lockable mutation has a lock kind");
         let mut lock = Lock {
             txn_size: self.txn_size,
             for_update_ts: self.for_update_ts,
@@ -338,15 +362,21 @@ impl Prewrite {
             generation: self.generation(),
             ..self.base_lock(kind)
         };
+
         if let Some(previous_lock) = &previous_lock {
             // A heartbeat may have extended the TTL, and a reader may have pushed `min_commit_ts`.
             lock.ttl_ms = lock.ttl_ms.max(previous_lock.ttl_ms);
             lock.min_commit_ts = lock.min_commit_ts.max(previous_lock.min_commit_ts);
             lock.is_shared = previous_lock.is_shared && mutation.op == MutationOp::SharedLock;
         }
-        let key = mutation.key.clone();
-        let value = mutation.op.value().cloned();
-        PendingLock { key, lock, value, previous_lock, is_newest_seen }
+
+        PendingLock {
+            key: mutation.key.clone(),
+            lock,
+            value: mutation.op.value().cloned(),
+            previous_lock,
+            is_newest_seen,
+        }
     }
 
     /// Returns a lock that only identifies the transaction.
@@ -354,6 +384,7 @@ impl Prewrite {
         Lock::new(kind, self.primary.clone(), self.start_ts, self.ttl_ms)
     }
 
+    /// Marks `lock` as part of an async commit. The primary key's lock also gets the list of secondary keys.
     fn with_async_commit(&self, key: &Key, lock: Lock) -> Result<Lock> {
         let secondaries = match &self.commit_mode {
             CommitMode::Async(secondaries) if key.user_key()? == self.primary => {
@@ -378,6 +409,7 @@ impl Prewrite {
         concurrency.publish(in_memory.collect(), at_least, self.max_commit_ts)
     }
 
+    /// Writes ordinary locks, for which the client must fetch a commit timestamp.
     fn write_two_phase_locks(
         mut mvcc: Mvcc<'_>,
         locks: Vec<PendingLock>,
@@ -385,25 +417,28 @@ impl Prewrite {
         for PendingLock { key, lock, value, .. } in locks {
             mvcc.lock(&key, lock, value)?;
         }
-        let min_commit_ts = Ts::ZERO;
-        let one_phase_commit_ts = Ts::ZERO;
-        WriteEffect::from_mvcc(mvcc, PrewriteResult::Done { min_commit_ts, one_phase_commit_ts })
+
+        let output =
+            PrewriteResult::Done { min_commit_ts: Ts::ZERO, one_phase_commit_ts: Ts::ZERO };
+        WriteEffect::from_mvcc(mvcc, output)
     }
 
+    /// Writes commit records instead of locks, at the timestamp chosen when `memory_locks` were published.
     fn commit_one_phase(
         &self,
         mut mvcc: Mvcc<'_>,
         locks: Vec<PendingLock>,
-        published: MemoryLockGuard,
+        memory_locks: MemoryLockGuard,
     ) -> Result<WriteEffect<PrewriteResult>> {
         let start_ts = self.start_ts;
-        let commit_ts = published.min_commit_ts();
-        assert!(commit_ts > start_ts, "a commit is not after its start");
+        let commit_ts = memory_locks.min_commit_ts();
+        assert!(commit_ts > start_ts, "the commit timestamp must be above the start timestamp");
+
         for PendingLock { key, lock, value, previous_lock, is_newest_seen } in locks {
-            let short =
+            let short_value =
                 value.and_then(|value| mvcc.changes.inline_or_put_value(&key, start_ts, value));
-            let mut record = WriteRecord::new(lock.record_kind(), start_ts, short);
-            // If the newest record was seen, `commit_ts` is above all of them, which saves looking for one there.
+            let mut record = WriteRecord::new(lock.record_kind(), start_ts, short_value);
+            // If the transaction has seen the newest record, `commit_ts` is above all records and overlaps no rollback.
             record.overlapped_rollback =
                 !is_newest_seen && mvcc.overlaps_rollback(&key, commit_ts)?;
             mvcc.changes.put_record(&key, commit_ts, &record);
@@ -411,9 +446,13 @@ impl Prewrite {
                 mvcc.changes.delete_committed_lock(&key, &lock, commit_ts);
             }
         }
-        let answer =
+
+        let output =
             PrewriteResult::Done { min_commit_ts: Ts::ZERO, one_phase_commit_ts: commit_ts };
-        Ok(WriteEffect { memory_locks: Some(published), ..WriteEffect::from_mvcc(mvcc, answer)? })
+        Ok(WriteEffect {
+            memory_locks: Some(memory_locks),
+            ..WriteEffect::from_mvcc(mvcc, output)?
+        })
     }
 }
 
@@ -424,6 +463,6 @@ struct PendingLock {
     value: Option<Bytes>,
     /// The transaction's own lock that it replaces.
     previous_lock: Option<Lock>,
-    /// See [`KeyCheck::Lockable`].
+    /// Whether the checks proved that no record is newer than the transaction has seen.
     is_newest_seen: bool,
 }
