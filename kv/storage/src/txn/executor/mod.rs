@@ -21,13 +21,13 @@
 //!    issued. Any wait for the scheduler, in this or a later step, releases the permit to other writes.
 //! 2. Take the keys' latches ([`Latches`]), first come, first served, so that commands on a key run one at a time.
 //! 3. Raise `max_ts` if the command reads, take a view, and compute the batch. Three checks apply:
-//!    * A command that may lock must have started above the safe point. It gets an [`LockAdmission`] for that.
+//!    * A command that may lock must have started above the safe point. It gets a [`LockAdmission`] for that.
 //!    * A command that may choose a commit timestamp needs a `max_ts` that covers the reads served by earlier leaders
 //!      ([`super::timestamps::max_ts_sync`]).
 //!    * New values are rejected while a disk is nearly full ([`crate::storage::disk_space`]).
 //! 4. Write the batch with the view's term, so that it is rejected if the leader has changed in between. The latches,
 //!    published locks and admission are held until the write completes, even if the caller is cancelled. Then wake the
-//!    requests that wait for the keys it has released, and return the answer.
+//!    requests that wait for the keys it has released, and return the output.
 //!
 //! A command with an empty batch skips the write.
 //!
@@ -87,7 +87,7 @@ mod range_deletions;
 /// Permit size for one step of a region-wide command: roughly the size of its keys and records.
 pub(super) const STEP_BYTES: usize = 64 << 10;
 
-/// A write with more keys computes for over a millisecond, and leaves the caller's thread.
+/// A write with more keys takes over a millisecond to compute, so it runs on the read pool.
 const INLINE_KEYS_MAX: usize = 256;
 
 /// Serves transactions over a [`Storage`].
@@ -110,7 +110,8 @@ pub struct TxnStore {
     /// Detects deadlocks that span several stores. `None` if there are no other stores.
     deadlock_watcher: Option<Arc<dyn DeadlockWatcher>>,
     resolved_ts: Option<Arc<ResolvedTs>>,
-    /// Reaches the primary keys of locks. Not set in a store without ports, whose only client is our own.
+    /// Checks transaction status at the primary keys of locks. Not set in an embedded store without network ports,
+    /// which serves only Skerry's own client.
     pub(super) status_client: OnceLock<Arc<dyn TxnStatusClient>>,
     /// A resolver holds one of these while it decides an async commit.
     pub(super) async_commits: [futures_util::lock::Mutex<()>; super::resolver::ASYNC_COMMITS_MAX],
@@ -135,7 +136,7 @@ pub enum LockOutcome {
     Done(Vec<KeyLockResult>),
     /// Blocked by another transaction's lock.
     Wait {
-        /// The request's place in the wait queue.
+        /// The request's entry in the wait queue.
         wait: LockWait,
         /// The error to return if the wait times out.
         locked: Error,
@@ -149,7 +150,7 @@ impl TxnStore {
         version: ApiVersion,
         limits: TxnLimits,
         timestamps: Arc<dyn TimestampSource>,
-        reads: Arc<ReadPool>,
+        read_pool: Arc<ReadPool>,
     ) -> TxnStore {
         TxnStore {
             storage,
@@ -171,7 +172,7 @@ impl TxnStore {
             status_client: OnceLock::new(),
             async_commits: Default::default(),
             limited_clients: OnceLock::new(),
-            read_pool: reads,
+            read_pool,
         }
     }
 
@@ -232,8 +233,8 @@ impl TxnStore {
         Duration::from_millis(self.lock_wait_timeout_ms.load(Ordering::Relaxed))
     }
 
-    pub fn set_lock_wait_timeout(&self, time: Duration) {
-        self.lock_wait_timeout_ms.store(time.as_millis() as u64, Ordering::Relaxed);
+    pub fn set_lock_wait_timeout(&self, timeout: Duration) {
+        self.lock_wait_timeout_ms.store(timeout.as_millis() as u64, Ordering::Relaxed);
     }
 
     /// The permits that limit writes in flight.
@@ -328,8 +329,8 @@ impl TxnStore {
         command: &C,
         permit: Permit,
     ) -> Result<C::Output> {
-        let decided = self.prepare_write(context, command, permit).await?;
-        self.finish_write(context, decided).await
+        let prepared = self.prepare_write(context, command, permit).await?;
+        self.finish_write(context, prepared).await
     }
 
     /// Runs a lock request until it succeeds or has to wait. `turn` is set when retrying after a wait.
@@ -353,29 +354,33 @@ impl TxnStore {
         permit: Permit,
     ) -> Result<LockOutcome> {
         // A new request for a shared lock queues behind waiting writers, or it could starve them.
-        let in_order = match turn {
+        let queued_command = match turn {
             Some(_) => Cow::Borrowed(command),
             None => command.queued_behind_writers(&self.waits),
         };
-        let decided = self.prepare_write(context, &*in_order, permit).await?;
-        let PreparedWrite { effect, term, keys, latch, admission, permit } = decided;
+        let prepared = self.prepare_write(context, &*queued_command, permit).await?;
+        let PreparedWrite { effect, term, keys, latch, admission, permit } = prepared;
         let WriteEffect { batch, output, memory_locks, released_locks } = effect;
+
         let (key, locks) = match output {
             PessimisticLockResult::Done(output) => {
                 // As in TiKV, a request that has waited gets a conflict, and its client reruns the statement at a new
                 // timestamp. The batch is discarded, and the turn passes to the next waiter. A client that sets `force`
                 // wants the lock despite the conflict.
-                if let Some(turn) = turn.as_ref().filter(|_| !command.force)
+                if !command.force
+                    && let Some(turn) = &turn
                     && let Some(key) = turn.key()
                 {
                     return Err(command.retry_error(key, turn.released_by())?);
                 }
+
                 let effect = WriteEffect { batch, output, memory_locks, released_locks };
-                let decided = PreparedWrite { effect, term, keys, latch, admission, permit };
-                let results = self.finish_write(context, decided).await?;
+                let prepared = PreparedWrite { effect, term, keys, latch, admission, permit };
+                let results = self.finish_write(context, prepared).await?;
+
                 // Dropping the turn wakes the next waiter. That is pointless if the key is now locked exclusively.
-                let is_taken = !command.lock_only_if_exists && !command.is_shared();
-                if let Some(turn) = turn.filter(|_| is_taken) {
+                let is_held_exclusively = !command.lock_only_if_exists && !command.is_shared();
+                if let Some(turn) = turn.filter(|_| is_held_exclusively) {
                     turn.end_with_holder(command.start_ts);
                 }
                 return Ok(LockOutcome::Done(results));
@@ -385,22 +390,25 @@ impl TxnStore {
             }
             PessimisticLockResult::Wait { key, locks } => (key, locks),
         };
+
         // Join the queue while holding the latch. Unlocking needs the latch too, so no wake-up can be missed.
         let waiter = command.start_ts;
         let holder = locks[0].start_ts;
-        let wait = match self.waits.enqueue(&key, holder, waiter, tag) {
-            Ok(wait) => wait,
-            Err(cycle) => return Err(deadlock_error(&cycle)),
-        };
+        let wait = self
+            .waits
+            .enqueue(&key, holder, waiter, tag)
+            .map_err(|cycle| deadlock_error(&cycle))?;
         if command.is_shared() {
             wait.mark_shared();
         }
+
         // `enqueue` sees only this store's waits. Other cycles are left to the cluster's detector.
         let wait = match &self.deadlock_watcher {
             Some(watcher) => wait.with_deadlock_watcher(&**watcher, waiter, &key, tag),
             None => wait,
         };
         drop(latch);
+
         // If the request was woken for this key, another transaction has taken it first. Do not wake the next waiter.
         if let Some(turn) = turn.filter(|turn| turn.key() == Some(&key)) {
             turn.end_with_holder(holder);
@@ -412,22 +420,25 @@ impl TxnStore {
     pub async fn run_region_command<S: RegionCommand>(
         &self,
         context: &RequestContext,
-        mut steps: S,
+        mut region_command: S,
     ) -> Result<()> {
         loop {
             // This view is taken without latches and only selects keys. The command takes its own.
             let view = self.view(context).await?;
             let search = move || {
-                let mut steps = steps.clone();
-                (steps.next_command(&view), steps)
+                // The job may run a second time if it needs the disk, so it advances a copy.
+                let mut region_command = region_command.clone();
+                (region_command.next_command(&view), region_command)
             };
-            let command;
-            (command, steps) = self.read_pool.run_short(search).await?;
+            let (command, advanced) = self.read_pool.run_short(search).await?;
+            region_command = advanced;
+
             let Some(command) = command? else { return Ok(()) };
             if command.keys().is_empty() {
                 // The search reached its limit without finding a relevant key.
                 continue;
             }
+
             let permit = self.permits().acquire(STEP_BYTES).await;
             self.write(context, &command, permit).await?;
             account::reset_charges();
@@ -438,19 +449,19 @@ impl TxnStore {
     pub async fn next_step<S: RegionCommand>(
         &self,
         context: &RequestContext,
-        steps: S,
+        region_command: S,
     ) -> Result<(S, Option<S::Command>)> {
         let view = self.view(context).await?;
-        let mut steps = Some(steps);
-        let look = move || {
-            let mut steps = steps.take().expect("the job runs only once");
-            let command = steps.next_command(&view)?;
-            Ok((steps, command))
+        let mut region_command = Some(region_command);
+        let search = move || {
+            let mut region_command = region_command.take().expect("the job runs only once");
+            let command = region_command.next_command(&view)?;
+            Ok((region_command, command))
         };
-        self.run_on_read_pool(look).await
+        self.run_on_read_pool(search).await
     }
 
-    /// Steps 1 to 3 of a write: takes the latches and computes the command's effect.
+    /// Checks a write's timestamps, takes its latches and computes its effect (steps 1 to 3 in the module docs).
     async fn prepare_write<C: WriteCommand>(
         &self,
         context: &RequestContext,
@@ -460,19 +471,24 @@ impl TxnStore {
         loop {
             // Wait for the scheduler while holding nothing: a latch or permit would block other writes, and a view
             // would pin old versions.
-            let (reacquired, checked) =
+            let (reacquired, check_result) =
                 permit.release_while(self.wait_for_scheduler(command)).await;
-            checked?;
+            check_result?;
             permit = reacquired;
+
             // Latch before taking the view, so that the view includes every earlier write to these keys.
             let keys = command.keys();
             if command.locking_start_ts().is_some() {
-                keys.iter().try_for_each(|key| check_not_reserved(key.as_bytes()))?;
+                for key in &keys {
+                    check_not_reserved(key.as_bytes())?;
+                }
             }
             let latch = self.latches.acquire(keys.iter().map(Key::to_bytes)).await;
+
             // Raise `max_ts` before taking the view, so that what the command reads stays true.
             command.prepare(&self.concurrency);
             let view = self.view(context).await?;
+
             // Garbage collection waits for the admission to be dropped, so its lock scan cannot miss this write.
             let admission = match command.locking_start_ts() {
                 None => None,
@@ -482,6 +498,7 @@ impl TxnStore {
                     admission => admission,
                 },
             };
+
             // An earlier leader may have served reads above our `max_ts`, and we must not commit below them. Catching
             // up means waiting for the scheduler, so release everything and start over.
             let leader_term = LeaderTerm::from_view(&view);
@@ -490,6 +507,7 @@ impl TxnStore {
                 (permit, ()) = permit.release_while(self.sync_max_ts(leader_term)).await;
                 continue;
             }
+
             let term = view.term;
             let (effect, latch) = self.compute_effect(command, keys.len(), view, latch).await?;
             // Check disk space last: a retry of a completed command writes nothing, and must succeed again.
@@ -505,25 +523,24 @@ impl TxnStore {
     async fn compute_effect<C: WriteCommand>(
         &self,
         command: &C,
-        keys: usize,
+        key_count: usize,
         view: RegionView,
         latch: Latch,
     ) -> Result<(WriteEffect<C::Output>, Latch)> {
-        if keys <= INLINE_KEYS_MAX
+        if key_count <= INLINE_KEYS_MAX
             && let Some(effect) = try_read_cached(|| command.run(&view, &self.concurrency))
         {
             return Ok((effect?, latch));
         }
-        // The latch goes along: it must outlive the published locks, even if the caller is cancelled.
+
+        // The job owns the latch, which must outlive the published locks even if the caller is cancelled.
         let command = command.clone();
         let concurrency = self.concurrency.clone();
-        Box::pin(
-            self.read_pool.run_uncached(move || Ok((command.run(&view, &concurrency)?, latch))),
-        )
-        .await?
+        let job = move || Ok((command.run(&view, &concurrency)?, latch));
+        Box::pin(self.read_pool.run_uncached(job)).await?
     }
 
-    /// Step 1 of a write: the checks that may have to wait for the scheduler.
+    /// Runs the checks of a write that may have to wait for the scheduler: the safe point's lease and the timestamps.
     async fn wait_for_scheduler<C: WriteCommand>(&self, command: &C) -> Result<()> {
         if command.locking_start_ts().is_some() {
             self.safe_points.wait_for_lease().await;
@@ -532,6 +549,7 @@ impl TxnStore {
         self.check_issued(command.highest_ts()).await
     }
 
+    /// Rejects a timestamp that the scheduler cannot have issued.
     async fn check_issued(&self, ts: Ts) -> Result<()> {
         planted!(HorizonForgotten, return Ok(()));
         self.horizon.check(ts).await
@@ -544,37 +562,35 @@ impl TxnStore {
         self.max_ts_sync.mark_synced(leader_term);
     }
 
-    /// Step 4 of a write: writes the batch, then releases everything the command holds.
+    /// Writes a prepared batch, then releases everything that the command holds.
     async fn finish_write<A>(
         &self,
         context: &RequestContext,
-        decided: PreparedWrite<A>,
+        prepared: PreparedWrite<A>,
     ) -> Result<A> {
-        let PreparedWrite { effect, term, keys, latch, admission, permit } = decided;
-        let WriteEffect {
-            batch,
-            output: answer,
-            memory_locks: published,
-            released_locks: released,
-        } = effect;
-        let wake = WakeOnDrop { waits: Arc::clone(&self.waits), released };
+        let PreparedWrite { effect, term, keys, latch, admission, permit } = prepared;
+        let WriteEffect { batch, output, memory_locks, released_locks } = effect;
+
+        let wake = WakeOnDrop { waits: Arc::clone(&self.waits), released: released_locks };
         let latch = Some(latch);
-        planted!(LatchReleasedEarly if published.is_none(), let latch = latch.and(None));
+        planted!(LatchReleasedEarly if memory_locks.is_none(), let latch = latch.and(None));
         let guards = WriteGuards {
-            _published: published,
+            _memory_locks: memory_locks,
             _latch: latch,
             _admission: admission,
             _wake: wake,
             _write: (!batch.is_empty()).then(|| self.contention.begin_write(keys)),
         };
+
         if !batch.is_empty() {
             self.prewrite_fences.check(&batch)?;
             // The storage holds the permit until the write ends, even if this future is dropped. So it gets the guards.
             self.write_batch(context, batch, term, permit.with_guard(guards)).await?;
         }
-        Ok(answer)
+        Ok(output)
     }
 
+    /// Writes `batch`, provided that the region's leader is still in `term`.
     async fn write_batch(
         &self,
         context: &RequestContext,
@@ -585,6 +601,7 @@ impl TxnStore {
         if batch.is_empty() {
             return Ok(());
         }
+
         // Latches are local to this store. The term rejects the write if another leader may have changed the keys since
         // the view was taken.
         let context = RequestContext { term: Some(term), ..*context };
@@ -597,7 +614,7 @@ impl TxnStore {
         self.max_ts_sync.is_synced(leader_term)
     }
 
-    /// Steps 1 and 2 of a read: returns a view with every version that the read may need.
+    /// Orders a read against concurrent commits, and returns a view with every version that the read may need.
     async fn view_for_read<C: ReadCommand>(
         &self,
         context: &RequestContext,
@@ -608,25 +625,30 @@ impl TxnStore {
         if command.required_max_ts() != Ts::MAX {
             self.check_issued(command.required_max_ts()).await?;
         }
+
         // Nothing can still commit at or below a resolved timestamp, so such a read skips the checks below.
         if let Some(view) = self.stale_read_view(context, command).await? {
             return Ok(view);
         }
-        // A range deletion in flight may have a timestamp below this read.
+
+        // Wait for the range deletions in flight, because they may have timestamps below this read.
         if self.deletion_latches.has_ranges()
             && let Some(range) = command.scan_range()
         {
             drop(self.deletion_latches.acquire_range(range).await);
         }
+
         // Check memory before taking the view. A lock moves from memory to the engine, so the other order could miss it
         // in both.
         command.prepare(&self.concurrency)?;
+
         let ts = command.read_ts();
         loop {
             // Without a lease, our safe point may be out of date.
             if ts.is_some() {
                 self.safe_points.wait_for_lease().await;
             }
+
             let view = match command.replica_read_rules().map(|rules| rules.ts) {
                 // This may be a follower, so pass `ts` on: the leader must raise its own `max_ts`.
                 Some(ts) => {
@@ -635,9 +657,11 @@ impl TxnStore {
                 }
                 None => self.view(context).await?,
             };
+
             // Check after taking the view, or garbage collection could run between the two. Retry if the lease has
             // expired meanwhile.
-            if ts.map_or(Ok(true), |ts| self.safe_points.check_read(ts))? {
+            let Some(ts) = ts else { return Ok(view) };
+            if self.safe_points.check_read(ts)? {
                 return Ok(view);
             }
         }
@@ -649,24 +673,28 @@ impl TxnStore {
         context: &RequestContext,
         command: &mut C,
     ) -> Result<Option<RegionView>> {
-        let resolved = self.resolved_ts.as_ref().filter(|_| context.stale_read);
-        let Some((resolved, rules)) = resolved.zip(command.replica_read_rules()) else {
-            return Ok(None);
+        let resolved_ts = match &self.resolved_ts {
+            Some(resolved_ts) if context.stale_read => resolved_ts,
+            _ => return Ok(None),
         };
+        let Some(rules) = command.replica_read_rules() else { return Ok(None) };
         self.key_codec.version.check(context.api_version)?;
-        let resolved = resolved.clone();
+
+        let resolved_ts = resolved_ts.clone();
         let context = *context;
         let ts = rules.ts;
         let view =
-            Box::pin(self.read_pool.run_short(move || resolved.view_at(&context, ts))).await??;
+            Box::pin(self.read_pool.run_short(move || resolved_ts.view_at(&context, ts))).await??;
         if view.is_none() || !self.safe_points.check_read(rules.ts)? {
             return Ok(None);
         }
+
         // Ignore locks: they all commit above the read, and checking their status would need a leader.
         rules.isolation = Isolation::ReadCommitted;
         Ok(view)
     }
 
+    /// Takes a view of the region at its leader.
     pub async fn view(&self, context: &RequestContext) -> Result<RegionView> {
         self.key_codec.version.check(context.api_version)?;
         // Only the leader's latches and in-memory locks are meaningful, whatever the client allows.
@@ -678,7 +706,7 @@ impl TxnStore {
 /// Isolates limited clients (those restricted to a key scope) from the transactions of others. The service knows the
 /// caller of a request, and decides which checks apply (`kv/server/src/server/kv_service/isolation.rs`).
 impl TxnStore {
-    /// Names the cluster's limited clients, if any. Call it once, before the first request.
+    /// Sets the key scopes of the cluster's limited clients, if any. Call it once, before the first request.
     pub fn set_limited_clients(&self, scopes: KeyScopes) {
         self.waits.set_scopes(self.limited_clients.get_or_init(|| scopes).clone());
     }
@@ -699,6 +727,7 @@ impl TxnStore {
 /// A command whose effect is computed but not yet written.
 struct PreparedWrite<A> {
     effect: WriteEffect<A>,
+    /// The term of the view from which the effect was computed.
     term: Term,
     keys: Vec<Key>,
     latch: Latch,
@@ -709,7 +738,7 @@ struct PreparedWrite<A> {
 /// Held until a write completes. Fields drop in order: the published locks must be gone before the next latch holder
 /// publishes its own, and waiters are woken last.
 struct WriteGuards {
-    _published: Option<MemoryLockGuard>,
+    _memory_locks: Option<MemoryLockGuard>,
     _latch: Option<Latch>,
     _admission: Option<LockAdmission>,
     _wake: WakeOnDrop,
@@ -730,7 +759,7 @@ impl Drop for WakeOnDrop {
     }
 }
 
-/// Returns a read job that calls `slice` until it fails or has an answer.
+/// Returns a read job that calls `slice` until it fails or returns its output.
 fn read_job<T: Send + 'static>(
     mut slice: impl FnMut() -> Result<Option<T>> + Send + 'static,
 ) -> impl ReadJob<Output = Result<T>> {

@@ -1,4 +1,5 @@
-//! The executor's part in [range deletions](crate::txn::commands::delete_range).
+//! Executes [range deletions](crate::txn::commands::delete_range): takes the latches, resolves the locks in the range,
+//! and writes the deletion in steps of bounded size.
 
 use std::sync::{Arc, Weak};
 
@@ -66,7 +67,7 @@ impl PrewriteFences {
 enum StepOutcome {
     /// The next step, if there is one, starts at this key.
     Written(Option<Key>),
-    /// Nothing was written, because of prewritten locks. No further ones arrive while this fence exists.
+    /// Nothing was written, because the range has prewritten locks. This fence keeps out new ones until it is dropped.
     Locked(Arc<KeyRange>),
 }
 
@@ -76,39 +77,42 @@ impl TxnStore {
         TxnStore { deletion_log: Some(log), ..self }
     }
 
-    /// Ends the transactions that have prewritten `wanted` locks in a range that is about to be deleted.
+    /// Ends the transactions with prewritten locks in a range that is about to be deleted. A live transaction is
+    /// aborted only if `may_abort` selects its lock.
     ///
-    /// The keys outside the range are safe without this. But this way watches and backups get all writes of a
-    /// transaction that has committed, and one that has not gets an error instead of committing a deleted value.
+    /// The keys outside the range would be consistent without this. It ensures that watches and backups get all writes
+    /// of a committed transaction, and that an uncommitted one fails instead of committing a deleted value.
     pub async fn end_transactions_in(
         &self,
         context: &RequestContext,
         command: &DeleteRange,
-        wanted: impl LockFilter,
+        may_abort: impl LockFilter,
     ) -> Result<()> {
         let Some(mut resolver) = self.resolver() else { return Ok(()) };
         let search =
             LockSearch::in_range(KeyRange::new(command.start.clone(), command.end.clone()));
 
-        // The other locks are resolved as by a reader: only if their transactions have ended or expired.
-        let is_wanted = wanted.clone();
-        let others = move |lock: &Lock| lock.changes_data() && !is_wanted(lock);
-        resolver.search_and_resolve(context, search.clone(), others).await?;
+        // Locks that may not be aborted are resolved as by a reader: only if their transactions have ended or expired.
+        let protected = {
+            let may_abort = may_abort.clone();
+            move |lock: &Lock| lock.changes_data() && !may_abort(lock)
+        };
+        resolver.search_and_resolve(context, search.clone(), protected).await?;
 
-        let wanted = move |lock: &Lock| lock.changes_data() && wanted(lock);
-        resolver.with_forced_expiry().search_and_resolve(context, search, wanted).await
+        let abortable = move |lock: &Lock| lock.changes_data() && may_abort(lock);
+        resolver.with_forced_expiry().search_and_resolve(context, search, abortable).await
     }
 
-    /// Refuses bounds that are longer than keys, because the scheduler stores them.
+    /// Rejects bounds that exceed the key size limit, because the scheduler stores them.
     pub fn check_deletion_bounds(&self, start: &[u8], end: &[u8]) -> Result<()> {
-        // The bound just after a key has a zero byte more.
+        // Allow one extra zero byte, which forms the bound just after a key.
         for bound in [start, end] {
             self.key_codec.check_size(bound.strip_suffix(&[0]).unwrap_or(bound))?;
         }
         Ok(())
     }
 
-    /// Like [`TxnStore::delete_range_ending`], for a caller who may end any transaction.
+    /// Removes a range of the region, and aborts all live transactions that have prewritten keys in it.
     pub async fn delete_range(
         &self,
         context: &RequestContext,
@@ -118,34 +122,34 @@ impl TxnStore {
         self.delete_range_ending(context, command, |_: &Lock| true, permit).await
     }
 
-    /// Removes a range of the region, and aborts the live transactions in it that `may_resolve` selects. Fails as busy if a
-    /// prewritten lock stays. After an error, the first keys may be gone.
+    /// Removes a range of the region, and aborts the live transactions in it that `may_abort` selects. Fails with a
+    /// busy error if a prewritten lock cannot be resolved. After an error, the first keys may already be deleted.
     pub async fn delete_range_ending(
         &self,
         context: &RequestContext,
         command: &DeleteRange,
-        may_end: impl LockFilter,
+        may_abort: impl LockFilter,
         mut permit: Permit,
     ) -> Result<()> {
         self.check_deletion_bounds(&command.start, &command.end)?;
 
-        let mut rest = command.clone();
+        let mut remaining = command.clone();
         let mut bytes_max = STEP_BYTES_MAX;
         let mut fence = None;
         loop {
             let next_permit = permit.acquire_next();
-            match self.delete_step(context, &rest, bytes_max, permit).await {
+            match self.delete_step(context, &remaining, bytes_max, permit).await {
                 Ok(StepOutcome::Written(None)) => return Ok(()),
                 Ok(StepOutcome::Written(Some(next))) => {
-                    rest.start = next.user_key()?;
+                    remaining.start = next.user_key()?;
                     fence = None;
                 }
-                // No lock is newer than the fence, so this one could not be resolved.
+                // The fence has kept new locks out, so this lock has survived an attempt to resolve it.
                 Ok(StepOutcome::Locked(_)) if fence.is_some() => return Err(primary_unreachable()),
                 Ok(StepOutcome::Locked(new_fence)) => {
                     fence = Some(new_fence);
-                    let may_end = may_end.clone();
-                    self.end_transactions_in(context, &rest, may_end).await?;
+                    let may_abort = may_abort.clone();
+                    self.end_transactions_in(context, &remaining, may_abort).await?;
                 }
                 Err(Error::Other(error))
                     if matches!(*error, crate::Error::Refused(Refusal::EntryTooLarge { .. }))
@@ -176,17 +180,19 @@ impl TxnStore {
         let Some(range) = command.range(&self.view(context).await?)? else {
             return Ok(StepOutcome::Written(None));
         };
+
         // The step rewrites locks and records, so it needs a view after which no command has changed them.
         let latches = self.latches.acquire_range(range.clone()).await;
         let view = self.view(context).await?;
-        // The term is from before the timestamp. So no other leader can serve a later scan before this write.
+        // Take the term before the deletion's timestamp, so that no other leader can serve a later scan before this
+        // write.
         let term = view.term;
 
-        let collectable = self.safe_points.gc_safe_point();
+        let gc_safe_point = self.safe_points.gc_safe_point();
         let first = Key::from_user_key(&command.start);
         let latched_range = range.clone();
         let plan = move || {
-            DeletionPlanner { view: &*view.view, gc_safe_point: collectable, bytes_max }
+            DeletionPlanner { view: &*view.view, gc_safe_point, bytes_max }
                 .plan_step(&first, range.clone())
         };
         let DeletionStep { mut batch, range, deletes_keys, rewrites_locks, next } =
@@ -211,18 +217,25 @@ impl TxnStore {
     /// Gives the deletion of these data keys a timestamp. Their scans and resolved timestamps wait until the
     /// guards are dropped.
     pub async fn begin_deletion(&self, range: &KeyRange) -> Result<(Ts, impl Send + Sync + use<>)> {
-        let scans = self.deletion_latches.acquire_range(range.clone()).await;
-        // The end of all data is no data key.
-        let [start, end] =
-            [&range.start, &range.end].map(|key| region_key(key).unwrap_or_default());
-        let hold = self.resolved_ts.as_ref().map(|it| it.hold(KeyBounds::new(start, end)));
+        let scan_latch = self.deletion_latches.acquire_range(range.clone()).await;
+
+        // The bound at the end of all data is not a data key. It becomes the empty, unbounded boundary.
+        let start = region_key(&range.start).unwrap_or_default();
+        let end = region_key(&range.end).unwrap_or_default();
+        let hold = self
+            .resolved_ts
+            .as_ref()
+            .map(|resolved_ts| resolved_ts.hold(KeyBounds::new(start, end)));
         planted!(ResolvedPastDeletion, let hold = hold.and(None));
+
         let mut ts = Ts::ZERO;
-        if let Some(log) = self.deletion_log.as_ref().filter(|_| !range.is_empty()) {
+        if let Some(log) = &self.deletion_log
+            && !range.is_empty()
+        {
             ts = log.record(KeyBounds::new(start, end)).await?;
             // A later one-phase commit must lie above the deletion, not at the timestamp of a deleted version.
             self.concurrency.raise_max_ts(self.fetch_ts().await);
         }
-        Ok((ts, (scans, hold)))
+        Ok((ts, (scan_latch, hold)))
     }
 }

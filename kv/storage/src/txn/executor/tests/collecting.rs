@@ -326,7 +326,8 @@ fn the_region_of_an_etcd_tenant_is_done_without_a_visit() {
     let mut world = World::new();
     let tenant = skerry_proto::etcd::TenantId(1);
     // The store does not have it, so a visit would fail.
-    let [start_key, end_key] = [tenant.start_key(), tenant.end_key()].map(|it| it.to_vec().into());
+    let [start_key, end_key] =
+        [tenant.start_key(), tenant.end_key()].map(|key| key.to_vec().into());
     let region = Region { id: 100, start_key, end_key, ..Region::default() };
     let round = Round::of(Arc::new(region), &world, AllButOne(0));
     let order =

@@ -18,7 +18,7 @@ fn resolve_for_collection(world: &mut World) {
     free_up_to(world, 50, here).unwrap();
 }
 
-/// The first lock of a region decided for all with its start timestamp.
+/// The first lock in a region must not decide the outcome of all locks with its start timestamp.
 #[test]
 fn collection_decides_each_lock_by_its_own_primary_key() {
     for (committed, abandoned) in [("a", "b"), ("b", "a")] {
@@ -33,7 +33,7 @@ fn collection_decides_each_lock_by_its_own_primary_key() {
     }
 }
 
-/// Such a lock refused its commit at every try, and stopped collection in the whole cluster.
+/// A lock that rejected every attempt to commit it would stop garbage collection in the whole cluster.
 #[test]
 fn a_lock_that_has_promised_more_than_its_primary_key_commits_as_promised() {
     let mut world = World::new();
@@ -161,7 +161,9 @@ proptest! {
     #[test]
     fn no_commands_leave_a_lock_that_cannot_be_resolved(steps in vec(any_step(), 1..30), collects: bool) {
         let mut world = World::new();
-        steps.iter().for_each(|step| step.run(&mut world));
+        for step in &steps {
+            step.run(&mut world);
+        }
         if collects { resolve_for_collection(&mut world) } else { resolve_for_a_client(&mut world) }
         prop_assert_eq!(locks(&*world.engine), []);
         for user in KEYS {

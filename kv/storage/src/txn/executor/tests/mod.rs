@@ -332,7 +332,7 @@ fn beyond_a_quota_a_new_value_is_refused_but_not_the_retry_of_a_written_one() {
             store.write(&context(), &put(user, 10, CommitMode::TwoPhase), permit).await
         }));
         assert_eq!(
-            written.err().map(|it| it.to_string().contains("quota")),
+            written.err().map(|error| error.to_string().contains("quota")),
             is_refused.then_some(true)
         );
     }

@@ -150,7 +150,7 @@ fn an_export_waits_for_a_range_deletion_in_flight() {
     poll(&mut exporting).expect("it has gone on").unwrap();
 }
 
-/// Or a backup would take a later one-phase commit for deleted.
+/// Otherwise a backup would treat a later one-phase commit as deleted.
 #[test]
 fn a_range_deletion_raises_max_ts_above_its_own_timestamp() {
     struct Log;
