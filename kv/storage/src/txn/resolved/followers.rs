@@ -1,7 +1,10 @@
-//! What the leading stores, this one included, have said of the replicas here; and which of their claims are rejected.
+//! The follower's side of resolved timestamps: tracks the read states of the local replicas.
 //!
-//! A replica is *settled* if it has the leader's term and epoch, has applied its index, and follows its store. It is
-//! then not looked at until the claim or its role changes.
+//! Each leading store, including this one, sends a *claim* for each region that it leads: its term, epoch and read
+//! state. A claim is rejected unless the local replica has the same term and epoch.
+//!
+//! A replica is *settled* if it agrees with a claim, has applied the claim's index, and follows the timestamp of the
+//! leading store. Rounds skip it until the claim or its role changes.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,21 +16,27 @@ use skerry_raftstore::shared::replica_table::ReplicaTable;
 
 use crate::planted::planted;
 
+/// The claims on this store's replicas, and the read states that the replicas have reached.
 #[derive(Default)]
 pub(super) struct Followers {
-    /// By store id.
+    /// The session of each leading store, by store id.
     sessions: BTreeMap<u64, Session>,
     progress: BTreeMap<RegionId, ReadProgress>,
+    /// The replicas that are not settled in any session.
     unsettled: BTreeSet<RegionId>,
 }
 
-/// The sum of one store's requests.
+/// The state accumulated from one leading store's incremental requests.
 #[derive(Default)]
 struct Session {
+    /// Changes when the leading store restarts.
     id: u64,
+    /// The sequence number of the last accepted request.
     sequence: u64,
+    /// The resolved timestamp of all regions that follow the leading store.
     ts: u64,
     claims: BTreeMap<RegionId, LeaderInfo>,
+    /// The regions whose local replica is missing or disagrees with the claim.
     rejected: BTreeSet<RegionId>,
     settled: BTreeSet<RegionId>,
 }
@@ -44,6 +53,7 @@ struct ReadProgress {
 }
 
 impl ReadProgress {
+    /// Records a read state for `version` of the region, and adopts the newest state that `applied_index` has reached.
     fn update(&mut self, version: u64, state: ReadState, applied_index: u64) {
         planted!(ResolvedAcrossMerge, self.version = version);
         match version.cmp(&self.version) {
@@ -51,6 +61,7 @@ impl ReadProgress {
             Ordering::Equal => {}
             Ordering::Greater => *self = ReadProgress { version, ..ReadProgress::default() },
         }
+
         for state in self.pending.take().into_iter().chain([state]) {
             if state.applied_index > applied_index {
                 self.pending.get_or_insert(state);
@@ -62,6 +73,7 @@ impl ReadProgress {
 }
 
 impl Followers {
+    /// Applies a leading store's changes to its session, and reports which of its claims are rejected.
     pub(super) fn check_leader(
         &mut self,
         table: &ReplicaTable,
@@ -69,52 +81,67 @@ impl Followers {
     ) -> CheckLeaderResponse {
         let update = request.update.clone().unwrap_or_default();
         let session = self.sessions.entry(update.store_id).or_default();
+
         let mut changed: BTreeSet<_> = update.removed.iter().copied().map(RegionId::new).collect();
         changed.extend(request.regions.iter().map(|claim| RegionId::new(claim.region_id)));
         if update.since == 0 {
+            // A complete request replaces all earlier claims.
             changed.extend(session.claims.keys());
         } else if session.id != update.session
             || !(update.since..=update.sequence).contains(&session.sequence)
         {
+            // The changes build on a state that we do not have. An empty response makes the leader send everything.
             return CheckLeaderResponse::default();
         }
-        // A settled replica has not yet noted how far its old claim has brought it.
-        for region_id in
-            changed.intersection(&session.settled).copied().into_iter().collect::<Vec<_>>()
-        {
+
+        // Rounds skip settled replicas, so record their progress under the old claims before replacing those.
+        let changed_settled: Vec<_> = changed.intersection(&session.settled).copied().collect();
+        for region_id in changed_settled {
             self.refresh(table, region_id);
         }
+
         let session = self.sessions.entry(update.store_id).or_default();
         for region_id in &changed {
             session.claims.remove(region_id);
             session.rejected.remove(region_id);
             session.settled.remove(region_id);
         }
-        session.claims.extend(request.regions.iter().map(|it| (RegionId::new(it.region_id), *it)));
-        (session.id, session.sequence, session.ts) = (update.session, update.sequence, update.ts);
+        session
+            .claims
+            .extend(request.regions.iter().map(|claim| (RegionId::new(claim.region_id), *claim)));
+        session.id = update.session;
+        session.sequence = update.sequence;
+        session.ts = update.ts;
+
         for region_id in changed.into_iter().chain(table.take_changed_roles()) {
             self.refresh(table, region_id);
         }
+
         let Session { claims, rejected, .. } = &self.sessions[&update.store_id];
         let mut response = CheckLeaderResponse { sequence: update.sequence, ..Default::default() };
-        match request.update {
-            Some(_) => response.rejected.extend(rejected.iter().map(|id| id.get())),
-            None => response
-                .regions
-                .extend(claims.keys().filter(|id| !rejected.contains(id)).map(|id| id.get())),
+        if request.update.is_some() {
+            response.rejected.extend(rejected.iter().map(|id| id.get()));
+        } else {
+            // A store without incremental requests expects the confirmed regions instead.
+            let confirmed = claims.keys().filter(|id| !rejected.contains(id));
+            response.regions.extend(confirmed.map(|id| id.get()));
         }
         response
     }
 
-    /// Compares a replica with the claims on it. Returns its version and its read state.
+    /// Compares a replica with all claims on it, and updates its progress. Returns its region version and read state,
+    /// or `None` if it is missing or belongs to an etcd tenant.
     pub(super) fn refresh(
         &mut self,
         table: &ReplicaTable,
         id: RegionId,
     ) -> Option<(u64, ReadState)> {
-        let replica = table.get(id).filter(|(it, _)| TenantId::from_region(&it.region).is_none());
-        let (index, role) = replica.as_ref().map_or((0, None), |(it, role)| (it.index, *role));
+        let replica =
+            table.get(id).filter(|(applied, _)| TenantId::from_region(&applied.region).is_none());
+        let (applied_index, role) =
+            replica.as_ref().map_or((0, None), |(applied, role)| (applied.index, *role));
         let progress = self.progress.entry(id).or_default();
+
         let mut is_settled = false;
         for session in self.sessions.values_mut() {
             let Some(claim) = session.claims.get(&id) else { continue };
@@ -122,47 +149,53 @@ impl Followers {
             let state = claim.read_state.unwrap_or_default();
             planted!(ResolvedUnapplied, let state = ReadState { applied_index: 0, ..state });
             let safe_ts = if claim.follows_store { session.ts } else { state.safe_ts };
-            progress.update(epoch.version, ReadState { safe_ts, ..state }, index);
-            // The epoch too: keys that were split off may have another leader while the term stays.
+            progress.update(epoch.version, ReadState { safe_ts, ..state }, applied_index);
+
+            // Compare the epoch too: keys that were split off may have another leader although the term is unchanged.
             let agrees = role.is_some_and(|role| (role.term, role.epoch) == (claim.term, epoch));
             planted!(NewTermOverlooked, let agrees = role.is_some_and(|role| role.epoch == epoch));
-            let follows = agrees && claim.follows_store && index >= state.applied_index;
+            let follows = agrees && claim.follows_store && applied_index >= state.applied_index;
             set_membership(&mut session.rejected, id, !agrees);
             set_membership(&mut session.settled, id, follows);
             is_settled |= follows;
         }
         set_membership(&mut self.unsettled, id, replica.is_some() && !is_settled);
+
         let Some((applied, _)) = replica else {
             self.progress.remove(&id);
             return None;
         };
         let version = applied.region.epoch().version;
         planted!(ResolvedAcrossMerge, progress.version = version);
-        Some((
-            version,
-            if progress.version == version { progress.reached } else { ReadState::default() },
-        ))
+        let state =
+            if progress.version == version { progress.reached } else { ReadState::default() };
+        Some((version, state))
     }
 
     /// Returns the lowest resolved timestamp of all replicas.
     pub(super) fn min_resolved_ts(&mut self, table: &ReplicaTable) -> Option<Ts> {
         let unsettled = &self.unsettled | &table.take_changed_roles();
-        let lowest =
-            unsettled.into_iter().filter_map(|id| Some(self.refresh(table, id)?.1.safe_ts)).min();
+        let unsettled_min = unsettled
+            .into_iter()
+            .filter_map(|id| self.refresh(table, id))
+            .map(|(_, state)| state.safe_ts)
+            .min();
+
+        // Settled replicas have the timestamp of their session.
         let followed = self.sessions.values().filter(|session| !session.settled.is_empty());
-        followed.map(|session| session.ts).chain(lowest).min().map(Ts::from)
+        followed.map(|session| session.ts).chain(unsettled_min).min().map(Ts::from)
     }
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.progress.is_empty() && self.sessions.values().all(|it| it.claims.is_empty())
+        self.progress.is_empty() && self.sessions.values().all(|session| session.claims.is_empty())
     }
 }
 
 fn set_membership(set: &mut BTreeSet<RegionId>, id: RegionId, is_member: bool) {
     if is_member {
-        set.insert(id)
+        set.insert(id);
     } else {
-        set.remove(&id)
-    };
+        set.remove(&id);
+    }
 }

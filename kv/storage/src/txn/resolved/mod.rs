@@ -2,19 +2,20 @@
 //!
 //! 1. A store begins a [`Round`] once a second, and whenever a watch waits for one. For each region that it leads it
 //!    has a *read state*: a replica that has applied this index has all commits at or below this timestamp.
-//! 2. It asks the other stores to confirm its leadership ([`ResolvedTs::check_leader`]). A majority validates the read state.
+//! 2. It asks the other stores to confirm its leadership ([`ResolvedTs::check_leader`]). A majority validates the read
+//!    state.
 //! 3. The next round's request carries the read state to the followers. Each adopts it once it has applied the index.
 //!    Watches get it at once ([`ResolvedTs::region_states`]).
 //! 4. Any replica serves a stale read at once if its timestamp is resolved ([`ResolvedTs::view_at`]), ignoring all
 //!    locks. A newer read goes through the leader as usual.
 //!
-//! A region without locks *follows* its store: one timestamp holds for all of them. Requests name only the regions that
+//! A region without locks *follows* its store: all such regions share one timestamp. Requests name only regions that
 //! have changed, and responses only those that are rejected. So an idle region costs nothing, and is not woken.
 //!
 //! | file | purpose |
 //! | --- | --- |
 //! | `leaders` | the regions that this store leads, and the proof of a round |
-//! | `followers` | what other stores have said of the replicas here |
+//! | `followers` | the read states that leaders have sent for the local replicas |
 //! | `waiters` | the watches that wait for a round |
 //!
 //! **Invariant.** A read state counts only for the version of the region that it was computed for. After a merge the
@@ -28,7 +29,7 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::{Arc, Weak};
-use std::task::Poll;
+use std::task::{Poll, ready};
 
 use bytes::Bytes;
 use futures_channel::oneshot;
@@ -73,7 +74,9 @@ pub struct ResolvedTs {
 struct State {
     leaders: Leaders,
     waiters: Waiters,
+    /// The holds in order of creation, which is also the order of their timestamps.
     holds: Vec<Weak<ResolvedTsHold>>,
+    /// The number of ranges that were destroyed without raft. Reported to watches.
     destructions: u64,
 }
 
@@ -83,10 +86,10 @@ pub struct ResolvedTsHold {
     ts: Ts,
 }
 
-/// The result of [`ResolvedTs::oldest_lock`].
+/// The oldest lock that holds back a resolved timestamp on this store.
 pub struct OldestLock {
     pub region_id: RegionId,
-    /// As clients send it.
+    /// The locked user key.
     pub key: Bytes,
     pub start_ts: Ts,
 }
@@ -95,7 +98,7 @@ pub struct OldestLock {
 pub struct Round {
     /// The request to send to each other store.
     pub requests: BTreeMap<StoreId, CheckLeaderRequest>,
-    /// The entries that were applied since the round before, if known.
+    /// The number of entries applied since the previous round, if known.
     pub applied_entries: Option<usize>,
     sequence: u64,
 }
@@ -106,8 +109,13 @@ impl ResolvedTs {
         replicas: Arc<dyn StoredReplicas>,
         concurrency: Arc<ConcurrencyManager>,
     ) -> Arc<ResolvedTs> {
-        let (state, followers) = Default::default();
-        Arc::new(ResolvedTs { store_id, replicas, concurrency, state, followers })
+        Arc::new(ResolvedTs {
+            store_id,
+            replicas,
+            concurrency,
+            state: Mutex::default(),
+            followers: Mutex::default(),
+        })
     }
 
     /// Returns the timestamp of the latest round.
@@ -119,7 +127,8 @@ impl ResolvedTs {
         &self.replicas
     }
 
-    /// Step 1. `round_ts` is a timestamp that the scheduler gave before this call. Reads the engine for new leaders.
+    /// Begins a round at `now`, a timestamp that the scheduler issued before this call. Reads the engine for leaders
+    /// whose locks are not tracked yet.
     pub fn begin_round(&self, now: Ts) -> Result<Round> {
         let table = self.replicas.table();
         let unscanned = self.state.lock().leaders.take_unscanned(table.take_changed_leaders(), now);
@@ -127,26 +136,35 @@ impl ResolvedTs {
             table
                 .track_locks(region_id, stored_resolved_ts_limit, || self.scan_locks(region_id))?;
         }
+
+        // As for any read, raise `max_ts` before looking at locks: one that is published later commits above `now`.
         self.concurrency.raise_max_ts(now);
+
         // Locks and holds leave memory only once their entries are in the table, so the table is read last.
-        let in_memory = self.concurrency.locks_in(&KeyRange::default());
-        let in_memory =
-            in_memory.iter().filter_map(|(key, it)| Some((key.to_bytes(), resolved_ts_limit(it)?)));
+        let memory_locks = self.concurrency.locks_in(&KeyRange::default());
+        let memory_locks = memory_locks
+            .iter()
+            .filter_map(|(key, lock)| Some((key.to_bytes(), resolved_ts_limit(lock)?)));
+
         let State { leaders, waiters, holds, .. } = &mut *self.state.lock();
         holds.retain(|hold| hold.strong_count() > 0);
         let holds: Vec<_> = holds.iter().filter_map(Weak::upgrade).collect();
         let applied_entries = waiters.set_entries(table.take_entries());
-        let sequence = leaders.begin_round(now, table.take_changed_leaders(), in_memory, &holds);
-        let others = leaders.stores().into_iter().filter(|store| *store != self.store_id);
-        let questions = others.map(|store| (store, leaders.build_request(self.store_id, store)));
-        Ok(Round { requests: questions.collect(), applied_entries, sequence })
+        let sequence = leaders.begin_round(now, table.take_changed_leaders(), memory_locks, &holds);
+
+        let other_stores = leaders.stores().into_iter().filter(|store| *store != self.store_id);
+        let requests =
+            other_stores.map(|store| (store, leaders.build_request(self.store_id, store)));
+        Ok(Round { requests: requests.collect(), applied_entries, sequence })
     }
 
-    /// Returns `None` if there are too many.
+    /// Reads a region's locks from the engine, and returns them with the applied index of that view. Returns `None` if
+    /// the replica is gone, or has too many locks to track.
     fn scan_locks(&self, region_id: RegionId) -> Result<Option<(u64, Locks)>> {
         let Some(replica) = self.replicas.replica(region_id)? else { return Ok(None) };
         let RegionView { view, region, .. } = &replica.view;
         let (start, end) = data_range(&region.start_key, &region.end_key);
+
         let mut cursor = view.cursor(ColumnFamily::Lock, &KeyRange { start, end })?;
         let mut is_valid = cursor.seek_to_first()?;
         let mut locks = Vec::new();
@@ -156,17 +174,16 @@ impl ResolvedTs {
             if bytes > lock_table::BYTES_MAX {
                 return Ok(None);
             }
-            locks.extend(
-                stored_resolved_ts_limit(cursor.value())
-                    .map(|ts| (Bytes::copy_from_slice(cursor.key()), ts)),
-            );
+            if let Some(limit) = stored_resolved_ts_limit(cursor.value()) {
+                locks.push((Bytes::copy_from_slice(cursor.key()), limit));
+            }
             is_valid = cursor.next()?;
         }
         Ok(Some((replica.applied_index, locks)))
     }
 
-    /// Returns the oldest lock that holds a region of this store's leaders below `ts`. Reads the engine only for
-    /// regions that may have one.
+    /// Returns the oldest lock that keeps the resolved timestamp of a region led by this store below `ts`. Reads the
+    /// engine only for regions that may have such a lock.
     pub fn oldest_lock(&self, ts: Ts) -> Result<Option<OldestLock>> {
         let regions = self.state.lock().leaders.locked_below(ts);
         let mut oldest: Option<OldestLock> = None;
@@ -174,11 +191,12 @@ impl ResolvedTs {
             let Some(replica) = self.replicas.replica(region_id)? else { continue };
             let RegionView { view, region, .. } = &replica.view;
             let (start, end) = data_range(&region.start_key, &region.end_key);
+
             let mut cursor = view.cursor(ColumnFamily::Lock, &KeyRange { start, end })?;
             let mut is_valid = cursor.seek_to_first()?;
             while is_valid {
                 let lock = Lock::decode(cursor.value())?;
-                let is_older = oldest.as_ref().is_none_or(|known| lock.start_ts < known.start_ts);
+                let is_older = oldest.as_ref().is_none_or(|oldest| lock.start_ts < oldest.start_ts);
                 if is_older && resolved_ts_limit(&lock).is_some_and(|limit| limit < ts) {
                     let key = Key::from_encoded(cursor.key()).user_key()?;
                     oldest = Some(OldestLock { region_id, key, start_ts: lock.start_ts });
@@ -189,12 +207,13 @@ impl ResolvedTs {
         Ok(oldest)
     }
 
-    /// Steps 2 and 3 at a follower.
+    /// Handles a leading store's request: confirms or rejects its leaderships, and records their read states.
     pub fn check_leader(&self, request: &CheckLeaderRequest) -> CheckLeaderResponse {
         self.followers.lock().check_leader(self.replicas.table(), request)
     }
 
-    /// Records a response. One to an earlier round confirms nothing, but shortens the next request.
+    /// Records another store's response. A response to an earlier round confirms nothing, but shortens the next
+    /// request.
     pub fn on_response(&self, request: &CheckLeaderRequest, response: CheckLeaderResponse) {
         self.state.lock().leaders.on_response(request, response);
     }
@@ -208,23 +227,27 @@ impl ResolvedTs {
     pub fn finish_round(&self, round: Round) {
         let State { leaders, waiters, .. } = &mut *self.state.lock();
         let Some(advanced) = leaders.finish_round(self.store_id, round.sequence) else { return };
-        // The leaders' own replicas learn of it as followers do.
+
+        // The leaders' own replicas receive the new read states in the same way as followers, but at once.
         let request = leaders.build_request(self.store_id, self.store_id);
         leaders.on_response(&request, self.check_leader(&request));
         waiters.wake(leaders.confirmed_ts, &advanced);
     }
 
-    /// Resolves when a watch waits, and a round may end its wait. Wakes only its last caller.
+    /// Waits until a watch is waiting and a new round could end its wait. Only the most recent caller is woken.
     pub async fn wait_for_demand(&self) {
-        poll_fn(|context| match self.state.lock().waiters.poll_demand(context) {
-            Poll::Ready(true) => Poll::Ready(()),
-            Poll::Ready(false) => self.replicas.table().poll_changed_leaders(context),
-            Poll::Pending => Poll::Pending,
+        poll_fn(|context| {
+            let mut state = self.state.lock();
+            let is_urgent = ready!(state.waiters.poll_demand(context));
+            if is_urgent {
+                return Poll::Ready(());
+            }
+            self.replicas.table().poll_changed_leaders(context)
         })
         .await
     }
 
-    /// Resolves when a watch waits. Must be polled by the task of [`ResolvedTs::wait_for_demand`].
+    /// Waits until any watch is waiting. Must be polled by the same task as [`ResolvedTs::wait_for_demand`].
     pub async fn wait_for_watcher(&self) {
         poll_fn(|context| self.state.lock().waiters.poll_demand(context)).await;
     }
@@ -234,8 +257,10 @@ impl ResolvedTs {
         self.state.lock().leaders.has_pending()
     }
 
-    /// Returns the read states in `range` that have changed since the request's sequence. If there are none, also
-    /// returns a future that resolves when it is time to ask again.
+    /// Returns the read states in `range` that have changed since the request's sequence number.
+    ///
+    /// If `may_wait` is set and the response is of no use yet, because nothing has changed or the requested timestamp
+    /// is not resolved, also returns a future that completes when the call should be repeated.
     pub fn region_states(
         &self,
         space: Space,
@@ -245,17 +270,22 @@ impl ResolvedTs {
     ) -> (RegionsResponse, Option<oneshot::Receiver<()>>) {
         self.replicas.mark_watched();
         let State { leaders, waiters, destructions, .. } = &mut *self.state.lock();
-        let it = RegionsResponse {
+        let response = RegionsResponse {
             destructions: *destructions,
             ..leaders.regions(space, range, request)
         };
-        let is_urgent = it.ts < request.wanted_ts;
-        let is_idle = request.wanted_ts == 0 && it.regions.is_empty() && it.removed.is_empty();
-        let waits = may_wait && (is_urgent || is_idle);
-        (it, waits.then(|| waiters.add(space, range, leaders.confirmed_ts, is_urgent)))
+
+        let is_urgent = response.ts < request.wanted_ts;
+        let is_idle =
+            request.wanted_ts == 0 && response.regions.is_empty() && response.removed.is_empty();
+        if may_wait && (is_urgent || is_idle) {
+            let wakeup = waiters.add(space, range, leaders.confirmed_ts, is_urgent);
+            return (response, Some(wakeup));
+        }
+        (response, None)
     }
 
-    /// Holds `range` below every timestamp that is issued from now on.
+    /// Keeps the resolved timestamps of `range` below every timestamp issued from now on, until the hold is dropped.
     pub fn hold(&self, range: KeyBounds<'_>) -> Arc<ResolvedTsHold> {
         let mut state = self.state.lock();
         let hold = Arc::new(ResolvedTsHold { range: range.into(), ts: state.leaders.round_ts });
@@ -270,13 +300,14 @@ impl ResolvedTs {
         self.replicas.table().invalidate_locks();
     }
 
-    /// Step 4: returns a view with all commits at or below `ts`. Returns `None` if the read must take the normal path,
+    /// Returns a local view with all commits at or below `ts`. Returns `None` if the read must take the normal path,
     /// which also reports any error in the request's context.
     pub fn view_at(&self, context: &RequestContext, ts: Ts) -> Result<Option<RegionView>> {
         let state = self.read_state(context.region_id, context.epoch.version);
         if ts.get() > state.safe_ts || context.store_id != self.store_id {
             return Ok(None);
         }
+
         let replica = self.replicas.replica(context.region_id)?.filter(|replica| {
             // The replica that had reached the index may have been replaced by one with an older snapshot.
             replica.applied_index >= state.applied_index
@@ -297,31 +328,41 @@ impl ResolvedTs {
     /// Returns the lowest resolved timestamp of the local replicas in a range of user keys, or 0 if there are none. An
     /// empty `end` is unbounded.
     pub fn for_range(&self, start: &[u8], end: &[u8]) -> Ts {
+        // The minimum over all keys is available without visiting every region.
         if start.is_empty()
             && end.is_empty()
             && let Some(lowest) = self.followers.lock().min_resolved_ts(self.replicas.table())
         {
             return lowest;
         }
+
         let start = encode_bound(start);
         let end = encode_bound(end);
         let bounds = KeyBounds::new(&start, &end);
         let regions = self.replicas.stored_regions();
-        let inside = regions.iter().filter(|region| region.bounds().overlaps(&bounds));
-        inside.map(|region| self.for_region(region)).min().unwrap_or(Ts::ZERO)
+        let overlapping = regions.iter().filter(|region| region.bounds().overlaps(&bounds));
+        overlapping.map(|region| self.for_region(region)).min().unwrap_or(Ts::ZERO)
     }
 
+    /// Returns the read state of a local replica, or a zero state if it has none for this `version` of the region.
     fn read_state(&self, region_id: RegionId, version: u64) -> ReadState {
-        let found = self.followers.lock().refresh(self.replicas.table(), region_id);
-        found.filter(|(of, _)| *of == version).unwrap_or_default().1
+        match self.followers.lock().refresh(self.replicas.table(), region_id) {
+            Some((replica_version, state)) if replica_version == version => state,
+            _ => ReadState::default(),
+        }
     }
 }
 
 /// Returns the highest timestamp at which the lock's owner cannot commit a change, or `None` if it changes nothing.
 pub(crate) fn resolved_ts_limit(lock: &Lock) -> Option<Ts> {
-    lock.changes_data().then(|| lock.start_ts.next().max(lock.min_commit_ts).previous())
+    if !lock.changes_data() {
+        return None;
+    }
+    let earliest_commit_ts = lock.start_ts.next().max(lock.min_commit_ts);
+    Some(earliest_commit_ts.previous())
 }
 
+/// Returns the [`resolved_ts_limit`] of an encoded lock. A lock that cannot be decoded holds the timestamp at 0.
 fn stored_resolved_ts_limit(lock: &[u8]) -> Option<Ts> {
     planted!(ResolvedPastLocks, return None);
     Lock::decode(lock).map_or(Some(Ts::ZERO), |lock| resolved_ts_limit(&lock))

@@ -193,7 +193,7 @@ fn idle() -> Cluster {
             .unwrap()
             .requests
             .values()
-            .all(|it| it.regions.is_empty())
+            .all(|request| request.regions.is_empty())
     );
     assert_eq!(cluster.round(30, &[2, 3]), [30, 20, 20]);
     cluster

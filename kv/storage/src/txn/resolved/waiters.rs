@@ -1,5 +1,7 @@
-//! The requests of watches that wait for a round. One ends when its own keys were written, so that the watch of a quiet
-//! key in a busy region costs little. Correctness does not depend on this file.
+//! Watch requests that wait for a round of resolved timestamps.
+//!
+//! A request is woken when its own keys were written, so watching an idle key in a busy region costs little. This is
+//! only an optimization: correctness does not depend on when a request is woken.
 
 use std::task::{Context, Poll, Waker};
 
@@ -12,14 +14,17 @@ use skerry_raftstore::engine::keys::region_key;
 use skerry_raftstore::engine::{KeyRange, Operation};
 use skerry_raftstore::shared::replica_table::{Operations, space_of};
 
-/// A wait also ends once the timestamp has risen so far, which the round of each second achieves.
+/// A wait also ends once the resolved timestamp has advanced by this much. The periodic round, once a second, ensures
+/// that.
 const CHECKPOINT_INTERVAL_MS: u64 = 800;
 
+/// The waiting watch requests of a store.
 #[derive(Default)]
 pub(super) struct Waiters {
-    all: Vec<Waiter>,
+    waiting: Vec<Waiter>,
+    /// Whether a request needs a new round even if no region has changed.
     has_urgent: bool,
-    /// The entries of the latest round; `None` if they are unknown.
+    /// The entries applied between the previous round and the latest one; `None` if they are unknown.
     entries: Option<Vec<Operations>>,
     /// The task that runs the rounds.
     waker: Option<Waker>,
@@ -35,6 +40,8 @@ struct Waiter {
 }
 
 impl Waiters {
+    /// Registers a request that has seen `range` resolved up to `ts`. The returned channel closes when the wait ends.
+    /// An urgent request waits only for the next round.
     pub(super) fn add(
         &mut self,
         space: Space,
@@ -42,52 +49,69 @@ impl Waiters {
         ts: Ts,
         is_urgent: bool,
     ) -> oneshot::Receiver<()> {
-        // There may be no rounds to remove those that have timed out.
-        if self.all.len() == self.all.capacity() {
-            self.all.retain(|waiter| !waiter.sender.is_canceled());
+        // Rounds remove the requests that have timed out, but rounds may have stopped. So clean up before growing.
+        if self.waiting.len() == self.waiting.capacity() {
+            self.waiting.retain(|waiter| !waiter.sender.is_canceled());
         }
+
         let (sender, receiver) = oneshot::channel();
         let until_ms = if is_urgent { 0 } else { ts.physical_ms() + CHECKPOINT_INTERVAL_MS };
-        self.all.push(Waiter { space, range: range.into(), until_ms, sender });
+        self.waiting.push(Waiter { space, range: range.into(), until_ms, sender });
         self.has_urgent |= is_urgent;
-        self.waker.take().into_iter().for_each(Waker::wake);
+
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
         receiver
     }
 
-    /// Is ready if a request waits, with whether one needs a round in any case.
+    /// Polls for a waiting request. The result says whether any request is urgent.
     pub(super) fn poll_demand(&mut self, context: &Context<'_>) -> Poll<bool> {
         self.waker = Some(context.waker().clone());
-        if self.all.is_empty() { Poll::Pending } else { Poll::Ready(self.has_urgent) }
+        if self.waiting.is_empty() { Poll::Pending } else { Poll::Ready(self.has_urgent) }
     }
 
-    /// Returns their number.
+    /// Records the entries applied since the previous round, and returns their number if they are known.
     pub(super) fn set_entries(&mut self, entries: Option<Vec<Operations>>) -> Option<usize> {
         self.entries = entries;
         self.entries.as_ref().map(Vec::len)
     }
 
+    /// Wakes the requests that a finished round at `ts` affects. `advanced` has the ranges that may have advanced
+    /// without being written.
     pub(super) fn wake(&mut self, ts: Ts, advanced: &[(Bytes, Bytes)]) {
         self.has_urgent = false;
-        let Some(entries) = self.entries.take() else { return self.all.clear() };
-        let mut ranges: Vec<_> =
+        let Some(entries) = self.entries.take() else {
+            // Any key may have been written.
+            self.waiting.clear();
+            return;
+        };
+
+        let mut changed_ranges: Vec<_> =
             advanced.iter().map(|(start, end)| KeyBounds::new(start, end)).collect();
-        let mut keys = Vec::new();
+        let mut written_keys = Vec::new();
         for operation in entries.iter().flat_map(|entry| entry.iter()) {
             match operation {
                 Operation::Put(_, key, _) | Operation::Delete(_, key) => {
-                    keys.extend(space_of(operation).zip(region_key(key)))
+                    written_keys.extend(space_of(operation).zip(region_key(key)))
                 }
-                Operation::DeleteRange(..) => ranges = vec![KeyBounds::ALL],
+                Operation::DeleteRange(..) => changed_ranges = vec![KeyBounds::ALL],
             }
         }
-        keys.sort_unstable();
-        self.all.retain(|Waiter { space, range, until_ms, sender }| {
+        written_keys.sort_unstable();
+
+        self.waiting.retain(|Waiter { space, range, until_ms, sender }| {
+            if ts.physical_ms() >= *until_ms || sender.is_canceled() {
+                return false;
+            }
+
+            // The keys are sorted, so only the first one at or after the range's start needs to be checked.
             let range = KeyBounds::new(&range.start, &range.end);
-            let next = keys.get(keys.partition_point(|key| *key < (*space, range.start)));
-            ts.physical_ms() < *until_ms
-                && !sender.is_canceled()
-                && !next.is_some_and(|(of, key)| of == space && range.contains(key))
-                && !ranges.iter().any(|other| other.overlaps(&range))
+            let first = written_keys.partition_point(|key| *key < (*space, range.start));
+            let was_written = written_keys
+                .get(first)
+                .is_some_and(|(key_space, key)| key_space == space && range.contains(key));
+            !was_written && !changed_ranges.iter().any(|changed| changed.overlaps(&range))
         });
     }
 }
