@@ -7,7 +7,7 @@
 //! | | a reader at `ts` | a writer |
 //! | --- | --- | --- |
 //! | 1 | raises `max_ts` to `ts` | takes its latches and its view, runs its checks |
-//! | 2 | fails if an in-memory lock blocks it | atomically reads `max_ts` and publishes its locks ([`MemoryLockGuard`]) |
+//! | 2 | fails if an in-memory lock blocks it | atomically reads `max_ts` and publishes its locks in memory |
 //! | 3 | takes its view | writes, then removes its locks from memory |
 //!
 //! **Invariant.** If the writer reaches step 2 first, the reader sees the lock. If the reader does, `max_ts` is already
@@ -67,18 +67,22 @@ impl ConcurrencyManager {
 
     /// Fails if an in-memory lock blocks a read of `key`. Call after [`ConcurrencyManager::raise_max_ts`].
     pub fn check_key(&self, key: &Key, rules: &ReadRules) -> Result<()> {
-        // Safe because `lock_count` and `max_ts` are sequentially consistent: a writer that is not counted yet will see our
-        // timestamp.
+        // Safe because `lock_count` and `max_ts` are sequentially consistent: a writer that is not counted yet will see
+        // our timestamp.
         if self.lock_count.load(Ordering::SeqCst) == 0 {
             return Ok(());
         }
+
         let lock = self.locks.read().get(key).cloned();
         lock.map_or(Ok(()), |lock| check_lock(key, &lock, rules))
     }
 
-    /// As [`ConcurrencyManager::check_key`] for all keys in a range of data keys.
+    /// Fails if an in-memory lock blocks a read of a range of data keys. Call after raising `max_ts`.
     pub fn check_range(&self, range: &KeyRange, rules: &ReadRules) -> Result<()> {
-        self.locks_in(range).iter().try_for_each(|(key, lock)| check_lock(key, lock, rules))
+        for (key, lock) in &self.locks_in(range) {
+            check_lock(key, lock, rules)?;
+        }
+        Ok(())
     }
 
     /// Returns the in-memory locks in a range of data keys, in key order.
@@ -86,18 +90,19 @@ impl ConcurrencyManager {
         if self.lock_count.load(Ordering::SeqCst) == 0 || range.is_empty() {
             return Vec::new();
         }
+
         let start = Key::from_encoded(&range.start);
         let end = Key::from_encoded(&range.end);
         let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&end) };
+
         let locks = self.locks.read();
-        let inside = locks.range::<Key, _>((Bound::Included(&start), end));
-        inside.map(|(key, lock)| (key.clone(), lock.clone())).collect()
+        let in_range = locks.range::<Key, _>((Bound::Included(&start), end));
+        in_range.map(|(key, lock)| (key.clone(), lock.clone())).collect()
     }
 
     /// Whether a lock in memory in a range of data keys may commit at or below `ts`.
     pub fn may_commit_below(&self, range: &KeyRange, ts: Ts) -> bool {
-        let is_below = |lock: &Lock| lock.start_ts <= ts && lock.min_commit_ts <= ts;
-        self.locks_in(range).iter().any(|(_, lock)| is_below(lock))
+        self.locks_in(range).iter().any(|(_, lock)| lock.start_ts <= ts && lock.min_commit_ts <= ts)
     }
 
     /// Makes `locks` visible to reads until the returned guard is dropped. They all get the same `min_commit_ts`, above
@@ -110,27 +115,31 @@ impl ConcurrencyManager {
         max_commit_ts: Ts,
     ) -> Option<MemoryLockGuard> {
         let mut table = self.locks.write();
-        // Counted before `max_ts` is read: see `check_key`.
+        // Count the locks before reading `max_ts`. A reader that still sees a count of 0 skips the table, but it has
+        // then already raised `max_ts`.
         self.lock_count.fetch_add(locks.len(), Ordering::SeqCst);
-        let above = self.max_ts().next();
-        planted!(CommitAtRead, let above = self.max_ts());
-        let floor = above.max(at_least);
+
+        let above_reads = self.max_ts().next();
+        planted!(CommitAtRead, let above_reads = self.max_ts());
+        let floor = above_reads.max(at_least);
         let min_commit_ts = locks.iter().map(|(_, lock)| lock.min_commit_ts).fold(floor, Ts::max);
         if max_commit_ts != Ts::ZERO && min_commit_ts > max_commit_ts {
             self.lock_count.fetch_sub(locks.len(), Ordering::SeqCst);
             return None;
         }
+
         let mut keys = Vec::with_capacity(locks.len());
         for (key, lock) in locks {
             let lock = Arc::new(Lock { min_commit_ts, ..lock.without_large_secondaries() });
-            let earlier = table.insert(key.clone(), lock);
-            assert!(earlier.is_none(), "{key:?} is published twice: its latch is not held");
+            let replaced = table.insert(key.clone(), lock);
+            assert!(replaced.is_none(), "{key:?} is published twice: its latch is not held");
             keys.push(key);
         }
         Some(MemoryLockGuard { concurrency: self.clone(), keys, min_commit_ts })
     }
 }
 
+/// Fails if the in-memory `lock` blocks a read under `rules`.
 fn check_lock(key: &Key, lock: &Lock, rules: &ReadRules) -> Result<()> {
     match rules.check_lock(key, lock)? {
         LockCheck::Ignore => Ok(()),
@@ -140,8 +149,8 @@ fn check_lock(key: &Key, lock: &Lock, rules: &ReadRules) -> Result<()> {
 }
 
 impl ReadGuard for ConcurrencyManager {
-    /// The reader's steps 1 and 2, on behalf of a follower read. Returns `false` if a lock blocks it. The read then
-    /// waits for that lock to reach the log instead of failing.
+    /// Raises `max_ts` and checks the region's in-memory locks on behalf of a follower read. Returns `false` if a lock
+    /// blocks the read, which then waits for that lock to reach the log instead of failing.
     fn prepare(&self, region: &metapb::Region, timestamp: u64) -> bool {
         let ts = Ts::from(timestamp);
         self.raise_max_ts(ts);

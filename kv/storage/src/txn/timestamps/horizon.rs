@@ -4,18 +4,18 @@
 //! the future, from a buggy client, would push all async and one-phase commits there. They would be acknowledged, yet
 //! invisible until the scheduler caught up. To prevent that:
 //!
-//! 1. The *horizon* is the last timestamp fetched from the scheduler, plus the time elapsed since, plus an
+//! 1. The *horizon* is the last timestamp fetched from the scheduler, plus the time elapsed since, plus
 //!    `DRIFT_TOLERANCE`. Timestamps up to it are accepted locally. After the first fetch, this works even while the
 //!    scheduler is down.
 //! 2. A timestamp beyond the horizon triggers a new fetch. The result is above everything issued so far, whatever the
 //!    clocks did. One fetch is in flight at a time, and callers that arrive meanwhile share the next.
 //! 3. A timestamp that is still beyond the horizon is rejected.
 //!
-//! A commit may be a little further ahead ([`TsHorizon::check_commit`]). One in the far future would block the writers of
-//! its key, and watches and standbys would have to keep it until then.
+//! A commit may be a little further ahead ([`TsHorizon::check_commit`]). One in the far future would block the writers
+//! of its key, and watches and standbys would have to keep it until then.
 //!
-//! A limited client gets no estimate and no allowance ([`TsHorizon::check_strictly`]), or it could keep hiding the latest
-//! commits of others.
+//! The timestamps of a limited client are checked without estimate or tolerance ([`TsHorizon::check_strictly`]).
+//! Otherwise it could keep hiding the latest commits of others.
 //!
 //! The same fetches serve [`super::max_ts_sync`]. The store also fetches periodically
 //! (`skerry_server::scheduler_client::timestamps`), so that clock drift does not accumulate.
@@ -25,7 +25,7 @@
 //! `a_shared_answer_is_above_all_that_was_given_before_it_was_asked_for`.
 //!
 //! What it does not do: it does not know the scheduler's exact time. Accepted timestamps, and so commits, can be ahead
-//! by the allowance, plus however much the local clock gained or the scheduler's was set back since the last fetch. A
+//! by the tolerance, plus however much the local clock gained or the scheduler's was set back since the last fetch. A
 //! read accepted by another replica is trusted. A lock based on a timestamp that another store chose is checked against
 //! this store's horizon.
 
@@ -73,22 +73,23 @@ pub struct TsHorizon {
 
 /// The result of the latest fetch.
 struct LastFetch {
+    /// The timestamp that the scheduler returned; 0 before the first fetch.
     newest: Ts,
-    at: Duration,
+    /// The monotonic time at which the timestamp arrived.
+    received_at: Duration,
     /// The fetch's sequence number, starting at 1.
     sequence: u64,
 }
 
 impl TsHorizon {
     pub fn new(source: Arc<dyn TimestampSource>) -> TsHorizon {
-        let fetched = LastFetch { newest: Ts::ZERO, at: source.monotonic(), sequence: 0 };
-        let cached_bound = AtomicU64::new(0);
-        let fetches_started = AtomicU64::new(0);
+        let last_fetch =
+            LastFetch { newest: Ts::ZERO, received_at: source.monotonic(), sequence: 0 };
         TsHorizon {
             source,
-            cached_bound,
-            last_fetch: Mutex::new(fetched),
-            fetches_started,
+            cached_bound: AtomicU64::new(0),
+            last_fetch: Mutex::new(last_fetch),
+            fetches_started: AtomicU64::new(0),
             queue: Latches::new(),
         }
     }
@@ -98,19 +99,23 @@ impl TsHorizon {
         self.check_with_tolerance(ts, 0).await
     }
 
-    /// Likewise, for the timestamp of a commit.
+    /// Rejects a commit timestamp that is further ahead than any store could have chosen. May wait for the scheduler.
     pub async fn check_commit(&self, ts: Ts) -> Result<()> {
         self.check_with_tolerance(ts, COMMIT_DRIFT_TOLERANCE_MS).await
     }
 
-    async fn check_with_tolerance(&self, ts: Ts, beyond_ms: u64) -> Result<()> {
-        let needed = ts.get().saturating_sub(Ts::compose(beyond_ms, 0).get());
-        let is_reached = || needed <= self.compute(&self.last_fetch.lock()).get();
-        if needed <= self.cached_bound.load(Ordering::Relaxed) || is_reached() {
+    /// Rejects a timestamp that is more than `tolerance_ms` beyond the horizon.
+    async fn check_with_tolerance(&self, ts: Ts, tolerance_ms: u64) -> Result<()> {
+        let required_bound = ts.get().saturating_sub(Ts::compose(tolerance_ms, 0).get());
+        let is_within_horizon =
+            || required_bound <= self.refresh_bound(&self.last_fetch.lock()).get();
+        if required_bound <= self.cached_bound.load(Ordering::Relaxed) || is_within_horizon() {
             return Ok(());
         }
+
+        // The estimate may be behind, so only a fresh timestamp justifies a rejection.
         let newest = self.fetch_ts().await;
-        if is_reached() { Ok(()) } else { Err(Error::TsNotIssued { ts, newest }) }
+        if is_within_horizon() { Ok(()) } else { Err(Error::TsNotIssued { ts, newest }) }
     }
 
     /// Rejects a timestamp above all that the scheduler has issued. Any above the last fetched one needs a fetch.
@@ -124,33 +129,40 @@ impl TsHorizon {
 
     /// Returns a scheduler timestamp above all those issued before this call.
     pub async fn fetch_ts(&self) -> Ts {
-        let begun = self.fetches_started.load(Ordering::SeqCst);
-        let _turn = wait_in_stage(Stage::Other, self.queue.acquire([Bytes::new()])).await;
+        let started_before_call = self.fetches_started.load(Ordering::SeqCst);
+        let _fetch_guard = wait_in_stage(Stage::Other, self.queue.acquire([Bytes::new()])).await;
+
         {
-            let fetched = self.last_fetch.lock();
+            let last_fetch = self.last_fetch.lock();
             // A fetch that started after this call is as good as our own.
-            if fetched.sequence > begun {
-                return fetched.newest;
+            if last_fetch.sequence > started_before_call {
+                return last_fetch.newest;
             }
         }
+
         let sequence = self.fetches_started.fetch_add(1, Ordering::SeqCst) + 1;
         let newest = self.source.fetch_ts().await;
-        let mut fetched = self.last_fetch.lock();
-        *fetched = LastFetch { newest, at: self.source.monotonic(), sequence };
-        self.compute(&fetched);
+
+        let mut last_fetch = self.last_fetch.lock();
+        *last_fetch = LastFetch { newest, received_at: self.source.monotonic(), sequence };
+        self.refresh_bound(&last_fetch);
         newest
     }
 
     /// Returns the horizon, or `None` before the first fetch.
     pub fn upper_bound(&self) -> Option<Ts> {
-        let fetched = self.last_fetch.lock();
-        (fetched.newest > Ts::ZERO).then(|| self.compute(&fetched))
+        let last_fetch = self.last_fetch.lock();
+        (last_fetch.newest > Ts::ZERO).then(|| self.refresh_bound(&last_fetch))
     }
 
-    fn compute(&self, fetched: &MutexGuard<'_, LastFetch>) -> Ts {
-        let since = self.source.monotonic().saturating_sub(fetched.at) + DRIFT_TOLERANCE;
-        let since = u64::try_from(since.as_millis()).unwrap_or(u64::MAX).min(Ts::PHYSICAL_MS_MAX);
-        let horizon = Ts::from(fetched.newest.get().saturating_add(Ts::compose(since, 0).get()));
+    /// Computes the current horizon and caches it. Takes the guard because the cache is written only under that lock.
+    fn refresh_bound(&self, last_fetch: &MutexGuard<'_, LastFetch>) -> Ts {
+        let margin =
+            self.source.monotonic().saturating_sub(last_fetch.received_at) + DRIFT_TOLERANCE;
+        let margin_ms =
+            u64::try_from(margin.as_millis()).unwrap_or(u64::MAX).min(Ts::PHYSICAL_MS_MAX);
+        let horizon =
+            Ts::from(last_fetch.newest.get().saturating_add(Ts::compose(margin_ms, 0).get()));
         self.cached_bound.store(horizon.get(), Ordering::Relaxed);
         horizon
     }

@@ -4,7 +4,7 @@
 //! ([`super::concurrency`]). But another store may have led the region, or some of its keys, before. So:
 //!
 //! 1. The command takes a view. A leader provides one only when no earlier leader can still serve reads.
-//! 2. If this term and region version are not marked fresh, the store raises `max_ts` to a new timestamp from the
+//! 2. If this term and region version are not marked synced, the store raises `max_ts` to a new timestamp from the
 //!    scheduler, which is above those of all earlier reads.
 //! 3. The command starts over. If its next view has another term or version, the steps repeat.
 //!
@@ -23,10 +23,10 @@ use crate::storage::RegionView;
 /// The table is cleared at this size, which costs each region one new timestamp. A store leads fewer regions.
 const REGIONS_MAX: usize = 65_536;
 
-/// The regions for which `max_ts` is fresh. One per store.
+/// The regions for which `max_ts` covers the reads of all earlier leaders. One per store.
 #[derive(Default)]
 pub(crate) struct MaxTsSync {
-    /// By region id. Never held across an await.
+    /// The term in which each region was last synced, by region id. Never held across an await.
     synced: Mutex<BTreeMap<u64, LeaderTerm>>,
 }
 
@@ -54,11 +54,11 @@ impl MaxTsSync {
 
     /// Records that `max_ts` was raised to a timestamp requested after `leader_term` began.
     pub(crate) fn mark_synced(&self, leader_term: LeaderTerm) {
-        let mut fresh = self.synced.lock();
-        if fresh.len() >= REGIONS_MAX {
-            fresh.clear();
+        let mut synced = self.synced.lock();
+        if synced.len() >= REGIONS_MAX {
+            synced.clear();
         }
-        fresh.insert(leader_term.region_id, leader_term);
+        synced.insert(leader_term.region_id, leader_term);
     }
 }
 
@@ -82,26 +82,26 @@ mod tests {
 
     #[test]
     fn what_was_learnt_counts_for_one_term_of_one_range() {
-        let freshness = MaxTsSync::default();
-        freshness.mark_synced(leader_term(1, 6, 3));
-        assert!(freshness.is_synced(leader_term(1, 6, 3)));
+        let max_ts_sync = MaxTsSync::default();
+        max_ts_sync.mark_synced(leader_term(1, 6, 3));
+        assert!(max_ts_sync.is_synced(leader_term(1, 6, 3)));
         for (other, why) in [
             (leader_term(1, 8, 3), "another store has led it meanwhile, and answered reads"),
             (leader_term(1, 6, 4), "it has keys that another store may have led"),
             (leader_term(2, 6, 3), "it is another region"),
         ] {
-            assert!(!freshness.is_synced(other), "{why}");
+            assert!(!max_ts_sync.is_synced(other), "{why}");
         }
     }
 
     #[test]
     fn regions_that_come_and_go_are_not_remembered_for_ever() {
-        let freshness = MaxTsSync::default();
+        let max_ts_sync = MaxTsSync::default();
         let one = leader_term(0, 6, 1);
         for region_id in 0..100_000 {
-            freshness.mark_synced(LeaderTerm { region_id, ..one });
+            max_ts_sync.mark_synced(LeaderTerm { region_id, ..one });
         }
-        assert!(freshness.is_synced(LeaderTerm { region_id: 99_999, ..one }));
-        assert!(freshness.synced.lock().len() < 100_000);
+        assert!(max_ts_sync.is_synced(LeaderTerm { region_id: 99_999, ..one }));
+        assert!(max_ts_sync.synced.lock().len() < 100_000);
     }
 }

@@ -6,7 +6,7 @@
 //!
 //! * A read takes its view first and checks afterwards ([`SafePoints::check_read`]), which proves that the view was
 //!   complete.
-//! * A command that locks gets an [`LockAdmission`] ([`SafePoints::admit_lock`]) and holds it until its write ends,
+//! * A command that locks gets a [`LockAdmission`] ([`SafePoints::admit_lock`]) and holds it until its write ends,
 //!   successfully or not. A safe point is *enforced* once all admissions under lower ones are dropped. From then on, a
 //!   scan finds every lock that will ever exist at or below it.
 //!
@@ -29,7 +29,7 @@ use crate::txn::error::{Error, Result};
 /// The `lease_end` of a lease that never expires.
 const NEVER: u64 = u64::MAX;
 
-/// Go clients poll the safe point every ten seconds.
+/// How long it takes until all clients know a new safe point. Go clients poll it every ten seconds.
 const CLIENT_PROPAGATION_DELAY: Duration = Duration::from_secs(12);
 
 /// The safe point and its lease. One per store.
@@ -37,7 +37,7 @@ pub struct SafePoints {
     clock: Arc<dyn Clock>,
     /// The highest safe point received.
     announced: AtomicU64,
-    /// In milliseconds of the monotonic clock.
+    /// When the lease expires, in milliseconds of the monotonic clock.
     lease_end: AtomicU64,
     /// Never held across an await.
     state: Mutex<State>,
@@ -61,42 +61,49 @@ struct State {
 
 /// A command's permission to lock, held until its write has ended.
 #[derive(Clone, Debug)]
-pub struct LockAdmission(
-    #[allow(dead_code, reason = "held for others to see that it is held")] Arc<()>,
-);
+pub struct LockAdmission(#[allow(dead_code, reason = "only its reference count is used")] Arc<()>);
 
 impl SafePoints {
     /// Starts without a lease, so requests wait for the first [`SafePoints::update`].
     pub fn new(clock: Arc<dyn Clock>) -> Arc<SafePoints> {
-        let (announced, lease_end, state) = Default::default();
-        Arc::new(SafePoints { clock, announced, lease_end, state })
+        Arc::new(SafePoints {
+            clock,
+            announced: AtomicU64::new(0),
+            lease_end: AtomicU64::new(0),
+            state: Mutex::default(),
+        })
     }
 
     /// For a store without garbage collection: admits every request, forever.
     pub fn disabled() -> Arc<SafePoints> {
-        let points = SafePoints::new(Arc::new(ManualClock::default()));
-        points.lease_end.store(NEVER, Ordering::SeqCst);
-        points
+        let safe_points = SafePoints::new(Arc::new(ManualClock::default()));
+        safe_points.lease_end.store(NEVER, Ordering::SeqCst);
+        safe_points
     }
 
-    /// Raises the safe point to at least `safe_point` and renews the lease. `lease` counts from `requested_at`, when the
-    /// request to the scheduler was sent; `None` never expires.
-    pub fn update(&self, safe_point: Ts, asked_at: Duration, lease: Option<Duration>) {
+    /// Raises the safe point to at least `safe_point` and renews the lease. `lease` counts from `requested_at`, when
+    /// the request to the scheduler was sent; `None` never expires.
+    pub fn update(&self, safe_point: Ts, requested_at: Duration, lease: Option<Duration>) {
         let mut state = self.state.lock();
         if safe_point > self.announced() {
-            let former = std::mem::take(&mut state.current_admissions);
-            state.earlier_admissions.push(Arc::downgrade(&former));
+            // The new safe point is not enforced until all writes admitted so far have ended.
+            let admissions = std::mem::take(&mut state.current_admissions);
+            state.earlier_admissions.push(Arc::downgrade(&admissions));
+
             let now = self.clock.monotonic();
-            // The newest of those that clients know answers for the older ones.
+            // Of the safe points that all clients know by now, only the newest needs to be kept.
             while state.recent.get(1).is_some_and(|&(_, known_at)| known_at <= now) {
                 state.recent.pop_front();
             }
             state.recent.push_back((safe_point, now + CLIENT_PROPAGATION_DELAY));
-            // Stored before the lease is extended: see `check_read`.
+
+            // Store it before extending the lease, so that a reader that sees the new lease also sees this safe point.
             self.announced.store(safe_point.get(), Ordering::SeqCst);
         }
-        let end = lease.map_or(NEVER, |lease| milliseconds(asked_at.saturating_add(lease)));
-        self.lease_end.fetch_max(end, Ordering::SeqCst);
+
+        let lease_end =
+            lease.map_or(NEVER, |lease| milliseconds(requested_at.saturating_add(lease)));
+        self.lease_end.fetch_max(lease_end, Ordering::SeqCst);
         for waiter in state.lease_waiters.drain(..) {
             // The waiter may have given up.
             let _ = waiter.send(());
@@ -111,15 +118,16 @@ impl SafePoints {
     /// Returns how long it may take until all clients know that the safe point has passed `ts`. Zero if it has not.
     pub fn propagation_time_left(&self, ts: Ts) -> Duration {
         let state = self.state.lock();
-        let first = state.recent.iter().find(|&&(safe_point, _)| safe_point > ts);
-        first
-            .map_or(Duration::ZERO, |(_, known_at)| known_at.saturating_sub(self.clock.monotonic()))
+        match state.recent.iter().find(|&&(safe_point, _)| safe_point > ts) {
+            Some((_, known_at)) => known_at.saturating_sub(self.clock.monotonic()),
+            None => Duration::ZERO,
+        }
     }
 
     /// Returns the safe point below which no admitted write is still in flight.
     pub fn enforced(&self) -> Ts {
         let mut state = self.state.lock();
-        state.earlier_admissions.retain(|admitted| admitted.strong_count() > 0);
+        state.earlier_admissions.retain(|admissions| admissions.strong_count() > 0);
         if state.earlier_admissions.is_empty() {
             state.enforced = self.announced();
         }
@@ -143,6 +151,7 @@ impl SafePoints {
         while !self.has_lease() {
             let renewed = {
                 let mut state = self.state.lock();
+                // `update` holds the mutex too, so after this second check no renewal can be missed.
                 if self.has_lease() {
                     return;
                 }
@@ -151,6 +160,7 @@ impl SafePoints {
                 state.lease_waiters.push(waiter);
                 renewed
             };
+
             // The loop rechecks the lease whatever the result.
             let _ = renewed.await;
         }
@@ -167,6 +177,7 @@ impl SafePoints {
 
     /// Admits a command that may lock for transaction `start_ts`. Returns `None` if the lease has expired.
     pub fn admit_lock(&self, start_ts: Ts) -> Result<Option<LockAdmission>> {
+        // The mutex keeps the safe point from rising between the check and the admission.
         let state = self.state.lock();
         let has_lease = self.has_lease();
         let safe_point = self.announced();
@@ -174,14 +185,15 @@ impl SafePoints {
         Ok(has_lease.then(|| LockAdmission(state.current_admissions.clone())))
     }
 
-    fn check(&self, is_young: bool, ts: Ts) -> Result<()> {
+    /// Returns the error for a request at `ts` that is not recent enough for the safe point.
+    fn check(&self, is_recent_enough: bool, ts: Ts) -> Result<()> {
         let safe_point = self.announced();
-        if is_young { Ok(()) } else { Err(Error::TooOld { ts, safe_point }) }
+        if is_recent_enough { Ok(()) } else { Err(Error::TooOld { ts, safe_point }) }
     }
 
     fn has_lease(&self) -> bool {
-        let end = self.lease_end.load(Ordering::SeqCst);
-        end == NEVER || milliseconds(self.clock.monotonic()) < end
+        let lease_end = self.lease_end.load(Ordering::SeqCst);
+        lease_end == NEVER || milliseconds(self.clock.monotonic()) < lease_end
     }
 }
 
@@ -219,7 +231,8 @@ mod tests {
     fn later_safe_points_do_not_prolong_the_wait_for_clients() {
         let clock = ManualClock::default();
         let points = SafePoints::new(Arc::new(clock.clone()));
-        let waits = || [9, 10, 29, 30].map(|it| points.propagation_time_left(ts(it)).as_secs());
+        let waits =
+            || [9, 10, 29, 30].map(|read_ts| points.propagation_time_left(ts(read_ts)).as_secs());
         let mut seen = Vec::new();
         for safe_point in [10, 20, 30, 30, 40, 50] {
             points.update(ts(safe_point), clock.monotonic(), LEASE);
