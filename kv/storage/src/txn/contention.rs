@@ -1,15 +1,15 @@
-//! Keeps optimistic transactions on a hot key from wasting the store's time.
+//! Reduces the work that optimistic transactions waste when they contend for a hot key.
 //!
-//! 1. A read or prewrite that meets the lock of a small, young transaction waits a moment for it
-//!    ([`ContentionManager::retry_while_locked`]). Its client would otherwise ask for the lock's status, which is a replicated write,
-//!    push the holder into a second commit, and sleep.
+//! 1. A read or prewrite that is blocked by a small, recent transaction waits briefly for its lock to be released
+//!    ([`ContentionManager::retry_while_locked`]). Otherwise the client would check the lock's status, which is a
+//!    replicated write and forces the holder to retry its commit, and would then back off.
 //! 2. Write conflicts on a key are reported one at a time, about as fast as transactions can commit there
-//!    ([`ContentionManager::throttle_conflict`]). Only one of the clients that retry together can win, and the rollback of each
-//!    other one holds the key's latch for a replicated write.
+//!    ([`ContentionManager::throttle_conflict`]). Only one of the clients that retry together can win, and the rollback
+//!    of each other one holds the key's latch for a replicated write.
 //!
 //! Both waits are multiples of the time that recent writes have taken, and hold no permit or latch.
 //!
-//! **Invariant.** Only the time of a response changes: each is one that the request could have got without waiting.
+//! **Invariant.** Waiting only delays a response: the request could have received the same response without waiting.
 //! Checked by `a_read_waits_for_a_small_young_transaction_and_sees_its_commit` and
 //! `conflicts_on_a_key_take_turns_unless_their_transaction_blocks_another`.
 //!
@@ -33,22 +33,26 @@ use crate::storage::stages::{Stage, wait_in_stage};
 use crate::txn::commands::get::{GetResult, PairsResult};
 use crate::txn::commands::prewrite::PrewriteResult;
 
-/// Bounds for the time of a write, as far as the waits follow it.
+/// Bounds on the estimated duration of a write, from which all waits are derived.
 const WRITE_TIME_MIN: Duration = Duration::from_millis(1);
 const WRITE_TIME_MAX: Duration = Duration::from_millis(10);
-/// How many writes long a request waits for locks.
+/// The newest write has a weight of one in this many in the moving average of write times.
+const WRITE_TIME_SMOOTHING: u32 = 8;
+/// How long a request waits for locks, as a multiple of the write time.
 const LOCK_WAIT_WRITES: u32 = 8;
-/// The distance between two conflicts on a key, in writes: a prewrite, a commit, a rollback, and the client's part.
+/// The interval between two conflicts reported for a key, as a multiple of the write time. It allows for a prewrite, a
+/// commit, a rollback, and the client's own work.
 const CONFLICT_INTERVAL_WRITES: u32 = 4;
 /// A conflict is reported after this long at the latest.
 const CONFLICT_DELAY_MAX: Duration = Duration::from_secs(1);
-/// A transaction with more keys, or that began this much earlier than the request's, is not about to commit.
+/// Requests do not wait for a transaction with more keys than this, because it is unlikely to commit soon.
 const HOLDER_KEYS_MAX: u64 = 64;
+/// Requests do not wait for a transaction that began more than this long before their own timestamp.
 const HOLDER_AGE_MS_MAX: u64 = 1_000;
-/// The most keys whose conflicts take turns.
+/// The maximum number of keys whose conflicts are throttled at a time.
 const HOT_KEYS_MAX: usize = 256;
 
-/// The waiting requests of one store.
+/// Delays the optimistic requests that contend for a key. One per store.
 pub struct ContentionManager {
     clock: Arc<dyn TimestampSource>,
     /// Never held across an await.
@@ -57,25 +61,27 @@ pub struct ContentionManager {
 
 #[derive(Default)]
 struct State {
-    /// A moving average.
+    /// The moving average of the durations of recent writes.
     write_time: Duration,
-    /// By event and ticket. A waiter is woken by dropping its sender.
+    /// The waiting requests, by event and unique ticket. A waiter is woken by dropping its sender.
     waiters: BTreeMap<(Event, u64), oneshot::Sender<()>>,
     last_ticket: u64,
     /// When the next conflict on each key may be reported.
     next_conflict_at: BTreeMap<Key, Duration>,
 }
 
+/// An event that ends a wait.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
+    /// A write to this key has ended.
     Written(Key),
-    /// A client has asked for the status of the transaction with this start timestamp.
+    /// A client has checked the status of the transaction with this start timestamp.
     StatusChecked(Ts),
 }
 
-/// An answer that may name locks.
+/// A command's output, which may report blocking locks although the command succeeded.
 pub trait MaybeLocked {
-    /// Returns the error for the first of them.
+    /// Returns the error for the first blocking lock, if there is one.
     fn first_lock(&self) -> Option<&Error> {
         None
     }
@@ -85,14 +91,16 @@ impl MaybeLocked for GetResult {}
 
 impl MaybeLocked for ExportResponse {}
 
-/// A read index.
+/// The output of ReadIndex.
 impl MaybeLocked for u64 {}
 
 impl MaybeLocked for PairsResult {
     fn first_lock(&self) -> Option<&Error> {
         // A long read is not worth repeating.
-        let is_short = self.entries.len() <= crate::storage::read_pool::FIRST_SLICE_PAIRS;
-        self.entries.iter().find_map(|(_, pair)| pair.as_ref().err()).filter(|_| is_short)
+        if self.entries.len() > crate::storage::read_pool::FIRST_SLICE_PAIRS {
+            return None;
+        }
+        self.entries.iter().find_map(|(_, pair)| pair.as_ref().err())
     }
 }
 
@@ -105,17 +113,19 @@ impl MaybeLocked for PrewriteResult {
     }
 }
 
-/// Returns the key of a lock in `result` that is likely to go soon.
+/// Returns the key of the first lock that blocked a request at `ts`, if that lock is likely to be released soon.
 fn short_lived_lock_key(result: &Result<impl MaybeLocked>, ts: Ts) -> Option<Key> {
-    let Error::Locked { key, lock, .. } =
-        result.as_ref().map_or_else(Some, MaybeLocked::first_lock)?
-    else {
-        return None;
+    let error = match result {
+        Ok(output) => output.first_lock()?,
+        Err(error) => error,
     };
+    let Error::Locked { key, lock, .. } = error else { return None };
+
     let is_young =
         ts == Ts::MAX || ts.physical_ms() <= lock.start_ts.physical_ms() + HOLDER_AGE_MS_MAX;
-    (is_young && lock.txn_size <= HOLDER_KEYS_MAX && lock.generation == 0)
-        .then(|| Key::from_user_key(key))
+    let is_pipelined = lock.generation != 0;
+    let is_small = lock.txn_size <= HOLDER_KEYS_MAX && !is_pipelined;
+    (is_young && is_small).then(|| Key::from_user_key(key))
 }
 
 impl ContentionManager {
@@ -123,7 +133,8 @@ impl ContentionManager {
         Arc::new(ContentionManager { clock, state: Mutex::default() })
     }
 
-    /// Step 1. Runs `attempt` for a request at `ts`, and again for a moment while it meets locks that go away.
+    /// Runs `attempt` for a request at `ts`, and retries it while short-lived locks block it. All retries share one
+    /// short timeout, after which the last result is returned.
     pub async fn retry_while_locked<
         T: MaybeLocked,
         A: Future<Output = Result<T>>,
@@ -134,7 +145,7 @@ impl ContentionManager {
         attempt: impl Fn() -> A,
         sleep: impl Fn(Duration) -> S,
     ) -> Result<T> {
-        let mut watched = None::<(Key, Waiter<'_>)>;
+        let mut subscription: Option<(Key, Waiter<'_>)> = None;
         let mut timeout = None;
         loop {
             let result = attempt().await;
@@ -142,40 +153,48 @@ impl ContentionManager {
             let timeout = timeout.get_or_insert_with(|| {
                 Box::pin(sleep(self.state.lock().time_for_writes(LOCK_WAIT_WRITES)))
             });
-            // Only a key that was watched before the attempt can be waited for. Another may be free by now.
+
+            // Wait only if we subscribed to this key before the attempt. Otherwise its lock may have been released
+            // unnoticed, so subscribe and retry at once.
             let written = pin!(async {
-                if let Some((_, mut waiter)) = watched.filter(|(watched, _)| *watched == key) {
+                if let Some((_, mut waiter)) =
+                    subscription.filter(|(subscribed_key, _)| *subscribed_key == key)
+                {
                     let _woken = (&mut waiter.woken).await;
                 }
             });
             if let Either::Left(_) = wait_in_stage(Stage::Lock, select(timeout, written)).await {
                 return result;
             }
-            watched = Some((key.clone(), self.subscribe(Event::Written(key.clone()))));
+
+            subscription = Some((key.clone(), self.subscribe(Event::Written(key.clone()))));
             account::reset_charges();
         }
     }
 
-    /// Step 2. Returns when transaction `start_ts` may learn of its conflict on `key`. Its primary key must be on this
-    /// store: it may have locks elsewhere, and the first client that they block ends the wait.
+    /// Waits until the write conflict of transaction `start_ts` on `key` may be reported.
+    ///
+    /// The transaction's primary key must be on this store. It may hold locks elsewhere, and the status check of the
+    /// first client that they block has to end the wait.
     pub async fn throttle_conflict<S: Future<Output = ()>>(
         &self,
         key: Key,
         start_ts: Ts,
         sleep: impl Fn(Duration) -> S,
     ) {
-        let wait = self.state.lock().next_conflict_delay(key, self.clock.monotonic());
-        if !wait.is_zero() {
+        let delay = self.state.lock().next_conflict_delay(key, self.clock.monotonic());
+        if !delay.is_zero() {
             let mut waiter = self.subscribe(Event::StatusChecked(start_ts));
-            select(pin!(sleep(wait)), &mut waiter.woken).await;
+            select(pin!(sleep(delay)), &mut waiter.woken).await;
         }
     }
 
-    /// Records that transaction `start_ts` blocks a client.
+    /// Stops throttling transaction `start_ts`, because a status check shows that it blocks another client.
     pub fn on_status_check(&self, start_ts: Ts) {
         self.state.lock().wake(Event::StatusChecked(start_ts));
     }
 
+    /// Starts timing a write to `keys`. Drop the guard when the write has ended.
     pub(super) fn begin_write(self: &Arc<Self>, keys: Vec<Key>) -> WriteGuard {
         WriteGuard { contention: self.clone(), keys, started_at: self.clock.monotonic() }
     }
@@ -191,29 +210,32 @@ impl ContentionManager {
 }
 
 impl State {
+    /// Estimates the duration of `count` consecutive writes.
     fn time_for_writes(&self, count: u32) -> Duration {
         self.write_time.max(WRITE_TIME_MIN) * count
     }
 
-    /// Returns the time until the key's next turn.
+    /// Reserves the next time slot for reporting a conflict on `key`, and returns the delay until then.
     fn next_conflict_delay(&mut self, key: Key, now: Duration) -> Duration {
-        self.next_conflict_at.retain(|_, turn| *turn > now);
-        let turn = self.next_conflict_at.remove(&key).unwrap_or(now).min(now + CONFLICT_DELAY_MAX);
+        self.next_conflict_at.retain(|_, report_at| *report_at > now);
+        let report_at =
+            self.next_conflict_at.remove(&key).unwrap_or(now).min(now + CONFLICT_DELAY_MAX);
         if self.next_conflict_at.len() < HOT_KEYS_MAX {
             self.next_conflict_at
-                .insert(key, turn + self.time_for_writes(CONFLICT_INTERVAL_WRITES));
+                .insert(key, report_at + self.time_for_writes(CONFLICT_INTERVAL_WRITES));
         }
-        turn - now
+        report_at - now
     }
 
     fn wake(&mut self, event: Event) {
-        let places = (event.clone(), 0)..=(event, u64::MAX);
-        while let Some((place, _)) = self.waiters.range(places.clone()).next() {
-            self.waiters.remove(&place.clone());
+        let waiter_ids = (event.clone(), 0)..=(event, u64::MAX);
+        while let Some((id, _)) = self.waiters.range(waiter_ids.clone()).next() {
+            self.waiters.remove(&id.clone());
         }
     }
 }
 
+/// A subscription to an [`Event`], which is cancelled on drop.
 struct Waiter<'a> {
     contention: &'a ContentionManager,
     id: (Event, u64),
@@ -235,9 +257,12 @@ pub(super) struct WriteGuard {
 
 impl Drop for WriteGuard {
     fn drop(&mut self) {
-        let took = self.contention.clock.monotonic().saturating_sub(self.started_at);
+        let elapsed = self.contention.clock.monotonic().saturating_sub(self.started_at);
         let mut state = self.contention.state.lock();
-        state.write_time = (state.write_time * 7 + took.min(WRITE_TIME_MAX)) / 8;
+        let weighted_sum =
+            state.write_time * (WRITE_TIME_SMOOTHING - 1) + elapsed.min(WRITE_TIME_MAX);
+        state.write_time = weighted_sum / WRITE_TIME_SMOOTHING;
+
         if !state.waiters.is_empty() {
             for key in self.keys.drain(..) {
                 state.wake(Event::Written(key));

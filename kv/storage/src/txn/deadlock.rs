@@ -34,18 +34,19 @@ use crate::planted::planted;
 /// An edge expires if it is not reported again within this time.
 pub const EDGE_TTL: Duration = Duration::from_secs(3);
 
-/// Further edges are ignored, and their waits end by timeout. But the keys of each limited client, and the other keys,
-/// can always have an equal share of this number.
+/// Edges beyond this number are ignored, and their waits end by timeout. However, each limited client's key scope is
+/// guaranteed an equal share of this number, as are the keys outside all scopes.
 const EDGES_MAX: usize = 20_000;
 
 /// The wait-for graph.
 #[derive(Debug, Default)]
 pub struct Detector {
-    /// By waiter and key. A transaction may wait for many keys.
+    /// The edges by waiting transaction and user key. A transaction may wait for many keys.
     edges: BTreeMap<(Ts, Bytes), ReportedEdge>,
     scopes: KeyScopes,
 }
 
+/// An edge as a store last reported it.
 #[derive(Debug)]
 struct ReportedEdge {
     edge: WaitEdge,
@@ -56,6 +57,7 @@ struct ReportedEdge {
 }
 
 impl Detector {
+    /// Creates an empty graph for a cluster whose limited clients have these `scopes`.
     pub fn new(scopes: KeyScopes) -> Detector {
         Detector { edges: BTreeMap::new(), scopes }
     }
@@ -69,12 +71,13 @@ impl Detector {
         let kind = request.tp();
         let entry = request.entry?;
         let waiter = Ts::from(entry.txn);
+
         match kind {
             DeadlockRequestType::CleanUpWaitFor => self.clean_up_wait(waiter, &entry.key),
             DeadlockRequestType::CleanUp => self.clean_up(waiter),
             DeadlockRequestType::Detect => {
-                let back = self.detect(WaitEdge::from_wire(&entry), now)?;
-                return Some(deadlock_response(entry, &back));
+                let return_path = self.detect(WaitEdge::from_wire(&entry), now)?;
+                return Some(deadlock_response(entry, &return_path));
             }
         }
         None
@@ -82,28 +85,37 @@ impl Detector {
 
     /// Adds an edge. If it would close a cycle, returns the path from its holder back to its waiter instead.
     pub fn detect(&mut self, edge: WaitEdge, now: Duration) -> Option<Vec<WaitEdge>> {
-        let place = (edge.waiter, edge.key.clone());
-        planted!(DetectorEdgeForgotten, let edge = self.live_edge(&place, now).map_or(edge, |known| known.edge.clone()));
-        let is_known =
-            self.live_edge(&place, now).is_some_and(|known| known.edge.holder == edge.holder);
+        let edge_id = (edge.waiter, edge.key.clone());
+        planted!(DetectorEdgeForgotten,
+            let edge = self.live_edge(&edge_id, now).map_or(edge, |reported| reported.edge.clone()));
+        let is_known = self
+            .live_edge(&edge_id, now)
+            .is_some_and(|reported| reported.edge.holder == edge.holder);
         let clients = self.scopes.clients_for_key(&edge.key);
+
         if !is_known {
             // A former holder of the key does not matter any more.
-            self.edges.remove(&place);
-            if let Some(back) = self.find_path(edge.holder, edge.waiter, &clients, now) {
-                return Some(back);
+            self.edges.remove(&edge_id);
+            if let Some(return_path) = self.find_path(edge.holder, edge.waiter, &clients, now) {
+                return Some(return_path);
             }
+
             if self.edges.len() >= EDGES_MAX {
                 self.remove_expired(now);
             }
-            let own = self.edges.values().filter(|known| known.clients == clients);
-            if self.edges.len() >= EDGES_MAX && own.count() >= EDGES_MAX / (1 + self.scopes.count())
-            {
+            let scope_edges = self.edges.values().filter(|reported| reported.clients == clients);
+            if self.edges.len() >= EDGES_MAX && scope_edges.count() >= self.guaranteed_edges() {
                 return None;
             }
         }
-        self.edges.insert(place, ReportedEdge { edge, clients, reported_at: now });
+
+        self.edges.insert(edge_id, ReportedEdge { edge, clients, reported_at: now });
         None
+    }
+
+    /// The number of edges that each key scope may have even when the graph is full.
+    fn guaranteed_edges(&self) -> usize {
+        EDGES_MAX / (1 + self.scopes.count())
     }
 
     /// Removes the transaction's edge at `key`.
@@ -113,7 +125,7 @@ impl Detector {
 
     /// Removes all edges of a waiting transaction.
     fn clean_up(&mut self, waiter: Ts) {
-        self.edges.retain(|(known, _), _| *known != waiter);
+        self.edges.retain(|(start_ts, _), _| *start_ts != waiter);
     }
 
     pub fn clear(&mut self) {
@@ -122,17 +134,17 @@ impl Detector {
 
     /// Removes expired edges.
     fn remove_expired(&mut self, now: Duration) {
-        self.edges.retain(|_, known| is_live(known, now));
+        self.edges.retain(|_, reported| is_live(reported, now));
     }
 
     /// Returns all live edges, with their wait times as of `now`.
     pub fn entries(&self, now: Duration) -> Vec<WaitForEntry> {
-        let live = self.edges.values().filter(|known| is_live(known, now));
-        live.map(|known| edge_with_wait_time(known, now).to_wire()).collect()
+        let live = self.edges.values().filter(|reported| is_live(reported, now));
+        live.map(|reported| edge_with_wait_time(reported, now).to_wire()).collect()
     }
 
-    fn live_edge(&self, place: &(Ts, Bytes), now: Duration) -> Option<&ReportedEdge> {
-        self.edges.get(place).filter(|known| is_live(known, now))
+    fn live_edge(&self, edge_id: &(Ts, Bytes), now: Duration) -> Option<&ReportedEdge> {
+        self.edges.get(edge_id).filter(|reported| is_live(reported, now))
     }
 
     /// Returns the shortest path from one transaction to another, over keys of these `clients`.
@@ -145,20 +157,25 @@ impl Detector {
     ) -> Option<Vec<WaitEdge>> {
         // Breadth-first search, recording the edge by which each transaction was reached.
         let mut reached: BTreeMap<Ts, &ReportedEdge> = BTreeMap::new();
-        let mut next = VecDeque::from([from]);
-        while let Some(waiter) = next.pop_front() {
-            let places = (waiter, Bytes::new())..;
-            let own = self.edges.range(places).take_while(|((known, _), _)| *known == waiter);
-            for (_, known) in
-                own.filter(|(_, known)| known.clients == clients && is_live(known, now))
-            {
-                let holder = known.edge.holder;
+        let mut frontier = VecDeque::from([from]);
+        while let Some(waiter) = frontier.pop_front() {
+            let outgoing = self
+                .edges
+                .range((waiter, Bytes::new())..)
+                .take_while(|((start_ts, _), _)| *start_ts == waiter);
+            for (_, reported) in outgoing {
+                if reported.clients != clients || !is_live(reported, now) {
+                    continue;
+                }
+                let holder = reported.edge.holder;
                 if holder != from && !reached.contains_key(&holder) {
-                    reached.insert(holder, known);
-                    next.push_back(holder);
+                    reached.insert(holder, reported);
+                    frontier.push_back(holder);
                 }
             }
         }
+
+        // Follow the recorded edges backwards from the destination.
         let mut edges = VecDeque::from([edge_with_wait_time(reached.get(&to)?, now)]);
         while edges[0].waiter != from {
             edges.push_front(edge_with_wait_time(reached[&edges[0].waiter], now));
@@ -179,28 +196,29 @@ impl WaitEdge {
     }
 }
 
-/// Builds the response for an edge that closes a cycle. `back` is the rest of the cycle.
-fn deadlock_response(refused: WaitForEntry, back: &[WaitEdge]) -> DeadlockResponse {
-    let last = back.last().map_or_else(|| refused.key.clone(), |edge| edge.key.clone());
+/// Builds the response for an edge that closes a cycle. `return_path` is the rest of the cycle.
+fn deadlock_response(closing_edge: WaitForEntry, return_path: &[WaitEdge]) -> DeadlockResponse {
+    let last_key =
+        return_path.last().map_or_else(|| closing_edge.key.clone(), |edge| edge.key.clone());
     DeadlockResponse {
-        entry: Some(refused),
-        deadlock_key_hash: key_hash(&last),
-        deadlock_key: last,
-        wait_chain: back.iter().map(WaitEdge::to_wire).collect(),
+        entry: Some(closing_edge),
+        deadlock_key_hash: key_hash(&last_key),
+        deadlock_key: last_key,
+        wait_chain: return_path.iter().map(WaitEdge::to_wire).collect(),
     }
 }
 
-fn is_live(known: &ReportedEdge, now: Duration) -> bool {
-    now.saturating_sub(known.reported_at) < EDGE_TTL
+fn is_live(reported: &ReportedEdge, now: Duration) -> bool {
+    now.saturating_sub(reported.reported_at) < EDGE_TTL
 }
 
 /// Returns the edge with its wait time as of `now`.
-fn edge_with_wait_time(known: &ReportedEdge, now: Duration) -> WaitEdge {
-    let since = now.saturating_sub(known.reported_at).as_millis();
-    let since = u64::try_from(since).unwrap_or(u64::MAX);
+fn edge_with_wait_time(reported: &ReportedEdge, now: Duration) -> WaitEdge {
+    let since_report_ms = now.saturating_sub(reported.reported_at).as_millis();
+    let since_report_ms = u64::try_from(since_report_ms).unwrap_or(u64::MAX);
     // Saturate: the reported time comes from another store and could be anything.
-    let waited_ms = known.edge.waited_ms.saturating_add(since);
-    WaitEdge { waited_ms, ..known.edge.clone() }
+    let waited_ms = reported.edge.waited_ms.saturating_add(since_report_ms);
+    WaitEdge { waited_ms, ..reported.edge.clone() }
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ use super::error::key_hash;
 use super::lock_waits::{DeadlockFuture, DeadlockWatcher, LockWaitEdge, WaitInfo};
 use crate::mvcc::Key;
 
-/// Short enough that an edge does not expire when one report is lost.
+/// How often a wait is reported. Short enough that an edge does not expire when one report is lost.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Delivers messages to the detector.
@@ -60,12 +60,12 @@ type Waits = BTreeMap<(u64, Bytes), Vec<oneshot::Sender<DeadlockResponse>>>;
 
 impl ReportedWaits {
     /// Delivers a cycle found by the detector to the requests whose edge closes it.
-    pub fn on_deadlock(&self, answer: &DeadlockResponse) {
-        let Some(entry) = &answer.entry else { return };
-        let waits = self.waits.lock().remove(&(entry.txn, entry.key.clone()));
-        for wait in waits.into_iter().flatten() {
+    pub fn on_deadlock(&self, response: &DeadlockResponse) {
+        let Some(entry) = &response.entry else { return };
+        let senders = self.waits.lock().remove(&(entry.txn, entry.key.clone()));
+        for sender in senders.into_iter().flatten() {
             // The request may have stopped waiting.
-            let _ = wait.send(answer.clone());
+            let _ = sender.send(response.clone());
         }
     }
 
@@ -74,28 +74,30 @@ impl ReportedWaits {
         self.waits.lock().values().map(Vec::len).sum()
     }
 
+    /// Registers a wait, and returns the channel that receives its deadlock, if one is found.
     fn begin(&self, entry: &WaitForEntry) -> oneshot::Receiver<DeadlockResponse> {
-        let (wait, answer) = oneshot::channel();
-        self.waits.lock().entry((entry.txn, entry.key.clone())).or_default().push(wait);
-        answer
+        let (sender, response) = oneshot::channel();
+        self.waits.lock().entry((entry.txn, entry.key.clone())).or_default().push(sender);
+        response
     }
 
     /// Removes the finished waits for this transaction and key. Returns whether none is left.
     fn end(&self, entry: &WaitForEntry) -> bool {
-        let place = (entry.txn, entry.key.clone());
+        let edge_id = (entry.txn, entry.key.clone());
         let mut waits = self.waits.lock();
-        let Some(of_place) = waits.get_mut(&place) else { return true };
-        of_place.retain(|wait| !wait.is_canceled());
-        let is_empty = of_place.is_empty();
+        let Some(senders) = waits.get_mut(&edge_id) else { return true };
+
+        senders.retain(|sender| !sender.is_canceled());
+        let is_empty = senders.is_empty();
         if is_empty {
-            waits.remove(&place);
+            waits.remove(&edge_id);
         }
         is_empty
     }
 }
 
 impl DeadlockReporter {
-    /// The transport must deliver the detector's responses to [`DeadlockReporter::reported_waits`].
+    /// Creates a reporter. The caller must deliver the detector's responses to [`DeadlockReporter::reported_waits`].
     pub fn new(
         transport: Arc<dyn DetectorTransport>,
         runtime: Arc<dyn Runtime>,
@@ -108,30 +110,34 @@ impl DeadlockReporter {
     }
 
     /// Reports a wait repeatedly. Returns only on a deadlock, with the cycle.
-    async fn report_until_deadlock(&self, waiting: WaitInfo) -> Vec<LockWaitEdge> {
-        let Ok(key) = waiting.key.user_key() else { return pending().await };
-        let began = self.runtime.now();
+    async fn report_until_deadlock(&self, wait_info: WaitInfo) -> Vec<LockWaitEdge> {
+        let Ok(key) = wait_info.key.user_key() else { return pending().await };
+        let started_at = self.runtime.now();
         let entry = WaitForEntry {
-            txn: waiting.waiter.get(),
+            txn: wait_info.waiter.get(),
             wait_for_txn: 0,
             key_hash: key_hash(&key),
             key,
-            resource_group_tag: waiting.tag.clone(),
+            resource_group_tag: wait_info.tag.clone(),
             wait_time: 0,
         };
+
+        // Register before the first report, so that the response cannot be missed.
         let mut report =
             ReportGuard { reporter: self, response: self.reported_waits.begin(&entry), entry };
         loop {
-            if let Some(holder) = waiting.holder() {
+            // Look the holder up each time, because the lock may have changed hands.
+            if let Some(holder) = wait_info.holder() {
                 report.entry.wait_for_txn = holder.get();
-                let waited = self.runtime.now().saturating_sub(began).as_millis();
-                report.entry.wait_time = u64::try_from(waited).unwrap_or(u64::MAX);
+                let waited_ms = self.runtime.now().saturating_sub(started_at).as_millis();
+                report.entry.wait_time = u64::try_from(waited_ms).unwrap_or(u64::MAX);
                 self.send(DeadlockRequestType::Detect, report.entry.clone());
             }
+
             match timeout(&*self.runtime, REPORT_INTERVAL, &mut report.response).await {
                 None => {}
-                Some(Ok(answer)) => return cycle_from_response(&answer),
-                Some(Err(_gone)) => return pending().await,
+                Some(Ok(response)) => return cycle_from_response(&response),
+                Some(Err(_canceled)) => return pending().await,
             }
         }
     }
@@ -142,9 +148,9 @@ impl DeadlockReporter {
 }
 
 impl DeadlockWatcher for DeadlockReporter {
-    fn watch(&self, waiting: WaitInfo) -> DeadlockFuture {
+    fn watch(&self, wait_info: WaitInfo) -> DeadlockFuture {
         let reporter = self.clone();
-        Box::pin(async move { reporter.report_until_deadlock(waiting).await })
+        Box::pin(async move { reporter.report_until_deadlock(wait_info).await })
     }
 }
 
@@ -157,6 +163,7 @@ struct ReportGuard<'a> {
 
 impl Drop for ReportGuard<'_> {
     fn drop(&mut self) {
+        // Closing the channel marks this wait as finished for `end`.
         self.response.close();
         // Keep the edge if a duplicate of the request is still waiting.
         if self.reporter.reported_waits.end(&self.entry) {
@@ -166,7 +173,7 @@ impl Drop for ReportGuard<'_> {
 }
 
 /// Returns the edges of the cycle in order, starting with the one that closed it.
-fn cycle_from_response(answer: &DeadlockResponse) -> Vec<LockWaitEdge> {
+fn cycle_from_response(response: &DeadlockResponse) -> Vec<LockWaitEdge> {
     let edge = |entry: &WaitForEntry| LockWaitEdge {
         waiter: Ts::from(entry.txn),
         holder: Ts::from(entry.wait_for_txn),
@@ -174,7 +181,7 @@ fn cycle_from_response(answer: &DeadlockResponse) -> Vec<LockWaitEdge> {
         tag: entry.resource_group_tag.clone(),
         waited_ms: entry.wait_time,
     };
-    answer.entry.iter().chain(&answer.wait_chain).map(edge).collect()
+    response.entry.iter().chain(&response.wait_chain).map(edge).collect()
 }
 
 #[cfg(test)]

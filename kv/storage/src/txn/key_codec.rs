@@ -10,7 +10,7 @@ use super::error::Result;
 use crate::mvcc::Key;
 use crate::storage::ApiVersion;
 
-/// Bytes of mode and keyspace before an application's key of API V2.
+/// The length of the mode and keyspace id that precede every key in API V2.
 const PREFIX_BYTES: usize = 4;
 
 /// Validates and encodes user keys.
@@ -24,9 +24,10 @@ pub struct TxnKeyCodec {
 
 impl TxnKeyCodec {
     /// Validates and encodes one user key.
-    pub fn encode_key(&self, user: &[u8]) -> Result<Key> {
-        self.check_size(user)?;
-        let prefix = &user[..user.len().min(PREFIX_BYTES)];
+    pub fn encode_key(&self, user_key: &[u8]) -> Result<Key> {
+        self.check_size(user_key)?;
+
+        let prefix = &user_key[..user_key.len().min(PREFIX_BYTES)];
         let has_prefix = prefix.len() == PREFIX_BYTES && prefix[0] == KeyMode::Transactional.byte();
         if self.version == ApiVersion::V2 && !has_prefix {
             let start = format!("\"{}\"", Redacted(prefix));
@@ -34,20 +35,21 @@ impl TxnKeyCodec {
                 crate::Error::InvalidKeyMode { kind: "transactional", mode: 'x', start }.into()
             );
         }
-        Ok(Key::from_user_key(user))
+
+        Ok(Key::from_user_key(user_key))
     }
 
-    /// As [`TxnKeyCodec::encode_key`], for many.
+    /// Validates and encodes several user keys. Fails at the first invalid one.
     pub fn encode_keys<'a>(
         &self,
-        users: impl IntoIterator<Item = &'a bytes::Bytes>,
+        user_keys: impl IntoIterator<Item = &'a bytes::Bytes>,
     ) -> Result<Vec<Key>> {
-        users.into_iter().map(|user| self.encode_key(user)).collect()
+        user_keys.into_iter().map(|user_key| self.encode_key(user_key)).collect()
     }
 
     /// Rejects a key, or a bound that will be stored, if it is too long.
-    pub fn check_size(&self, user: &[u8]) -> crate::Result<()> {
-        let bytes = user.len();
+    pub fn check_size(&self, user_key: &[u8]) -> crate::Result<()> {
+        let bytes = user_key.len();
         let bytes_max = self.key_bytes_max;
         if bytes > bytes_max {
             return Err(crate::Error::KeyTooLong { bytes, bytes_max });

@@ -17,12 +17,12 @@ use super::executor::LockOutcome;
 use super::lock_waits::{LockTurn, deadlock_error};
 use crate::txn::commands::pessimistic_lock::KeyLockResult;
 
-/// Calls `ask`, with the turn from the previous wait, until it succeeds or `timeout` completes. Before each wait, calls
-/// `waits` with the blocking lock, and holds the returned guard until that wait ends.
+/// Calls `attempt`, with the turn from the previous wait, until it succeeds or `timeout` completes. Before each wait,
+/// calls `on_wait` with the blocking lock, and holds the returned guard until that wait ends.
 pub async fn retry_until_locked<E, F, G>(
-    mut ask: impl FnMut(Option<LockTurn>) -> F,
+    mut attempt: impl FnMut(Option<LockTurn>) -> F,
     timeout: impl Future<Output = ()>,
-    mut waits: impl FnMut(&Error) -> G,
+    mut on_wait: impl FnMut(&Error) -> G,
 ) -> Result<Vec<KeyLockResult>, E>
 where
     E: From<Error>,
@@ -31,14 +31,15 @@ where
     let mut timeout = pin!(timeout);
     let mut turn = None;
     loop {
-        let (wait, locked) = match ask(turn.take()).await? {
+        let (wait, locked) = match attempt(turn.take()).await? {
             LockOutcome::Done(results) => return Ok(results),
             LockOutcome::Wait { wait, locked } => (wait, locked),
         };
-        let _waiting = waits(&locked);
-        let next = pin!(wait.turn_or_deadlock());
-        match run_until(timeout.as_mut(), next).await {
-            Some(Ok(next)) => turn = Some(next),
+
+        let _wait_guard = on_wait(&locked);
+        let wait_outcome = pin!(wait.turn_or_deadlock());
+        match run_until(timeout.as_mut(), wait_outcome).await {
+            Some(Ok(next_turn)) => turn = Some(next_turn),
             Some(Err(cycle)) => return Err(deadlock_error(&cycle).into()),
             None => return Err(locked.into()),
         }
@@ -59,12 +60,15 @@ mod tests {
     use crate::txn::lock_waits::LockWaits;
 
     /// Runs a request that needs two waits to lock `a`. With `is_free`, each wait ends at once.
-    fn asked(timeout: impl Future<Output = ()>, is_free: bool) -> (Result<usize, Error>, usize) {
+    fn run_request(
+        timeout: impl Future<Output = ()>,
+        is_free: bool,
+    ) -> (Result<usize, Error>, usize) {
         let waits = LockWaits::new();
         let key = Key::from_user_key(b"a");
         let waited = Cell::new(0);
         let lock = Lock::new(LockKind::Put, Bytes::from("a"), Ts::from(10), 1_000);
-        let ask = |turn: Option<LockTurn>| {
+        let attempt = |turn: Option<LockTurn>| {
             assert_eq!(turn.is_some(), waited.get() > 0, "it asks again with its turn");
             let locking = match waited.get() {
                 2 => LockOutcome::Done(Vec::new()),
@@ -76,22 +80,22 @@ mod tests {
             };
             ready(Ok::<_, Error>(locking))
         };
-        let begins = |_: &Error| {
+        let on_wait = |_: &Error| {
             waited.set(waited.get() + 1);
             if is_free {
                 waits.wake(&key);
             }
         };
-        let outcome = block_on(retry_until_locked(ask, timeout, begins));
+        let outcome = block_on(retry_until_locked(attempt, timeout, on_wait));
         assert_eq!(waits.waiter_count(), 0, "it has left its queue");
         (outcome.map(|results| results.len()), waited.get())
     }
 
     #[test]
-    fn it_is_asked_again_with_each_turn_and_refused_with_the_lock_when_its_patience_is_over() {
-        let (outcome, waited) = asked(pending(), true);
+    fn a_request_is_retried_on_each_turn_and_fails_with_the_lock_on_timeout() {
+        let (outcome, waited) = run_request(pending(), true);
         assert!(outcome.is_ok() && waited == 2);
-        let (outcome, waited) = asked(ready(()), false);
+        let (outcome, waited) = run_request(ready(()), false);
         assert!(matches!(outcome, Err(Error::Locked { .. })) && waited == 1);
     }
 }

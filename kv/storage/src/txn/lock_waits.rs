@@ -1,9 +1,9 @@
 //! Wait queues for pessimistic lock requests that are blocked by another transaction's lock.
 //!
-//! 1. A blocked request joins the key's queue ([`LockWaits::enqueue`]) while it still holds the key's latch. Removing the
-//!    lock needs the latch too, so the wake-up cannot be missed.
-//! 2. When the lock is released, the *oldest* transaction in the queue gets the [`LockTurn`] and retries its request, with
-//!    all checks. The others keep waiting.
+//! 1. A blocked request joins the key's queue ([`LockWaits::enqueue`]) while it still holds the key's latch. Removing
+//!    the lock needs the latch too, so the wake-up cannot be missed.
+//! 2. When the lock is released, the *oldest* transaction in the queue gets the [`LockTurn`] and retries its request,
+//!    with all checks. The others keep waiting.
 //! 3. If it gets the lock, or another transaction got there first, the queue waits for the new holder. Otherwise (a
 //!    conflict, an error, a disconnected client) the turn is dropped, which passes it to the next waiter.
 //!
@@ -49,26 +49,32 @@ pub struct LockWaits {
     queues: Mutex<WaitQueues>,
 }
 
+/// The wait queues, indexed both by key and by waiting transaction.
+///
 /// **Invariant.** No queue is empty, and `waits` lists exactly the waiters in the queues.
 #[derive(Default)]
 struct WaitQueues {
-    /// Numbers the waits; never used twice.
+    /// The ticket of the next wait. Tickets are never reused.
     next_ticket: u64,
     by_key: BTreeMap<Key, WaitQueue>,
     /// The key and tag of each wait, by transaction and ticket. A transaction may wait for many keys.
-    waits: BTreeMap<(Ts, u64), (Key, Bytes)>,
-    /// The waits that ask for a shared lock.
-    shared_waits: BTreeSet<(Ts, u64)>,
+    waits: BTreeMap<WaitId, (Key, Bytes)>,
+    /// The waits that request a shared lock.
+    shared_waits: BTreeSet<WaitId>,
     scopes: KeyScopes,
 }
 
+/// Identifies a wait by the start timestamp of its transaction and its ticket, so older transactions sort first.
+type WaitId = (Ts, u64);
+
+/// The requests that wait for one key.
 struct WaitQueue {
     /// The last known holder of the lock.
     holder: Ts,
     /// The limited clients that may use the key.
     clients: Vec<usize>,
-    /// By age: start timestamp, then ticket.
-    waiters: BTreeMap<(Ts, u64), oneshot::Sender<LockTurn>>,
+    /// The channel that wakes each waiter, oldest transaction first.
+    waiters: BTreeMap<WaitId, oneshot::Sender<LockTurn>>,
 }
 
 /// An edge of the wait-for graph.
@@ -97,8 +103,10 @@ impl LockWaitEdge {
 
 /// Returns the error for a deadlock. `cycle` must not be empty.
 pub(super) fn deadlock_error(cycle: &[LockWaitEdge]) -> Error {
-    let edges = cycle.iter().map(LockWaitEdge::with_user_key).collect::<error::Result<_>>();
-    edges.map_or_else(|error| error, Error::Deadlock)
+    match cycle.iter().map(LockWaitEdge::with_user_key).collect() {
+        Ok(edges) => Error::Deadlock(edges),
+        Err(error) => error,
+    }
 }
 
 impl LockWaits {
@@ -106,7 +114,7 @@ impl LockWaits {
         Arc::new(LockWaits::default())
     }
 
-    /// Names the limited clients. Call it before the first wait.
+    /// Sets the key scopes of the limited clients. Must be called before the first wait.
     pub fn set_scopes(&self, scopes: KeyScopes) {
         self.queues.lock().scopes = scopes;
     }
@@ -121,27 +129,32 @@ impl LockWaits {
         tag: &Bytes,
     ) -> std::result::Result<LockWait, Vec<LockWaitEdge>> {
         let mut queues = self.queues.lock();
+        // The lock may have gone to a transaction that never queued. Correct the graph before searching it.
         if let Some(queue) = queues.by_key.get_mut(key) {
             queue.holder = holder;
         }
+
         let clients = queues.scopes.clients_for_key(&key.user_key().unwrap_or_default());
-        if let Some(mut back) = queues.find_path(holder, waiter, &clients) {
-            back.insert(
-                0,
-                LockWaitEdge { waiter, holder, key: key.clone(), tag: tag.clone(), waited_ms: 0 },
-            );
-            return Err(back);
+        if let Some(mut cycle) = queues.find_path(holder, waiter, &clients) {
+            let closing_edge =
+                LockWaitEdge { waiter, holder, key: key.clone(), tag: tag.clone(), waited_ms: 0 };
+            cycle.insert(0, closing_edge);
+            return Err(cycle);
         }
+
         let id = (waiter, queues.next_ticket);
         queues.next_ticket += 1;
         let (sender, turn) = oneshot::channel();
-        let queue = queues.by_key.entry(key.clone());
-        let queue =
-            queue.or_insert_with(|| WaitQueue { holder, clients, waiters: BTreeMap::new() });
+        let queue = queues.by_key.entry(key.clone()).or_insert_with(|| WaitQueue {
+            holder,
+            clients,
+            waiters: BTreeMap::new(),
+        });
         queue.waiters.insert(id, sender);
         queues.waits.insert(id, (key.clone(), tag.clone()));
         drop(queues);
-        Ok(LockWait { turn, deadlock: None, _guard: QueueGuard { waits: self.clone(), id } })
+
+        Ok(LockWait { turn, deadlock: None, guard: QueueGuard { waits: self.clone(), id } })
     }
 
     /// Gives the oldest waiter its turn. Called when the lock on `key` is released.
@@ -150,16 +163,20 @@ impl LockWaits {
         self.wake_next(key, holder.unwrap_or(Ts::ZERO));
     }
 
-    /// Like `wake`, given the transaction that released the lock.
+    /// Gives the oldest waiter for `key` its turn, after transaction `released_by` has unlocked the key.
     fn wake_next(self: &Arc<Self>, key: &Key, released_by: Ts) {
         let mut queues = self.queues.lock();
         let oldest = queues.by_key.get(key).and_then(|queue| queue.waiters.keys().next().copied());
-        let sender = oldest.and_then(|place| queues.leave(place));
-        if let Some((next, queue)) = oldest.zip(queues.by_key.get_mut(key)) {
+        let sender = oldest.and_then(|id| queues.leave(id));
+        if let Some((woken_txn, _)) = oldest
+            && let Some(queue) = queues.by_key.get_mut(key)
+        {
             // The rest now wait for the woken transaction. An edge to the old holder could cause a false deadlock, if
             // that holder goes on to request one of their keys.
-            queue.holder = next.0;
+            queue.holder = woken_txn;
         }
+
+        // Unlock before sending: a turn that cannot be delivered is dropped, which calls this function again.
         drop(queues);
         if let Some(sender) = sender {
             let turn = LockTurn { waits: self.clone(), key: Some(key.clone()), released_by };
@@ -171,11 +188,11 @@ impl LockWaits {
     /// Returns the current wait-for edges, oldest waiter first.
     pub fn edges(&self) -> Vec<LockWaitEdge> {
         let queues = self.queues.lock();
-        let edge = |(&(waiter, _), (key, tag)): (&(Ts, u64), &(Key, Bytes))| {
+        let edges = queues.waits.iter().map(|(&(waiter, _), (key, tag))| {
             let holder = queues.by_key[key].holder;
             LockWaitEdge { waiter, holder, key: key.clone(), tag: tag.clone(), waited_ms: 0 }
-        };
-        queues.waits.iter().map(edge).collect()
+        });
+        edges.collect()
     }
 
     /// Returns the holder of `key`, or `None` if no request waits for it.
@@ -186,8 +203,8 @@ impl LockWaits {
     /// Whether any request is waiting for an exclusive lock on `key`.
     pub fn has_exclusive_waiter(&self, key: &Key) -> bool {
         let queues = self.queues.lock();
-        let mut places = queues.by_key.get(key).into_iter().flat_map(|queue| queue.waiters.keys());
-        places.any(|place| !queues.shared_waits.contains(place))
+        let Some(queue) = queues.by_key.get(key) else { return false };
+        queue.waiters.keys().any(|id| !queues.shared_waits.contains(id))
     }
 
     /// The number of waiting requests.
@@ -197,11 +214,12 @@ impl LockWaits {
 }
 
 impl WaitQueues {
-    /// Removes a waiter from its queue.
-    fn leave(&mut self, place: (Ts, u64)) -> Option<oneshot::Sender<LockTurn>> {
-        let (key, _) = self.waits.remove(&place)?;
+    /// Removes a waiter from its queue. Returns the channel that wakes it, or `None` if it had already left.
+    fn leave(&mut self, id: WaitId) -> Option<oneshot::Sender<LockTurn>> {
+        let (key, _) = self.waits.remove(&id)?;
         let queue = self.by_key.get_mut(&key).expect("a registered waiter is in its queue");
-        let sender = queue.waiters.remove(&place);
+        let sender = queue.waiters.remove(&id);
+        assert!(sender.is_some(), "a registered waiter is missing from its queue");
         if queue.waiters.is_empty() {
             self.by_key.remove(&key);
         }
@@ -212,21 +230,28 @@ impl WaitQueues {
     fn find_path(&self, from: Ts, to: Ts, clients: &[usize]) -> Option<Vec<LockWaitEdge>> {
         // Breadth-first search, recording the edge by which each transaction was reached.
         let mut reached: BTreeMap<Ts, LockWaitEdge> = BTreeMap::new();
-        let mut next = VecDeque::from([from]);
-        while let Some(waiter) = next.pop_front() {
-            for (_place, (key, tag)) in self.waits.range((waiter, 0)..=(waiter, u64::MAX)) {
+        let mut frontier = VecDeque::from([from]);
+        while let Some(waiter) = frontier.pop_front() {
+            for (_id, (key, tag)) in self.waits.range((waiter, 0)..=(waiter, u64::MAX)) {
                 let queue = &self.by_key[key];
-                planted!(DeadlockEdgeForgotten if queue.waiters.keys().next() != Some(_place), continue);
+                planted!(DeadlockEdgeForgotten if queue.waiters.keys().next() != Some(_id), continue);
                 let holder = queue.holder;
                 if queue.clients != clients || holder == from || reached.contains_key(&holder) {
                     continue;
                 }
-                let key = key.clone();
-                let tag = tag.clone();
-                reached.insert(holder, LockWaitEdge { waiter, holder, key, tag, waited_ms: 0 });
-                next.push_back(holder);
+                let edge = LockWaitEdge {
+                    waiter,
+                    holder,
+                    key: key.clone(),
+                    tag: tag.clone(),
+                    waited_ms: 0,
+                };
+                reached.insert(holder, edge);
+                frontier.push_back(holder);
             }
         }
+
+        // Follow the recorded edges backwards from the destination.
         let mut edges = VecDeque::from([reached.get(&to)?.clone()]);
         while edges[0].waiter != from {
             edges.push_front(reached[&edges[0].waiter].clone());
@@ -239,10 +264,10 @@ impl WaitQueues {
 pub trait DeadlockWatcher: Send + Sync {
     /// Returns a future that completes only on a deadlock, with the cycle ordered as in [`LockWaits::enqueue`]. It is
     /// dropped when the wait ends.
-    fn watch(&self, waiting: WaitInfo) -> DeadlockFuture;
+    fn watch(&self, wait_info: WaitInfo) -> DeadlockFuture;
 }
 
-/// See [`DeadlockWatcher::watch`].
+/// Completes with the cycle if a wait is deadlocked, and stays pending otherwise.
 pub type DeadlockFuture = Pin<Box<dyn Future<Output = Vec<LockWaitEdge>> + Send>>;
 
 /// Describes a wait to a [`DeadlockWatcher`].
@@ -262,17 +287,17 @@ impl WaitInfo {
     }
 }
 
-/// A place in a key's wait queue, given up on drop.
+/// A request's entry in a key's wait queue. Dropping it leaves the queue.
 pub struct LockWait {
     turn: oneshot::Receiver<LockTurn>,
     deadlock: Option<DeadlockFuture>,
-    _guard: QueueGuard,
+    guard: QueueGuard,
 }
 
 impl LockWait {
     /// Marks this as a wait for a shared lock, which does not hold back other shared requests.
     pub fn mark_shared(&self) {
-        self._guard.waits.queues.lock().shared_waits.insert(self._guard.id);
+        self.guard.waits.queues.lock().shared_waits.insert(self.guard.id);
     }
 
     /// Has `watcher` check this wait for deadlocks.
@@ -283,21 +308,21 @@ impl LockWait {
         key: &Key,
         tag: &Bytes,
     ) -> LockWait {
-        let waits = self._guard.waits.clone();
-        let waiting = WaitInfo { waiter, key: key.clone(), tag: tag.clone(), waits };
-        LockWait { deadlock: Some(watcher.watch(waiting)), ..self }
+        let waits = self.guard.waits.clone();
+        let wait_info = WaitInfo { waiter, key: key.clone(), tag: tag.clone(), waits };
+        LockWait { deadlock: Some(watcher.watch(wait_info)), ..self }
     }
 
     /// Waits for the turn, or returns the cycle if the wait is deadlocked.
     pub async fn turn_or_deadlock(mut self) -> std::result::Result<LockTurn, Vec<LockWaitEdge>> {
-        poll_fn(|task| {
+        poll_fn(|context| {
             // Poll the turn first: if it has come, any reported cycle is already broken.
-            if let Poll::Ready(turn) = Pin::new(&mut self.turn).poll(task) {
+            if let Poll::Ready(turn) = Pin::new(&mut self.turn).poll(context) {
                 return Poll::Ready(Ok(turn.expect(WAITER_INVARIANT)));
             }
-            match self.deadlock.as_mut().map(|watch| watch.as_mut().poll(task)) {
-                Some(Poll::Ready(cycle)) => Poll::Ready(Err(cycle)),
-                _ => Poll::Pending,
+            match &mut self.deadlock {
+                Some(deadlock) => deadlock.as_mut().poll(context).map(Err),
+                None => Poll::Pending,
             }
         })
         .await
@@ -309,11 +334,12 @@ impl LockWait {
     }
 }
 
-const WAITER_INVARIANT: &str = "a waiter leaves its queue only on its turn or when this is dropped";
+const WAITER_INVARIANT: &str = "a waiter stays queued until it gets its turn or is dropped";
 
+/// Removes a waiter from its queue when dropped.
 struct QueueGuard {
     waits: Arc<LockWaits>,
-    id: (Ts, u64),
+    id: WaitId,
 }
 
 impl Drop for QueueGuard {
@@ -327,7 +353,7 @@ impl Drop for QueueGuard {
 /// The right to request a key's lock next. Dropping it wakes the next waiter.
 pub struct LockTurn {
     waits: Arc<LockWaits>,
-    /// `None` if there is nothing to pass on.
+    /// The key whose next waiter is woken on drop; `None` if the turn must not be passed on.
     key: Option<Key>,
     /// The transaction that had the lock.
     released_by: Ts,
@@ -341,18 +367,21 @@ impl LockTurn {
         let mut queues = self.waits.queues.lock();
         let Some(queue) = queues.by_key.get_mut(&key) else { return };
         queue.holder = holder;
-        let own = queue.waiters.range((holder, 0)..=(holder, u64::MAX));
-        let own: Vec<_> = own.map(|(place, _)| *place).collect();
-        let senders: Vec<_> = own.into_iter().filter_map(|place| queues.leave(place)).collect();
+
+        let duplicates = queue.waiters.range((holder, 0)..=(holder, u64::MAX));
+        let duplicates: Vec<_> = duplicates.map(|(id, _)| *id).collect();
+        let senders: Vec<_> = duplicates.into_iter().filter_map(|id| queues.leave(id)).collect();
         drop(queues);
+
         for sender in senders {
             // No key: the lock is held, so this turn must not be passed on.
-            let waits = self.waits.clone();
-            let released_by = self.released_by;
-            let _ = sender.send(LockTurn { waits, key: None, released_by });
+            let turn =
+                LockTurn { waits: self.waits.clone(), key: None, released_by: self.released_by };
+            let _ = sender.send(turn);
         }
     }
 
+    /// The key that was released, or `None` if the waiter was woken because its own transaction holds the lock.
     pub fn key(&self) -> Option<&Key> {
         self.key.as_ref()
     }

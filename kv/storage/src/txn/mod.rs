@@ -13,10 +13,10 @@
 //!    [`ConcurrencyManager`]; take a view; reject a read below the safe point ([`crate::txn::SafePoints`]); `run`.
 //! 2. Writes ([`WriteCommand`]): check timestamps likewise; latch the `keys`; `prepare`; take a view; get a safe point
 //!    admission if the command may lock; refresh `max_ts` and start over if necessary; `run`; check disk space if it
-//!    adds data; write [`WriteEffect::batch`] with the view's term; drop [`WriteEffect::memory_locks`], the latches and the
-//!    admission; wake the waiters for [`WriteEffect::released_locks`]; return the answer.
-//! 3. Region-wide commands ([`RegionCommand`]): take a view without latches, get the `next_command` command, run it as above, and
-//!    repeat until there is none.
+//!    adds data; write [`WriteEffect::batch`] with the view's term; drop [`WriteEffect::memory_locks`], the latches and
+//!    the admission; wake the waiters for [`WriteEffect::released_locks`]; return the output.
+//! 3. Region-wide commands ([`RegionCommand`]): take a view without latches, call `next_command`, run the result as a
+//!    write, and repeat until no command is left.
 //!
 //! **Invariant.** A command bases its decision only on keys whose latches it holds. So nothing it relies on changes
 //! between its view and its write. Checked by `money_is_neither_made_nor_lost`.
@@ -76,7 +76,8 @@ pub trait ReadCommand: Send + 'static {
     /// The timestamp to raise `max_ts` to, so that no change the command has missed can commit at or below it.
     fn required_max_ts(&self) -> Ts;
 
-    /// Called after `max_ts` is raised.
+    /// Fails if an in-memory lock blocks the read, or saves the relevant locks for `run`. Called after `max_ts` is
+    /// raised.
     fn check_memory_locks(&mut self, concurrency: &ConcurrencyManager) -> Result<()>;
 
     /// Raises `max_ts` and checks the in-memory locks. Must be called before the view is taken.
@@ -90,9 +91,11 @@ pub trait ReadCommand: Send + 'static {
         None
     }
 
+    /// Performs the whole read on `view`.
     fn run(&self, view: &RegionView) -> Result<Self::Output>;
 
-    /// Like `run`, for the read pool: each call does a slice of the work, and the last one returns the answer.
+    /// Turns the command into a job for the read pool. Each call does a slice of the work, and the last one returns the
+    /// output.
     fn into_sliced(self, view: RegionView) -> impl FnMut() -> Result<Option<Self::Output>> + Send
     where
         Self: Sized,
@@ -105,7 +108,7 @@ pub trait ReadCommand: Send + 'static {
 pub trait WriteCommand: Clone + Send + 'static {
     type Output: Send + 'static;
 
-    /// For logs and metrics.
+    /// The command's name in logs and metrics.
     fn name(&self) -> &'static str;
 
     /// The keys that the command reads and writes, possibly with duplicates. All must be in the region, and latched
@@ -219,7 +222,7 @@ pub(crate) fn encode_range(start: &[u8], end: &[u8]) -> KeyRange {
     KeyRange { start, end }
 }
 
-/// Like [`encode_range`], clamped to the region.
+/// Converts a range of user keys to data keys, clamped to the view's region. Returns `None` if it lies outside.
 pub(crate) fn range_in_region(view: &RegionView, start: &[u8], end: &[u8]) -> Option<KeyRange> {
     let start = encode_bound(start);
     let end = encode_bound(end);
@@ -235,8 +238,9 @@ pub(crate) fn check_range_start(view: &RegionView, start: &[u8]) -> crate::Resul
     check_key(&view.region, Key::from_user_key(start).as_bytes())
 }
 
-pub(crate) fn encode_bound(user: &[u8]) -> Vec<u8> {
-    if user.is_empty() { Vec::new() } else { encode_bytes(user) }
+/// Encodes a user key as a region boundary. An empty key means "unbounded", and stays empty.
+pub(crate) fn encode_bound(user_key: &[u8]) -> Vec<u8> {
+    if user_key.is_empty() { Vec::new() } else { encode_bytes(user_key) }
 }
 
 #[cfg(test)]

@@ -1,14 +1,14 @@
-//! Resolves locks on the store's own authority, each by the status at its own primary key.
+//! Resolves locks without trusting a client: the store itself checks the status at each lock's primary key.
 //!
 //! The protocol names a transaction by its start timestamp, but any client can write locks under any timestamp. It
 //! cannot name a primary key outside its scope, though. So only the two together identify a transaction.
 //!
 //! Clients do not know that. One that has met a forged lock applies its outcome to all locks of that start timestamp,
 //! by ResolveLock or by the lists in a read's context. So in a cluster with limited clients, such requests only select
-//! locks, and a [`LockResolver`] decides. Garbage collection always uses one, and so do the requests whose outcomes some
-//! clients get wrong (`kv/server/src/server/kv_service/txn/lock_resolution.rs`).
+//! locks, and a [`LockResolver`] decides. Garbage collection always uses one, and so do the requests whose outcomes
+//! some clients get wrong (`kv/server/src/server/kv_service/txn/lock_resolution.rs`).
 //!
-//! 1. Find the wanted locks, a few at a time and without latches.
+//! 1. Find the locks that match a filter, a few at a time and without latches.
 //! 2. Look up the status of each transaction ([`txn_status`]), which ends it if it has expired.
 //! 3. Resolve the locks of those that have ended ([`ResolveCheckedLocks`]). The others stay.
 //!
@@ -30,7 +30,7 @@ use super::executor::STEP_BYTES;
 use crate::error::Refusal;
 use crate::mvcc::{Key, Lock, MvccReader, ReadRules};
 use crate::planted::planted;
-use crate::storage::{RegionView, RequestContext, check_key};
+use crate::storage::{RegionView, RequestContext, account, check_key};
 use crate::txn::commands::resolve_lock::{COMMAND_LOCKS_MAX, LockSearch, ResolveCheckedLocks};
 
 /// Give up after this many failed status checks, because each may last a whole timeout.
@@ -44,18 +44,19 @@ pub trait LockFilter: Fn(&Lock) -> bool + Clone + Send + 'static {}
 
 impl<F: Fn(&Lock) -> bool + Clone + Send + 'static> LockFilter for F {}
 
-/// Serves one request, or the garbage collection of one region.
+/// Resolves locks for one request, or for the garbage collection of one region.
 pub struct LockResolver<'a> {
     store: &'a TxnStore,
     client: &'a dyn TxnStatusClient,
     /// The time against which TTLs are checked. Fetched when it is first needed.
     now: Option<Ts>,
-    /// Why a status is unknown. All locks with that start timestamp are left for the next attempt.
+    /// The reason for each failed status check, by start timestamp. The locks of these transactions are left for the
+    /// next attempt.
     failures: BTreeMap<Ts, String>,
 }
 
 impl TxnStore {
-    /// Gives the store a way to the keys of other regions. Call it before the first request.
+    /// Sets the client that checks transaction status in other regions. Must be called before the first request.
     pub fn set_status_client(&self, client: Arc<dyn TxnStatusClient>) {
         self.status_client.get_or_init(|| client);
     }
@@ -77,63 +78,67 @@ impl<'a> LockResolver<'a> {
         LockResolver { now: Some(Ts::MAX), ..self }
     }
 
-    /// Returns the reason if a lock has stayed because its status is unknown.
+    /// Returns the error of a failed status check, if one has left a lock unresolved.
     pub fn failure(&self) -> Option<&str> {
         self.failures.values().next().map(String::as_str)
     }
 
-    /// Resolves the `wanted` locks of a region.
+    /// Resolves the locks in a region that match `filter`.
     pub async fn resolve_region(
         &mut self,
         context: &RequestContext,
-        wanted: impl LockFilter,
+        filter: impl LockFilter,
     ) -> Result<()> {
-        self.search_and_resolve(context, LockSearch::default(), wanted).await
+        self.search_and_resolve(context, LockSearch::default(), filter).await
     }
 
-    /// Resolves the `wanted` locks that `search` finds.
+    /// Resolves the locks in the range of `search` that match `filter`.
     pub(crate) async fn search_and_resolve(
         &mut self,
         context: &RequestContext,
         mut search: LockSearch,
-        wanted: impl LockFilter,
+        filter: impl LockFilter,
     ) -> Result<()> {
         while self.failures.len() < FAILED_LOOKUPS_MAX {
             let view = self.store.view(context).await?;
-            let wanted = wanted.clone();
+            let filter = filter.clone();
             let find = move || -> Result<_> {
+                // The job may run a second time if it needs the disk, so it advances a copy.
                 let mut search = search.clone();
-                let Some(keys) = search.next_keys(&view, &wanted)? else { return Ok(None) };
-                Ok(Some((search, load_locks(&view, &keys, &wanted)?)))
+                let Some(keys) = search.next_keys(&view, &filter)? else { return Ok(None) };
+                Ok(Some((search, load_locks(&view, &keys, &filter)?)))
             };
-            let Some((advanced, locks)) = self.store.read_pool.run_short(find).await?? else {
+            let Some((advanced_search, locks)) = self.store.read_pool.run_short(find).await??
+            else {
                 break;
             };
-            search = advanced;
+
+            search = advanced_search;
             self.resolve(context, locks).await?;
         }
         Ok(())
     }
 
-    /// Resolves the `wanted` locks on `keys`.
+    /// Resolves the locks on `keys` that match `filter`.
     pub async fn resolve_keys(
         &mut self,
         context: &RequestContext,
         keys: &[Key],
-        wanted: impl LockFilter,
+        filter: impl LockFilter,
     ) -> Result<()> {
         for keys in keys.chunks(COMMAND_LOCKS_MAX) {
             let view = self.store.view(context).await?;
             let keys = keys.to_vec();
-            let wanted = wanted.clone();
+            let filter = filter.clone();
             let locks =
-                self.store.read_pool.run_short(move || load_locks(&view, &keys, &wanted)).await??;
+                self.store.read_pool.run_short(move || load_locks(&view, &keys, &filter)).await??;
             self.resolve(context, locks).await?;
         }
         Ok(())
     }
 
-    /// Whether a read by `rules` was right to pass `lock` on its client's word.
+    /// Verifies the status that a client claimed for `lock` in `rules`. Returns whether the read was right to ignore
+    /// the lock, or to read its value.
     pub async fn verify_bypass(&mut self, rules: &ReadRules, lock: &Lock) -> bool {
         let is_visible = match self.status(lock, rules.ts).await {
             TxnStatus::Alive => return false,
@@ -144,7 +149,9 @@ impl<'a> LockResolver<'a> {
             }
             TxnStatus::Ended(commit_ts) => commit_ts != Ts::ZERO && commit_ts <= rules.ts,
         };
-        is_visible != rules.resolved_locks.contains(&lock.start_ts)
+
+        let was_ignored = rules.resolved_locks.contains(&lock.start_ts);
+        is_visible != was_ignored
     }
 
     /// Rolls back the transaction of `lock` at its primary key, even an async commit. Fails if it has committed there.
@@ -157,47 +164,45 @@ impl<'a> LockResolver<'a> {
             force_sync_commit: true,
             ..Default::default()
         };
-        let status = self.client.check_txn_status(request).await;
-        match status.ok().filter(|it| it.error.is_none()).map(|it| Ts::from(it.commit_version)) {
-            Some(Ts::ZERO) => Ok(()),
-            Some(commit_ts) => Err(Error::Committed {
+        let commit_ts = match self.client.check_txn_status(request).await {
+            Ok(response) if response.error.is_none() => Ts::from(response.commit_version),
+            _ => return Err(primary_unreachable()),
+        };
+
+        if commit_ts != Ts::ZERO {
+            return Err(Error::Committed {
                 key: lock.primary.clone(),
                 start_ts: lock.start_ts,
                 commit_ts,
-            }),
-            None => Err(primary_unreachable()),
+            });
         }
+        Ok(())
     }
 
-    /// Steps 2 and 3.
+    /// Looks up the status of each lock's transaction, and resolves the locks of those that have ended.
     async fn resolve(&mut self, context: &RequestContext, locks: Vec<(Key, Lock)>) -> Result<()> {
-        let mut known = BTreeMap::new();
-        let mut ended = Vec::new();
+        let mut statuses = BTreeMap::new();
+        let mut resolvable = Vec::new();
         for (key, lock) in locks {
             // The status says less about a pessimistic lock than about a prewritten one, so they are not mixed.
             let transaction = (lock.start_ts, lock.primary.clone(), lock.is_pessimistic());
-            let status = match known.get(&transaction) {
+            let status = match statuses.get(&transaction) {
                 Some(status) => *status,
                 None => self.status(&lock, Ts::ZERO).await,
             };
-            known.insert(transaction, status);
+            statuses.insert(transaction, status);
             if let TxnStatus::Ended(commit_ts) = status {
-                ended.push((key, lock, commit_ts));
+                resolvable.push((key, lock, commit_ts));
             }
         }
-        crate::storage::account::reset_charges();
-        match self.write(context, &ended).await {
-            // The keys are very long, or their shared locks are rewritten for many other holders.
-            Err(Error::Other(error))
-                if matches!(
-                    *error,
-                    crate::Error::Refused(Refusal::EntryTooLarge { .. })
-                        | crate::Error::ResponseTooLarge { .. }
-                ) =>
-            {
-                for one in ended.chunks(1) {
-                    crate::storage::account::reset_charges();
-                    self.write(context, one).await?;
+
+        account::reset_charges();
+        match self.write(context, &resolvable).await {
+            // Very long keys, or shared locks with many other holders, can exceed the limits. Write one lock at a time.
+            Err(Error::Other(error)) if is_too_large(&error) => {
+                for single_lock in resolvable.chunks(1) {
+                    account::reset_charges();
+                    self.write(context, single_lock).await?;
                 }
                 Ok(())
             }
@@ -212,20 +217,23 @@ impl<'a> LockResolver<'a> {
             Some(now) => now,
             None => *self.now.insert(self.store.fetch_ts().await),
         };
-        // It holds no data, so it goes whatever the outcome is.
+
+        // A pessimistic lock holds no data, so a forced expiry removes it whatever its transaction's outcome.
         if lock.is_pessimistic() && now == Ts::MAX {
             return TxnStatus::Ended(Ts::ZERO);
         }
         if self.failures.len() == FAILED_LOOKUPS_MAX || self.failures.contains_key(&lock.start_ts) {
             return TxnStatus::Alive;
         }
-        // Requests for the same async commit take turns, so that all but the first find it decided.
-        let turn = splitmix64(lock.start_ts.get()) as usize % ASYNC_COMMITS_MAX;
-        let _turn = if lock.use_async_commit {
-            Some(self.store.async_commits[turn].lock().await)
+
+        // Checks of the same async commit run one at a time, so that all but the first find it decided.
+        let slot = splitmix64(lock.start_ts.get()) as usize % ASYNC_COMMITS_MAX;
+        let _slot_guard = if lock.use_async_commit {
+            Some(self.store.async_commits[slot].lock().await)
         } else {
             None
         };
+
         let reason =
             match txn_status(self.client, &lock_info(&Bytes::new(), lock), read_ts, now).await {
                 Ok(TxnStatus::Alive | TxnStatus::Pushed) if now == Ts::MAX => {
@@ -238,6 +246,7 @@ impl<'a> LockResolver<'a> {
         TxnStatus::Alive
     }
 
+    /// Commits each lock at the timestamp given with it, or rolls it back if that is 0.
     async fn write(&self, context: &RequestContext, locks: &[(Key, Lock, Ts)]) -> Result<()> {
         if locks.is_empty() {
             return Ok(());
@@ -253,22 +262,29 @@ pub fn primary_unreachable() -> Error {
     crate::Error::ServerIsBusy("the primary key of a lock cannot be reached").into()
 }
 
-/// Returns the `wanted` locks on `keys`, without their lists of secondary keys, which may be huge.
+/// Whether a write failed on a size limit, so that a smaller one may succeed.
+fn is_too_large(error: &crate::Error) -> bool {
+    matches!(
+        error,
+        crate::Error::Refused(Refusal::EntryTooLarge { .. })
+            | crate::Error::ResponseTooLarge { .. }
+    )
+}
+
+/// Returns the locks on `keys` that match `filter`, without their lists of secondary keys, which may be huge.
 fn load_locks(
     view: &RegionView,
     keys: &[Key],
-    wanted: impl Fn(&Lock) -> bool,
+    filter: impl Fn(&Lock) -> bool,
 ) -> Result<Vec<(Key, Lock)>> {
-    let mut found = Vec::new();
-    for key in keys.into_iter().collect::<BTreeSet<_>>() {
+    let mut matching = Vec::new();
+    let unique_keys: BTreeSet<_> = keys.iter().collect();
+    for key in unique_keys {
         check_key(&view.region, key.as_bytes())?;
-        for lock in MvccReader::new(&*view.view)
-            .locks_without_large_secondaries(key)?
-            .into_iter()
-            .filter(&wanted)
-        {
-            found.push((key.clone(), Lock { secondaries: Vec::new(), ..lock }));
+        let locks = MvccReader::new(&*view.view).locks_without_large_secondaries(key)?;
+        for lock in locks.into_iter().filter(&filter) {
+            matching.push((key.clone(), Lock { secondaries: Vec::new(), ..lock }));
         }
     }
-    Ok(found)
+    Ok(matching)
 }

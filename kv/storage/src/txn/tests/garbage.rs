@@ -132,7 +132,8 @@ proptest! {
             prop_assert_eq!(left.remove(*user).unwrap_or_default(), expected);
         }
         prop_assert_eq!(long_values(&world), long, "values go with their records");
-        prop_assert_eq!(GcRegion::new(Ts::from(safe_point)).next_command(&world.view()).unwrap().map(|it| it.keys), None);
+        let remaining = GcRegion::new(Ts::from(safe_point)).next_command(&world.view()).unwrap();
+        prop_assert_eq!(remaining.map(|command| command.keys), None);
     }
 }
 

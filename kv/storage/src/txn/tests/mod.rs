@@ -203,9 +203,8 @@ impl World {
                 Ok(String::new())
             }
             Command::Commit { start, commit, keys: users } => {
-                let start_ts = ts(start);
-                let commit_ts = ts(commit);
-                let command = Commit { keys: keys(users), start_ts, commit_ts };
+                let command =
+                    Commit { keys: keys(users), start_ts: ts(start), commit_ts: ts(commit) };
                 self.run_write(&command, |at| format!("at {}", number(at)))
             }
             Command::Rollback { start, keys: users } => {
@@ -213,9 +212,7 @@ impl World {
                 self.run_write(&command, |()| "done".to_string())
             }
             Command::Cleanup { start, key: user, now } => {
-                let start_ts = ts(start);
-                let current_ts = ts(now);
-                let command = Cleanup { key: key(user), start_ts, current_ts };
+                let command = Cleanup { key: key(user), start_ts: ts(start), current_ts: ts(now) };
                 self.run_write(&command, |()| "done".to_string())
             }
             Command::Secondaries { start, keys: users } => {
@@ -275,7 +272,10 @@ impl World {
                     response_bytes_max: 1_000,
                 };
                 let line = |(key, value): (Key, Option<Bytes>)| {
-                    format!("{key:?} {}\n", value.map_or("deleted".to_string(), |it| text(&it)))
+                    format!(
+                        "{key:?} {}\n",
+                        value.map_or("deleted".to_string(), |value| text(&value))
+                    )
                 };
                 Ok(self.read(command)?.into_iter().map(line).collect())
             }
@@ -334,7 +334,7 @@ impl World {
             slow,
         } = command
         else {
-            unreachable!("the caller has looked");
+            unreachable!("the caller has matched the command");
         };
         let mutations: Vec<Mutation> =
             mutations.iter().map(|text| mutation(text, check, expected)).collect();
@@ -384,7 +384,7 @@ impl World {
             verify,
         } = command
         else {
-            unreachable!("the caller has looked");
+            unreachable!("the caller has matched the command");
         };
         let command = CheckTxnStatus {
             primary: key(user),
@@ -421,7 +421,7 @@ impl World {
             force,
         } = command
         else {
-            unreachable!("the caller has looked");
+            unreachable!("the caller has matched the command");
         };
         let primary = primary.as_ref().or(users.first()).cloned().unwrap_or_default();
         let command = PessimisticLock {
@@ -489,7 +489,7 @@ impl World {
                     locks.iter().map(|(key, lock)| format!("{key:?} {}\n", show_lock(lock)));
                 Ok(lines.collect())
             }
-            _ => unreachable!("the caller has looked"),
+            _ => unreachable!("the caller has matched the command"),
         }
     }
 }
