@@ -50,7 +50,6 @@ use skerry_proto::types::{ClusterId, PeerId, RegionId, StoreId};
 use skerry_raftstore::engine::format;
 
 use self::etcd_keys::EtcdKeys;
-use self::validation::check_region;
 use crate::config::effective::LayeredSettings;
 use crate::config::{REPLICAS_LIMIT, SchedulerConfig};
 use crate::gc::{GcCoordinator, GcSchedule};
@@ -66,7 +65,7 @@ use crate::state::ids::{ID_MAX, IdAllocator};
 use crate::state::keyspace::{Keyspaces, default_keyspace};
 use crate::state::member_list::MemberList;
 use crate::state::moment::Moment;
-use crate::state::records::Records;
+use crate::state::records::{Record, Records};
 use crate::state::region_tree::{RegionRecord, RegionTree, StoreTotals};
 use crate::state::stores::{Liveness, StoreRecord, StoreTimeouts, Stores};
 use crate::{Error, Result};
@@ -76,7 +75,6 @@ pub mod backups;
 mod batch_scan;
 pub(crate) mod control;
 pub mod corruption;
-mod decision;
 mod etcd_access;
 pub(crate) mod etcd_compat;
 pub(crate) mod etcd_keys;
@@ -100,18 +98,30 @@ pub(crate) mod steps;
 pub(crate) mod store_lifecycle;
 pub(crate) mod summaries;
 mod timelines;
-mod timestamp_lead;
 pub(crate) mod upgrade;
-mod validation;
 pub(crate) mod watches;
 
-pub use self::decision::Decision;
 pub use self::keyspaces::KeyspaceSource;
 pub use self::patrol::StuckRepairs;
 pub use self::steps::Instruction;
 
 /// The most ids one request may take: plenty for a split or bootstrap, far too few to exhaust the sequence.
 pub const IDS_PER_REQUEST_MAX: u64 = 1 << 20;
+
+/// An answer that may be sent once its changes, if any, are durable and installed.
+#[derive(Debug, PartialEq)]
+#[must_use]
+pub struct Decision<T> {
+    pub response: T,
+    /// Must be written first, in one batch.
+    pub changes: Vec<Change>,
+}
+
+impl Decision<()> {
+    pub(crate) fn from_record(record: Record) -> Decision<()> {
+        Decision { response: (), changes: vec![Change::Record(record)] }
+    }
+}
 
 /// The result of a store heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -705,6 +715,32 @@ impl Cluster {
         self.dirty_regions.extend(replaced);
         Ok(())
     }
+}
+
+/// Validates a region sent by a store.
+fn check_region(region: &Region) -> Result<()> {
+    if region.id == 0 {
+        return Err(invalid("a region needs an id other than 0"));
+    }
+    let epoch = region.region_epoch.unwrap_or_default();
+    if epoch.conf_ver == 0 || epoch.version == 0 {
+        // Both start at 1, so zero means unset.
+        return Err(invalid(format!("region {} has no epoch: {epoch}", region.id)));
+    }
+    if region.bounds().is_empty() {
+        return Err(invalid(format!("region {} has no keys: {}", region.id, region.bounds())));
+    }
+    if region.peers.is_empty() {
+        return Err(invalid(format!("region {} has no peers", region.id)));
+    }
+    if region.peers.iter().any(|peer| peer.id == 0 || peer.store_id == 0) {
+        return Err(invalid(format!("a peer without an id or a store: {region}")));
+    }
+    let stores: BTreeSet<u64> = region.peers.iter().map(|peer| peer.store_id).collect();
+    if stores.len() < region.peers.len() {
+        return Err(invalid(format!("two peers on one store: {region}")));
+    }
+    Ok(())
 }
 
 fn invalid(reason: impl ToString) -> Error {
