@@ -1,7 +1,7 @@
-//! An *alarm* says that something was lost. Unlike other findings it does not go away by itself, so the cluster is
-//! unhealthy until an operator disarms it. Alarms outlive a restart.
+//! An *alarm* reports that something was lost. Unlike other health findings, it does not clear by itself: the cluster
+//! is unhealthy until an operator disarms it. Alarms survive a restart.
 //!
-//! A restore that was interrupted is an alarm too. That one also ends when the restore is resumed.
+//! An interrupted restore is also reported as an alarm, which clears when it is disarmed or the restore is resumed.
 
 use super::{Cluster, Decision, invalid};
 use crate::Result;
@@ -11,23 +11,25 @@ use crate::state::moment::Moment;
 pub use crate::state::records::Alarm;
 use crate::state::records::Record;
 
-/// Limits for the alarms that other processes report. Every verdict on health carries all alarms.
+/// The most alarms that other processes may report. Every health response carries all alarms.
 pub(super) const ALARMS_MAX: usize = 256;
+/// The limit on the combined length of a reported alarm's name, title and advice.
 const ALARM_BYTES_MAX: usize = 8 << 10;
 
 impl Cluster {
+    /// Returns the saved alarms, followed by one for each interrupted restore.
     pub fn alarms(&self, now: Moment) -> Vec<Alarm> {
-        let of_restores = self.interrupted_restores(now).map(|(name, restore)| Alarm {
+        let restore_alarms = self.interrupted_restores(now).map(|(name, restore)| Alarm {
             name: format!("restore-{name}"),
             title: format!("The {} was interrupted", restore.describe()),
             advice: "Only a part of its keys is written. Keep applications away from them, and repeat the command \
                      with --resume."
                 .to_string(),
         });
-        self.records.alarms.values().cloned().chain(of_restores).collect()
+        self.records.alarms.values().cloned().chain(restore_alarms).collect()
     }
 
-    /// Raises the alarm of another process, within the limits.
+    /// Raises an alarm on behalf of another process, subject to the limits on count and size.
     pub fn report_alarm(&self, alarm: &Alarm) -> Result<Decision<()>> {
         if alarm.name.len() + alarm.title.len() + alarm.advice.len() > ALARM_BYTES_MAX {
             return Err(invalid(format!("an alarm has at most {ALARM_BYTES_MAX} bytes")));
@@ -40,6 +42,7 @@ impl Cluster {
         Ok(self.raise_alarm(alarm))
     }
 
+    /// Saves `alarm`, replacing any alarm with the same name.
     pub fn raise_alarm(&self, alarm: &Alarm) -> Decision<()> {
         Decision::from_record(Record::Alarm(alarm.name.clone(), Some(alarm.clone())))
     }
@@ -53,12 +56,14 @@ impl Cluster {
                 Some(RestoreRecord { is_disarmed: true, ..restore.clone() }),
             )
         });
+
         let changes = removed.chain(disarmed).map(Change::Record).collect();
         Decision { response: self.alarms(now), changes }
     }
 
+    /// Returns the restores that have stopped without finishing and have not been disarmed, with their names.
     fn interrupted_restores(&self, now: Moment) -> impl Iterator<Item = (&String, &RestoreRecord)> {
-        // A standby serves no client, and has a finding of its own.
+        // A standby serves no clients, and its health is reported by a separate finding.
         self.records.restores.iter().filter(move |(name, restore)| {
             *name != STANDBY_RESTORE && !restore.is_disarmed && !restore.is_running(now.wall_ms)
         })

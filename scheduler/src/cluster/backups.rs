@@ -18,30 +18,35 @@ use crate::state::moment::Moment;
 use crate::state::records::Record;
 use crate::{Error, Result};
 
-/// What a standby tells all but its writer.
+/// The error that a standby returns to everyone except its *writer*, the command that replays backups into it.
 pub const STANDBY_REFUSAL: &str = "this cluster is a standby; `skerry ctl backup promote` opens it";
 
-/// Each restore or import that is abandoned leaves a record.
+/// The most restore records that are kept. Each abandoned restore or import leaves one.
 const RESTORES_MAX: usize = 1_000;
 
+/// A request to change the backup records. Some apply only under a condition, and are otherwise ignored.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackupChange {
     SetSchedule(BackupSchedule),
     StopSchedule,
-    /// These three are ignored unless they are about the location of the present schedule.
+    /// Saves the status of scheduled backups, if it concerns the location of the current schedule.
     SaveStatus(BackupStatus),
+    /// Saves the status of the backup log, if it concerns the location of the current schedule.
     SaveLog(LogStatus),
+    /// Saves the recovery window, if it concerns the location of the current schedule.
     SaveWindow(RecoveryWindow),
-    /// The barrier of a stopped log is removed.
+    /// Deletes the status of a stopped log, once its barrier has been removed.
     ForgetLog,
-    /// A command becomes the writer, unless the record has changed from this writer and version.
+    /// Makes the caller the standby's writer, unless the record has changed since the caller read it.
     TakeOverStandby {
+        /// The writer and version that the caller read, or `None` if there was no record.
         previous: Option<(u64, u64)>,
         standby: StandbyRecord,
     },
-    /// These two are ignored unless they come from the writer.
+    /// Updates the standby record, if the caller is the writer.
     SaveStandby(StandbyRecord),
+    /// Deletes the standby record, if the caller is the writer.
     EndStandby {
         writer: u64,
     },
@@ -52,24 +57,25 @@ pub enum BackupChange {
     EndRestore {
         name: String,
     },
-    /// Makes the cluster read-only.
+    /// Makes the cluster read-only, because a promoted standby has replaced it.
     MarkReplaced(ReplacedRecord),
-    /// Undoes that, and ends the schedule for the location that says so.
+    /// Undoes `MarkReplaced`, and stops the schedule if its location records the promotion.
     AllowWrites,
-    /// An operator says that the cluster was moved to other hosts or paths, and not copied.
+    /// Records an operator's confirmation that the cluster was moved to other hosts or paths, and not copied.
     ConfirmMove,
-    /// Sets those of these quotas that the cluster does not have.
+    /// Sets the given quotas, except for scopes that already have one.
     RestoreQuotas(BTreeMap<String, u64>),
     /// Applies the settings of the scheduler and the stores.
     RestoreSettings(OnlineSettings),
 }
 
 impl Cluster {
+    /// Returns the backup records, omitting statuses that belong to an earlier schedule's location.
     pub fn backup_state(&self) -> BackupState {
         let records = &self.records;
         let schedule = records.backup_schedule.clone();
 
-        // A log that has saved no status lags since its schedule was set.
+        // Until a log has saved a status, its lag is measured from the time at which the schedule was set.
         let log = schedule.as_ref().filter(|schedule| schedule.has_log).map(|schedule| {
             let saved = records.backup_log.clone().filter(|log| self.is_scheduled(&log.url));
             saved.unwrap_or_else(|| LogStatus {
@@ -92,6 +98,7 @@ impl Cluster {
         }
     }
 
+    /// Returns the quotas and the settings that were changed at runtime.
     pub fn online_settings(&self) -> OnlineSettings {
         OnlineSettings {
             quotas: self.quotas_by_name(),
@@ -100,7 +107,7 @@ impl Cluster {
         }
     }
 
-    /// Returns `false` if the change was ignored, because its condition does not hold.
+    /// Applies `change`. The response is `false` if it was ignored, because its condition does not hold.
     pub fn change_backups(&self, change: BackupChange, now: Moment) -> Result<Decision<bool>> {
         if !self.is_applicable(&change) {
             return Ok(Decision { response: false, changes: Vec::new() });
@@ -140,22 +147,27 @@ impl Cluster {
         restores.any(|restore| restore.moment.is_some() && restore.is_running(now.wall_ms))
     }
 
-    /// Returns 0 unless the cluster is a standby.
+    /// Returns the id of the standby's writer, or 0 if the cluster is not a standby.
     pub fn standby_writer(&self) -> u64 {
         self.records.standby.as_ref().map_or(0, |standby| standby.writer)
     }
 
-    /// Guards the changes of tenants and keyspaces that a standby's writer would not undo. Others name the writer 0.
-    pub fn check_standby_writer(&self, named: u64) -> Result<()> {
-        let reason = match named {
-            _ if named == self.standby_writer() => return Ok(()),
-            0 => STANDBY_REFUSAL,
-            _ => "this command is not the writer of a standby",
+    /// Fails unless `caller` is the standby's writer. Ordinary callers pass 0, so they are rejected only by a standby.
+    /// This guards the changes of tenants and keyspaces that the writer would not undo.
+    pub fn check_standby_writer(&self, caller: u64) -> Result<()> {
+        if caller == self.standby_writer() {
+            return Ok(());
+        }
+
+        let reason = if caller == 0 {
+            STANDBY_REFUSAL
+        } else {
+            "this command is not the writer of a standby"
         };
         Err(Error::InvalidValue(reason.to_string()))
     }
 
-    /// Whether a promoted standby has taken this cluster's place.
+    /// Whether a promoted standby has replaced this cluster.
     pub fn is_replaced(&self) -> bool {
         self.records.replaced.is_some()
     }
@@ -168,15 +180,18 @@ impl Cluster {
         Ok(())
     }
 
+    /// Whether `url` is the location of the current backup schedule.
     fn is_scheduled(&self, url: &str) -> bool {
         self.records.backup_schedule.as_ref().is_some_and(|schedule| schedule.url == url)
     }
 
+    /// Whether the condition of `change` holds. Each variant of [`BackupChange`] has its own.
     fn is_applicable(&self, change: &BackupChange) -> bool {
         let saved = self.records.standby.as_ref().map(|saved| (saved.writer, saved.version));
         let is_from_writer = |new: &StandbyRecord| {
             saved.is_some_and(|(writer, version)| writer == new.writer && version <= new.version)
         };
+
         match change {
             BackupChange::SaveStatus(BackupStatus { url, .. })
             | BackupChange::SaveLog(LogStatus { url, .. })
@@ -184,6 +199,7 @@ impl Cluster {
             | BackupChange::MarkReplaced(ReplacedRecord { url, .. }) => self.is_scheduled(url),
             BackupChange::ForgetLog => self.backup_state().has_stopped_log,
             BackupChange::TakeOverStandby { previous, standby } => {
+                // The second case is a retry of a takeover that has already succeeded.
                 saved == *previous || is_from_writer(standby)
             }
             BackupChange::SaveStandby(standby) => is_from_writer(standby),
@@ -204,6 +220,7 @@ impl Cluster {
         Ok(vec![Record::BackupSchedule(Some(schedule)), Record::RecoveryWindow(None)])
     }
 
+    /// Saves the progress of a restore. At [`RESTORES_MAX`], a new record evicts the oldest disarmed one.
     fn save_restore(
         &self,
         name: String,
@@ -211,6 +228,7 @@ impl Cluster {
         now: Moment,
     ) -> Result<Vec<Record>> {
         limits::RESTORE_BYTES.check(name.len() + limits::json_bytes(&record))?;
+
         let restores = &self.records.restores;
         let mut records = Vec::new();
         if restores.len() >= RESTORES_MAX && !restores.contains_key(&name) {
@@ -222,8 +240,9 @@ impl Cluster {
             };
             records.push(Record::Restore(oldest.clone(), None));
         }
-        records
-            .push(Record::Restore(name, Some(RestoreRecord { updated_ms: now.wall_ms, ..record })));
+
+        let record = RestoreRecord { updated_ms: now.wall_ms, ..record };
+        records.push(Record::Restore(name, Some(record)));
         Ok(records)
     }
 
@@ -238,7 +257,8 @@ impl Cluster {
 
     fn confirm_move(&self, now: Moment) -> Vec<Record> {
         let ownership = Ownership { moved_after: None, ..self.records.ownership.clone() };
-        // A schedule that is set again is tried at once.
+
+        // Updating `set_ms` makes the schedule retry at once.
         let schedule = self.records.backup_schedule.clone();
         let schedule = schedule.map(|schedule| BackupSchedule { set_ms: now.wall_ms, ..schedule });
         vec![

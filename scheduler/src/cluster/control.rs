@@ -50,7 +50,7 @@ pub enum AdminRequest {
     },
     /// Add a voter.
     AddPeer(StoreId),
-    /// Add a learner. It stays a learner until it is promoted or removed manually, or the scheduler restarts.
+    /// Add a learner. It stays a learner until it is promoted or removed manually.
     AddLearner(StoreId),
     /// Remove a replica.
     RemovePeer(StoreId),
@@ -76,6 +76,7 @@ impl AdminRequest {
         }
     }
 
+    /// Returns the name of the operator that carries out this request.
     fn name(&self) -> &'static str {
         match self {
             AdminRequest::TransferLeader(_) => "admin-transfer-leader",
@@ -97,12 +98,13 @@ impl Cluster {
     pub fn add_operator(
         &mut self,
         region: RegionId,
-        wish: &AdminRequest,
+        request: &AdminRequest,
         now: Moment,
     ) -> Result<Decision<String>> {
         self.meta()?;
-        wish.check_size()?;
+        request.check_size()?;
         let record = self.regions.get(region).ok_or(Error::UnknownRegion(region.get()))?.clone();
+
         // Steps can only be built for a region that has a leader and is not in a joint configuration.
         if record.leader.is_none() {
             return Err(invalid(format!("{region} has no leader that has reported yet")));
@@ -114,19 +116,25 @@ impl Cluster {
         if let Some(running) = running.filter(|running| running.priority >= Priority::Admin) {
             return Err(invalid(format!("{region} has an operator already: {running}")));
         }
-        let task = self.admin_task(&record, wish, now)?;
-        let name = wish.name();
-        let kind = OperatorKind::Admin;
-        let priority = Priority::Admin;
-        let plan = Plan { region, name, kind, priority, task };
+
+        let task = self.admin_task(&record, request, now)?;
+        let name = request.name();
+        let plan =
+            Plan { region, name, kind: OperatorKind::Admin, priority: Priority::Admin, task };
         let changes = self.start_operator(plan, &record, now)?;
-        // `start` does nothing for a goal that is met or unreachable, and leaves any earlier operator running.
-        let begun = self.operators.get(region).filter(|operator| operator.name == name);
-        let no_way =
-            || invalid(format!("there is nothing to do, or no way to do it: {}", record.region));
-        let response = begun.ok_or_else(no_way)?.to_string();
-        // Otherwise the checkers would remove the learner as surplus.
-        if let AdminRequest::AddLearner(store) = wish {
+
+        // No operator starts if the placement is already reached or is unreachable. An earlier one then keeps running.
+        let Some(operator) = self.operators.get(region).filter(|operator| operator.name == name)
+        else {
+            return Err(invalid(format!(
+                "there is nothing to do, or no way to do it: {}",
+                record.region
+            )));
+        };
+        let response = operator.to_string();
+
+        // Track the learner, or the checkers would remove it as surplus.
+        if let AdminRequest::AddLearner(store) = request {
             self.manual_learners.entry(region).or_default().insert(*store);
         }
         Ok(Decision { response, changes })
@@ -136,11 +144,11 @@ impl Cluster {
     fn admin_task(
         &self,
         record: &RegionRecord,
-        wish: &AdminRequest,
+        request: &AdminRequest,
         now: Moment,
     ) -> Result<OperatorTask> {
-        let goal = TargetPlacement::from_region(record);
-        let goal = match wish {
+        let placement = TargetPlacement::from_region(record);
+        let placement = match request {
             AdminRequest::TransferLeader(to) => return self.transfer_leader_task(record, *to, now),
             AdminRequest::Split { policy, keys } => {
                 return self.split_task(record, *policy, keys, now);
@@ -148,16 +156,17 @@ impl Cluster {
             AdminRequest::Merge(target) => {
                 let target = self.regions.get(*target).ok_or(Error::UnknownRegion(target.get()))?;
                 let task = merge::build_task(&self.view(now), record, target);
-                return task
-                    .map_err(|reason| invalid(format!("{} is not merged: {reason}", record.id())));
+                return task.map_err(|reason| {
+                    invalid(format!("{} cannot be merged: {reason}", record.id()))
+                });
             }
             AdminRequest::TransferPeer { from, to } => {
                 self.check_has_replica(record, *from)?;
                 self.check_target_store(record, *to, Some(*from), now)?;
                 if self.view(now).has_only_default_rule(record) {
-                    goal.without(*from).with_voter(*to)
+                    placement.without(*from).with_voter(*to)
                 } else {
-                    goal.with_move(*from, *to)
+                    placement.with_move(*from, *to)
                 }
             }
             AdminRequest::TransferRegion { voters: stores, leader } => {
@@ -177,24 +186,27 @@ impl Cluster {
                 if peer.is_none_or(|peer| !peer.is_learner()) {
                     self.check_target_store(record, *store, None, now)?;
                 }
-                goal.with_voter(*store)
+                placement.with_voter(*store)
             }
             AdminRequest::AddLearner(store) => {
                 self.check_target_store(record, *store, None, now)?;
-                TargetPlacement { learners: [&goal.learners[..], &[*store]].concat(), ..goal }
+                TargetPlacement {
+                    learners: [&placement.learners[..], &[*store]].concat(),
+                    ..placement
+                }
             }
             AdminRequest::RemovePeer(store) => {
                 self.check_has_replica(record, *store)?;
-                let goal = goal.without(*store);
-                if goal.voters.is_empty() {
+                let placement = placement.without(*store);
+                if placement.voters.is_empty() {
                     return Err(invalid(format!("{} would have no voter left", record.region)));
                 }
-                goal
+                placement
             }
         };
-        Ok(OperatorTask::Placement(
-            goal.with_transferees(transferee_candidates(&self.view(now), record)),
-        ))
+
+        let transferees = transferee_candidates(&self.view(now), record);
+        Ok(OperatorTask::Placement(placement.with_transferees(transferees)))
     }
 
     fn check_has_replica(&self, record: &RegionRecord, store: StoreId) -> Result<()> {
@@ -204,16 +216,17 @@ impl Cluster {
         }
     }
 
+    /// Checks that `store` may receive a replica of the region. For a move, `source` is the store that loses one.
     fn check_target_store(
         &self,
         record: &RegionRecord,
         store: StoreId,
-        leaves: Option<StoreId>,
+        source: Option<StoreId>,
         now: Moment,
     ) -> Result<()> {
-        let known = self.stores.get(store).ok_or(Error::NoSuchStore(store.get()))?;
-        let refused = check_placement(&self.view(now), record, known, leaves);
-        refused.map_err(|reason| invalid(format!("{store} {reason}: {}", record.region)))
+        let target = self.stores.get(store).ok_or(Error::NoSuchStore(store.get()))?;
+        let eligibility = check_placement(&self.view(now), record, target, source);
+        eligibility.map_err(|reason| invalid(format!("{store} {reason}: {}", record.region)))
     }
 
     /// Checks the new stores of a region that will have replicas on exactly `stores`.
@@ -224,10 +237,12 @@ impl Cluster {
         now: Moment,
     ) -> Result<()> {
         let view = self.view(now);
-        let all = || stores.iter().filter_map(|id| self.stores.get(*id)).collect();
+        let final_stores = || stores.iter().filter_map(|id| self.stores.get(*id)).collect();
         for store in stores.iter().filter(|id| record.region.peer_on_store(**id).is_none()) {
-            let refused = check_placement_among(&view, record, self.store(*store)?, None, all);
-            refused.map_err(|reason| invalid(format!("{store} {reason}: {}", record.region)))?;
+            let eligibility =
+                check_placement_among(&view, record, self.store(*store)?, None, final_stores);
+            eligibility
+                .map_err(|reason| invalid(format!("{store} {reason}: {}", record.region)))?;
         }
         Ok(())
     }
@@ -239,13 +254,14 @@ impl Cluster {
         now: Moment,
     ) -> Result<OperatorTask> {
         self.check_has_replica(record, to)?;
-        let heir = record.region.peer_on_store(to).expect("checked a line above");
+        let transferee = record.region.peer_on_store(to).expect("the store has a replica");
         if record.has_leader_on(to) {
             return Err(invalid(format!("{to} leads {} already", record.region)));
         }
-        let refused = check_leader_target(&self.view(now), record, heir);
-        refused.map_err(|reason| invalid(format!("{to} {reason}: {}", record.region)))?;
-        Ok(OperatorTask::Step(Step::TransferLeader(*heir)))
+
+        let eligibility = check_leader_target(&self.view(now), record, transferee);
+        eligibility.map_err(|reason| invalid(format!("{to} {reason}: {}", record.region)))?;
+        Ok(OperatorTask::Step(Step::TransferLeader(*transferee)))
     }
 
     /// Stops tracking manually added learners that were promoted or removed. Waits while the region has an operator.
@@ -253,9 +269,10 @@ impl Cluster {
         if self.operators.get(record.id()).is_some() {
             return;
         }
-        let Some(kept) = self.manual_learners.get_mut(&record.id()) else { return };
-        kept.retain(|store| record.region.peer_on_store(*store).is_some_and(Peer::is_learner));
-        if kept.is_empty() {
+
+        let Some(stores) = self.manual_learners.get_mut(&record.id()) else { return };
+        stores.retain(|store| record.region.peer_on_store(*store).is_some_and(Peer::is_learner));
+        if stores.is_empty() {
             self.manual_learners.remove(&record.id());
         }
     }
@@ -291,27 +308,27 @@ impl Cluster {
         }
     }
 
-    /// All operators that run, by region.
+    /// Returns the running operators, ordered by region id.
     pub fn operators(&self) -> Result<impl Iterator<Item = &Operator>> {
         self.meta()?;
         Ok(self.operators.iter())
     }
 
-    /// The operator that runs for a region.
+    /// Returns the region's running operator, if any.
     pub fn operator(&self, region: RegionId) -> Result<Option<&Operator>> {
         self.meta()?;
         Ok(self.operators.get(region))
     }
 
-    /// Operators that have ended, the newest first, as far as they are remembered.
+    /// Returns the recently finished operators, newest first.
     pub fn finished_operators(&self) -> Result<impl Iterator<Item = &FinishedOperator>> {
         self.meta()?;
         Ok(self.operators.history())
     }
 
-    /// The number of operators of a kind that succeeded (`is_done`) or failed.
-    pub fn finished_operator_count(&self, kind: OperatorKind, is_done: bool) -> u64 {
-        self.operators.finished_count(kind, is_done)
+    /// Returns the number of operators of a kind that succeeded, or that failed if `has_succeeded` is false.
+    pub fn finished_operator_count(&self, kind: OperatorKind, has_succeeded: bool) -> u64 {
+        self.operators.finished_count(kind, has_succeeded)
     }
 
     // ---- Balancers ----------------------------------------------------------------------------------
@@ -321,15 +338,16 @@ impl Cluster {
         self.meta()?;
         let mut specs = self.balancers.specs();
         if name.has_stores() != store.is_some() {
-            let needs = if name.has_stores() { "needs a store" } else { "takes no store" };
-            return Err(invalid(format!("{} {needs}", name.as_str())));
+            let problem = if name.has_stores() { "needs a store" } else { "takes no store" };
+            return Err(invalid(format!("{} {problem}", name.as_str())));
         }
         let record = store.map(|store| self.store(store)).transpose()?;
-        if let Some(gone) = record.filter(|record| record.is_tombstone()) {
-            return Err(Error::NoSuchStore(gone.store.id));
+        if let Some(tombstone) = record.filter(|record| record.is_tombstone()) {
+            return Err(Error::NoSuchStore(tombstone.store.id));
         }
+
         match specs.iter_mut().find(|spec| spec.name == name) {
-            Some(known) => known.stores.extend(store.map(StoreId::get)),
+            Some(spec) => spec.stores.extend(store.map(StoreId::get)),
             None => specs
                 .push(BalancerSpec { name, stores: store.map(StoreId::get).into_iter().collect() }),
         }
@@ -344,35 +362,38 @@ impl Cluster {
     ) -> Result<Decision<()>> {
         self.meta()?;
         let mut specs = self.balancers.specs();
-        let known = specs.iter_mut().find(|spec| spec.name == name);
-        let known = known.ok_or_else(|| invalid(format!("{} is not enabled", name.as_str())))?;
-        match store {
-            None => known.stores.clear(),
-            Some(store) if known.stores.remove(&store.get()) => {}
-            Some(store) => {
+        let spec = specs.iter_mut().find(|spec| spec.name == name);
+        let spec = spec.ok_or_else(|| invalid(format!("{} is not enabled", name.as_str())))?;
+
+        if let Some(store) = store {
+            let was_enabled = spec.stores.remove(&store.get());
+            if !was_enabled {
                 return Err(invalid(format!("{} is not enabled for {store}", name.as_str())));
             }
+        } else {
+            spec.stores.clear();
         }
+
         specs.retain(|spec| spec.name != name || !spec.stores.is_empty());
         Ok(self.set_balancers(specs))
     }
 
     fn set_balancers(&self, specs: Vec<BalancerSpec>) -> Decision<()> {
-        let unchanged = specs == self.balancers.specs();
-        let changes = if unchanged { vec![] } else { vec![Change::Balancers(specs)] };
+        let is_unchanged = specs == self.balancers.specs();
+        let changes = if is_unchanged { vec![] } else { vec![Change::Balancers(specs)] };
         Decision { response: (), changes }
     }
 
-    /// Pauses a balancer for `time`; zero resumes it. Not durable.
+    /// Pauses a balancer for `duration`; zero resumes it. This call persists nothing.
     pub fn pause_balancer(
         &mut self,
         name: BalancerName,
-        time: Duration,
+        duration: Duration,
         now: Moment,
     ) -> Result<()> {
         self.meta()?;
-        let until = Moment { monotonic: now.monotonic.saturating_add(time), ..now };
-        if self.balancers.pause(name, (!time.is_zero()).then_some(until)) {
+        let until = Moment { monotonic: now.monotonic.saturating_add(duration), ..now };
+        if self.balancers.pause(name, (!duration.is_zero()).then_some(until)) {
             Ok(())
         } else {
             Err(invalid(format!("{} is not enabled", name.as_str())))
@@ -396,22 +417,23 @@ impl Cluster {
     pub fn change_settings(&self, change: &Map<String, Value>) -> Result<Decision<()>> {
         self.meta()?;
         limits::SETTINGS_BYTES.check(limits::json_bytes(change))?;
-        let set = self.schedule_settings.overrides_with(change)?;
-        let unchanged = set == *self.schedule_settings.overrides();
-        let changes = if unchanged { vec![] } else { vec![Change::Settings(set)] };
+
+        let overrides = self.schedule_settings.overrides_with(change)?;
+        let is_unchanged = overrides == *self.schedule_settings.overrides();
+        let changes = if is_unchanged { vec![] } else { vec![Change::Settings(overrides)] };
         Ok(Decision { response: (), changes })
     }
 
-    /// Overrides settings for `time`; zero clears the overrides.
+    /// Overrides settings for `duration`; zero clears the overrides.
     pub fn change_settings_temporarily(
         &mut self,
         change: &Map<String, Value>,
-        time: Duration,
+        duration: Duration,
         now: Moment,
     ) -> Result<()> {
         self.meta()?;
         limits::SETTINGS_BYTES.check(limits::json_bytes(change))?;
-        self.schedule_settings.set_temporary(change, time, now)
+        self.schedule_settings.set_temporary(change, duration, now)
     }
 
     /// Returns the stores' setting `raftstore.raw-boundaries`.
@@ -419,6 +441,7 @@ impl Cluster {
         self.view(now).raw_boundaries()
     }
 
+    /// Validates a manual split, and converts its keys to sorted region boundaries.
     fn split_task(
         &self,
         record: &RegionRecord,
@@ -450,6 +473,7 @@ impl Cluster {
             .iter()
             .map(|key| self.boundary_for(key, raw_boundaries, formatter))
             .collect::<Result<Vec<_>>>()?;
+
         let range = record.region.bounds();
         if let Some(key) = keys.iter().find(|key| **key == range.start || !range.contains(key)) {
             let [key, start, end] =

@@ -1,13 +1,14 @@
-//! Releases a store from replicas that it has found corrupted.
+//! Removes the replicas that a store has found corrupted from their regions, so that the store may delete them.
 //!
 //! The store does not run its replicas meanwhile, and repeats its request until none is left:
 //!
 //! 1. Nothing happens unless every region concerned has a leader and a healthy majority elsewhere.
 //! 2. Each region removes the replica by an ordinary membership change. That commit *proves* the majority, however
 //!    stale the scheduler's view is, and even if two stores ask at once.
-//! 3. The store deletes the data, and the checkers make up for the missing replicas, under new ids.
+//! 3. The store deletes the data, and the checkers replace the missing replicas under new ids.
 //!
-//! A store that gives up *all* replicas has lost its tombstones too. It is buried, and joins as a new store.
+//! A store that gives up *all* replicas has also lost its record of destroyed peers. It therefore becomes a tombstone,
+//! and joins again as a new store.
 
 use std::fmt;
 use std::sync::Arc;
@@ -32,20 +33,24 @@ const REMOVALS_PER_REQUEST_MAX: usize = 256;
 /// For how long corruption is shown to operators.
 const REPORT_RETENTION: Duration = Duration::from_secs(86_400);
 
-/// A store's request to be released.
+/// The longest description of a corruption that a store may send.
+const DESCRIPTION_BYTES_MAX: usize = 200;
+
+/// A store's request for permission to delete corrupted replicas.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReleaseRequest {
-    /// These two keep a copied directory from giving up the replicas of the original.
+    /// Together with `address`, this keeps a copied data directory from giving up the replicas of the original.
     pub cluster_id: u64,
     pub address: String,
-    /// What is corrupted, without any key of a user.
+    /// A description of the corrupted data. It contains no user keys.
     pub what: String,
     /// Shown to operators. Stores of version 0.1.0 do not send it.
     pub kind: Option<CorruptionKind>,
-    /// `None` for all.
+    /// The corrupted replicas, or `None` for all replicas of the store.
     pub replicas: Option<Vec<CorruptedReplica>>,
 }
 
+/// Identifies a corrupted replica, with the epoch and start key that its store last knew.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CorruptedReplica {
     region_id: u64,
@@ -65,38 +70,39 @@ impl CorruptedReplica {
     }
 }
 
-/// The answer to a [`ReleaseRequest`].
+/// The response to a [`ReleaseRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ReleaseResponse {
     /// The store may delete the replicas.
     Done,
-    /// This many are still members.
+    /// The store must retry later: `left` replicas are still members of their regions.
     Waiting { left: usize, reason: String },
-    /// Waiting would not help.
+    /// The request is rejected for the given reason, and waiting would not help.
     Refused(String),
 }
 
-/// Corruption that a store has asked to give up replicas for.
+/// A store's latest [`ReleaseRequest`] and its outcome, for display.
 #[derive(Clone, Debug)]
 pub struct CorruptionReport {
     request: ReleaseRequest,
-    /// Of the latest request; while the store waits, of the first.
-    at: Moment,
+    /// The time of the latest request, or of the first one while the store is waiting.
+    reported_at: Moment,
     pub state: HealingState,
 }
 
-/// How far a store has come with a [`CorruptionReport`].
+/// A store's progress in recovering from corruption.
 #[derive(Clone, Debug)]
 pub enum HealingState {
     /// The store must keep the replicas for now, for this reason.
     Waiting(String),
-    /// It was refused, or has waited for too long. It cannot run.
+    /// The request was refused, or has waited for too long. The store cannot run.
     Stuck(String),
+    /// Nothing blocks the removal of the replicas.
     Released,
 }
 
-/// `store at 10.0.0.1:20160 has given up 2 replicas, because table 000012.sst is corrupted`.
+/// Formats as `store at 10.0.0.1:20160 has given up 2 replicas, because table 000012.sst is corrupted`.
 impl fmt::Display for CorruptionReport {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ReleaseRequest { address, what, kind, replicas, .. } = &self.request;
@@ -110,6 +116,7 @@ impl fmt::Display for CorruptionReport {
                 format!("has given up {} replicas", several.len())
             }
         };
+
         write!(formatter, "store at {address} {state}, because {what} is corrupted")?;
         if let Some(kind) = kind {
             write!(formatter, " [{kind}]")?;
@@ -119,81 +126,98 @@ impl fmt::Display for CorruptionReport {
 }
 
 impl Cluster {
-    /// Takes the next step in releasing `store`. Safe to repeat.
+    /// Takes the next step in removing the corrupted replicas of `store` from their regions. Safe to repeat.
     pub fn release_corrupted_replicas(
         &mut self,
         store: StoreId,
         request: &ReleaseRequest,
         now: Moment,
     ) -> Result<Decision<ReleaseResponse>> {
-        let known = self.store(store)?.clone();
-        if request.cluster_id != self.id.get() || request.address != known.store.address {
-            let reason = format!("{store} of this cluster is at {}", known.store.address);
+        let store_record = self.store(store)?.clone();
+        if request.cluster_id != self.id.get() || request.address != store_record.store.address {
+            let reason = format!("{store} of this cluster is at {}", store_record.store.address);
             return Ok(Decision { response: ReleaseResponse::Refused(reason), changes: vec![] });
         }
-        if request.what.len() > 200 {
-            return Err(invalid("the name of the corruption is too long"));
+        if request.what.len() > DESCRIPTION_BYTES_MAX {
+            return Err(invalid("the description of the corruption is too long"));
         }
-        let members = self.regions_with_corrupted_peers(store, request);
-        if known.is_tombstone() && !members.is_empty() {
-            // It was declared lost, and may have the last copy of these regions.
+
+        let regions = self.regions_with_corrupted_peers(store, request);
+        if store_record.is_tombstone() && !regions.is_empty() {
+            // The store was declared lost, and may have the last copy of these regions.
             let reason = format!("{store} was removed while regions still had replicas on it");
             return Ok(Decision { response: ReleaseResponse::Refused(reason), changes: vec![] });
         }
-        // An unknown region is missing from `members`, although it may still count the replica.
-        let unknown = request.replicas.iter().flatten().find(|it| self.is_region_unreported(it));
-        let hindrance = match unknown {
+
+        // An unreported region is missing from `regions`, although the replica may still be a member of it.
+        let unreported =
+            request.replicas.iter().flatten().find(|replica| self.is_region_unreported(replica));
+        let blocker = match unreported {
             Some(CorruptedReplica { region_id, .. }) => {
                 let reason = format!("region {region_id} has not reported to the scheduler");
-                Some(ReleaseResponse::Waiting { left: members.len() + 1, reason })
+                Some(ReleaseResponse::Waiting { left: regions.len() + 1, reason })
             }
-            None => self.release_blocker(store, &members, now).filter(|_| !known.is_tombstone()),
+            None => {
+                self.release_blocker(store, &regions, now).filter(|_| !store_record.is_tombstone())
+            }
         };
-        self.record_corruption(store, request, hindrance.as_ref(), now);
-        if let Some(response) = hindrance {
+        self.record_corruption(store, request, blocker.as_ref(), now);
+        if let Some(response) = blocker {
             return Ok(Decision { response, changes: vec![] });
         }
+
         let mut changes = Vec::new();
-        let is_whole = request.replicas.is_none();
+        let is_whole_store = request.replicas.is_none();
+
         // Every region has committed the removal, so no quorum counts on this data any more.
-        if members.is_empty() {
-            let gone = self.bury_empty_store(&to_offline(&known.store, true));
-            changes.extend(store_changes(&known, gone).into_iter().filter(|_| is_whole));
+        if regions.is_empty() {
+            let tombstone = self.bury_empty_store(&to_offline(&store_record.store, true));
+            if is_whole_store {
+                changes.extend(store_changes(&store_record, tombstone));
+            }
             return Ok(Decision { response: ReleaseResponse::Done, changes });
         }
+
         // An offline store gets no new replicas.
-        changes.extend(
-            store_changes(&known, to_offline(&known.store, false)).into_iter().filter(|_| is_whole),
-        );
-        let is_free = |it: &&Arc<RegionRecord>| self.operators.can_start(it.id(), Priority::Admin);
-        let free: Vec<_> = members.iter().filter(is_free).take(REMOVALS_PER_REQUEST_MAX).collect();
-        // Steps cannot be built in a joint configuration. The store asks again after a checker has left it.
-        for record in free.into_iter().filter(|record| !is_joint(&record.region)) {
+        if is_whole_store {
+            changes.extend(store_changes(&store_record, to_offline(&store_record.store, false)));
+        }
+
+        let batch: Vec<_> = regions
+            .iter()
+            .filter(|record| self.operators.can_start(record.id(), Priority::Admin))
+            .take(REMOVALS_PER_REQUEST_MAX)
+            .collect();
+        // Steps cannot be built in a joint configuration. A checker ends that state, and the store retries.
+        for record in batch.into_iter().filter(|record| !is_joint(&record.region)) {
             changes.extend(self.start_operator(removal_plan(record, store), record, now)?);
         }
+
         let reason = "their regions have not removed them yet".to_string();
-        Ok(Decision { response: ReleaseResponse::Waiting { left: members.len(), reason }, changes })
+        Ok(Decision { response: ReleaseResponse::Waiting { left: regions.len(), reason }, changes })
     }
 
+    /// Remembers the request for display. `blocker` is the response that holds it up, if any.
     fn record_corruption(
         &mut self,
         store: StoreId,
         request: &ReleaseRequest,
-        hindrance: Option<&ReleaseResponse>,
+        blocker: Option<&ReleaseResponse>,
         now: Moment,
     ) {
-        let (state, at) = match (hindrance.cloned(), self.corruptions.get(&store)) {
+        let (state, reported_at) = match (blocker.cloned(), self.corruptions.get(&store)) {
             (
                 Some(ReleaseResponse::Waiting { reason, .. }),
-                Some(CorruptionReport { state: HealingState::Waiting(_), at, .. }),
-            ) => (HealingState::Waiting(reason), *at),
+                Some(CorruptionReport { state: HealingState::Waiting(_), reported_at, .. }),
+            ) => (HealingState::Waiting(reason), *reported_at),
             (Some(ReleaseResponse::Waiting { reason, .. }), _) => {
                 (HealingState::Waiting(reason), now)
             }
             (Some(ReleaseResponse::Refused(reason)), _) => (HealingState::Stuck(reason), now),
             (Some(ReleaseResponse::Done) | None, _) => (HealingState::Released, now),
         };
-        self.corruptions.insert(store, CorruptionReport { request: request.clone(), at, state });
+        self.corruptions
+            .insert(store, CorruptionReport { request: request.clone(), reported_at, state });
     }
 
     /// Returns the regions that may still count one of the corrupted replicas as a member.
@@ -206,70 +230,81 @@ impl Cluster {
             let all = self.regions.store_totals(store).replicas.iter();
             return all.filter_map(|id| self.regions.get(id)).cloned().collect();
         };
-        let counted = |replica: &CorruptedReplica| {
-            let record = self.regions.get(RegionId::new(replica.region_id))?;
+
+        let mut regions = Vec::new();
+        for replica in replicas {
+            let Some(record) = self.regions.get(RegionId::new(replica.region_id)) else { continue };
             // A record that is older than the replica may predate its addition, so its absence there proves nothing.
             let is_behind = record.region.epoch().conf_ver < replica.conf_ver;
-            (is_behind || record.region.peer_by_id(PeerId::new(replica.peer_id)).is_some())
-                .then(|| record.clone())
-        };
-        replicas.iter().filter_map(counted).collect()
+            if is_behind || record.region.peer_by_id(PeerId::new(replica.peer_id)).is_some() {
+                regions.push(record.clone());
+            }
+        }
+        regions
     }
 
-    /// An unknown region is either new, or was merged into one of a higher version.
+    /// Whether the replica's region is unknown because it has yet to report, and not because it was merged into a
+    /// region of a higher version.
     fn is_region_unreported(&self, replica: &CorruptedReplica) -> bool {
         let successor = self.regions.by_key(&replica.start_key);
         self.regions.get(RegionId::new(replica.region_id)).is_none()
-            && successor.is_none_or(|it| it.region.epoch().version <= replica.version)
+            && successor.is_none_or(|record| record.region.epoch().version <= replica.version)
     }
 
-    /// Step 1.
+    /// Returns the response that holds up the release, or `None` if all `regions` can do without `store`.
     fn release_blocker(
         &self,
         store: StoreId,
-        members: &[Arc<RegionRecord>],
+        regions: &[Arc<RegionRecord>],
         now: Moment,
     ) -> Option<ReleaseResponse> {
-        // First the one case in which waiting cannot help.
-        let is_only_copy = |it: &&Arc<RegionRecord>| it.voters().all(|peer| peer.store() == store);
-        if let Some(record) = members.iter().find(is_only_copy) {
+        // Check first for the one case in which waiting cannot help.
+        let is_only_copy =
+            |record: &&Arc<RegionRecord>| record.voters().all(|peer| peer.store() == store);
+        if let Some(record) = regions.iter().find(is_only_copy) {
             return Some(ReleaseResponse::Refused(format!("{} has no other replica", record.id())));
         }
-        let reason = match members.iter().find(|record| self.depends_on_store(record, store, now)) {
-            _ if !self.is_prepared => "too few regions have reported to the scheduler".to_string(),
-            Some(record) => format!("{} has no healthy majority without this store", record.id()),
-            None => return None,
+
+        let reason = if self.is_prepared {
+            let record = regions.iter().find(|record| self.depends_on_store(record, store, now))?;
+            format!("{} has no healthy majority without this store", record.id())
+        } else {
+            "too few regions have reported to the scheduler".to_string()
         };
-        Some(ReleaseResponse::Waiting { left: members.len(), reason })
+        Some(ReleaseResponse::Waiting { left: regions.len(), reason })
     }
 
-    /// The corruption of the last day. A refusal is over once the store runs again, or is removed.
+    /// Returns the releases of the last day, and the blocked ones until their store runs again or is removed.
     pub fn corruptions(&self, now: Moment) -> impl Iterator<Item = CorruptionReport> {
         self.corruptions.iter().filter_map(move |(id, corruption)| {
-            let age = now.since(corruption.at);
-            let patience = self.store_timeouts();
+            let age = now.since(corruption.reported_at);
+            let timeouts = self.store_timeouts();
             let store = self.stores.get(*id);
-            let is_out = store.is_some_and(|it| !it.is_tombstone() && it.is_silent(now, patience));
+            let is_store_silent =
+                store.is_some_and(|store| !store.is_tombstone() && store.is_silent(now, timeouts));
+
             match &corruption.state {
                 HealingState::Released => (age < REPORT_RETENTION).then(|| corruption.clone()),
-                // The regions that it led must first elect, and report. That is no fault.
-                HealingState::Waiting(_) if age < patience.disconnected => Some(corruption.clone()),
-                HealingState::Waiting(reason) | HealingState::Stuck(reason) => {
-                    is_out.then(|| CorruptionReport {
+                // A short wait is normal: the regions that the store led must elect new leaders and report.
+                HealingState::Waiting(_) if age < timeouts.disconnected => Some(corruption.clone()),
+                HealingState::Waiting(reason) | HealingState::Stuck(reason) => is_store_silent
+                    .then(|| CorruptionReport {
                         state: HealingState::Stuck(reason.clone()),
                         ..corruption.clone()
-                    })
-                }
+                    }),
             }
         })
     }
 }
 
+/// Returns the plan that removes the region's replica on `store`.
 fn removal_plan(record: &RegionRecord, store: StoreId) -> Plan {
-    let task = OperatorTask::Placement(TargetPlacement::from_region(record).without(store));
-    // Above repairs, which would first copy the region to another store.
-    let name = "remove-corrupted-replica";
-    let kind = OperatorKind::Admin;
-    let priority = Priority::Admin;
-    Plan { region: record.id(), name, kind, priority, task }
+    Plan {
+        region: record.id(),
+        name: "remove-corrupted-replica",
+        kind: OperatorKind::Admin,
+        // This outranks repairs, which would first copy the region to another store.
+        priority: Priority::Admin,
+        task: OperatorTask::Placement(TargetPlacement::from_region(record).without(store)),
+    }
 }

@@ -21,11 +21,12 @@ use crate::{Error, Result};
 const KEYS_MAX: usize = 1_000;
 const PAIR_BYTES_MAX: usize = 64 << 10;
 
+/// The newest version of each key, and the current revision.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct EtcdKeys {
     revision: i64,
     pairs: BTreeMap<Bytes, KeyValue>,
-    /// How many of them are stored elsewhere, and so take none of the clients' space.
+    /// The number of pairs added by [`EtcdKeys::overlay`]. They do not count towards [`KEYS_MAX`].
     overlay_count: usize,
 }
 
@@ -62,41 +63,44 @@ impl EtcdKeys {
         copy
     }
 
-    /// Overlays a pair that is stored elsewhere.
+    /// Adds a pair whose value is stored elsewhere, such as a safe point, so that requests can see it.
     pub(crate) fn overlay(&mut self, key: Bytes, value: Bytes) {
         self.overlay_count += 1;
-        let create_revision = 1;
-        let mod_revision = self.revision();
         let pair = KeyValue {
             key,
             value,
-            create_revision,
-            mod_revision,
+            create_revision: 1,
+            mod_revision: self.revision(),
             version: 1,
             ..KeyValue::default()
         };
         self.pairs.insert(pair.key.clone(), pair);
     }
 
+    /// Reads a range with etcd's options for filtering, sorting and limiting.
     pub(crate) fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
         if request.revision > 0 && request.revision != self.revision() {
             let text = "etcdserver: mvcc: only the newest revision is kept here";
             return Err(Error::Malformed(text.to_string()));
         }
-        let bounds = [
-            (request.min_mod_revision, request.max_mod_revision),
-            (request.min_create_revision, request.max_create_revision),
-        ];
-        let is_asked = |pair: &&KeyValue| {
-            let revisions = [pair.mod_revision, pair.create_revision];
-            let mut each = bounds.iter().zip(revisions);
-            each.all(|((min, max), it)| it >= *min && (*max == 0 || it <= *max))
+
+        // A maximum of 0 means that there is no upper bound.
+        let is_within =
+            |revision: i64, min: i64, max: i64| revision >= min && (max == 0 || revision <= max);
+        let matches_filters = |pair: &&KeyValue| {
+            is_within(pair.mod_revision, request.min_mod_revision, request.max_mod_revision)
+                && is_within(
+                    pair.create_revision,
+                    request.min_create_revision,
+                    request.max_create_revision,
+                )
         };
         let mut kvs: Vec<KeyValue> = self
             .pairs_in_range(&request.key, &request.range_end)
-            .filter(is_asked)
+            .filter(matches_filters)
             .cloned()
             .collect();
+
         match request.sort_order() {
             // For any target but the key, the default order is ascending.
             SortOrder::None if request.sort_target() == SortTarget::Key => {}
@@ -107,6 +111,7 @@ impl EtcdKeys {
                 kvs.sort_by(|one, other| compare_by_target(request.sort_target(), other, one));
             }
         }
+
         let count = kvs.len();
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
         kvs.truncate(if request.count_only { 0 } else { limit.unwrap_or(count) });
@@ -115,41 +120,47 @@ impl EtcdKeys {
                 pair.value = Bytes::new();
             }
         }
+
         let more = !request.count_only && kvs.len() < count;
-        let count = i64::try_from(count).expect("there are few");
+        let count = i64::try_from(count).expect("the number of keys is limited");
         Ok(RangeResponse { header: None, kvs, more, count })
     }
 
     /// Evaluates the comparisons and runs the matching branch. Returns the response and the changes to persist.
     pub(crate) fn txn(&self, request: &TxnRequest) -> Result<(TxnResponse, Vec<Change>)> {
-        let succeeded = request.compare.iter().all(|it| self.evaluate_compare(it));
+        let succeeded = request.compare.iter().all(|compare| self.evaluate_compare(compare));
         let operations = if succeeded { &request.success } else { &request.failure };
+
         // Later operations must see the earlier ones, but nothing may change before it is durable.
-        let mut draft = PendingTxn { keys: self.clone(), changes: Vec::new() };
-        let next = self.revision() + 1;
-        let responses: Result<Vec<ResponseOp>> = operations
-            .iter()
-            .map(|it| Ok(ResponseOp { response: draft.run(it.request.as_ref(), next)? }))
-            .collect();
-        let responses = responses?;
-        let mut changes = draft.changes;
+        let mut txn = PendingTxn { keys: self.clone(), changes: Vec::new() };
+        let next_revision = self.revision() + 1;
+        let mut responses = Vec::new();
+        for operation in operations {
+            let response = txn.run(operation.request.as_ref(), next_revision)?;
+            responses.push(ResponseOp { response });
+        }
+
+        let mut changes = txn.changes;
         if !changes.is_empty() {
-            changes.push(Change::EtcdRevision(next));
+            changes.push(Change::EtcdRevision(next_revision));
         }
         Ok((TxnResponse { header: None, succeeded, responses }, changes))
     }
 
+    /// Returns the pairs from `key` to `end`. As in etcd, an empty `end` selects only `key`, and a zero byte selects
+    /// all keys from `key` on.
     fn pairs_in_range<'a>(
         &'a self,
         key: &Bytes,
         end: &'a Bytes,
     ) -> impl Iterator<Item = &'a KeyValue> {
-        let is_one = end.is_empty();
-        let first = key.clone();
-        let from = self.pairs.range(key.clone()..).map(|(_, pair)| pair);
-        from.take_while(
-            move |pair| if is_one { pair.key == first } else { end[..] == [0] || pair.key < *end },
-        )
+        let start = key.clone();
+        let pairs = self.pairs.range(key.clone()..).map(|(_, pair)| pair);
+        pairs.take_while(move |pair| match &end[..] {
+            [] => pair.key == start,
+            [0] => true,
+            _ => pair.key < *end,
+        })
     }
 
     /// Whether a comparison holds for all pairs of its range.
@@ -171,6 +182,7 @@ struct PendingTxn {
 }
 
 impl PendingTxn {
+    /// Runs one operation of the transaction, whose writes get `revision`.
     fn run(&mut self, operation: Option<&Request>, revision: i64) -> Result<Option<Response>> {
         Ok(Some(match operation {
             Some(Request::RequestRange(range)) => Response::ResponseRange(self.keys.range(range)?),
@@ -179,7 +191,7 @@ impl PendingTxn {
                 Response::ResponseDeleteRange(self.delete(delete))
             }
             Some(Request::RequestTxn(_)) => {
-                let text = "a transaction inside a transaction is not served";
+                let text = "nested transactions are not supported";
                 return Err(Error::Malformed(text.to_string()));
             }
             None => return Ok(None),
@@ -187,45 +199,47 @@ impl PendingTxn {
     }
 
     fn put(&mut self, put: &PutRequest, revision: i64) -> Result<PutResponse> {
-        let refuse = |text: &str| Err(Error::Malformed(format!("etcdserver: {text}")));
-        let before = self.keys.pairs.get(&put.key).cloned();
+        let reject = |text: &str| Err(Error::Malformed(format!("etcdserver: {text}")));
+        let previous = self.keys.pairs.get(&put.key).cloned();
         if put.key.is_empty() {
-            return refuse("key is not provided");
+            return reject("key is not provided");
         }
         if put.lease != 0 {
-            return refuse("requested lease not found: there are no leases here");
+            return reject("requested lease not found: there are no leases here");
         }
-        if put.ignore_value && before.is_none() {
-            return refuse("key not found");
+        if put.ignore_value && previous.is_none() {
+            return reject("key not found");
         }
         let is_full =
-            before.is_none() && self.keys.pairs.len() >= KEYS_MAX + self.keys.overlay_count;
+            previous.is_none() && self.keys.pairs.len() >= KEYS_MAX + self.keys.overlay_count;
         if is_full || put.key.len() + put.value.len() > PAIR_BYTES_MAX {
-            return refuse("only small metadata fits here: 1,000 keys, with 64 KiB each");
+            return reject("only small metadata fits here: 1,000 keys, with 64 KiB each");
         }
-        let kept = before.clone().unwrap_or_default();
+
+        let base = previous.clone().unwrap_or_default();
         let pair = KeyValue {
             key: put.key.clone(),
-            value: if put.ignore_value { kept.value } else { put.value.clone() },
-            create_revision: if before.is_some() { kept.create_revision } else { revision },
+            value: if put.ignore_value { base.value } else { put.value.clone() },
+            create_revision: if previous.is_some() { base.create_revision } else { revision },
             mod_revision: revision,
-            version: kept.version + 1,
+            version: base.version + 1,
             lease: 0,
         };
         self.keys.install(pair.clone());
         self.changes.push(Change::EtcdKey(pair));
-        Ok(PutResponse { header: None, prev_kv: before.filter(|_| put.prev_kv) })
+        Ok(PutResponse { header: None, prev_kv: previous.filter(|_| put.prev_kv) })
     }
 
     fn delete(&mut self, delete: &DeleteRangeRequest) -> DeleteRangeResponse {
-        let gone: Vec<KeyValue> =
+        let pairs: Vec<KeyValue> =
             self.keys.pairs_in_range(&delete.key, &delete.range_end).cloned().collect();
-        for pair in &gone {
+        for pair in &pairs {
             self.keys.remove(&pair.key);
             self.changes.push(Change::EtcdKeyRemoved(pair.key.clone()));
         }
-        let deleted = i64::try_from(gone.len()).expect("there are few");
-        let prev_kvs = if delete.prev_kv { gone } else { Vec::new() };
+
+        let deleted = i64::try_from(pairs.len()).expect("the number of keys is limited");
+        let prev_kvs = if delete.prev_kv { pairs } else { Vec::new() };
         DeleteRangeResponse { header: None, deleted, prev_kvs }
     }
 }
@@ -240,33 +254,35 @@ fn compare_by_target(target: SortTarget, one: &KeyValue, other: &KeyValue) -> Or
     }
 }
 
+/// Whether `pair` satisfies the comparison. A missing operand counts as zero or empty.
 fn matches_compare(compare: &Compare, pair: &KeyValue) -> bool {
-    let wanted = compare.target_union.as_ref();
-    let number = |it: i64, wanted: Option<i64>| it.cmp(&wanted.unwrap_or_default());
-    let found = match compare.target() {
-        CompareTarget::Version => number(pair.version, wanted.and_then(integer_target)),
-        CompareTarget::Create => number(pair.create_revision, wanted.and_then(integer_target)),
-        CompareTarget::Mod => number(pair.mod_revision, wanted.and_then(integer_target)),
-        CompareTarget::Lease => number(pair.lease, wanted.and_then(integer_target)),
-        CompareTarget::Value => match wanted {
+    let target = compare.target_union.as_ref();
+    let number = target.and_then(integer_target).unwrap_or_default();
+    let ordering = match compare.target() {
+        CompareTarget::Version => pair.version.cmp(&number),
+        CompareTarget::Create => pair.create_revision.cmp(&number),
+        CompareTarget::Mod => pair.mod_revision.cmp(&number),
+        CompareTarget::Lease => pair.lease.cmp(&number),
+        CompareTarget::Value => match target {
             Some(TargetUnion::Value(value)) => pair.value.cmp(value),
             _ => pair.value.cmp(&Bytes::new()),
         },
     };
+
     match compare.result() {
-        CompareResult::Equal => found.is_eq(),
-        CompareResult::NotEqual => found.is_ne(),
-        CompareResult::Greater => found.is_gt(),
-        CompareResult::Less => found.is_lt(),
+        CompareResult::Equal => ordering.is_eq(),
+        CompareResult::NotEqual => ordering.is_ne(),
+        CompareResult::Greater => ordering.is_gt(),
+        CompareResult::Less => ordering.is_lt(),
     }
 }
 
-fn integer_target(wanted: &TargetUnion) -> Option<i64> {
-    match wanted {
-        TargetUnion::Version(it)
-        | TargetUnion::CreateRevision(it)
-        | TargetUnion::ModRevision(it)
-        | TargetUnion::Lease(it) => Some(*it),
+fn integer_target(target: &TargetUnion) -> Option<i64> {
+    match target {
+        TargetUnion::Version(number)
+        | TargetUnion::CreateRevision(number)
+        | TargetUnion::ModRevision(number)
+        | TargetUnion::Lease(number) => Some(*number),
         TargetUnion::Value(_) => None,
     }
 }
@@ -289,29 +305,29 @@ mod tests {
 
     /// Runs a transaction and installs its changes.
     fn run(keys: &mut EtcdKeys, request: TxnRequest) -> TxnResponse {
-        let (answer, changes) = keys.txn(&request).expect("it is well formed");
+        let (response, changes) = keys.txn(&request).expect("it is well formed");
         for change in changes {
             match change {
                 Change::EtcdKey(pair) => keys.install(pair),
                 Change::EtcdKeyRemoved(key) => keys.remove(&key),
                 Change::EtcdRevision(revision) => keys.install_revision(revision),
-                other => panic!("{other:?} is nothing of etcd's"),
+                other => panic!("{other:?} is not a change of etcd keys"),
             }
         }
-        answer
+        response
     }
 
-    fn done(keys: &mut EtcdKeys, success: Vec<RequestOp>) -> TxnResponse {
+    fn commit(keys: &mut EtcdKeys, success: Vec<RequestOp>) -> TxnResponse {
         run(keys, TxnRequest { success, ..TxnRequest::default() })
     }
 
-    fn found(keys: &EtcdKeys, request: RangeRequest) -> (Vec<String>, bool, i64) {
-        let answer = keys.range(&request).expect("it is well formed");
+    fn read(keys: &EtcdKeys, request: RangeRequest) -> (Vec<String>, bool, i64) {
+        let response = keys.range(&request).expect("it is well formed");
         let pair = |pair: &KeyValue| {
             let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).expect("text");
             format!("{}={}", text(&pair.key), text(&pair.value))
         };
-        (answer.kvs.iter().map(pair).collect(), answer.more, answer.count)
+        (response.kvs.iter().map(pair).collect(), response.more, response.count)
     }
 
     fn from(key: &'static str, end: &'static str) -> RangeRequest {
@@ -321,28 +337,28 @@ mod tests {
     #[test]
     fn ranges_are_bounded_sorted_and_counted_as_with_etcd() {
         let mut keys = EtcdKeys::default();
-        assert_eq!((keys.revision(), found(&keys, from("a", "")).2), (1, 0));
+        assert_eq!((keys.revision(), read(&keys, from("a", "")).2), (1, 0));
         for (key, value) in [("a/1", "z"), ("a/2", "y"), ("b", "x")] {
-            done(&mut keys, vec![put(key, value)]);
+            commit(&mut keys, vec![put(key, value)]);
         }
         assert_eq!(keys.revision(), 4);
         let all = ["a/1=z", "a/2=y", "b=x"].map(String::from).to_vec();
-        assert_eq!(found(&keys, from("\0", "\0")), (all.clone(), false, 3));
-        assert_eq!(found(&keys, from("a/", "a0")), (all[..2].to_vec(), false, 2));
-        assert_eq!(found(&keys, from("a/2", "")), (all[1..2].to_vec(), false, 1));
+        assert_eq!(read(&keys, from("\0", "\0")), (all.clone(), false, 3));
+        assert_eq!(read(&keys, from("a/", "a0")), (all[..2].to_vec(), false, 2));
+        assert_eq!(read(&keys, from("a/2", "")), (all[1..2].to_vec(), false, 1));
         let two = RangeRequest { limit: 2, ..from("a", "\0") };
-        assert_eq!(found(&keys, two), (all[..2].to_vec(), true, 3));
+        assert_eq!(read(&keys, two), (all[..2].to_vec(), true, 3));
         let mut down = from("a", "\0");
         down.set_sort_order(SortOrder::Descend);
-        assert_eq!(found(&keys, down.clone()).0, ["b=x", "a/2=y", "a/1=z"]);
+        assert_eq!(read(&keys, down.clone()).0, ["b=x", "a/2=y", "a/1=z"]);
         down.set_sort_target(SortTarget::Value);
-        assert_eq!(found(&keys, down).0, all);
+        assert_eq!(read(&keys, down).0, all);
         let counted = RangeRequest { count_only: true, ..from("a", "\0") };
-        assert_eq!(found(&keys, counted), (vec![], false, 3));
+        assert_eq!(read(&keys, counted), (vec![], false, 3));
         let names = RangeRequest { keys_only: true, ..from("b", "") };
-        assert_eq!(found(&keys, names).0, ["b="]);
+        assert_eq!(read(&keys, names).0, ["b="]);
         let newer = RangeRequest { min_mod_revision: 3, ..from("a", "\0") };
-        assert_eq!(found(&keys, newer).0, all[1..]);
+        assert_eq!(read(&keys, newer).0, all[1..]);
         assert!(keys.range(&RangeRequest { revision: 2, ..from("a", "") }).is_err());
     }
 
@@ -369,12 +385,12 @@ mod tests {
         let revisions: Vec<_> = pairs.iter().map(|pair| pair.mod_revision).collect();
         assert_eq!(revisions, [2, 3, 2]);
 
-        let again = done(&mut keys, vec![put("lock", "yours")]);
-        let Some(Response::ResponsePut(answer)) = &again.responses[0].response else { panic!() };
-        assert_eq!(answer.prev_kv.as_ref().map(|pair| &pair.value[..]), Some(&b"mine"[..]));
+        let again = commit(&mut keys, vec![put("lock", "yours")]);
+        let Some(Response::ResponsePut(response)) = &again.responses[0].response else { panic!() };
+        assert_eq!(response.prev_kv.as_ref().map(|pair| &pair.value[..]), Some(&b"mine"[..]));
         let pair = &keys.range(&from("lock", "")).expect("it").kvs[0];
         assert_eq!((pair.version, pair.create_revision, pair.mod_revision), (2, 2, 4));
-        done(&mut keys, vec![delete("a", "\0")]);
+        commit(&mut keys, vec![delete("a", "\0")]);
         assert_eq!((keys.revision(), keys.pairs.len()), (5, 0), "revisions do not fall");
     }
 

@@ -1,13 +1,13 @@
 //! Creates, changes and deletes the tenants of etcd's API.
 //!
-//! 1. A new tenant is a record. A [checker](crate::schedule::checkers::etcd) splits its region off.
-//! 2. Each store asks for the changed records, and reports on the tenants that it leads. The leader keeps a copy of the
+//! 1. Creating a tenant saves a record. A [checker](crate::schedule::checkers::etcd) then splits its region off.
+//! 2. Each store polls for changed records, and reports on the tenants that it leads. The leader keeps a copy of the
 //!    record in the tenant's rows.
-//! 3. A deletion marks the record. When the leader reports that the rows are gone, the record goes too.
-//! 4. A scheduler that was rebuilt, or started from an old copy, lacks records. It takes them from the reports. It
-//!    cannot know of its lack, so every new leader state first accounts for all regions in the range of tenants.
+//! 3. Deleting a tenant marks its record. The record is removed when the leader reports that the rows are gone.
+//! 4. A scheduler that was rebuilt, or started from an old copy, recovers missing records from the reports. It cannot
+//!    know that records are missing, so every new leader first accounts for all regions in the tenants' key range.
 //!
-//! **Invariant.** Neither the id nor the name of a forgotten tenant is given away, and its region is not merged.
+//! **Invariant.** Neither the id nor the name of a forgotten tenant is reused, and its region is not merged.
 //! Checked by `a_scheduler_without_its_records_finds_them_before_it_creates_a_tenant`.
 
 use std::collections::BTreeSet;
@@ -27,19 +27,21 @@ use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 use crate::{Error, Result};
 
-/// Every store keeps all records, and gets them in one response.
+/// The most tenants in a cluster. Every store keeps all records, and receives them in one response.
 pub const TENANTS_MAX: usize = 10_000;
 
+/// The error for a requested split inside the tenants' key range.
 pub(super) const TENANT_SPLIT_REFUSAL: &str =
     "the range of etcd's tenants is split only to create one";
 
-/// etcd's default and minimum.
+/// The default interval of watch progress notifications, as in etcd.
 const PROGRESS_MS_DEFAULT: u64 = 600_000;
+/// The shortest interval of watch progress notifications, as in etcd.
 const PROGRESS_MS_MIN: u64 = 100;
-/// Ten years. Stores add these times to their clocks.
+/// The longest retention or interval: ten years. A limit is needed because stores add these times to their clocks.
 const TIME_MS_MAX: u64 = 3_650 * 24 * 3_600_000;
 
-/// The fields of a record that an operator chooses. A missing one stays as it is.
+/// The tenant settings that an operator chooses. `None` leaves a setting unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EtcdSettings {
     pub quota_bytes: Option<u64>,
@@ -47,24 +49,27 @@ pub struct EtcdSettings {
     pub retention_ms: Option<u64>,
     pub retention_revisions: Option<u64>,
     pub progress_notify_interval_ms: Option<u64>,
-    /// The id that the certificates of a restored tenant name, if that is not its own. A restore sets it. As one of
-    /// these settings, it reaches later backups and standbys.
+    /// The tenant id in the certificates of a restored tenant, if it differs from the tenant's own. A restore sets it.
+    /// It is a setting so that later backups and standbys carry it too.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate_id: Option<u32>,
 }
 
+/// A request to create a tenant.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NewEtcdTenant {
     pub name: String,
-    /// Taken if neither it nor a higher id was ever used. A restored tenant then keeps its certificates.
+    /// The id to use, if neither it nor a higher id was ever used. A restored tenant then keeps its certificates.
     pub preferred_id: u32,
+    /// Whether data must be loaded into the tenant before it serves clients.
     pub needs_load: bool,
     #[serde(flatten)]
     pub settings: EtcdSettings,
 }
 
 impl EtcdSettings {
+    /// Applies these settings to `tenant`, validates the result and saves it.
     fn apply(self, mut tenant: Tenant) -> Result<Decision<Tenant>> {
         tenant.quota_bytes = self.quota_bytes.unwrap_or(tenant.quota_bytes);
         tenant.certificate_id = self.certificate_id.unwrap_or(tenant.certificate_id);
@@ -75,21 +80,22 @@ impl EtcdSettings {
         let progress_ms =
             self.progress_notify_interval_ms.unwrap_or(tenant.progress_notify_interval_ms);
         tenant.progress_notify_interval_ms = progress_ms;
-        Err(invalid(match () {
-            () if !(1..=QUOTA_BYTES_MAX).contains(&tenant.quota_bytes) => {
-                "a quota must be above 0, and at most 32 GiB"
-            }
-            () if tenant.retention_ms > 0 && tenant.retention_revisions > 0 => {
-                "the retention is a time or a number of revisions, not both"
-            }
-            () if tenant.retention_ms.max(tenant.retention_revisions) > TIME_MS_MAX => {
-                "the retention is too long; 0 turns automatic compaction off"
-            }
-            () if !(PROGRESS_MS_MIN..=TIME_MS_MAX).contains(&progress_ms) => {
-                "the interval of progress notifications must be from 100 ms to ten years"
-            }
-            () => return Ok(save_tenant(tenant)),
-        }))
+
+        if !(1..=QUOTA_BYTES_MAX).contains(&tenant.quota_bytes) {
+            return Err(invalid("a quota must be above 0, and at most 32 GiB"));
+        }
+        if tenant.retention_ms > 0 && tenant.retention_revisions > 0 {
+            return Err(invalid("the retention is a time or a number of revisions, not both"));
+        }
+        if tenant.retention_ms.max(tenant.retention_revisions) > TIME_MS_MAX {
+            return Err(invalid("the retention is too long; 0 turns automatic compaction off"));
+        }
+        if !(PROGRESS_MS_MIN..=TIME_MS_MAX).contains(&progress_ms) {
+            return Err(invalid(
+                "the interval of progress notifications must be from 100 ms to ten years",
+            ));
+        }
+        Ok(save_tenant(tenant))
     }
 }
 
@@ -103,6 +109,7 @@ impl Cluster {
         self.etcd_tenants.by_name(name).ok_or_else(|| Error::UnknownEtcdTenant(name.to_string()))
     }
 
+    /// Returns the tenant that `region` belongs to, if any.
     pub fn etcd_tenant_in(&self, region: &Region) -> Option<&Tenant> {
         self.etcd_tenants.get(TenantId::from_region(region)?)
     }
@@ -113,26 +120,31 @@ impl Cluster {
         (TenantId::from_region(&record.region) == Some(id)).then_some(record)
     }
 
+    /// Creates a tenant's record. `random` determines the cluster id that the tenant's clients see.
     pub fn create_etcd_tenant(
         &mut self,
-        new: NewEtcdTenant,
+        request: NewEtcdTenant,
         random: u64,
     ) -> Result<Decision<Tenant>> {
-        let NewEtcdTenant { name, preferred_id, needs_load, settings } = new;
+        let NewEtcdTenant { name, preferred_id, needs_load, settings } = request;
         self.meta()?;
         check_name(&name).map_err(invalid)?;
         self.check_not_replaced()?;
-        // Not even its writer may give a standby a tenant that serves.
+        // A standby must not get a tenant that serves clients at once, not even from its writer.
         if !needs_load {
             self.check_standby_writer(0)?;
         }
-        if let Some(known) = self.etcd_tenants.by_name(&name) {
-            let state = if known.is_deleted { "is still being deleted" } else { "exists already" };
+
+        if let Some(existing) = self.etcd_tenants.by_name(&name) {
+            let state =
+                if existing.is_deleted { "is still being deleted" } else { "exists already" };
             return Err(invalid(format!("the etcd tenant {name} {state}")));
         }
         if self.etcd_tenants.iter().len() >= TENANTS_MAX {
             return Err(invalid(format!("a cluster has at most {TENANTS_MAX} etcd tenants")));
         }
+
+        // A forgotten tenant could still own this name or the next id.
         if !self.knows_all_etcd_tenants() {
             return Err(Error::EtcdTenantsUnknown);
         }
@@ -140,6 +152,7 @@ impl Cluster {
         if id == TenantId::END.0 {
             return Err(invalid("all ids of etcd tenants are used"));
         }
+
         let mut decision = settings.apply(Tenant {
             id,
             name,
@@ -156,7 +169,7 @@ impl Cluster {
 
     /// Starts the split of a new tenant without waiting for a heartbeat. Returns whether its region exists.
     pub fn split_for_etcd_tenant(&mut self, id: TenantId, now: Moment) -> bool {
-        let record = self.regions.by_key(&id.start_key()).filter(|it| it.leader.is_some());
+        let record = self.regions.by_key(&id.start_key()).filter(|record| record.leader.is_some());
         if let Some(record) = record.cloned()
             && let CheckResult::Schedule(plan) = checkers::etcd::check(&self.view(now), &record)
         {
@@ -165,8 +178,12 @@ impl Cluster {
         self.etcd_region(id).is_some()
     }
 
-    pub fn change_etcd_tenant(&self, name: &str, to: EtcdSettings) -> Result<Decision<Tenant>> {
-        to.apply(self.etcd_tenant(name)?.clone())
+    pub fn change_etcd_tenant(
+        &self,
+        name: &str,
+        settings: EtcdSettings,
+    ) -> Result<Decision<Tenant>> {
+        settings.apply(self.etcd_tenant(name)?.clone())
     }
 
     pub fn delete_etcd_tenant(&self, name: &str) -> Result<Decision<Tenant>> {
@@ -174,50 +191,61 @@ impl Cluster {
         Ok(save_tenant(Tenant { is_deleted: true, ..self.etcd_tenant(name)?.clone() }))
     }
 
-    /// Takes a store's reports. Returns the ids of those that it must repeat.
+    /// Processes a store's reports on the tenants that it leads. Returns the ids that it must report again.
     pub fn report_etcd_tenants(
         &mut self,
         store: StoreId,
         reports: Vec<Report>,
     ) -> Decision<Vec<u32>> {
-        let mut repeated = Vec::new();
+        let mut retry_ids = Vec::new();
         let mut changes = Vec::new();
-        let mut names = BTreeSet::new();
+        let mut seen_names = BTreeSet::new();
         for Report { tenant_id, record, usage } in reports {
             let id = TenantId(tenant_id);
             let usage = usage.unwrap_or_default();
-            let record = record.filter(|it| it.id == tenant_id && !usage.is_deleted);
+            let record = record.filter(|record| record.id == tenant_id && !usage.is_deleted);
+
             // A deposed leader may still have the rows of a deleted tenant.
-            let leads = self.etcd_region(id).is_some_and(|it| it.has_leader_on(store));
-            // Each record is judged by the installed ones, so two of one name must take turns.
-            if !leads || record.as_ref().is_some_and(|it| !names.insert(it.name.clone())) {
-                repeated.push(tenant_id);
+            let is_leader = self.etcd_region(id).is_some_and(|region| region.has_leader_on(store));
+            // Records are compared only with installed ones, so a second record with the same name must wait.
+            if !is_leader
+                || record.as_ref().is_some_and(|tenant| !seen_names.insert(tenant.name.clone()))
+            {
+                retry_ids.push(tenant_id);
                 continue;
             }
+
             if record.is_none() && !self.etcd_tenants.is_complete {
                 self.etcd_tenants.vacant.insert(id);
             }
             match (self.etcd_tenants.get(id), record) {
                 (Some(_), _) if usage.is_deleted => changes.push(Change::EtcdTenantRemoved(id)),
-                (Some(_), _) => drop(self.etcd_tenants.usage.insert(id, usage)),
+                (Some(_), _) => {
+                    self.etcd_tenants.usage.insert(id, usage);
+                }
                 (None, Some(record)) => changes.extend(self.recover_etcd_tenant(record)),
                 (None, None) => {}
             }
         }
-        Decision { response: repeated, changes }
+        Decision { response: retry_ids, changes }
     }
 
-    fn recover_etcd_tenant(&self, found: Tenant) -> Vec<Change> {
-        let Some(known) = self.etcd_tenants.by_name(&found.name).cloned() else {
-            return vec![Change::EtcdTenant(found)];
+    /// Returns the changes that restore a forgotten tenant from the record that its leader has reported.
+    fn recover_etcd_tenant(&self, recovered: Tenant) -> Vec<Change> {
+        let Some(existing) = self.etcd_tenants.by_name(&recovered.name).cloned() else {
+            return vec![Change::EtcdTenant(recovered)];
         };
-        // The name was given again, so the older tenant was deleted. But no data is removed on a mere inference.
-        let (older, newer) = if known.id < found.id { (known, found) } else { (found, known) };
+
+        // The name was reused, so the older tenant must have been deleted. That is only an inference, so the tenant is
+        // renamed and keeps its data.
+        let (older, newer) =
+            if existing.id < recovered.id { (existing, recovered) } else { (recovered, existing) };
         let older = Tenant { name: format!("recovered-{}", older.id), ..older };
         vec![Change::EtcdTenant(older), Change::EtcdTenant(newer)]
     }
 
-    /// Step 4. Once true, it stays true.
+    /// Whether every region in the tenants' key range is accounted for, so that no tenant can be forgotten. Once true,
+    /// it stays true. Also raises the highest used id to cover the regions that it visits.
     pub fn knows_all_etcd_tenants(&mut self) -> bool {
         let tenants = &mut self.etcd_tenants;
         let mut key = &TenantId(1).start_key()[..];
@@ -231,8 +259,9 @@ impl Cluster {
             if !is_accounted_for {
                 return false;
             }
-            let unused = TenantId::first_from(&record.region.start_key);
-            tenants.id_max = tenants.id_max.max(unused.0 - 1);
+
+            let first_unused = TenantId::first_from(&record.region.start_key);
+            tenants.id_max = tenants.id_max.max(first_unused.0 - 1);
             tenants.is_complete = record.region.contains_key(&TenantId::END.start_key());
             key = &record.region.end_key;
         }
@@ -242,18 +271,21 @@ impl Cluster {
     /// Returns the records that a store at `cursor` lacks.
     pub fn etcd_tenants_since(&mut self, cursor: Option<Cursor>) -> SyncResponse {
         let is_complete = self.knows_all_etcd_tenants();
-        let all = &self.etcd_tenants;
+        let tenants = &self.etcd_tenants;
         let incarnation = self.watermark().incarnation;
-        let cursor = cursor.filter(|it| it.incarnation == incarnation);
-        let changed = cursor.and_then(|it| all.changed_since(it.sequence));
+
+        // A cursor from another leader refers to a different sequence, so that store gets all records.
+        let cursor = cursor.filter(|cursor| cursor.incarnation == incarnation);
+        let changed = cursor.and_then(|cursor| tenants.changed_since(cursor.sequence));
+
         let mut response = SyncResponse {
-            cursor: Some(Cursor { incarnation, sequence: all.sequence() }),
+            cursor: Some(Cursor { incarnation, sequence: tenants.sequence() }),
             has_all: changed.is_none(),
             is_complete,
             ..SyncResponse::default()
         };
-        for id in changed.unwrap_or_else(|| all.ids_from(TenantId(0)).collect()) {
-            match all.get(id) {
+        for id in changed.unwrap_or_else(|| tenants.ids_from(TenantId(0)).collect()) {
+            match tenants.get(id) {
                 Some(record) => response.tenants.push(record.clone()),
                 None => response.gone.push(id.0),
             }

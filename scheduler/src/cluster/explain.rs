@@ -9,7 +9,6 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::Cluster;
-use crate::schedule::balance::BalancerStatus;
 use crate::schedule::checkers::CheckResult;
 use crate::schedule::filter;
 use crate::schedule::operator::{OperatorTask, catch_up_timeout};
@@ -30,6 +29,7 @@ impl Cluster {
     pub fn explain(&self, region: RegionId, now: Moment) -> Result<Vec<String>> {
         self.meta()?;
         let record = self.regions.get(region).ok_or(Error::UnknownRegion(region.get()))?;
+
         let mut lines = vec![describe(record)];
         lines.extend(self.view(now).fit(record).iter().flat_map(describe_fit));
         if self.schedule_settings.current().halt_scheduling {
@@ -37,60 +37,72 @@ impl Cluster {
         }
         if !self.is_prepared {
             let reported = self.regions.reported_count();
-            let all = self.regions.len();
+            let total = self.regions.len();
             lines.push(format!(
-                "waiting until most have reported: {reported} of {all} regions have"
+                "waiting until most have reported: {reported} of {total} regions have"
             ));
         }
-        let stuck = self.explain_lost_quorum(record, now);
-        let silences =
-            if stuck.is_none() { self.explain_unresponsive_peers(record, now) } else { Vec::new() };
+
+        // Without a quorum no replica can be replaced, so the details of each replica and the next action are omitted.
+        let lost_quorum = self.explain_lost_quorum(record, now);
+        let peer_problems = if lost_quorum.is_none() {
+            self.explain_unresponsive_peers(record, now)
+        } else {
+            Vec::new()
+        };
         let bad_boundary = crate::schedule::checkers::boundary::explain(&self.view(now), record);
-        let has_problem = stuck.is_some() || !silences.is_empty() || bad_boundary.is_some();
-        lines.extend(stuck.iter().cloned().chain(silences));
+        let has_problem =
+            lost_quorum.is_some() || !peer_problems.is_empty() || bad_boundary.is_some();
+        lines.extend(lost_quorum.iter().cloned().chain(peer_problems));
+
         match self.operators.get(region) {
             Some(operator) => {
                 let seconds = now.since(operator.created_at).as_secs();
                 lines.push(format!("under way for {seconds} s: {operator}"));
             }
-            None if stuck.is_some() => {}
+            None if lost_quorum.is_some() => {}
             None => lines.extend(self.explain_next_action(record, has_problem, now)),
         }
+
         lines.extend(overdue_learners(record, now));
         lines.extend(bad_boundary);
         lines.extend(crate::schedule::checkers::merge::explain(&self.view(now), record));
-        for standing in self.balancers.statuses(now) {
-            let name = format!("{region} ");
-            let reasons = standing.report.reasons.iter().filter(|it| it.starts_with(&name));
-            lines
-                .extend(reasons.map(|reason| format!("{}: {reason}", standing.spec.name.as_str())));
+
+        let prefix = format!("{region} ");
+        for status in self.balancers.statuses(now) {
+            for reason in status.report.reasons.iter().filter(|reason| reason.starts_with(&prefix))
+            {
+                lines.push(format!("{}: {reason}", status.spec.name.as_str()));
+            }
         }
-        let ended = self.operators.history().filter(|ended| ended.operator.region == region);
-        for ended in ended.take(FINISHED_MAX) {
-            let seconds = now.since(ended.finished_at).as_secs();
-            let operator = &ended.operator;
-            let ending = &ended.status;
-            lines.push(format!("{seconds} s ago: {operator}: {ending}"));
+
+        let history =
+            self.operators.history().filter(|finished| finished.operator.region == region);
+        for finished in history.take(FINISHED_MAX) {
+            let seconds = now.since(finished.finished_at).as_secs();
+            lines.push(format!("{seconds} s ago: {}: {}", finished.operator, finished.status));
         }
         Ok(lines)
     }
 
     /// Explains the balancers' latest decisions, one sentence per line.
     pub fn explain_balancers(&self, now: Moment) -> Result<Vec<String>> {
-        let lines = |standing: BalancerStatus| {
-            let name = standing.spec.name.as_str();
-            let summary = match &standing.report.summary[..] {
+        let mut lines = Vec::new();
+        for status in self.balancers(now)? {
+            let name = status.spec.name.as_str();
+            let summary = match &status.report.summary[..] {
                 "" => "has not decided anything yet",
                 summary => summary,
             };
-            let first = format!("{name}: {summary}");
-            let reasons = standing.report.reasons.into_iter();
-            std::iter::once(first).chain(reasons.map(move |reason| format!("{name}: {reason}")))
-        };
-        Ok(self.balancers(now)?.into_iter().flat_map(lines).collect())
+            lines.push(format!("{name}: {summary}"));
+            for reason in &status.report.reasons {
+                lines.push(format!("{name}: {reason}"));
+            }
+        }
+        Ok(lines)
     }
 
-    /// Why a region can have no leader, if too many of its stores are silent.
+    /// Explains that the region cannot elect a leader, if too many of its voters are on silent stores.
     fn explain_lost_quorum(&self, record: &RegionRecord, now: Moment) -> Option<String> {
         let voters: Vec<StoreId> = record.voters().map(|peer| peer.store()).collect();
         let is_silent = |id: &&StoreId| {
@@ -98,15 +110,17 @@ impl Cluster {
         };
         let silent: Vec<String> =
             voters.iter().filter(is_silent).map(ToString::to_string).collect();
-        let missing = (voters.len() / 2 + 1).saturating_sub(voters.len() - silent.len());
-        let (is_missing, back) = match (missing, silent.len()) {
+
+        let quorum = voters.len() / 2 + 1;
+        let missing = quorum.saturating_sub(voters.len() - silent.len());
+        let (problem, condition) = match (missing, silent.len()) {
             (0, _) => return None,
             (_, 1) => ("is not responding", "it is back".to_string()),
             (1, _) => ("are not responding", "one of them is back".to_string()),
             (count, _) => ("are not responding", format!("{count} of them are back")),
         };
         let silent = silent.join(" and ");
-        Some(format!("no leader: {silent} {is_missing}; nothing can be done before {back}"))
+        Some(format!("no leader: {silent} {problem}; nothing can be done before {condition}"))
     }
 
     /// Describes the unresponsive replicas, and when each will be replaced. Also names those that lag on full disks.
@@ -118,25 +132,29 @@ impl Cluster {
             if store.has_full_disk() && record.pending_since(peer).is_some() {
                 sentences.push(format!("{peer} lags because its disk is full"));
             }
-            let Some((absence, ends)) = self.explain_unresponsive_peer(record, peer, store, now)
+
+            let Some((description, timeout)) =
+                self.explain_unresponsive_peer(record, peer, store, now)
             else {
                 continue;
             };
-            let Some(ends) = ends else {
-                sentences.push(format!("{absence}, but {peer} responds to its leader: it is kept"));
+            let Some(timeout) = timeout else {
+                sentences
+                    .push(format!("{description}, but {peer} responds to its leader: it is kept"));
                 continue;
             };
-            let takes = |other: &StoreRecord| {
+
+            let is_eligible = |other: &StoreRecord| {
                 filter::check_placement(&view, record, other, Some(store.id())).is_ok()
             };
-            let condition = if self.stores.iter().any(takes) {
+            let condition = if self.stores.iter().any(is_eligible) {
                 ""
             } else {
                 ", if there is another store for it then"
             };
             sentences.push(format!(
-                "{absence}; replaced after {}{condition}",
-                format_short_duration(ends)
+                "{description}; replaced after {}{condition}",
+                format_short_duration(timeout)
             ));
         }
         sentences
@@ -150,31 +168,40 @@ impl Cluster {
         store: &StoreRecord,
         now: Moment,
     ) -> Option<(String, Option<Duration>)> {
-        let patience = self.store_timeouts();
+        let timeouts = self.store_timeouts();
         let silence = store.heartbeat_age(now);
         if self.view(now).is_dead(record, peer) || store.is_tombstone() {
             return None;
         }
-        let is_missed = record.is_peer_down(peer);
-        if store.is_silent(now, patience) {
-            let how = if store.has_stopped() { "stopped" } else { "not responding for" };
-            let ago = if store.has_stopped() { " ago" } else { "" };
-            let absence = format!("{} {how} {} s{ago}", store.id(), silence.as_secs());
-            let is_kept = silence > patience.down && !is_missed;
-            let is_leader = record.has_leader_on(store.id());
-            return if is_kept {
-                (!is_leader).then_some((absence, None))
+
+        let is_reported_down = record.is_peer_down(peer);
+        if store.is_silent(now, timeouts) {
+            let seconds = silence.as_secs();
+            let description = if store.has_stopped() {
+                format!("{} stopped {seconds} s ago", store.id())
             } else {
-                Some((absence, Some(patience.down)))
+                format!("{} not responding for {seconds} s", store.id())
             };
+
+            // Past the timeout, a replica that still responds to its leader is not replaced.
+            let is_kept = silence > timeouts.down && !is_reported_down;
+            if !is_kept {
+                return Some((description, Some(timeouts.down)));
+            }
+            if record.has_leader_on(store.id()) {
+                return None;
+            }
+            return Some((description, None));
         }
-        is_missed.then(|| {
-            let seconds = record.down_time(peer).as_secs();
-            let absence = format!(
-                "{peer} has not responded to its leader for {seconds} s, although its store sends heartbeats"
-            );
-            (absence, Some(self.view(now).peer_down_timeout(store.id())))
-        })
+
+        if !is_reported_down {
+            return None;
+        }
+        let seconds = record.down_time(peer).as_secs();
+        let description = format!(
+            "{peer} has not responded to its leader for {seconds} s, although its store sends heartbeats"
+        );
+        Some((description, Some(self.view(now).peer_down_timeout(store.id()))))
     }
 
     /// Describes the checkers' verdict. Returns `None` if they find nothing and a problem was already listed
@@ -194,6 +221,7 @@ impl Cluster {
                 leader.store()
             ));
         }
+
         Some(match self.run_checkers(record, now) {
             CheckResult::Healthy if has_problem => return None,
             CheckResult::Healthy if !self.is_prepared => "nothing to do until then".to_string(),
@@ -204,8 +232,9 @@ impl Cluster {
                 OperatorTask::Merge(_, target) => {
                     format!("next: {}, into {}", plan.name, target.region_id())
                 }
-                OperatorTask::Placement(goal) => {
-                    let voters: Vec<String> = goal.voters.iter().map(ToString::to_string).collect();
+                OperatorTask::Placement(placement) => {
+                    let voters: Vec<String> =
+                        placement.voters.iter().map(ToString::to_string).collect();
                     format!("next: {}, to voters on {}", plan.name, voters.join(", "))
                 }
             },
@@ -213,7 +242,7 @@ impl Cluster {
     }
 }
 
-/// Each placement rule with the stores that serve it.
+/// Describes each placement rule of a region, with the stores that satisfy it.
 fn describe_fit(fit: &RegionFit<'_>) -> Vec<String> {
     let lines = fit.assignments().map(|(rule, stores)| {
         let role = format!("{:?}", rule.role).to_lowercase();
@@ -225,28 +254,31 @@ fn describe_fit(fit: &RegionFit<'_>) -> Vec<String> {
 
 /// Describes the learners whose data is overdue.
 fn overdue_learners(record: &RegionRecord, now: Moment) -> Vec<String> {
-    let patience = catch_up_timeout(record.size_mib);
-    let wait = |peer: &Peer| {
-        let since = record.pending_since(peer).filter(|_| peer.is_learner())?;
-        let waited = now.since(since);
-        (waited > LEARNER_OVERDUE_AFTER).then(|| {
-            let waited = waited.as_secs();
-            let patience = patience.as_secs();
-            format!("{peer} has waited for its data for {waited} s; given up after {patience} s")
-        })
-    };
-    record.region.peers.iter().filter_map(wait).collect()
+    let timeout_seconds = catch_up_timeout(record.size_mib).as_secs();
+    let mut lines = Vec::new();
+    for peer in record.region.peers.iter().filter(|peer| peer.is_learner()) {
+        let Some(pending_since) = record.pending_since(peer) else { continue };
+        let wait = now.since(pending_since);
+        if wait > LEARNER_OVERDUE_AFTER {
+            let seconds = wait.as_secs();
+            lines.push(format!(
+                "{peer} has waited for its data for {seconds} s; given up after {timeout_seconds} s"
+            ));
+        }
+    }
+    lines
 }
 
 /// Formats a duration in its largest whole unit.
-pub(crate) fn format_short_duration(length: Duration) -> String {
-    match length.as_secs() {
+pub(crate) fn format_short_duration(duration: Duration) -> String {
+    match duration.as_secs() {
         seconds if seconds > 0 && seconds % 3_600 == 0 => format!("{}h", seconds / 3_600),
         seconds if seconds > 0 && seconds % 60 == 0 => format!("{}m", seconds / 60),
         seconds => format!("{seconds}s"),
     }
 }
 
+/// Returns the first line of an explanation: the region, its size and its leader.
 fn describe(record: &RegionRecord) -> String {
     let leader = record.leader.map_or("no replica yet".to_string(), |leader| leader.to_string());
     format!("{} of {} MiB, led by {leader}", record.region, record.size_mib)

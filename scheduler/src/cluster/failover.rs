@@ -22,69 +22,72 @@ impl Cluster {
         &self.member_list
     }
 
+    /// Whether this scheduler is a member of a replicated group.
     pub(super) fn is_group(&self) -> bool {
         !self.member_list.members.is_empty()
     }
 
+    /// Returns the change that saves the store of the region's leader, or `None` for a single scheduler.
     pub(super) fn last_leader_change(&self, id: RegionId) -> Option<Change> {
         let leader = self.regions.get(id).and_then(|record| record.likely_leader());
         self.is_group().then(|| Change::LastLeader(id, leader.map(|peer| peer.store())))
     }
 
-    /// Returns a change for each store that has fallen silent, or is back.
+    /// In a group, returns a change for each store that has stopped or resumed sending heartbeats.
     pub(super) fn silence_changes(&self, now: Moment) -> impl Iterator<Item = Change> {
         self.stores.iter().filter(|_| self.is_group()).filter_map(move |store| {
             let silence = store.heartbeat_age(now);
             let is_silent = silence > self.disconnect_timeout && !store.is_tombstone();
+            // Write only when the state flips, not at every tick.
+            if is_silent == store.silent_since_ms.is_some() {
+                return None;
+            }
+
             let since_ms =
                 is_silent.then(|| now.wall_ms.saturating_sub(silence.as_millis() as u64));
-            // Write only when the state flips, not at every tick.
-            (is_silent != store.silent_since_ms.is_some())
-                .then(|| Change::SilentSince(store.id(), since_ms))
+            Some(Change::SilentSince(store.id(), since_ms))
         })
     }
 
-    /// Saves the temporary settings and pauses. Call it after changing one.
+    /// In a group, saves the temporary settings and balancer pauses. Call it after changing one.
     pub fn save_temporary_settings(&self, now: Moment) -> Decision<()> {
-        let end = |left: Duration| {
-            now.wall_ms.saturating_add(left.as_millis().try_into().unwrap_or(u64::MAX))
+        if !self.is_group() {
+            return Decision { response: (), changes: Vec::new() };
+        }
+
+        // Deadlines are saved as wall-clock times, because the next leader has a different monotonic clock.
+        let deadline_ms = |remaining: Duration| {
+            now.wall_ms.saturating_add(remaining.as_millis().try_into().unwrap_or(u64::MAX))
         };
-        let settings = self
-            .schedule_settings
-            .temporary(now)
-            .map(|(name, value, left)| (name.to_string(), value.clone(), end(left)));
+        let settings = self.schedule_settings.temporary(now).map(|(name, value, remaining)| {
+            (name.to_string(), value.clone(), deadline_ms(remaining))
+        });
         let statuses = self.balancers.statuses(now).into_iter();
-        let pauses =
-            statuses.filter_map(|status| Some((status.spec.name, end(status.pause_remaining?))));
+        let pauses = statuses
+            .filter_map(|status| Some((status.spec.name, deadline_ms(status.pause_remaining?))));
+
         let temporary =
             TemporarySettings { settings: settings.collect(), pauses: pauses.collect() };
-        Decision {
-            response: (),
-            changes: self
-                .is_group()
-                .then_some(Change::TemporarySettings(temporary))
-                .into_iter()
-                .collect(),
-        }
+        Decision { response: (), changes: vec![Change::TemporarySettings(temporary)] }
     }
 
-    /// Skips what is no longer valid: a balancer may have been removed, and this member's file may differ.
+    /// Applies saved temporary settings and pauses. Skips those that are no longer valid: a balancer may have been
+    /// removed, and this member's configuration file may differ.
     pub(super) fn install_temporary_settings(
         &mut self,
         TemporarySettings { settings, pauses }: TemporarySettings,
         now: Moment,
     ) {
-        let left = |end_ms: u64| Duration::from_millis(end_ms.saturating_sub(now.wall_ms));
-        // Twice, because one setting may be valid only after another.
+        let remaining = |end_ms: u64| Duration::from_millis(end_ms.saturating_sub(now.wall_ms));
+
+        // Apply the list twice, because one setting may be valid only after another.
         for (name, value, end_ms) in settings.iter().chain(&settings).cloned() {
-            let _ = self.schedule_settings.set_temporary(
-                &Map::from_iter([(name, value)]),
-                left(end_ms),
-                now,
-            );
+            let change: Map<_, _> = [(name, value)].into_iter().collect();
+            let _ = self.schedule_settings.set_temporary(&change, remaining(end_ms), now);
         }
+
         for (name, end_ms) in pauses {
-            let _ = self.pause_balancer(name, left(end_ms), now);
+            let _ = self.pause_balancer(name, remaining(end_ms), now);
         }
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! TiKV clients may drive collection themselves, and expect nothing to be collected beyond their target (JuiceFS keeps
 //! three hours). So the target is remembered for a day, and automatic collection does not pass it
-//! ([`SafePoints::client_target_ts`]). With PD only clients move the safe points, so a target below the current safe point is not
-//! an error: the client gets the current value, which it can handle.
+//! ([`SafePoints::client_target_ts`]). With PD, only clients move the safe points. A target below the current safe
+//! point is therefore not an error here: the client gets the current value, which it can handle.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ const CLIENT_TARGET_TTL_SECONDS: i64 = 24 * 3_600;
 pub(super) const BARRIERS_MAX: usize = 2_048;
 const BARRIER_NAME_BYTES_MAX: usize = 256;
 
-/// Each has its own limit, so that the barriers of clients cannot stop backups.
+/// Who has set a barrier. Each owner has its own limit, so that the barriers of clients cannot stop backups.
 #[derive(PartialEq, Eq)]
 enum BarrierOwner {
     ScheduledBackup,
@@ -43,10 +43,10 @@ enum BarrierOwner {
 
 impl BarrierOwner {
     fn from_name(name: &BarrierName) -> BarrierOwner {
-        let is_of_cluster = name.scope.is_none() && !name.is_global;
-        if is_of_cluster && name.name.starts_with(SCHEDULED_BARRIER_PREFIX) {
+        let is_cluster_scoped = name.scope.is_none() && !name.is_global;
+        if is_cluster_scoped && name.name.starts_with(SCHEDULED_BARRIER_PREFIX) {
             BarrierOwner::ScheduledBackup
-        } else if is_of_cluster && name.name.starts_with(MANUAL_BARRIER_PREFIX) {
+        } else if is_cluster_scoped && name.name.starts_with(MANUAL_BARRIER_PREFIX) {
             BarrierOwner::ManualBackup
         } else {
             BarrierOwner::Client
@@ -59,14 +59,14 @@ impl BarrierOwner {
 pub struct SafePointAdvance {
     pub old: u64,
     pub new: u64,
-    /// The barrier that holds it back, and that barrier's timestamp.
+    /// The barrier that holds the safe point back, and that barrier's timestamp.
     pub blocker: Option<(BarrierName, u64)>,
 }
 
 /// The lowest barrier, for the legacy service safe point API.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MinServiceSafePoint {
-    /// The service.
+    /// The name of the service that owns the barrier.
     pub name: String,
     /// The remaining lifetime.
     pub ttl_seconds: i64,
@@ -86,7 +86,7 @@ pub struct GcStatus {
     pub last_round: Option<FinishedRound>,
     /// Each store's latest report.
     pub stores: Vec<(StoreId, StoreProgress)>,
-    /// The first key that may have locks in the way, while they are being resolved.
+    /// While locks are being resolved, the first key that may still have unresolved locks.
     pub first_unresolved_key: Option<Bytes>,
     /// A description of whatever blocks collection.
     pub blocked_by: Option<String>,
@@ -103,18 +103,18 @@ impl Cluster {
     /// The safe points and barriers as seen from `scope`.
     pub fn safe_points_for(&self, scope: GcScope) -> Result<SafePoints> {
         let keyspace = scope.map(|id| self.keyspace_by_id(id)).transpose()?;
-        if let Some(over) = keyspace.filter(|keyspace| !is_live(keyspace.state())) {
-            return Err(invalid(format!("keyspace {:?} is archived", over.name)));
+        if let Some(archived) = keyspace.filter(|keyspace| !is_live(keyspace.state())) {
+            return Err(invalid(format!("keyspace {:?} is archived", archived.name)));
         }
         Ok(self.safe_points()?.for_scope(scope))
     }
 
     /// The safe points of the cluster, then those of each keyspace that is not archived, with its own barriers.
     pub fn all_safe_points(&self) -> Result<Vec<(GcScope, SafePoints)>> {
-        let marks = self.safe_points()?;
-        let of_keyspaces = marks.by_keyspace(self.keyspaces.live_ids());
-        let mut all = vec![(None, marks.clone())];
-        all.extend(of_keyspaces.into_iter().map(|(id, marks)| (Some(id), marks)));
+        let safe_points = self.safe_points()?;
+        let by_keyspace = safe_points.by_keyspace(self.keyspaces.live_ids());
+        let mut all = vec![(None, safe_points.clone())];
+        all.extend(by_keyspace.into_iter().map(|(id, safe_points)| (Some(id), safe_points)));
         Ok(all)
     }
 
@@ -123,67 +123,76 @@ impl Cluster {
         Ok(self.safe_points()?.gc())
     }
 
-    /// Raises both safe points towards `wanted`, as far as barriers allow, and returns the gc safe point. This is the
+    /// Raises both safe points towards `target`, as far as barriers allow, and returns the gc safe point. This is the
     /// legacy call, which cannot name the blocking barrier.
     pub fn raise_safe_point(
         &self,
         scope: GcScope,
-        wanted: u64,
+        target: u64,
         now: Moment,
     ) -> Result<Decision<u64>> {
-        let marks = self.safe_points_for(scope)?;
-        let known = marks.gc();
+        let safe_points = self.safe_points_for(scope)?;
+        let old = safe_points.gc();
         // Only a rise is checked: a lower target changes no safe point.
-        if wanted > known {
-            self.check_not_future(wanted, now)?;
+        if target > old {
+            self.check_not_future(target, now)?;
         }
-        let lowest = marks.lowest_barrier(now.wall_ms).map_or(u64::MAX, |(_, barrier)| barrier.ts);
-        let response = known.max(wanted.min(lowest));
+
+        let barrier_ts =
+            safe_points.lowest_barrier(now.wall_ms).map_or(u64::MAX, |(_, barrier)| barrier.ts);
+        let new = old.max(target.min(barrier_ts));
+
         // Record the client's own target, not the one reached, so that collection may go on to it when a barrier ends.
-        let mut changes = self.record_client_target(scope, wanted, now);
-        changes
-            .extend((response != known).then_some(gc_safe_point_change(scope, &marks, response)));
-        Ok(Decision { response, changes })
+        let mut changes = self.record_client_target(scope, target, now);
+        if new != old {
+            changes.push(gc_safe_point_change(scope, &safe_points, new));
+        }
+        Ok(Decision { response: new, changes })
     }
 
-    /// Raises the txn safe point as far as barriers let it.
+    /// Raises the txn safe point towards `target`, as far as barriers allow.
     pub fn advance_txn_safe_point(
         &self,
         scope: GcScope,
         target: u64,
         now: Moment,
     ) -> Result<Decision<SafePointAdvance>> {
-        let marks = self.safe_points_for(scope)?;
-        let old = marks.txn();
+        let safe_points = self.safe_points_for(scope)?;
+        let old = safe_points.txn();
         self.check_not_future(target, now)?;
-        let (new, blocker) = marks.clamp_to_barriers(target, now.wall_ms);
+
+        let (new, blocker) = safe_points.clamp_to_barriers(target, now.wall_ms);
         let blocker = blocker.map(|name| {
-            let stands_at = marks.barrier(name, now.wall_ms).map_or(0, |barrier| barrier.ts);
-            (name.clone(), stands_at)
+            let barrier_ts = safe_points.barrier(name, now.wall_ms).map_or(0, |barrier| barrier.ts);
+            (name.clone(), barrier_ts)
         });
+
         let mut changes = self.record_client_target(scope, target, now);
-        changes.extend((new != old).then_some(txn_safe_point_change(scope, &marks, new)));
+        if new != old {
+            changes.push(txn_safe_point_change(scope, &safe_points, new));
+        }
         Ok(Decision { response: SafePointAdvance { old, new, blocker }, changes })
     }
 
-    /// Raises the gc safe point, at most to the txn safe point. Clients recognise this error, and those below, by PD's
-    /// error name in the text.
+    /// Raises the gc safe point to `target`, which must not be above the txn safe point.
     pub fn advance_gc_safe_point(
         &self,
         scope: GcScope,
         target: u64,
     ) -> Result<Decision<SafePointAdvance>> {
-        let marks = self.safe_points_for(scope)?;
-        let old = marks.gc();
-        let txn = marks.txn();
+        let safe_points = self.safe_points_for(scope)?;
+        let old = safe_points.gc();
+        let txn = safe_points.txn();
         if target > txn {
+            // Clients recognise this error by PD's error name in the text.
             return Err(invalid(format!(
                 "ErrGCSafePointExceedsTxnSafePoint: gc safe point {target} is above the txn safe point, {txn}"
             )));
         }
+
         let new = target.max(old);
         let changes =
-            if new == old { vec![] } else { vec![gc_safe_point_change(scope, &marks, new)] };
+            if new == old { vec![] } else { vec![gc_safe_point_change(scope, &safe_points, new)] };
         Ok(Decision { response: SafePointAdvance { old, new, blocker: None }, changes })
     }
 
@@ -201,6 +210,7 @@ impl Cluster {
         }
         self.check_barrier_limits(&name, now)?;
         if ts < txn || ttl_seconds <= 0 {
+            // Clients recognise a barrier behind the safe point by PD's error name in the text.
             let text = format!(
                 "{}barrier {:?} at {ts} for {ttl_seconds} s: the txn safe point is {txn} already, and the time must \
                  not be 0",
@@ -209,14 +219,16 @@ impl Cluster {
             );
             return Err(invalid(text));
         }
+
         let barrier = Barrier::with_ttl(ts, ttl_seconds, now.wall_ms);
         Ok(Decision { response: barrier, changes: vec![Change::Barrier(name, barrier)] })
     }
 
+    /// Rejects a new barrier if its name is too long, or if its owner has too many.
     fn check_barrier_limits(&self, name: &BarrierName, now: Moment) -> Result<()> {
         // An existing barrier can always be moved, or it would hold back collection.
-        let marks = &self.gc.safe_points;
-        if marks.barrier(name, now.wall_ms).is_some() {
+        let safe_points = &self.gc.safe_points;
+        if safe_points.barrier(name, now.wall_ms).is_some() {
             return Ok(());
         }
         if name.name.len() > BARRIER_NAME_BYTES_MAX {
@@ -226,7 +238,7 @@ impl Cluster {
         }
 
         let owner = BarrierOwner::from_name(name);
-        let others = marks.barriers(now.wall_ms).filter(|(other, _)| {
+        let others = safe_points.barriers(now.wall_ms).filter(|(other, _)| {
             other.name != GC_WORKER_SERVICE && BarrierOwner::from_name(other) == owner
         });
         if others.count() >= BARRIERS_MAX {
@@ -248,9 +260,11 @@ impl Cluster {
         Ok(Decision { response, changes })
     }
 
-    /// The legacy call for all of the above. A service sets a barrier at `ts`, or deletes it with a TTL of 0 or less;
-    /// [`GC_WORKER_SERVICE`] instead raises the txn safe point towards `ts`. Returns the lowest service safe point. If `ts` is
-    /// already below the txn safe point no barrier is set, which the service detects from the higher result.
+    /// Serves PD's legacy service safe point call, and returns the lowest service safe point.
+    ///
+    /// A service sets a barrier at `ts`, or deletes it with a TTL of 0 or less. If `ts` is already below the txn safe
+    /// point, no barrier is set, which the service detects from the higher result. [`GC_WORKER_SERVICE`] instead raises
+    /// the txn safe point towards `ts`.
     pub fn update_service_safe_point(
         &self,
         scope: GcScope,
@@ -260,7 +274,7 @@ impl Cluster {
         now: Moment,
     ) -> Result<Decision<MinServiceSafePoint>> {
         // Work on a copy: the response must show the effect of changes that are not installed yet.
-        let mut marks = self.safe_points_for(scope)?;
+        let mut safe_points = self.safe_points_for(scope)?;
         let mut changes = Vec::new();
         if name == GC_WORKER_SERVICE {
             if ttl_seconds != i64::MAX {
@@ -270,46 +284,50 @@ impl Cluster {
                 )));
             }
             self.check_not_future(ts, now)?;
-            let (reached, _) = marks.clamp_to_barriers(ts, now.wall_ms);
+            let (new_txn, _) = safe_points.clamp_to_barriers(ts, now.wall_ms);
             changes = self.record_client_target(scope, ts, now);
-            changes.extend(
-                (reached > marks.txn()).then_some(txn_safe_point_change(scope, &marks, reached)),
-            );
-            marks.install_txn(reached);
+            if new_txn > safe_points.txn() {
+                changes.push(txn_safe_point_change(scope, &safe_points, new_txn));
+            }
+            safe_points.install_txn(new_txn);
         } else if ttl_seconds <= 0 {
             let name = BarrierName::scoped(scope, name);
-            marks.remove_barrier(&name);
+            safe_points.remove_barrier(&name);
             changes = self.delete_barrier(name, now)?.changes;
-        } else if ts >= marks.txn() {
-            let Decision { response, changes: put_up } =
-                self.set_barrier(BarrierName::scoped(scope, name), ts, ttl_seconds, now)?;
-            marks.install_barrier(BarrierName::scoped(scope, name), response);
-            changes = put_up;
+        } else if ts >= safe_points.txn() {
+            let name = BarrierName::scoped(scope, name);
+            let decision = self.set_barrier(name.clone(), ts, ttl_seconds, now)?;
+            safe_points.install_barrier(name, decision.response);
+            changes = decision.changes;
         }
-        let driver = MinServiceSafePoint {
+
+        let gc_worker = MinServiceSafePoint {
             name: GC_WORKER_SERVICE.to_string(),
             ttl_seconds: i64::MAX,
-            ts: marks.txn(),
+            ts: safe_points.txn(),
         };
-        let response = match marks.lowest_barrier(now.wall_ms) {
-            Some((name, barrier)) if barrier.ts <= driver.ts => MinServiceSafePoint {
+        let response = match safe_points.lowest_barrier(now.wall_ms) {
+            Some((name, barrier)) if barrier.ts <= gc_worker.ts => MinServiceSafePoint {
                 name: if name.scope == scope { name.name.clone() } else { name.to_string() },
                 ttl_seconds: barrier.seconds_left(now.wall_ms),
                 // A cluster barrier may be below a keyspace's safe point.
-                ts: driver.ts,
+                ts: gc_worker.ts,
             },
-            _ => driver,
+            _ => gc_worker,
         };
         Ok(Decision { response, changes })
     }
 
     /// Records the target of a client that drives collection. A target of 0 is only a query.
     fn record_client_target(&self, scope: GcScope, target: u64, now: Moment) -> Vec<Change> {
+        if target == 0 {
+            return Vec::new();
+        }
+
         // A keyspace's target acts as a barrier for the cluster, so it must not be below the cluster's safe point.
-        let floor = scope.map_or(0, |_| self.gc.safe_points.txn());
+        let floor = if scope.is_some() { self.gc.safe_points.txn() } else { 0 };
         let barrier = Barrier::with_ttl(target.max(floor), CLIENT_TARGET_TTL_SECONDS, now.wall_ms);
-        let change = Change::Barrier(BarrierName::scoped(scope, GC_WORKER_SERVICE), barrier);
-        if target == 0 { Vec::new() } else { vec![change] }
+        vec![Change::Barrier(BarrierName::scoped(scope, GC_WORKER_SERVICE), barrier)]
     }
 
     /// Rejects a safe point in the future: it could not be lowered, so all transactions would be too old until then.
@@ -319,6 +337,7 @@ impl Cluster {
         if Ts::from(target).physical_ms() <= clock_ms.max(self.timestamp_limit_ms) {
             return Ok(());
         }
+
         Err(invalid(format!(
             "safe point {target} is in the future: it is a timestamp, milliseconds since 1970 times {}, and now is {}",
             Ts::LOGICAL_COUNT,
@@ -340,63 +359,82 @@ impl Cluster {
         if !self.is_bootstrapped() || !round.may_begin() {
             return false;
         }
-        let reach_ms = self.auto_gc_target_ms(self.latest_ms(now), now);
+
+        let target_ms = self.auto_gc_target_ms(self.latest_ms(now), now);
         // The safe point itself shows when the last round began, so the interval also holds across restarts.
-        let is_late = match safe_points.txn() {
+        let has_interval_passed = match safe_points.txn() {
             0 => now.since(self.started_at) >= interval,
-            txn => reach_ms >= Ts::from(txn).physical_ms().saturating_add(milliseconds(interval)),
+            txn => target_ms >= Ts::from(txn).physical_ms().saturating_add(milliseconds(interval)),
         };
-        round.is_requested || (is_late && !life_time.is_zero())
+        round.is_requested || (has_interval_passed && !life_time.is_zero())
     }
 
     /// Advances collection: raises the txn safe point when due, starts a round if it has risen for any reason, and
     /// checks the stores' acknowledgements.
     ///
-    /// `drawn` is a timestamp allocated after [`Cluster::is_gc_due`] returned true. The clock is not safe to
+    /// `fresh_ts` is a timestamp allocated after [`Cluster::is_gc_due`] returned true. The clock is not safe to
     /// use: set back, it would stall collection; briefly ahead, it would irreversibly put the safe point above later
     /// timestamps.
-    pub fn tick_gc(&mut self, drawn: Option<Ts>, now: Moment) -> Result<Decision<()>> {
+    pub fn tick_gc(&mut self, fresh_ts: Option<Ts>, now: Moment) -> Result<Decision<()>> {
         if !self.is_bootstrapped() {
             return Ok(Decision { response: (), changes: vec![] });
         }
-        let members: Vec<StoreId> =
-            self.stores.iter().filter(|it| !it.is_tombstone()).map(|it| it.id()).collect();
+
+        let store_ids: Vec<StoreId> = self
+            .stores
+            .iter()
+            .filter(|store| !store.is_tombstone())
+            .map(|store| store.id())
+            .collect();
+
         // Check again: the cluster was unlocked while the timestamp was allocated.
-        let wanted = drawn.filter(|_| self.is_gc_due(now)).map(|drawn| {
-            let reach_ms = self.auto_gc_target_ms(drawn.physical_ms(), now);
-            Ts::compose(reach_ms, 0).get()
+        let target = fresh_ts.filter(|_| self.is_gc_due(now)).map(|fresh_ts| {
+            let target_ms = self.auto_gc_target_ms(fresh_ts.physical_ms(), now);
+            Ts::compose(target_ms, 0).get()
         });
-        let of_all_keyspaces = self.min_keyspace_safe_point(now);
+        let keyspace_target = self.min_keyspace_safe_point(now);
+
         let GcCoordinator { safe_points, round } = &mut self.gc;
         let mut changes: Vec<Change> =
             safe_points.expired_barriers(now.wall_ms).map(Change::BarrierRemoved).collect();
+
         // A manual request stays pending until a tick has a timestamp to serve it with.
-        round.is_requested &= wanted.is_none();
-        if let Some(wanted) = wanted.max(of_all_keyspaces) {
-            let (reached, _) = safe_points.clamp_to_barriers(wanted, now.wall_ms);
-            changes.extend((reached > safe_points.txn()).then_some(Change::TxnSafePoint(reached)));
+        if target.is_some() {
+            round.is_requested = false;
         }
+        if let Some(target) = target.max(keyspace_target) {
+            let (new_txn, _) = safe_points.clamp_to_barriers(target, now.wall_ms);
+            if new_txn > safe_points.txn() {
+                changes.push(Change::TxnSafePoint(new_txn));
+            }
+        }
+
         // A round needs a durable target, so a safe point that was raised above begins its round at a later tick.
-        let lowest =
+        let barrier_ts =
             safe_points.lowest_barrier(now.wall_ms).map_or(u64::MAX, |(_, barrier)| barrier.ts);
-        round.begin(safe_points.txn().min(lowest), now);
-        round.tick(&members, now);
+        round.begin(safe_points.txn().min(barrier_ts), now);
+        round.tick(&store_ids, now);
         Ok(Decision { response: (), changes })
     }
 
     /// The lowest txn safe point of all keyspaces, capped at the target of a client that drives the whole cluster.
     fn min_keyspace_safe_point(&self, now: Moment) -> Option<u64> {
-        let marks = &self.gc.safe_points;
-        let lowest = self.keyspaces.live_ids().map(|id| marks.for_keyspace(id).txn).min()?;
-        self.has_keyspaces()
-            .then(|| lowest.min(marks.client_target_ts(now.wall_ms).unwrap_or(u64::MAX)))
+        if !self.has_keyspaces() {
+            return None;
+        }
+
+        let safe_points = &self.gc.safe_points;
+        let lowest = self.keyspaces.live_ids().map(|id| safe_points.for_keyspace(id).txn).min()?;
+        let client_target = safe_points.client_target_ts(now.wall_ms).unwrap_or(u64::MAX);
+        Some(lowest.min(client_target))
     }
 
     /// The target of automatic collection at time `latest_ms`, in Unix milliseconds.
     fn auto_gc_target_ms(&self, latest_ms: u64, now: Moment) -> u64 {
-        let reach_ms = latest_ms.saturating_sub(milliseconds(self.gc_schedule.life_time));
-        let driven = self.gc.safe_points.client_target_ts(now.wall_ms);
-        driven.map_or(reach_ms, |driven| reach_ms.min(Ts::from(driven).physical_ms()))
+        let target_ms = latest_ms.saturating_sub(milliseconds(self.gc_schedule.life_time));
+        let client_target = self.gc.safe_points.client_target_ts(now.wall_ms);
+        client_target
+            .map_or(target_ms, |client_target| target_ms.min(Ts::from(client_target).physical_ms()))
     }
 
     /// An upper bound of the current time: the clock, or the timestamp limit if that is later.
@@ -413,17 +451,21 @@ impl Cluster {
     ) -> Result<Decision<()>> {
         self.meta()?;
         self.stores.registered(store)?;
+
         let GcCoordinator { safe_points, round } = &mut self.gc;
         let resolved = round.record_report(store, report, now);
         // A client may have raised the gc safe point further already, and it must not fall.
-        let news = resolved.filter(|resolved| *resolved > safe_points.gc());
-        Ok(Decision { response: (), changes: news.map(Change::GcSafePoint).into_iter().collect() })
+        let new_gc = resolved.filter(|resolved| *resolved > safe_points.gc());
+        Ok(Decision {
+            response: (),
+            changes: new_gc.map(Change::GcSafePoint).into_iter().collect(),
+        })
     }
 
-    /// The current order for all stores.
+    /// Returns the current garbage collection instruction, which is the same for all stores.
     pub fn gc_instruction(&self) -> Result<GcInstruction> {
-        let marks = self.safe_points()?;
-        Ok(self.gc.round.instruction(marks.txn(), marks.gc()))
+        let safe_points = self.safe_points()?;
+        Ok(self.gc.round.instruction(safe_points.txn(), safe_points.gc()))
     }
 
     pub fn gc_status(&self, now: Moment) -> Result<GcStatus> {
@@ -436,7 +478,7 @@ impl Cluster {
             target: round.target(),
             age: now.since(round.started_at()),
             last_round: round.last_finished(),
-            stores: round.stores().map(|(id, standing)| (id, standing.clone())).collect(),
+            stores: round.stores().map(|(id, progress)| (id, progress.clone())).collect(),
             first_unresolved_key: if is_resolving { round.first_unresolved_key() } else { None },
             blocked_by: self.gc_blocker(now),
             gc_schedule: self.gc_schedule,
@@ -446,64 +488,72 @@ impl Cluster {
     /// Describes the first thing that blocks collection.
     fn gc_blocker(&self, now: Moment) -> Option<String> {
         let GcCoordinator { safe_points, round } = &self.gc;
-        let blocked = round.stores().find(|(_, standing)| !standing.report.blocked_by.is_empty());
-        if let Some((id, standing)) = blocked {
-            return Some(format!("store {}: {}", id.get(), standing.report.blocked_by));
+        let blocked = round.stores().find(|(_, progress)| !progress.report.blocked_by.is_empty());
+        if let Some((id, progress)) = blocked {
+            return Some(format!("store {}: {}", id.get(), progress.report.blocked_by));
         }
+
         if round.phase() == GcPhase::Announce {
             let has_acknowledged = |id: StoreId| {
-                round
-                    .stores()
-                    .any(|(known, it)| known == id && it.report.enforced >= round.target())
+                round.stores().any(|(store_id, progress)| {
+                    store_id == id && progress.report.enforced >= round.target()
+                })
             };
-            let silent =
-                self.stores.iter().find(|it| !it.is_tombstone() && !has_acknowledged(it.id()));
-            return silent.map(|it| {
-                let id = it.id().get();
+            let lagging_store = self
+                .stores
+                .iter()
+                .find(|store| !store.is_tombstone() && !has_acknowledged(store.id()));
+            return lagging_store.map(|store| {
+                let id = store.id().get();
                 format!("store {id} has not yet acknowledged the safe point")
             });
         }
-        let reach_ms = self.latest_ms(now).saturating_sub(milliseconds(self.gc_schedule.life_time));
+
+        let target_ms =
+            self.latest_ms(now).saturating_sub(milliseconds(self.gc_schedule.life_time));
         let (_, blocker) =
-            safe_points.clamp_to_barriers(Ts::compose(reach_ms, 0).get(), now.wall_ms);
+            safe_points.clamp_to_barriers(Ts::compose(target_ms, 0).get(), now.wall_ms);
         match (blocker, safe_points.client_target_ts(now.wall_ms)) {
             (Some(name), _) => {
                 Some(format!("barrier {:?} still needs older versions", name.to_string()))
             }
-            (None, Some(driven)) if Ts::from(driven).physical_ms() < reach_ms => {
-                let seconds = (self.latest_ms(now) - Ts::from(driven).physical_ms()) / 1_000;
+            (None, Some(client_target)) if Ts::from(client_target).physical_ms() < target_ms => {
+                let seconds = (self.latest_ms(now) - Ts::from(client_target).physical_ms()) / 1_000;
                 Some(format!("a client that runs its own GC has asked to keep {seconds} s"))
             }
             _ => None,
         }
     }
 
-    /// Clients pick the timestamps of stale reads by these. Not persisted, because stores report every few seconds.
+    /// Records a store's resolved timestamp, from which clients pick the timestamps of stale reads. It is not
+    /// persisted, because stores report every few seconds.
     pub fn report_resolved_ts(&mut self, store: StoreId, ts: u64) -> Result<()> {
         self.store(store)?;
         self.stores.record_resolved_ts(store, ts)
     }
 
-    /// The minimum over stores that lead a region: together they cover all keys, and a dead store holds nothing back.
+    /// Returns the lowest resolved timestamp of the stores that lead a region. Together they cover all keys, and a dead
+    /// store holds nothing back.
     pub fn resolved_ts(&self) -> Result<u64> {
-        let leading =
-            self.stores()?.filter(|it| !self.regions.store_totals(it.id()).leaders.is_empty());
+        let leading = self
+            .stores()?
+            .filter(|store| !self.regions.store_totals(store.id()).leaders.is_empty());
         Ok(leading.map(|store| store.resolved_ts).min().unwrap_or(0))
     }
 }
 
 /// The row that raises the txn safe point of `scope`.
-fn txn_safe_point_change(scope: GcScope, marks: &SafePoints, txn: u64) -> Change {
-    let points = KeyspaceSafePoints { txn, gc: marks.gc() };
+fn txn_safe_point_change(scope: GcScope, safe_points: &SafePoints, txn: u64) -> Change {
+    let points = KeyspaceSafePoints { txn, gc: safe_points.gc() };
     scope.map_or(Change::TxnSafePoint(txn), |id| Change::KeyspaceSafePoints(id, points))
 }
 
 /// The row that raises the gc safe point of `scope`, and the txn safe point if that is lower.
-fn gc_safe_point_change(scope: GcScope, marks: &SafePoints, gc: u64) -> Change {
-    let points = KeyspaceSafePoints { txn: marks.txn().max(gc), gc };
+fn gc_safe_point_change(scope: GcScope, safe_points: &SafePoints, gc: u64) -> Change {
+    let points = KeyspaceSafePoints { txn: safe_points.txn().max(gc), gc };
     scope.map_or(Change::GcSafePoint(gc), |id| Change::KeyspaceSafePoints(id, points))
 }
 
-fn milliseconds(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+fn milliseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

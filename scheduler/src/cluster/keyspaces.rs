@@ -14,7 +14,7 @@ use crate::state::moment::Moment;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyspaceSource {
     User,
-    /// A restore or a standby copies it. No limit applies, because version 0.1.0 had none.
+    /// The keyspace is copied by a restore or a standby. No limit applies, because version 0.1.0 had none.
     Backup,
 }
 
@@ -29,7 +29,7 @@ impl Cluster {
         self.keyspaces.by_id(id)
     }
 
-    /// At most `limit` keyspaces from number `start` on; 0 is no limit.
+    /// Returns up to `limit` keyspaces with ids from `start` on. A limit of 0 returns all of them.
     pub fn keyspaces(&self, start: u32, limit: u32) -> Result<Vec<KeyspaceMeta>> {
         self.meta()?;
         Ok(self.keyspaces.list(start, limit))
@@ -87,6 +87,7 @@ impl Cluster {
         limits::ALL_KEYSPACE_CONFIGS_BYTES.check_change(total, total - bytes_before + bytes_after)
     }
 
+    /// Creates an enabled keyspace with the next free id.
     pub fn create_keyspace(
         &self,
         name: &str,
@@ -107,7 +108,7 @@ impl Cluster {
         Ok(save_keyspace(keyspace))
     }
 
-    /// Keys, quotas, barriers and connected clients refer to the id, and so stay with the keyspace.
+    /// Renames a keyspace. Keys, quotas, barriers and connected clients refer to its id, and so are not affected.
     pub fn rename_keyspace(&self, name: &str, new_name: &str) -> Result<Decision<KeyspaceMeta>> {
         let keyspace = self.keyspace_by_name(name)?;
         if name == new_name {
@@ -133,12 +134,13 @@ impl Cluster {
     ) -> Result<Decision<KeyspaceMeta>> {
         let mut keyspace = self.keyspace_by_name(name)?;
         let bytes_before = limits::pairs_bytes(&keyspace.config);
-        for (word, value) in config {
+        for (key, value) in config {
             match value {
-                Some(value) => drop(keyspace.config.insert(word, value)),
-                None => drop(keyspace.config.remove(&word)),
-            }
+                Some(value) => keyspace.config.insert(key, value),
+                None => keyspace.config.remove(&key),
+            };
         }
+
         if source == KeyspaceSource::User {
             self.check_config_size(bytes_before, limits::pairs_bytes(&keyspace.config))?;
         }
@@ -153,33 +155,39 @@ impl Cluster {
         state: KeyspaceState,
         now: Moment,
     ) -> Result<Decision<KeyspaceMeta>> {
-        let before = self.keyspace_by_name(name)?;
-        if before.state() == state {
-            return Ok(Decision { response: before, changes: Vec::new() });
+        let keyspace = self.keyspace_by_name(name)?;
+        if keyspace.state() == state {
+            return Ok(Decision { response: keyspace, changes: Vec::new() });
         }
         if matches!(state, KeyspaceState::Archived | KeyspaceState::Tombstone) {
             self.check_not_replaced()?;
         }
-        let is_allowed = match (before.state(), state) {
+
+        let is_allowed = match (keyspace.state(), state) {
             (KeyspaceState::Enabled, KeyspaceState::Disabled)
             | (KeyspaceState::Disabled, KeyspaceState::Enabled | KeyspaceState::Archived)
             | (KeyspaceState::Archived, KeyspaceState::Tombstone) => name != DEFAULT_NAME,
             _ => false,
         };
         if !is_allowed {
-            let from = before.state().as_str_name();
+            let from = keyspace.state().as_str_name();
             let to = state.as_str_name();
             return Err(invalid(format!("keyspace {name:?} cannot go from {from} to {to}")));
         }
-        let scope = Some(before.id.unwrap_or_default());
+
+        let scope = Some(keyspace.id.unwrap_or_default());
         let mut decision = save_keyspace(KeyspaceMeta {
             state: state.into(),
             state_changed_at: unix_seconds(now),
-            ..before
+            ..keyspace
         });
-        let names = self.gc.safe_points.barriers(now.wall_ms).map(|(name, _)| name);
-        let void = names.filter(|name| name.scope == scope && !is_live(state));
-        decision.changes.extend(void.cloned().map(Change::BarrierRemoved));
+        if !is_live(state) {
+            for (barrier_name, _) in self.gc.safe_points.barriers(now.wall_ms) {
+                if barrier_name.scope == scope {
+                    decision.changes.push(Change::BarrierRemoved(barrier_name.clone()));
+                }
+            }
+        }
         Ok(decision)
     }
 }
@@ -189,5 +197,5 @@ fn save_keyspace(keyspace: KeyspaceMeta) -> Decision<KeyspaceMeta> {
 }
 
 fn unix_seconds(now: Moment) -> i64 {
-    i64::try_from(now.wall_ms / 1_000).expect("milliseconds / 1,000 fit")
+    i64::try_from(now.wall_ms / 1_000).expect("a u64 divided by 1,000 fits in an i64")
 }

@@ -1,10 +1,10 @@
-//! The scheduler's state machine, which owns all state except timestamps. Pure: it takes events with their time, and
-//! returns answers and changes to persist. No disk, clock, task or socket.
+//! The scheduler's state machine, which owns all state except timestamps. It takes events with their time, and returns
+//! responses and changes to persist. It uses no disk, clock, task or socket.
 //!
 //! # How
 //!
 //! ```text
-//!              event, Moment                Decision { answer, changes }
+//!              event, Moment               Decision { response, changes }
 //!   server ───────────────────────► Cluster ─────────────────────────────► server
 //!             install(changes) ▲                                             │
 //!                              └────────── changes are on disk ◄─────────────┘
@@ -17,8 +17,8 @@
 //!    [`Cluster::allocate_ids`], [`Cluster::ask_split`], [`Cluster::next_step`], [`Cluster::tick`], and those in
 //!    [`gc`], [`control`], [`scatter`] and [`store_lifecycle`]) do not change durable state themselves (they take
 //!    ids and start operators, but losing those is harmless). The caller persists `changes`, passes them to
-//!    [`Cluster::install`], and only then sends the answer. Each decision must be installed before the next is made.
-//! 4. After a restart the rows from disk are installed the same way ([`Cluster::restore`]).
+//!    [`Cluster::install`], and only then responds. Each decision must be installed before the next is made.
+//! 4. Each [`Change`] writes or deletes a *row* on disk. After a restart, [`Cluster::restore`] installs all rows.
 //!
 //! # A cluster of API version 2
 //!
@@ -27,7 +27,7 @@
 //!
 //! **Invariants.**
 //!
-//! 1. A decision is on disk before its answer is sent, so it survives a crash.
+//! 1. A decision is on disk before its response is sent, so it survives a crash.
 //!    Checked by `nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it`.
 //! 2. Before bootstrap there are no stores or regions, and queries about them fail. Checked by `bootstrap`.
 //! 3. A region has a leader only if a heartbeat has named one since the process started, for it or for the region that
@@ -108,16 +108,17 @@ pub use self::steps::Instruction;
 /// The most ids one request may take: plenty for a split or bootstrap, far too few to exhaust the sequence.
 pub const IDS_PER_REQUEST_MAX: u64 = 1 << 20;
 
-/// An answer that may be sent once its changes, if any, are durable and installed.
+/// The result of an event: a response that may be sent once the changes, if any, are durable and installed.
 #[derive(Debug, PartialEq)]
 #[must_use]
 pub struct Decision<T> {
     pub response: T,
-    /// Must be written first, in one batch.
+    /// The rows to write, in one batch, before the response is sent.
     pub changes: Vec<Change>,
 }
 
 impl Decision<()> {
+    /// Returns a decision that only writes `record`.
     pub(crate) fn from_record(record: Record) -> Decision<()> {
         Decision { response: (), changes: vec![Change::Record(record)] }
     }
@@ -136,15 +137,15 @@ pub struct StoreHeartbeatReply {
     pub has_come_up: bool,
 }
 
-/// All scheduler state except timestamps. See the module docs.
+/// The state of the cluster as the scheduler sees it: stores, regions, operators, settings and safe points.
 #[derive(Debug)]
 pub struct Cluster {
     id: ClusterId,
     /// The replica count to record at bootstrap.
     replicas_max: u32,
-    /// When silent stores count as disconnected.
+    /// How long a store may go without a heartbeat before it counts as disconnected.
     disconnect_timeout: Duration,
-    /// `None` until bootstrap.
+    /// The cluster id and replica count. `None` until bootstrap.
     meta: Option<metapb::Cluster>,
     /// The data format in use ([`upgrade`]).
     format: u32,
@@ -161,15 +162,16 @@ pub struct Cluster {
     balancers: Balancers,
     /// When this process started.
     started_at: Moment,
-    /// The time of the last event, and the longest gap between events that does not count as a pause.
+    /// The time of the last heartbeat or tick.
     last_event_at: Moment,
+    /// The longest gap between events that does not count as a pause of this process.
     pause_threshold: Duration,
-    /// Whether enough is known to compare stores.
+    /// Whether enough regions and stores have reported for stores to be compared.
     is_prepared: bool,
     patrol: patrol::Patrol,
     /// The region count of each offline store when it was first seen offline.
     drain_start_counts: BTreeMap<StoreId, usize>,
-    /// Manually added learners, until they are promoted or removed. Not persisted.
+    /// Manually added learners, until they are promoted or removed. The next tick persists any change.
     manual_learners: BTreeMap<RegionId, BTreeSet<StoreId>>,
     /// Recent scatter groups. Not persisted.
     scatter_groups: scatter::ScatterGroups,
@@ -177,14 +179,15 @@ pub struct Cluster {
     dirty_regions: BTreeSet<RegionId>,
     /// The oracle's limit ([`crate::tso`]), in Unix milliseconds. All timestamps are below it.
     timestamp_limit_ms: u64,
-    /// The limit that stores are told, if it has a row, and the highest that an earlier leader state can have told
-    /// them. See [`stale_copy`].
+    /// The timestamp limit that is sent to stores, if one has been saved. See [`stale_copy`].
     watermark_ms: Option<u64>,
+    /// The highest timestamp limit that an earlier leader can have sent to stores.
     inherited_watermark_ms: u64,
+    /// The start and end of the last period in which timestamps were ahead of the clock ([`saved_time`]).
     timestamp_lead: Option<[u64; 2]>,
     gc: GcCoordinator,
     gc_schedule: GcSchedule,
-    /// By timestamp.
+    /// The recorded range deletions, by timestamp.
     range_deletions: BTreeMap<u64, RangeDeletion>,
     keyspaces: Keyspaces,
     etcd_keys: EtcdKeys,
@@ -194,7 +197,7 @@ pub struct Cluster {
     etcd_tenants: EtcdTenants,
     /// Empty for a scheduler that has always been the only one.
     member_list: MemberList,
-    /// Stores that have lately given up corrupted replicas. Not persisted.
+    /// Stores that have recently reported corrupted replicas. Not persisted.
     corruptions: BTreeMap<StoreId, corruption::CorruptionReport>,
 }
 
@@ -207,7 +210,8 @@ impl Cluster {
         rows: Vec<Change>,
         now: Moment,
     ) -> Cluster {
-        assert_ne!(id.get(), 0, "0 means that no cluster is named");
+        assert_ne!(id.get(), 0, "cluster id 0 is reserved for requests that name no cluster");
+
         let mut cluster = Cluster {
             id,
             replicas_max: config.replicas_max,
@@ -249,10 +253,12 @@ impl Cluster {
             corruptions: BTreeMap::new(),
         };
         cluster.install(rows, now);
+
         // The previous process may have issued any id up to the bound.
         cluster.ids.skip_to_bound();
         cluster.load_manual_learners();
         cluster.inherited_watermark_ms = cluster.watermark().timestamp_limit_ms;
+
         // A scheduler that was rebuilt by release 0.1.0 has no format, and kept range deletions only in memory.
         if cluster.format == format::UNMARKED {
             cluster.install(
@@ -266,76 +272,84 @@ impl Cluster {
     /// Applies changes that have been persisted.
     pub fn install(&mut self, changes: Vec<Change>, now: Moment) {
         for change in changes {
-            match change {
-                Change::ClusterId(id) => assert_eq!(id, self.id, "rows of another cluster"),
-                Change::Cluster(settings) => {
-                    self.meta = Some(settings);
-                    self.patrol.speed_up();
-                }
-                Change::Format(format) => {
-                    self.format = format;
-                    self.patrol.speed_up();
-                }
-                Change::Store(store) => {
-                    if self.stores.install(store, now) {
-                        self.patrol.speed_up();
-                    }
-                }
-                Change::StoreRemoved(id) => self.stores.remove(id),
-                Change::StoreIdRetired(id) => self.stores.retire_id(id),
-                Change::Tuning(id, tuning) => {
-                    self.stores.set_tuning(id, tuning);
-                    self.patrol.speed_up();
-                }
-                Change::TuningRemoved(_) => {}
-                Change::Settings(settings) => self.schedule_settings.install(settings),
-                Change::Balancers(specs) => self.balancers.install(specs),
-                Change::Rules(book) => {
-                    self.rules = Rules::new(book).expect("checked when it was edited or read");
-                    self.patrol.speed_up();
-                }
-                Change::Region(region) => {
-                    // Fails only if a newer record exists, which should win.
-                    let _ = self.regions.accept(RegionRecord::from_disk(region, now));
-                }
-                Change::RegionRemoved(id) => self.regions.remove(id),
-                Change::IdBound(bound) => self.ids.on_bound_saved(bound),
-                Change::TimestampLimit(limit_ms) => self.timestamp_limit_ms = limit_ms,
-                Change::TimestampLead(period) => self.timestamp_lead = Some(period),
-                Change::Watermark(limit_ms) => self.watermark_ms = Some(limit_ms),
-                Change::GcSafePoint(gc) => self.gc.safe_points.install_gc(gc),
-                Change::TxnSafePoint(txn) => self.gc.safe_points.install_txn(txn),
-                Change::KeyspaceSafePoints(id, points) => {
-                    self.gc.safe_points.install_keyspace(id, points)
-                }
-                Change::Barrier(name, barrier) => {
-                    self.gc.safe_points.install_barrier(name, barrier);
-                }
-                Change::BarrierRemoved(name) => self.gc.safe_points.remove_barrier(&name),
-                Change::RangeDeletion(it) => drop(self.range_deletions.insert(it.ts, it)),
-                Change::RangeDeletionRemoved(ts) => drop(self.range_deletions.remove(&ts)),
-                Change::Keyspace(keyspace) => self.keyspaces.install(keyspace),
-                Change::Record(record) => self.records.install(record),
-                Change::EtcdKey(pair) => self.etcd_keys.install(pair),
-                Change::EtcdKeyRemoved(key) => self.etcd_keys.remove(&key),
-                Change::EtcdRevision(revision) => self.etcd_keys.install_revision(revision),
-                Change::EtcdTenant(it) => self.etcd_tenants.install(TenantId(it.id), Some(it)),
-                Change::EtcdTenantRemoved(id) => self.etcd_tenants.install(id, None),
-                Change::EtcdTenantIdMax(id) => self.etcd_tenants.id_max = id,
-                Change::MemberList(member_list) => self.member_list = member_list,
-                Change::LastLeader(id, store) => self.regions.set_last_leader(id, store),
-                Change::SilentSince(id, since_ms) => self.stores.set_silent_since(id, since_ms),
-                Change::TemporarySettings(temporary) => {
-                    self.install_temporary_settings(temporary, now)
-                }
-            }
+            self.install_change(change, now);
         }
         self.sync_default_rule();
     }
 
+    fn install_change(&mut self, change: Change, now: Moment) {
+        match change {
+            Change::ClusterId(id) => assert_eq!(id, self.id, "rows of another cluster"),
+            Change::Cluster(meta) => {
+                self.meta = Some(meta);
+                self.patrol.speed_up();
+            }
+            Change::Format(format) => {
+                self.format = format;
+                self.patrol.speed_up();
+            }
+            Change::Store(store) => {
+                if self.stores.install(store, now) {
+                    self.patrol.speed_up();
+                }
+            }
+            Change::StoreRemoved(id) => self.stores.remove(id),
+            Change::StoreIdRetired(id) => self.stores.retire_id(id),
+            Change::Tuning(id, tuning) => {
+                self.stores.set_tuning(id, tuning);
+                self.patrol.speed_up();
+            }
+            Change::TuningRemoved(_) => {}
+            Change::Settings(settings) => self.schedule_settings.install(settings),
+            Change::Balancers(specs) => self.balancers.install(specs),
+            Change::Rules(config) => {
+                self.rules = Rules::new(config).expect("checked when it was edited or read");
+                self.patrol.speed_up();
+            }
+            Change::Region(region) => {
+                // Fails only if a newer record exists, which should win.
+                let _ = self.regions.accept(RegionRecord::from_disk(region, now));
+            }
+            Change::RegionRemoved(id) => self.regions.remove(id),
+            Change::IdBound(bound) => self.ids.on_bound_saved(bound),
+            Change::TimestampLimit(limit_ms) => self.timestamp_limit_ms = limit_ms,
+            Change::TimestampLead(period) => self.timestamp_lead = Some(period),
+            Change::Watermark(limit_ms) => self.watermark_ms = Some(limit_ms),
+            Change::GcSafePoint(gc) => self.gc.safe_points.install_gc(gc),
+            Change::TxnSafePoint(txn) => self.gc.safe_points.install_txn(txn),
+            Change::KeyspaceSafePoints(id, points) => {
+                self.gc.safe_points.install_keyspace(id, points)
+            }
+            Change::Barrier(name, barrier) => {
+                self.gc.safe_points.install_barrier(name, barrier);
+            }
+            Change::BarrierRemoved(name) => self.gc.safe_points.remove_barrier(&name),
+            Change::RangeDeletion(deletion) => {
+                self.range_deletions.insert(deletion.ts, deletion);
+            }
+            Change::RangeDeletionRemoved(ts) => {
+                self.range_deletions.remove(&ts);
+            }
+            Change::Keyspace(keyspace) => self.keyspaces.install(keyspace),
+            Change::Record(record) => self.records.install(record),
+            Change::EtcdKey(pair) => self.etcd_keys.install(pair),
+            Change::EtcdKeyRemoved(key) => self.etcd_keys.remove(&key),
+            Change::EtcdRevision(revision) => self.etcd_keys.install_revision(revision),
+            Change::EtcdTenant(tenant) => {
+                self.etcd_tenants.install(TenantId(tenant.id), Some(tenant))
+            }
+            Change::EtcdTenantRemoved(id) => self.etcd_tenants.install(id, None),
+            Change::EtcdTenantIdMax(id) => self.etcd_tenants.id_max = id,
+            Change::MemberList(member_list) => self.member_list = member_list,
+            Change::LastLeader(id, store) => self.regions.set_last_leader(id, store),
+            Change::SilentSince(id, since_ms) => self.stores.set_silent_since(id, since_ms),
+            Change::TemporarySettings(settings) => self.install_temporary_settings(settings, now),
+        }
+    }
+
     // ---- The cluster as a whole ---------------------------------------------------------------------
 
-    /// The id, which every request must name.
+    /// Returns the cluster id, which every request must carry.
     pub fn id(&self) -> ClusterId {
         self.id
     }
@@ -349,7 +363,7 @@ impl Cluster {
         &self.records.events
     }
 
-    /// When silent stores count as disconnected and down.
+    /// Returns the times without a heartbeat after which a store counts as disconnected and as down.
     pub fn store_timeouts(&self) -> StoreTimeouts {
         let down = Duration::from_millis(self.schedule_settings.current().max_store_down_time_ms);
         StoreTimeouts {
@@ -375,7 +389,7 @@ impl Cluster {
         self.meta.is_some()
     }
 
-    /// The settings that stores and clients may ask for.
+    /// Returns the cluster id and replica count. Fails before bootstrap, so other methods call it as a guard.
     pub fn meta(&self) -> Result<metapb::Cluster> {
         self.meta.ok_or(Error::NotBootstrapped)
     }
@@ -390,10 +404,12 @@ impl Cluster {
         if self.is_bootstrapped() {
             return Err(Error::AlreadyBootstrapped);
         }
+
         let store = store.ok_or_else(|| invalid("bootstrap without a store"))?;
         let region = region.ok_or_else(|| invalid("bootstrap without a region"))?;
         self.check_store_limits(&store)?;
         let store = self.stores.validate_registration(store)?;
+
         check_region(&region)?;
         if region.bounds() != KeyBounds::ALL {
             return Err(invalid(format!(
@@ -410,11 +426,12 @@ impl Cluster {
                 store.id
             )));
         }
-        let settings = metapb::Cluster { id: self.id.get(), max_peer_count: self.replicas_max };
+
+        let meta = metapb::Cluster { id: self.id.get(), max_peer_count: self.replicas_max };
         self.check_format(&store)?;
         let first_format = upgrade::first_format(&store);
         let changes = vec![
-            Change::Cluster(settings),
+            Change::Cluster(meta),
             Change::Store(store),
             Change::Region(region),
             Change::Keyspace(default_keyspace(now.wall_ms)),
@@ -423,19 +440,21 @@ impl Cluster {
         Ok(Decision { response: (), changes })
     }
 
-    /// Replaces the cluster-wide settings.
-    pub fn put_meta(&self, settings: Option<metapb::Cluster>) -> Result<Decision<()>> {
-        let known = self.meta()?;
-        let settings = settings.ok_or_else(|| invalid("no settings"))?;
-        if settings.id != known.id {
-            return Err(invalid(format!("settings of another cluster, {}", settings.id)));
+    /// Replaces the cluster metadata. Only the replica count may change.
+    pub fn put_meta(&self, meta: Option<metapb::Cluster>) -> Result<Decision<()>> {
+        let current = self.meta()?;
+        let meta = meta.ok_or_else(|| invalid("the request has no cluster settings"))?;
+        if meta.id != current.id {
+            return Err(invalid(format!("the settings belong to another cluster, {}", meta.id)));
         }
-        let count = settings.max_peer_count;
+
+        let count = meta.max_peer_count;
         if !(1..=REPLICAS_LIMIT).contains(&count) {
             let reason = format!("max-replicas is {count}; it must be from 1 to {REPLICAS_LIMIT}");
             return Err(invalid(reason));
         }
-        let changes = if settings == known { vec![] } else { vec![Change::Cluster(settings)] };
+
+        let changes = if meta == current { vec![] } else { vec![Change::Cluster(meta)] };
         Ok(Decision { response: (), changes })
     }
 
@@ -444,14 +463,17 @@ impl Cluster {
     /// Takes `count` consecutive ids (at least one) and returns the largest.
     pub fn allocate_ids(&mut self, count: u64) -> Result<Decision<u64>> {
         if count > IDS_PER_REQUEST_MAX {
-            return Err(invalid(format!("{count} ids are more than {IDS_PER_REQUEST_MAX}")));
+            return Err(invalid(format!(
+                "cannot allocate {count} ids at once; the limit is {IDS_PER_REQUEST_MAX}"
+            )));
         }
         if self.ids.bound() > ID_MAX {
             return Err(invalid("all ids are in use"));
         }
-        let taken = self.ids.allocate(count.max(1));
-        let changes = taken.bound.map(Change::IdBound).into_iter().collect();
-        Ok(Decision { response: taken.last, changes })
+
+        let allocation = self.ids.allocate(count.max(1));
+        let changes = allocation.bound.map(Change::IdBound).into_iter().collect();
+        Ok(Decision { response: allocation.last, changes })
     }
 
     /// Allocates ids for the new regions and peers of a split of `region` at `count` keys.
@@ -463,22 +485,25 @@ impl Cluster {
         self.meta()?;
         let region = region.ok_or_else(|| invalid("no region to split"))?;
         check_region(&region)?;
-        let known = self.regions.get(region.region_id()).ok_or(Error::UnknownRegion(region.id))?;
-        if region.epoch().is_stale(&known.region.epoch()) {
-            return Err(Error::StaleRegion(format!("{region} is older than {}", known.region)));
+        let record = self.regions.get(region.region_id()).ok_or(Error::UnknownRegion(region.id))?;
+        if region.epoch().is_stale(&record.region.epoch()) {
+            return Err(Error::StaleRegion(format!("{region} is older than {}", record.region)));
         }
         if count == 0 {
             return Err(invalid("a split needs at least one split key"));
         }
-        let ids_each = 1 + region.peers.len() as u64;
-        let Decision { response: last, changes } =
-            self.allocate_ids(ids_each * u64::from(count))?;
-        let mut next = last + 1 - ids_each * u64::from(count);
+
+        // Each new region needs an id of its own, and one for each peer.
+        let ids_per_region = 1 + region.peers.len() as u64;
+        let id_count = ids_per_region * u64::from(count);
+        let Decision { response: last_id, changes } = self.allocate_ids(id_count)?;
+
+        let mut next_id = last_id + 1 - id_count;
         let mut ids = Vec::with_capacity(count as usize);
         for _ in 0..count {
-            let new_peer_ids = (next + 1..next + ids_each).collect();
-            ids.push(SplitId { new_region_id: next, new_peer_ids });
-            next += ids_each;
+            let new_peer_ids = (next_id + 1..next_id + ids_per_region).collect();
+            ids.push(SplitId { new_region_id: next_id, new_peer_ids });
+            next_id += ids_per_region;
         }
         Ok(Decision { response: ids, changes })
     }
@@ -493,7 +518,8 @@ impl Cluster {
         self.check_store_limits(&store)?;
         self.check_format(&store)?;
         self.check_generation(&store)?;
-        // Before `validate_registration`, which would refuse the address as taken.
+
+        // This must precede `validate_registration`, which would reject the address as in use.
         if let Some(changes) = self.take_over_address(&store, now)? {
             return Ok(Decision { response: (), changes });
         }
@@ -501,11 +527,12 @@ impl Cluster {
         if let Some(changes) = self.inherit_store_settings(&store) {
             return Ok(Decision { response: (), changes });
         }
-        let known = self.stores.get(StoreId::new(store.id));
-        let unchanged = known.is_some_and(|record| record.store == store);
+
+        let existing = self.stores.get(StoreId::new(store.id));
+        let is_unchanged = existing.is_some_and(|record| record.store == store);
         let mut changes = self.record_rolled_back_store(&store)?;
         changes.extend(self.record_initial_locations(&store));
-        if !unchanged {
+        if !is_unchanged {
             changes.push(Change::Store(store));
         }
         Ok(Decision { response: (), changes })
@@ -523,6 +550,7 @@ impl Cluster {
         Ok(self.stores.iter())
     }
 
+    /// Records a store's statistics, and returns the cluster state that the store needs.
     pub fn store_heartbeat(
         &mut self,
         stats: StoreStats,
@@ -530,22 +558,25 @@ impl Cluster {
     ) -> Result<StoreHeartbeatReply> {
         self.meta()?;
         self.detect_pause(now);
+
         let id = StoreId::new(stats.store_id);
-        let patience = self.store_timeouts();
-        let before = self.stores.registered(id)?.liveness(now, patience);
+        let timeouts = self.store_timeouts();
+        let previous_liveness = self.stores.registered(id)?.liveness(now, timeouts);
         let record = self.stores.record_heartbeat(
             stats,
             self.regions.store_totals(id).leaders.iter(),
             now,
         )?;
-        let is_up = record.liveness(now, patience) == Liveness::Up;
+
+        let is_up = record.liveness(now, timeouts) == Liveness::Up;
         let state = record.store.node_state();
-        let has_come_up = is_up && before != Liveness::Up;
+        let has_come_up = is_up && previous_liveness != Liveness::Up;
         if has_come_up {
-            // Regions may have waited for it.
+            // Repairs may have been waiting for this store.
             self.patrol.speed_up();
         }
         self.update_prepared(now);
+
         Ok(StoreHeartbeatReply {
             cluster_version: self.version()?,
             state,
@@ -572,24 +603,26 @@ impl Cluster {
     pub fn region_heartbeat(&mut self, report: RegionHeartbeatRequest, now: Moment) -> Result<()> {
         self.meta()?;
         self.detect_pause(now);
+
         let region =
             report.region.as_ref().ok_or_else(|| invalid("a heartbeat without a region"))?;
         check_region(region)?;
         let leader = report.leader.ok_or_else(|| invalid("a heartbeat without a leader"))?;
-        if region.peer_by_id(PeerId::new(leader.id)).map(|peer| peer.store())
-            != Some(leader.store())
-        {
+        let leader_store = region.peer_by_id(PeerId::new(leader.id)).map(|peer| peer.store());
+        if leader_store != Some(leader.store()) {
             return Err(invalid(format!("leader {leader} is not a peer of {region}")));
         }
         self.stores.registered(leader.store())?;
+
         let id = region.region_id();
-        let known = self.regions.get(region.region_id()).cloned();
-        self.accept_region(RegionRecord::from_heartbeat(report, known.as_deref(), now), now)?;
+        let previous = self.regions.get(region.region_id()).cloned();
+        self.accept_region(RegionRecord::from_heartbeat(report, previous.as_deref(), now), now)?;
         self.update_prepared(now);
-        let record = self.regions.get(id).expect("it was accepted").clone();
-        if let Some(known) = known {
-            self.record_arrivals(&known, &record);
+        let record = self.regions.get(id).expect("the region was just accepted").clone();
+        if let Some(previous) = previous {
+            self.record_arrivals(&previous, &record);
         }
+
         // Only an accepted report may advance an operator: a stale one would look like a foreign change of peers.
         self.operators.on_heartbeat(&record, now);
         self.prune_manual_learners(&record);
@@ -601,14 +634,14 @@ impl Cluster {
         if before.pending_peers.is_empty() && before.region.peers == after.region.peers {
             return;
         }
-        let was_empty = |peer: &&Peer| {
+
+        for peer in &after.region.peers {
             let is_new = before.region.peer_by_id(peer.peer_id()).is_none();
-            is_new || before.pending_peers.iter().any(|pending| pending.id == peer.id)
-        };
-        for peer in
-            after.region.peers.iter().filter(was_empty).filter(|it| after.is_peer_healthy(it))
-        {
-            self.stores.record_replica_arrival(peer.store(), after.weight());
+            let lacked_data =
+                is_new || before.pending_peers.iter().any(|pending| pending.id == peer.id);
+            if lacked_data && after.is_peer_healthy(peer) {
+                self.stores.record_replica_arrival(peer.store(), after.weight());
+            }
         }
     }
 
@@ -623,16 +656,19 @@ impl Cluster {
         if regions.windows(2).any(|pair| pair[0].end_key != pair[1].start_key) {
             return Err(invalid("the regions of a split are not next to each other"));
         }
-        // Looked up before any is accepted: the new ones may push the old record out.
-        let known = |region: &Region| self.regions.get(region.region_id()).cloned();
-        let known: Vec<_> = regions.iter().map(known).collect();
-        let candidate = known.iter().flatten().find_map(|record| record.leader);
-        for (region, known) in regions.into_iter().zip(known) {
-            let record = match known {
-                Some(known) => known.with_region(region),
-                None => {
-                    RegionRecord::with_assumed_leader(region, candidate.map(|peer| peer.store()))
-                }
+
+        // Look up all records before accepting any region, because a new region may evict the parent's record.
+        let previous_records: Vec<_> =
+            regions.iter().map(|region| self.regions.get(region.region_id()).cloned()).collect();
+        let parent_leader = previous_records.iter().flatten().find_map(|record| record.leader);
+
+        for (region, previous) in regions.into_iter().zip(previous_records) {
+            let record = match previous {
+                Some(previous) => previous.with_region(region),
+                None => RegionRecord::with_assumed_leader(
+                    region,
+                    parent_leader.map(|peer| peer.store()),
+                ),
             };
             match self.accept_region(record, now) {
                 Ok(()) | Err(Error::StaleRegion(_)) => {}
@@ -644,15 +680,15 @@ impl Cluster {
 
     /// Returns the region changes since the last call. Written as one batch, they make the rows match the tree.
     pub fn take_region_changes(&mut self) -> Vec<Change> {
-        let ids = std::mem::take(&mut self.dirty_regions);
-        let change = |id| match self.regions.get(id) {
-            Some(record) => Change::Region(record.region.clone()),
-            None => Change::RegionRemoved(id),
-        };
-        ids.into_iter()
-            .flat_map(|id| [Some(change(id)), self.last_leader_change(id)])
-            .flatten()
-            .collect()
+        let mut changes = Vec::new();
+        for id in std::mem::take(&mut self.dirty_regions) {
+            changes.push(match self.regions.get(id) {
+                Some(record) => Change::Region(record.region.clone()),
+                None => Change::RegionRemoved(id),
+            });
+            changes.extend(self.last_leader_change(id));
+        }
+        changes
     }
 
     /// The region that contains `key`.
@@ -690,27 +726,32 @@ impl Cluster {
         Ok(self.regions.scan(range, limit))
     }
 
+    /// Inserts `record` into the region tree, and cleans up after the regions that it replaces. Fails if it is stale.
     fn accept_region(&mut self, mut record: RegionRecord, now: Moment) -> Result<()> {
         let id = record.id();
-        let known = self.regions.get(id);
+        let previous = self.regions.get(id);
+
         // A region that has lost no keys keeps its age, which the merge checker waits for.
-        let unsplit = known.filter(|known| record.region.bounds().encloses(&known.region.bounds()));
-        record.split_at = unsplit.map_or(now, |known| known.split_at);
+        let unsplit =
+            previous.filter(|previous| record.region.bounds().encloses(&previous.region.bounds()));
+        record.split_at = unsplit.map_or(now, |previous| previous.split_at);
+
         // Most heartbeats change only statistics, which have no row.
-        let saved = known.is_some_and(|known| {
-            known.region == record.region
-                && (!self.is_group() || known.likely_leader() == record.likely_leader())
+        let is_persisted = previous.is_some_and(|previous| {
+            previous.region == record.region
+                && (!self.is_group() || previous.likely_leader() == record.likely_leader())
         });
         let replaced = self.regions.accept(record)?;
-        if !saved {
+        if !is_persisted {
             self.dirty_regions.insert(id);
-            for peer in self.regions.get(id).iter().flat_map(|it| &it.region.peers) {
+            for peer in self.regions.get(id).iter().flat_map(|record| &record.region.peers) {
                 self.stores.mark_non_empty(peer.store());
             }
         }
-        for gone in &replaced {
-            self.manual_learners.remove(gone);
-            self.operators.on_region_replaced(*gone, id, now);
+
+        for replaced_id in &replaced {
+            self.manual_learners.remove(replaced_id);
+            self.operators.on_region_replaced(*replaced_id, id, now);
         }
         self.dirty_regions.extend(replaced);
         Ok(())
@@ -722,6 +763,7 @@ fn check_region(region: &Region) -> Result<()> {
     if region.id == 0 {
         return Err(invalid("a region needs an id other than 0"));
     }
+
     let epoch = region.region_epoch.unwrap_or_default();
     if epoch.conf_ver == 0 || epoch.version == 0 {
         // Both start at 1, so zero means unset.
@@ -730,6 +772,7 @@ fn check_region(region: &Region) -> Result<()> {
     if region.bounds().is_empty() {
         return Err(invalid(format!("region {} has no keys: {}", region.id, region.bounds())));
     }
+
     if region.peers.is_empty() {
         return Err(invalid(format!("region {} has no peers", region.id)));
     }

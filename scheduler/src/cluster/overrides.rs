@@ -1,7 +1,7 @@
 //! The settings of stores that an operator has changed while the cluster runs (`kv/server/src/config/online.rs`).
 //!
-//! The scheduler passes them on unread: a store may be of a newer release, and only the store knows the file that they
-//! must agree with.
+//! The scheduler forwards these *overrides* without validating them: a store may be of a newer release, and only the
+//! store knows the configuration file that they must be consistent with.
 
 use std::collections::BTreeMap;
 
@@ -14,19 +14,20 @@ use crate::state::moment::Moment;
 use crate::state::records::Record;
 pub use crate::state::records::{Overrides, SettingValues};
 
-/// The limit for the names and values of one list. Every heartbeat and its response carry two lists.
+/// The size limit for the names and values in one list of overrides. Every heartbeat and its response carry two lists.
 const BYTES_MAX: usize = 8 << 10;
 
+/// A request to set or remove overrides.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OverridesChange {
-    /// `None` for all stores.
+    /// The store to change, or `None` for all stores.
     pub store: Option<u64>,
-    /// `None` removes an override.
+    /// The new values by setting name. `None` removes an override.
     pub values: BTreeMap<String, Option<String>>,
 }
 
-/// The overrides, and how far they are in effect.
+/// The overrides, and the settings that each store has reported.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OverridesStatus {
@@ -34,13 +35,13 @@ pub struct OverridesStatus {
     pub stores: Vec<StoreSettings>,
 }
 
-/// A store's last [`skerry_proto::nodepb::Settings`]; empty if this scheduler has got none.
+/// A store's last reported [`skerry_proto::nodepb::Settings`]. The lists are empty until it reports to this scheduler.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoreSettings {
     pub id: u64,
     pub is_responding: bool,
-    /// Whether its release ignores overrides.
+    /// Whether the store runs a release that ignores overrides.
     pub is_too_old: bool,
     pub file: SettingValues,
     pub overrides: SettingValues,
@@ -48,17 +49,19 @@ pub struct StoreSettings {
 }
 
 impl Overrides {
+    /// Returns the overrides that apply to a store. Its own take precedence over those for all stores.
     pub fn for_store(&self, id: u64) -> SettingValues {
-        self.all
-            .clone()
-            .into_iter()
-            .chain(self.stores.get(&id).cloned().unwrap_or_default())
-            .collect()
+        let mut values = self.all.clone();
+        values.extend(self.stores.get(&id).cloned().unwrap_or_default());
+        values
     }
 
-    /// Returns the list that has changed.
+    /// Applies `change`, and returns the list that it has modified.
     pub fn apply(&mut self, change: &OverridesChange) -> &SettingValues {
-        let values = change.store.map_or(&mut self.all, |id| self.stores.entry(id).or_default());
+        let values = match change.store {
+            Some(id) => self.stores.entry(id).or_default(),
+            None => &mut self.all,
+        };
         for (key, value) in change.values.clone() {
             match value {
                 Some(value) => values.insert(key, value),
@@ -74,23 +77,27 @@ impl Cluster {
         self.records.overrides.clone()
     }
 
+    /// Validates and saves a change. Also drops the overrides of stores that have been removed.
     pub fn change_overrides(&self, change: &OverridesChange) -> Result<Decision<()>> {
-        let exists =
-            |id: &u64| self.stores.iter().any(|it| it.store.id == *id && !it.is_tombstone());
+        let exists = |id: &u64| {
+            self.stores.iter().any(|record| record.store.id == *id && !record.is_tombstone())
+        };
         if let Some(id) = change.store.filter(|id| !exists(id)) {
             return Err(invalid(format!("there is no {}", StoreId::new(id))));
         }
+
         let mut overrides = self.overrides();
         let lengths = overrides.apply(change).iter().map(|(key, value)| key.len() + value.len());
         if lengths.sum::<usize>() > BYTES_MAX {
             return Err(invalid(format!("the settings would be longer than {BYTES_MAX} bytes")));
         }
+
         overrides.stores.retain(|id, values| exists(id) && !values.is_empty());
         Ok(Decision::from_record(Record::Overrides(overrides)))
     }
 
     pub fn overrides_status(&self, now: Moment) -> OverridesStatus {
-        let stores = self.stores.iter().filter(|it| !it.is_tombstone()).map(|record| {
+        let stores = self.stores.iter().filter(|record| !record.is_tombstone()).map(|record| {
             let settings = record.settings.as_deref().cloned().unwrap_or_default();
             StoreSettings {
                 id: record.store.id,

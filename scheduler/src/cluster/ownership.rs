@@ -3,7 +3,7 @@
 //! A writer sends the stamps of the newest objects in the location. The cluster is not the owner:
 //!
 //! * if its history lacks one of them. It was rolled back, or a copy of it has written there;
-//! * if the stores were rolled back without the scheduler, which their generations show;
+//! * if the stores were rolled back without the scheduler, as their generations reveal;
 //! * if all stores are on other hosts or paths than at the last stamp. It may be a copy that has started before the
 //!   original, and only an operator can tell that from a move.
 //!
@@ -21,14 +21,15 @@ use crate::state::history::{HistoryStamp, Ownership, StoreLocation, Timeline};
 use crate::state::records::Record;
 use crate::state::stores::StoreRecord;
 
-/// A location that was last written before so many leaders is no longer recognised.
+/// The most timelines that are remembered. A location that was last written in an older one is no longer recognised.
 const TIMELINES_MAX: usize = 1_000;
-/// Branches can only meet in a location just after their fork, so a stamp needs few timelines.
+/// The most timelines in a stamp. Few are needed: two branches can only meet in a location just after their fork.
 const TIMELINES_IN_STAMP: usize = 8;
 
+/// A backup writer's request to check that this cluster owns a location.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct OwnerCheck {
-    /// Empty for a new location.
+    /// The newest objects in the location. Empty for a new location.
     pub found: Vec<StampedObject>,
     /// Whether the caller is about to write an object.
     pub wants_stamp: bool,
@@ -36,33 +37,40 @@ pub struct OwnerCheck {
     pub nonce: u64,
 }
 
+/// The origin of an object in a backup location.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StampedObject {
-    /// Version 0.1.0 writes none.
+    /// `None` for an object of version 0.1.0, which writes no stamps.
     pub stamp: Option<HistoryStamp>,
-    /// A timestamp of when it was written.
+    /// A timestamp from the time at which the object was written.
     pub ts: u64,
 }
 
+/// The response to an [`OwnerCheck`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OwnerVerdict {
+    /// The cluster owns the location, and may write to it.
     Owner(OwnerGrant),
+    /// The location has a stamp that is not in this cluster's history.
     Diverged,
+    /// All stores have changed host or path, and no operator has confirmed the move.
     Moved,
     /// Too few stores have reported to this scheduler to tell whether the cluster has moved.
     TooEarly,
 }
 
+/// The details that the owner of a location needs in order to write to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnerGrant {
     /// The newest stamp of the cluster: a new one, if the caller wants one.
     pub stamp: HistoryStamp,
-    /// The stores may lack a few seconds of the objects up to this Unix millisecond.
+    /// The stores may lack a few seconds of the data in objects that were written up to this Unix millisecond.
     pub uncertain_until_ms: u64,
 }
 
 impl Cluster {
+    /// Decides whether the cluster owns the location that `check` describes. If so, issues a new stamp on request.
     pub fn check_owner(&mut self, check: &OwnerCheck) -> Result<Decision<OwnerVerdict>> {
         self.meta()?;
         self.check_standby_writer(0)?;
@@ -93,11 +101,18 @@ impl Cluster {
             self.begin_timeline(&mut history, check.nonce);
         }
 
-        let response = refusal(&history, &ownership, &check.found).unwrap_or_else(|| {
-            history.sequence += u64::from(check.wants_stamp);
-            let uncertain_until_ms = ownership.forgotten_until_ms;
-            OwnerVerdict::Owner(OwnerGrant { stamp: truncated_stamp(&history), uncertain_until_ms })
-        });
+        let response = match refusal(&history, &ownership, &check.found) {
+            Some(verdict) => verdict,
+            None => {
+                if check.wants_stamp {
+                    history.sequence += 1;
+                }
+                OwnerVerdict::Owner(OwnerGrant {
+                    stamp: truncated_stamp(&history),
+                    uncertain_until_ms: ownership.forgotten_until_ms,
+                })
+            }
+        };
         ownership.sequence = history.sequence;
 
         let mut changes = Vec::new();
@@ -110,16 +125,19 @@ impl Cluster {
         Ok(Decision { response, changes })
     }
 
-    /// Version 0.1.0 notes no sites. Returns the row that notes them before the first store registers at another.
+    /// Returns the change that records where all stores are, just before the first one registers from a new host or
+    /// path. This is needed for backup schedules from version 0.1.0, which recorded no store locations.
     pub(super) fn record_initial_locations(&self, store: &Store) -> Option<Change> {
-        let known = &self.stores.get(StoreId::new(store.id))?.store;
-        let has_moved = !registered_location(known).is_same_location(&registered_location(store));
+        let previous = &self.stores.get(StoreId::new(store.id))?.store;
+        let has_moved =
+            !registered_location(previous).is_same_location(&registered_location(store));
         if !has_moved
             || !self.records.ownership.stores.is_empty()
             || self.records.backup_schedule.is_none()
         {
             return None;
         }
+
         let stores = self
             .stores
             .iter()
@@ -131,17 +149,18 @@ impl Cluster {
         })))
     }
 
-    /// Returns the rows that note a store whose directory is older than at the last stamp.
+    /// Returns the changes that record a rollback of `store`, if its directory is older than at the last stamp.
     pub(super) fn record_rolled_back_store(&self, store: &Store) -> Result<Vec<Change>> {
         let mut ownership = self.records.ownership.clone();
-        let site = ownership.stores.get_mut(&store.id);
-        let Some(site) = site.filter(|site| store.generation < site.generation) else {
+        let location = ownership.stores.get_mut(&store.id);
+        let Some(location) = location.filter(|location| store.generation < location.generation)
+        else {
             return Ok(Vec::new());
         };
-        site.generation = store.generation;
+        location.generation = store.generation;
         ownership.rolled_back_stores.insert(store.id);
 
-        // Raft makes up for a minority of a region's replicas. Beyond that, it is unknown how much of the history is
+        // Raft repairs a minority of a region's replicas. Beyond that, it is unknown how much of the history is
         // left, so the cluster disowns all of it.
         let replicas = ownership.stores.len().min(self.meta()?.max_peer_count as usize);
         let has_lost_writes = 2 * ownership.rolled_back_stores.len() > replicas;
@@ -161,50 +180,53 @@ impl Cluster {
         }))
     }
 
+    /// Appends a timeline for this leader to `history`, and drops the oldest ones beyond [`TIMELINES_MAX`].
     pub(super) fn begin_timeline(&mut self, history: &mut HistoryStamp, id: u64) {
         history.timelines.push(Timeline { id, first_sequence: history.sequence + 1, end_ms: None });
         history.timelines.drain(..history.timelines.len().saturating_sub(TIMELINES_MAX));
         self.own_timeline = Some(id);
     }
 
-    /// Notes where the stores are, and whether they have moved. Returns `false` if that is not yet known.
+    /// Records where the stores are, and whether all have moved. Returns `false` if too few have reported to decide.
     fn update_store_locations(&self, ownership: &mut Ownership, is_stamping: bool) -> bool {
         let record_of =
             |id: u64| self.stores.get(StoreId::new(id)).filter(|record| !record.is_tombstone());
         ownership.stores.retain(|id, _| record_of(*id).is_some());
 
-        // Until a store has reported, its record may be that of the original.
-        let mut reported = 0;
+        // Count only stores that have reported: in a copied cluster, the other records still describe the original.
+        let mut reported_count = 0;
         let mut has_any_stayed = ownership.stores.is_empty();
-        for (id, site) in &ownership.stores {
-            if let Some(present) = record_of(*id).and_then(reported_location) {
-                reported += 1;
-                has_any_stayed |= site.is_same_location(&present);
+        for (id, location) in &ownership.stores {
+            if let Some(current) = record_of(*id).and_then(reported_location) {
+                reported_count += 1;
+                has_any_stayed |= location.is_same_location(&current);
             }
         }
+
         if !has_any_stayed {
-            if 2 * reported <= ownership.stores.len() {
+            if 2 * reported_count <= ownership.stores.len() {
                 return false;
             }
             ownership.moved_after = Some(ownership.sequence);
         }
-        if is_stamping && reported == ownership.stores.len() {
+        if is_stamping && reported_count == ownership.stores.len() {
             ownership.rolled_back_stores.clear();
         }
 
         for record in self.stores.iter().filter(|record| !record.is_tombstone()) {
-            let Some(mut site) = reported_location(record) else { continue };
+            let Some(mut location) = reported_location(record) else { continue };
+            // The recorded generation is the one at the last stamp, so only a new stamp advances it.
             if !is_stamping {
-                let noted = ownership.stores.get(&record.store.id);
-                site.generation = noted.map_or(0, |noted| noted.generation);
+                let recorded = ownership.stores.get(&record.store.id);
+                location.generation = recorded.map_or(0, |recorded| recorded.generation);
             }
-            ownership.stores.insert(record.store.id, site);
+            ownership.stores.insert(record.store.id, location);
         }
         true
     }
 }
 
-/// Returns `None` unless the store has sent this scheduler a heartbeat.
+/// Returns the store's location and generation, or `None` if it has not sent this scheduler a heartbeat.
 fn reported_location(record: &StoreRecord) -> Option<StoreLocation> {
     record.heartbeat.as_ref()?;
     Some(StoreLocation {
@@ -213,33 +235,37 @@ fn reported_location(record: &StoreRecord) -> Option<StoreLocation> {
     })
 }
 
+/// Returns the host and data directory with which the store registered.
 fn registered_location(store: &Store) -> StoreLocation {
-    // Without the port, which a playground may choose anew at each start.
+    // The port is ignored, because a playground may choose a new one at each start.
     let host = store.address.rsplit_once(':').map_or(store.address.as_str(), |(host, _)| host);
     StoreLocation { host: host.to_string(), data_dir: store.deploy_path.clone(), generation: 0 }
 }
 
+/// Returns the reason why the cluster does not own a location with these objects, or `None` if it does.
 fn refusal(
     history: &HistoryStamp,
     ownership: &Ownership,
-    found: &[StampedObject],
+    objects: &[StampedObject],
 ) -> Option<OwnerVerdict> {
     let sequence_of =
         |object: &StampedObject| object.stamp.as_ref().map_or(0, |stamp| stamp.sequence);
-    let newest = found.iter().map(sequence_of).max()?;
+    let newest = objects.iter().map(sequence_of).max()?;
 
-    // An older stamp may be from before all timelines that are remembered. The writer of the newest has checked it.
+    // Only the newest stamp must be in the history. An older one may predate all remembered timelines, and the writer
+    // of the newest has already checked it.
     let is_foreign = |stamp: &HistoryStamp| {
-        history.conflicts_with(stamp) || stamp.sequence == newest && !history.contains(stamp)
+        history.conflicts_with(stamp) || (stamp.sequence == newest && !history.contains(stamp))
     };
-    let has_foreign = found.iter().filter_map(|object| object.stamp.as_ref()).any(is_foreign);
+    let has_foreign = objects.iter().filter_map(|object| object.stamp.as_ref()).any(is_foreign);
     if has_foreign {
         return Some(OwnerVerdict::Diverged);
     }
+
     (ownership.moved_after >= Some(newest)).then_some(OwnerVerdict::Moved)
 }
 
-/// Extends the history up to an object that the stores have lived through, and that only the scheduler has forgotten.
+/// Extends the history up to `object`, if the stores prove that only the scheduler has forgotten its stamp.
 fn recover_lost_stamps(
     history: &mut HistoryStamp,
     object: &StampedObject,
@@ -253,11 +279,11 @@ fn recover_lost_stamps(
         return;
     }
 
-    let known = history.sequence;
-    history.timelines.retain(|timeline| timeline.first_sequence <= known);
+    let last_sequence = history.sequence;
+    history.timelines.retain(|timeline| timeline.first_sequence <= last_sequence);
     history
         .timelines
-        .extend(stamp.timelines.iter().filter(|timeline| timeline.first_sequence > known));
+        .extend(stamp.timelines.iter().filter(|timeline| timeline.first_sequence > last_sequence));
     history.sequence = stamp.sequence;
 }
 

@@ -2,13 +2,13 @@
 //! causes in idle regions, whose leaders have nothing to report.
 //!
 //! 1. At full speed it checks about ten thousand regions per second.
-//! 2. After a pass that finds nothing it becomes *calm*, and a pass takes ten seconds. Sweeping idle regions at full
+//! 2. After a pass that finds nothing it becomes *idle*, and a pass takes ten seconds. Sweeping idle regions at full
 //!    speed was most of their cost to the scheduler.
 //! 3. It returns to full speed when a store joins, a store's state or labels change, or the settings change
 //!    ([`CheckInputs`], [`Patrol::speed_up`]). It continues from its position and stays at full speed until it has seen
 //!    every region since. Restarting the pass would starve the last regions while a store flaps.
 //!
-//! Repairs start in order of urgency as far as the limits allow; the rest are queued ([`crate::schedule::repair_queue`]).
+//! Repairs start in order of urgency as far as the limits allow. The rest wait in [`crate::schedule::repair_queue`].
 //! Repairs that no store qualifies for are remembered, for display ([`Cluster::stuck_repairs`]).
 //!
 //! Changes to a region itself are checked when its leader reports them, not here.
@@ -31,7 +31,7 @@ use crate::state::stores::Liveness;
 /// Regions checked per tick at full speed: a hundred thousand in ten seconds.
 const REGIONS_PER_TICK_MAX: usize = 1_024;
 
-/// Ticks that a pass takes while it is calm.
+/// The number of ticks that a pass takes while the patrol is idle.
 const IDLE_PASS_TICKS: usize = 100;
 
 /// The most stuck repairs that are checked again for one query.
@@ -40,9 +40,9 @@ const STUCK_EXAMPLES_MAX: usize = 16;
 /// Repairs that cannot start because no store qualifies.
 #[derive(Debug)]
 pub struct StuckRepairs {
-    /// May include some that have become possible since the patrol passed.
+    /// The number of stuck repairs. It may include some that have become possible since their last check.
     pub count: usize,
-    /// The first few, with their current obstacles.
+    /// The first few stuck repairs, with the reasons that currently block them.
     pub examples: Vec<(RegionId, BlockedRepair)>,
 }
 
@@ -51,10 +51,11 @@ pub struct StuckRepairs {
 pub(super) struct Patrol {
     /// The last region checked.
     cursor: RegionId,
-    /// Whether this pass has found something.
+    /// Whether this pass has seen an operator, an unhealthy region or a change of inputs.
     has_found_work: bool,
-    /// Whether the pass before found nothing.
+    /// Whether the previous pass found nothing, so that this one runs slowly.
     is_idle: bool,
+    /// The inputs at the last tick, for detecting changes.
     inputs: Option<CheckInputs>,
     /// The regions whose repair was stuck at their last check.
     stuck: BTreeSet<RegionId>,
@@ -71,7 +72,8 @@ struct CheckInputs {
 impl Patrol {
     /// Returns to full speed after a change that may affect any region, even those already checked in this pass.
     pub(super) fn speed_up(&mut self) {
-        (self.has_found_work, self.is_idle) = (true, false);
+        self.has_found_work = true;
+        self.is_idle = false;
     }
 
     fn update_inputs(&mut self, inputs: CheckInputs) {
@@ -81,9 +83,10 @@ impl Patrol {
         }
     }
 
-    fn batch_size(&self, regions: usize) -> usize {
+    /// Returns the number of regions to check in one tick.
+    fn batch_size(&self, region_count: usize) -> usize {
         if self.is_idle {
-            regions.div_ceil(IDLE_PASS_TICKS).min(REGIONS_PER_TICK_MAX)
+            region_count.div_ceil(IDLE_PASS_TICKS).min(REGIONS_PER_TICK_MAX)
         } else {
             REGIONS_PER_TICK_MAX
         }
@@ -91,7 +94,8 @@ impl Patrol {
 
     fn end_pass(&mut self) {
         self.is_idle = !self.has_found_work;
-        (self.cursor, self.has_found_work) = (RegionId::new(0), false);
+        self.cursor = RegionId::new(0);
+        self.has_found_work = false;
     }
 }
 
@@ -100,17 +104,21 @@ impl Cluster {
     pub(super) fn patrol(&mut self, now: Moment) -> Result<Vec<Change>> {
         let inputs = self.patrol_inputs(now);
         self.patrol.update_inputs(inputs);
+
         // Queued repairs go first, so that they take or reserve the free slots before newly found ones can.
-        let first = self.repair_queue.begin_round();
-        let mut changes = self.start_or_queue_repairs(first, now)?;
-        let found = self.check_next_batch(now);
-        changes.extend(self.start_or_queue_repairs(found, now)?);
+        let queued = self.repair_queue.begin_round();
+        let mut changes = self.start_or_queue_repairs(queued, now)?;
+
+        let repairs = self.check_next_batch(now);
+        changes.extend(self.start_or_queue_repairs(repairs, now)?);
         Ok(changes)
     }
 
+    /// Returns the repairs that no store qualifies for. The examples are checked again, so they are current.
     pub fn stuck_repairs(&self, now: Moment) -> StuckRepairs {
-        let check = |id: &RegionId| {
-            let record = self.regions.get(*id).filter(|it| self.can_take_operator(it, now))?;
+        let recheck = |id: &RegionId| {
+            let record =
+                self.regions.get(*id).filter(|record| self.can_take_operator(record, now))?;
             match self.run_checkers(record, now) {
                 CheckResult::Blocked(blocked) if blocked.awaited_slots(record).is_empty() => {
                     Some((*id, blocked))
@@ -118,8 +126,9 @@ impl Cluster {
                 _ => None,
             }
         };
+
         let stuck = &self.patrol.stuck;
-        let examples: Vec<_> = stuck.iter().take(STUCK_EXAMPLES_MAX).filter_map(check).collect();
+        let examples: Vec<_> = stuck.iter().take(STUCK_EXAMPLES_MAX).filter_map(recheck).collect();
         let unchecked = stuck.len().saturating_sub(STUCK_EXAMPLES_MAX);
         StuckRepairs { count: examples.len() + unchecked, examples }
     }
@@ -131,30 +140,31 @@ impl Cluster {
         now: Moment,
     ) -> Result<Vec<Change>> {
         let mut changes = Vec::new();
-        let mut begun = 0;
+        let mut started_count = 0;
         for id in regions {
             // The region is queued again below, with its present urgency, if it still has to wait.
             self.repair_queue.remove(id);
             let Some(record) =
-                self.regions.get(id).filter(|it| self.can_take_operator(it, now)).cloned()
+                self.regions.get(id).filter(|record| self.can_take_operator(record, now)).cloned()
             else {
                 continue;
             };
-            let need = self.view(now).repair_rank(&record);
+
+            let rank = self.view(now).repair_rank(&record);
             match self.run_checkers(&record, now) {
-                CheckResult::Schedule(plan) if begun < OPERATORS_PER_TICK_MAX => {
+                CheckResult::Schedule(plan) if started_count < OPERATORS_PER_TICK_MAX => {
                     changes.extend(self.start_operator(plan, &record, now)?);
-                    begun += 1;
+                    started_count += 1;
                 }
-                CheckResult::Schedule(_) => self.repair_queue.put(id, need),
+                CheckResult::Schedule(_) => self.repair_queue.put(id, rank),
                 CheckResult::Blocked(blocked) => {
                     let slots = blocked.awaited_slots(&record);
-                    // Without a slot to wait for, a place in the queue would only hold up other regions.
+                    // Without a slot to wait for, an entry in the queue would only hold up other regions.
                     if !slots.is_empty() {
-                        self.repair_queue.put(id, need);
+                        self.repair_queue.put(id, rank);
                     }
                     for slot in slots {
-                        self.repair_queue.reserve(slot, need);
+                        self.repair_queue.reserve(slot, rank);
                     }
                 }
                 CheckResult::Healthy => {}
@@ -172,54 +182,60 @@ impl Cluster {
 
     /// Checks the next batch of regions. Returns those whose repair can start or is only throttled, most urgent first.
     fn check_next_batch(&mut self, now: Moment) -> Vec<RegionId> {
-        let mut found = Vec::new();
-        let mut has_found = false;
-        let mut last = None;
+        let mut repairs = Vec::new();
+        let mut has_found_work = false;
+        let mut last_checked = None;
+
         // Move the set out, so that it can be changed while the view borrows `self`.
         let mut stuck = std::mem::take(&mut self.patrol.stuck);
         let view = self.view(now);
-        let looks = self.patrol.batch_size(self.regions.len());
-        for record in self.regions.iter_after(self.patrol.cursor, looks) {
-            last = Some(record.id());
+        let batch_size = self.patrol.batch_size(self.regions.len());
+        for record in self.regions.iter_after(self.patrol.cursor, batch_size) {
+            last_checked = Some(record.id());
             stuck.remove(&record.id());
-            has_found |= self.operators.get(record.id()).is_some();
+            has_found_work |= self.operators.get(record.id()).is_some();
             if !self.can_take_operator(record, now) {
                 continue;
             }
+
             let verdict = self.run_checkers(record, now);
-            has_found |= verdict != CheckResult::Healthy;
+            has_found_work |= verdict != CheckResult::Healthy;
             match verdict {
                 CheckResult::Healthy => {}
                 CheckResult::Blocked(blocked) if blocked.awaited_slots(record).is_empty() => {
                     stuck.insert(record.id());
                 }
                 CheckResult::Schedule(_) | CheckResult::Blocked(_) => {
-                    found.push((view.repair_rank(record), record.id()))
+                    repairs.push((view.repair_rank(record), record.id()))
                 }
             }
         }
-        found.sort_unstable();
-        let is_at_end = last.is_none_or(|last| self.regions.iter_after(last, 1).next().is_none());
+        repairs.sort_unstable();
+
+        let is_at_end = last_checked
+            .is_none_or(|last_checked| self.regions.iter_after(last_checked, 1).next().is_none());
         // The walk never visits a region that is gone, so its entry must be dropped here.
         if is_at_end {
             stuck.retain(|id| self.regions.get(*id).is_some());
         }
         self.patrol.stuck = stuck;
-        self.patrol.has_found_work |= has_found;
-        match last.filter(|_| !is_at_end) {
-            Some(last) => self.patrol.cursor = last,
-            None => self.patrol.end_pass(),
+        self.patrol.has_found_work |= has_found_work;
+        match last_checked {
+            Some(id) if !is_at_end => self.patrol.cursor = id,
+            _ => self.patrol.end_pass(),
         }
-        found.into_iter().map(|(_, id)| id).collect()
+
+        repairs.into_iter().map(|(_, id)| id).collect()
     }
 
     fn patrol_inputs(&self, now: Moment) -> CheckInputs {
-        let patience = self.store_timeouts();
-        let store = |record: &crate::state::stores::StoreRecord| {
-            (record.id(), record.liveness(now, patience))
-        };
+        let timeouts = self.store_timeouts();
         CheckInputs {
-            stores: self.stores.iter().map(store).collect(),
+            stores: self
+                .stores
+                .iter()
+                .map(|store| (store.id(), store.liveness(now, timeouts)))
+                .collect(),
             settings: self.schedule_settings.current().clone(),
             is_prepared: self.is_prepared,
         }

@@ -1,9 +1,11 @@
 //! Quotas on the bytes that a keyspace or a limited client stores.
 //!
-//! Each store reports its part of every quota scope's usage, and is told whose sum has reached its quota. Only stores
-//! know the limited clients. The usage is not saved.
+//! Each store reports its share of every quota scope's usage, and learns which scopes have reached their quotas in
+//! total. Only stores know the limited clients. The usage is not persisted.
 //!
-//! The part of a silent store is estimated by those that have the other replicas of its regions.
+//! The share of a silent store is estimated by the stores that have the other replicas of its regions.
+//!
+//! Heartbeats and records identify a keyspace by id ([`QuotaScope`]), and operators by name ([`NamedQuotaScope`]).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,7 +23,7 @@ use crate::state::records::Record;
 
 type BytesByScope = BTreeMap<QuotaScope, u64>;
 
-/// What one quota scope stores, and may store.
+/// The stored bytes and the quota of one scope.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct QuotaUsage {
     #[serde(rename = "tenant")]
@@ -30,7 +32,7 @@ pub struct QuotaUsage {
     #[serde(default)]
     pub stored_bytes: u64,
     pub quota_bytes: Option<u64>,
-    /// An etcd tenant refuses writes from the first one that does not fit.
+    /// Whether an etcd tenant is rejecting writes, which it does from the first write that does not fit.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_alarm: bool,
     /// `NOSPACE` or `CORRUPT`, if a client of an etcd tenant has raised it.
@@ -62,7 +64,7 @@ impl QuotaUsage {
         QuotaUsage { scope, stored_bytes, quota_bytes, has_alarm: false, raised_alarm: None }
     }
 
-    /// How much of its quota it uses, rounded down. From 100 on, its values are refused.
+    /// Returns the percentage of the quota in use, rounded down. At 100 and above, writes of values are rejected.
     pub fn percent(&self) -> Option<u128> {
         let stored = 100 * u128::from(self.stored_bytes);
         let percent = stored.checked_div(self.quota_bytes?.into()).unwrap_or(100);
@@ -84,43 +86,48 @@ impl Cluster {
                 QuotaUsage::new(scope, stored_bytes, quota_bytes)
             })
             .collect();
-        usages.extend(self.etcd_tenants.iter().map(|it| {
-            let usage = self.etcd_tenants.usage(it).unwrap_or_default();
+
+        usages.extend(self.etcd_tenants.iter().map(|tenant| {
+            let usage = self.etcd_tenants.usage(tenant).unwrap_or_default();
             QuotaUsage {
-                scope: QuotaScope::Etcd(it.name.clone()),
+                scope: QuotaScope::Etcd(tenant.name.clone()),
                 stored_bytes: usage.bytes,
-                quota_bytes: Some(it.quota_bytes),
+                quota_bytes: Some(tenant.quota_bytes),
                 has_alarm: usage.has_alarm,
                 raised_alarm: (usage.raised_alarm != 0)
                     .then(|| usage.raised_alarm().as_str_name().into()),
             }
         }));
-        usages
-            .sort_by_key(|it| Reverse((it.raised_alarm.is_some(), it.percent(), it.stored_bytes)));
+
+        usages.sort_by_key(|usage| {
+            Reverse((usage.raised_alarm.is_some(), usage.percent(), usage.stored_bytes))
+        });
         usages
     }
 
-    /// Sets or removes the quota of one of [`Cluster::quota_usages`].
+    /// Sets the quota of a scope that [`Cluster::quota_usages`] lists, or removes it if `bytes` is `None`.
     pub fn set_quota(&self, scope: &str, bytes: Option<u64>, now: Moment) -> Result<Decision<()>> {
         self.meta()?;
-        let unknown = || {
+        let unknown_scope = || {
             invalid(format!(
                 "there is no quota scope {scope:?}; `skerry ctl quota list` shows keyspaces and limited clients"
             ))
         };
-        let named: NamedQuotaScope = scope.parse().map_err(|_| unknown())?;
+        let name: NamedQuotaScope = scope.parse().map_err(|_| unknown_scope())?;
 
         // The quota of an etcd tenant is part of the tenant's own record.
-        if let QuotaScope::Etcd(name) = &named {
-            let to = EtcdSettings { quota_bytes: bytes.or(Some(u64::MAX)), ..Default::default() };
+        if let QuotaScope::Etcd(name) = &name {
+            let settings =
+                EtcdSettings { quota_bytes: bytes.or(Some(u64::MAX)), ..Default::default() };
             return Ok(Decision {
                 response: (),
-                changes: self.change_etcd_tenant(name, to)?.changes,
+                changes: self.change_etcd_tenant(name, settings)?.changes,
             });
         }
+
         let mut quotas = self.quotas();
         let mut ids = self.quota_scope_names(&quotas, &self.usage_by_scope(now));
-        let id = ids.remove(&named).ok_or_else(unknown)?;
+        let id = ids.remove(&name).ok_or_else(unknown_scope)?;
         match bytes {
             Some(bytes) => quotas.insert(id, bytes),
             None => quotas.remove(&id),
@@ -128,18 +135,21 @@ impl Cluster {
         Ok(Decision::from_record(self.quotas_record(quotas)?))
     }
 
-    /// Returns what stores are to enforce, unless this scheduler is too new to know the usage.
+    /// Returns which quotas are exceeded, for stores to enforce. Returns `None` while a newly started scheduler is
+    /// still waiting for usage reports.
     pub fn quotas_for_stores(&self, now: Moment) -> Option<Quotas> {
         let quotas = self.quotas();
         if quotas.is_empty() {
             return Some(Quotas::default());
         }
+
         // A sum without some stores would be too low, and would lift a quota that is exceeded.
         if now.since(self.started_at) < self.disconnect_timeout
-            && self.stores.iter().any(|it| !it.is_tombstone() && it.usage.is_none())
+            && self.stores.iter().any(|record| !record.is_tombstone() && record.usage.is_none())
         {
             return None;
         }
+
         let usage = self.usage_by_scope(now);
         let stored = |id| usage.get(id).copied().unwrap_or(0);
         // A standby applies the changes of all scopes in one order, so a refusal would stop them all.
@@ -152,7 +162,7 @@ impl Cluster {
         })
     }
 
-    /// Returns the quotas by the names that operators use, which also hold in another cluster.
+    /// Returns the quotas by the names that operators use. Unlike ids, these are also valid in another cluster.
     pub(super) fn quotas_by_name(&self) -> BTreeMap<String, u64> {
         let quotas = self.quotas();
         let names = self.quota_scope_names(&quotas, &BytesByScope::new());
@@ -162,7 +172,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Adds quotas from [`Cluster::quotas_by_name`]. Those that are set here stay as they are.
+    /// Returns the quota record with the quotas of `by_name` added, except for scopes that already have one.
     pub(super) fn with_missing_quotas(&self, by_name: BTreeMap<String, u64>) -> Result<Record> {
         let mut ids = self.quota_scope_names(&BytesByScope::new(), &BytesByScope::new());
         let mut quotas = self.quotas();
@@ -180,6 +190,7 @@ impl Cluster {
         self.quotas_record(quotas)
     }
 
+    /// Converts `quotas` to their stored form, and checks its size.
     fn quotas_record(&self, quotas: BytesByScope) -> Result<Record> {
         let quotas: BTreeMap<String, u64> =
             quotas.into_iter().map(|(scope, bytes)| (scope.to_string(), bytes)).collect();
@@ -192,10 +203,11 @@ impl Cluster {
     pub(crate) fn quota_scope_name(&self, id: &str) -> String {
         let names = self.quota_scope_names(&BytesByScope::new(), &BytesByScope::new());
         let scope = id.parse::<QuotaScope>().ok();
-        let found = names.into_iter().find(|(_, known)| Some(known) == scope.as_ref());
-        found.map_or_else(|| id.to_string(), |(name, _)| name.to_string())
+        let entry = names.into_iter().find(|(_, candidate)| Some(candidate) == scope.as_ref());
+        entry.map_or_else(|| id.to_string(), |(name, _)| name.to_string())
     }
 
+    /// Returns the saved quotas, skipping scopes that cannot be parsed.
     fn quotas(&self) -> BytesByScope {
         let stored = self.records.quotas.iter();
         stored
@@ -203,21 +215,28 @@ impl Cluster {
             .collect()
     }
 
+    /// Sums the usage that live stores have reported for each scope.
     fn usage_by_scope(&self, now: Moment) -> BytesByScope {
-        let live = self.stores.iter().filter(|it| it.heartbeat_age(now) <= self.disconnect_timeout);
-        let reports: BTreeMap<_, _> =
-            live.filter_map(|it| Some((it.store.id, it.usage.as_ref()?))).collect();
+        let live_stores = self
+            .stores
+            .iter()
+            .filter(|record| record.heartbeat_age(now) <= self.disconnect_timeout);
+        let reports: BTreeMap<_, _> = live_stores
+            .filter_map(|record| Some((record.store.id, record.usage.as_ref()?)))
+            .collect();
+
         let mut sums = BytesByScope::new();
-        for (id, share) in reports.values().flat_map(|it| &it.tenants) {
+        for (id, share) in reports.values().flat_map(|report| &report.tenants) {
             let Ok(scope) = id.parse::<QuotaScope>() else { continue };
-            // An estimate counts only for a store without a report, or that store's part would count twice.
-            let missing =
-                share.in_place_of.iter().filter(|(store, _)| !reports.contains_key(store));
             let sum = sums.entry(scope).or_default();
-            *sum = missing
-                .map(|(_, bytes)| *bytes)
-                .chain([share.bytes])
-                .fold(*sum, u64::saturating_add);
+            *sum = sum.saturating_add(share.bytes);
+
+            // An estimate counts only for a store without a report, or that store's share would count twice.
+            for (store, bytes) in &share.in_place_of {
+                if !reports.contains_key(store) {
+                    *sum = sum.saturating_add(*bytes);
+                }
+            }
         }
         sums
     }

@@ -3,16 +3,16 @@
 //! `DeleteRange` and `UnsafeDestroyRange` remove keys with all their versions, so they change what a read of the *past*
 //! finds. A backup or an export must learn of that:
 //!
-//! 1. A store holds back the writes and scans of the range, and has the deletion recorded here under a new timestamp.
-//! 2. It deletes, and lets them go on. So a scan above that timestamp never sees the range half deleted.
-//! 3. A reader that has scanned a range at some timestamp then asks for the deletions above it. If there are none, it
-//!    has seen the keys as they were.
+//! 1. A store blocks the writes and scans of the range, and has the deletion recorded here under a new timestamp.
+//! 2. It deletes the keys, and unblocks the range. A scan above that timestamp thus never sees the range half deleted.
+//! 3. A reader that has scanned a range at some timestamp then queries the deletions above it. If there are none, it
+//!    has seen the keys as they were at that timestamp.
 //!
 //! The records are kept here and not in regions, because `UnsafeDestroyRange` bypasses raft, and because they then need
 //! not follow splits, merges and snapshots.
 //!
 //! **Invariant.** Every deletion is covered by a listed one with at least its range and its timestamp. Records that are
-//! dropped or lost are replaced by a wider one, so a reader may refuse needlessly, but never errs.
+//! dropped or lost are replaced by a wider one, so a reader may fail needlessly, but never misses a deletion.
 //! Checked by `range_deletions_that_are_dropped_stay_covered`.
 //!
 //! **Invariant.** A record never grows across the bound of a limited client. So a flood of deletions by one client
@@ -31,11 +31,12 @@ use crate::Result;
 use crate::persist::Change;
 use crate::planted::planted;
 
-/// Beyond this [`weight`] of all records, old ones are merged.
+/// When the total [`weight`] of all records exceeds this, old records are merged.
 const WEIGHT_MAX: usize = 10_000;
 const BYTES_PER_WEIGHT: usize = 1 << 10;
 
-/// A record with long keys counts as several, so that one limit bounds both their number and their memory.
+/// Returns how much a record counts towards [`WEIGHT_MAX`]. A record with long keys counts as several, so that one
+/// limit bounds both the number of records and their memory.
 fn weight(record: &RangeDeletion) -> usize {
     1 + (record.start_key.len() + record.end_key.len()) / BYTES_PER_WEIGHT
 }
@@ -43,6 +44,7 @@ fn weight(record: &RangeDeletion) -> usize {
 /// Merges the first records of `group`, which is ordered by timestamp, until that saves a weight of `excess`.
 fn merge_oldest(group: &[&RangeDeletion], excess: usize) -> Vec<Change> {
     let Some((first, rest)) = group.split_first() else { return Vec::new() };
+
     let mut changes = Vec::new();
     let mut merged = (*first).clone();
     let mut weight_before = weight(first);
@@ -62,7 +64,7 @@ fn merge_oldest(group: &[&RangeDeletion], excess: usize) -> Vec<Change> {
     changes
 }
 
-/// Stands for all deletions below a timestamp limit, when their records may be lost.
+/// Returns a deletion of all keys at `limit_ms`, which covers all earlier deletions whose records may be lost.
 pub(crate) fn assume_deleted_before(limit_ms: u64) -> Change {
     Change::RangeDeletion(RangeDeletion::new(KeyBounds::ALL, Ts::compose(limit_ms, 0).get()))
 }
@@ -79,6 +81,7 @@ fn heaviest_group<'a>(
         let last = bounds.partition_point(|bound| is_before_end(bound, &record.end_key));
         groups.entry((first, last)).or_default().push(record);
     }
+
     let mergeable = groups.into_values().filter(|group| group.len() > 1);
     mergeable
         .max_by_key(|group| group.iter().copied().map(weight).sum::<usize>())
@@ -86,7 +89,8 @@ fn heaviest_group<'a>(
 }
 
 impl Cluster {
-    /// Step 1. The deletion's timestamp must be new. `bounds` are those of the limited clients, encoded and in order.
+    /// Records a deletion that a store is about to perform. Its timestamp must be newly allocated. `bounds` are the
+    /// boundaries of the limited clients' key ranges, encoded and sorted.
     pub fn record_range_deletion(
         &self,
         deletion: RangeDeletion,
@@ -97,27 +101,36 @@ impl Cluster {
         }
         limits::RANGE_DELETION_BYTES.check(deletion.start_key.len() + deletion.end_key.len())?;
         planted!(RangeDeletionForgotten, return Ok(Decision { response: (), changes: vec![] }));
+
         // Readers assume a deletion of all keys at the safe point, which covers these records.
         let expired = self.range_deletions.range(..=self.gc_safe_point()?);
         let mut changes: Vec<_> =
-            expired.map(|(ts, _)| Change::RangeDeletionRemoved(*ts)).into_iter().collect();
-        let kept = self.range_deletions.values().skip(changes.len());
-        let total = kept.clone().map(weight).sum::<usize>() + weight(&deletion);
-        if total > WEIGHT_MAX {
-            changes.extend(merge_oldest(&heaviest_group(kept, bounds), total - WEIGHT_MAX));
+            expired.map(|(ts, _)| Change::RangeDeletionRemoved(*ts)).collect();
+
+        let unexpired = self.range_deletions.values().skip(changes.len());
+        let total_weight = unexpired.clone().map(weight).sum::<usize>() + weight(&deletion);
+        if total_weight > WEIGHT_MAX {
+            changes.extend(merge_oldest(
+                &heaviest_group(unexpired, bounds),
+                total_weight - WEIGHT_MAX,
+            ));
         }
-        // A copy, because the given keys may be slices that keep a whole request in memory.
+
+        // Copy the keys, because they may be slices that keep a whole request in memory.
         changes.push(Change::RangeDeletion(RangeDeletion::new(deletion.bounds(), deletion.ts)));
         Ok(Decision { response: (), changes })
     }
 
-    /// Step 3. Returns the parts of `range` that may have been deleted after `ts`.
+    /// Returns the parts of `range` that may have been deleted after `ts`.
     pub fn range_deletions(&self, range: KeyBounds<'_>, ts: u64) -> Result<Vec<RangeDeletion>> {
+        // Records up to the safe point may have been dropped, so a deletion of all keys stands in for them.
         let expired = RangeDeletion::new(KeyBounds::ALL, self.gc_safe_point()?);
         let recorded = self.range_deletions.range(ts..).map(|(_, deletion)| deletion);
         let later = [&expired].into_iter().chain(recorded).filter(|deletion| deletion.ts > ts);
         Ok(later
-            .filter_map(|it| Some(RangeDeletion::new(it.bounds().clamp(&range)?, it.ts)))
+            .filter_map(|deletion| {
+                Some(RangeDeletion::new(deletion.bounds().clamp(&range)?, deletion.ts))
+            })
             .collect())
     }
 }

@@ -1,13 +1,13 @@
 //! Rolling restarts by a supervisor that knows nothing of regions, such as Kubernetes: stores stop one at a time.
 //!
-//! 1. A store that was told to stop asks for the *restart lock* ([`Cluster::prepare_stop`]). It gets the lock once no
+//! 1. A store that is about to stop requests the *restart lock* ([`Cluster::prepare_stop`]). It gets the lock once no
 //!    other store has it or is still starting, and the other voters of all its regions are healthy.
 //! 2. After its start, it asks whether a region still waits for it ([`Cluster::finish_start`]). If none does, the store
 //!    is ready, and the lock is released.
 //!
 //! The lock is durable, so it outlives the leader. It names an address, because a store may return with a new disk
 //! and id. It expires when its holder would count as down. A store that has crashed has no lock, so step 2 also
-//! records its start time: a store that has registered with another one is still starting.
+//! records its start time: a store that has since registered with a different start time is still starting.
 //!
 //! **Invariant.** Of two stores with replicas that ask at once, only one may stop. Checked by `restart_lock`.
 //!
@@ -23,14 +23,15 @@ use crate::state::moment::Moment;
 use crate::state::records::{Record, RestartLock};
 use crate::state::region_tree::RegionRecord;
 
-/// The fewest voters of which one may stop.
+/// The fewest voters with which a region keeps its quorum when one of them stops.
 const VOTERS_MIN: usize = 3;
 
-/// The reason to ask again later, or `None` to go on.
+/// The reason why the store must wait and retry, or `None` if it may proceed.
 pub type WaitReason = Option<String>;
 
 impl Cluster {
-    /// Step 1. `is_member` says that a member of the scheduler's group stops with the store. Safe to repeat.
+    /// Grants the restart lock to a store that is about to stop, or returns why it must wait. `is_member` is true if a
+    /// member of the scheduler's group stops with the store. Safe to repeat.
     pub fn prepare_stop(
         &self,
         id: StoreId,
@@ -40,15 +41,22 @@ impl Cluster {
         if self.regions.replica_count(id) == 0 && !is_member {
             return Ok(unchanged(None));
         }
+
         let address = self.store(id)?.store.address.clone();
         if let Some(other) = self.restarting_addresses(now).find(|other| *other != address) {
             return Ok(unchanged(Some(format!("the store at {other} is restarting"))));
         }
-        let mut regions =
-            self.regions.store_totals(id).replicas.iter().filter_map(|it| self.regions.get(it));
+
+        let mut regions = self
+            .regions
+            .store_totals(id)
+            .replicas
+            .iter()
+            .filter_map(|region_id| self.regions.get(region_id));
         if let Some(reason) = regions.find_map(|record| self.stop_blocker(record, id, now)) {
             return Ok(unchanged(Some(reason)));
         }
+
         let lock = RestartLock { address, since_ms: now.wall_ms };
         Ok(Decision {
             response: None,
@@ -56,29 +64,41 @@ impl Cluster {
         })
     }
 
-    /// Step 2. Ignores the health of other stores, so that the loss of one does not keep the rest unready.
+    /// Marks a restarted store as ready and releases its lock, or returns why it must wait. Ignores the health of other
+    /// stores, so that the loss of one does not keep the rest unready.
     pub fn finish_start(&self, id: StoreId, now: Moment) -> Result<Decision<WaitReason>> {
         let Store { address, start_timestamp, .. } = &self.stores.registered(id)?.store;
         if !self.is_responding(id, now) {
             return Ok(unchanged(Some("the scheduler has no heartbeat of this store".into())));
         }
-        let at_address = self.stores.iter().filter(|it| it.store.address == *address);
-        let former = at_address.filter(|it| it.id() != id);
-        let lost: usize = former.map(|it| self.regions.replica_count(it.id())).sum();
-        if lost > 0 {
-            return Ok(unchanged(Some(format!("replicas of the lost disk to rebuild: {lost}"))));
+
+        // Another store with this address is a predecessor whose disk was lost.
+        let at_address = self.stores.iter().filter(|record| record.store.address == *address);
+        let predecessors = at_address.filter(|record| record.id() != id);
+        let lost_replicas: usize =
+            predecessors.map(|record| self.regions.replica_count(record.id())).sum();
+        if lost_replicas > 0 {
+            return Ok(unchanged(Some(format!(
+                "replicas of the lost disk to rebuild: {lost_replicas}"
+            ))));
         }
+
         let mut regions = self.regions.iter_after(RegionId::new(0), usize::MAX);
         if let Some(record) = regions.find(|record| self.blocks_readiness(record, id)) {
             let reason = format!("region {} waits for its replica on this store", record.region.id);
             return Ok(unchanged(Some(reason)));
         }
-        let held = self.records.restart_lock.clone().filter(|lock| lock.address == *address);
+
         let mut ready = self.records.ready_stores.clone();
-        ready.retain(|address, _| self.stores.iter().any(|it| it.store.address == *address));
+        ready
+            .retain(|address, _| self.stores.iter().any(|record| record.store.address == *address));
         ready.insert(address.clone(), *start_timestamp);
         let mut changes = vec![Change::Record(Record::ReadyStores(ready))];
-        changes.extend(held.map(|_| Change::Record(Record::RestartLock(None))));
+        let holds_lock =
+            self.records.restart_lock.as_ref().is_some_and(|lock| lock.address == *address);
+        if holds_lock {
+            changes.push(Change::Record(Record::RestartLock(None)));
+        }
         Ok(Decision { response: None, changes })
     }
 
@@ -89,18 +109,23 @@ impl Cluster {
         let running = self
             .stores
             .iter()
-            .filter(move |it| !it.is_tombstone() && self.is_responding(it.id(), now));
+            .filter(move |record| !record.is_tombstone() && self.is_responding(record.id(), now));
+
+        // A store that is still starting is treated as if it had taken the lock at its start time.
         let starting = running.filter_map(move |record| {
             let Store { address, start_timestamp, .. } = &record.store;
             let since_ms = start_timestamp.unsigned_abs().saturating_mul(1_000);
-            (ready.get(address)? != start_timestamp)
-                .then(|| RestartLock { address: address.clone(), since_ms })
+            let is_starting = ready.get(address)? != start_timestamp;
+            is_starting.then(|| RestartLock { address: address.clone(), since_ms })
         });
-        let all = self.records.restart_lock.clone().into_iter().chain(starting);
-        all.filter(move |it| u128::from(now.wall_ms.abs_diff(it.since_ms)) < expiry_ms)
-            .map(|it| it.address)
+
+        let locks = self.records.restart_lock.clone().into_iter().chain(starting);
+        locks
+            .filter(move |lock| u128::from(now.wall_ms.abs_diff(lock.since_ms)) < expiry_ms)
+            .map(|lock| lock.address)
     }
 
+    /// Returns why the region cannot tolerate a stop of store `id` now, or `None` if it can.
     fn stop_blocker(&self, record: &RegionRecord, id: StoreId, now: Moment) -> WaitReason {
         let is_healthy =
             |peer: &Peer| record.is_peer_healthy(peer) && self.is_responding(peer.store(), now);
@@ -115,12 +140,13 @@ impl Cluster {
         Some(format!("region {} {problem}", record.region.id))
     }
 
-    /// A learner that only balances the stores does not count: a new store receives those for hours.
+    /// Whether the region still needs store `id` to catch up or to receive a replica. A learner that only balances the
+    /// stores does not count, because a new store receives those for hours.
     fn blocks_readiness(&self, record: &RegionRecord, id: StoreId) -> bool {
         match record.region.peer_on_store(id) {
-            Some(own) if record.is_peer_healthy(own) => false,
-            Some(own) => {
-                !own.is_learner() || self.has_too_few_replicas(record, record.voters().count())
+            Some(peer) if record.is_peer_healthy(peer) => false,
+            Some(peer) => {
+                !peer.is_learner() || self.has_too_few_replicas(record, record.voters().count())
             }
             None => self.has_too_few_replicas(record, record.region.peers.len()),
         }
@@ -132,6 +158,7 @@ impl Cluster {
     }
 }
 
+/// Returns a decision that persists nothing.
 fn unchanged(response: WaitReason) -> Decision<WaitReason> {
     Decision { response, changes: Vec::new() }
 }

@@ -22,27 +22,33 @@ impl Cluster {
     pub fn edit_rules(&self, edits: Vec<RuleEdit>) -> Result<Decision<()>> {
         let before = self.rules()?.config();
         limits::RULE_EDITS.check(edits.iter().map(RuleEdit::count).sum())?;
-        let book = before.clone().with_edits(edits)?;
-        limits::RULE_ID_BYTES.check_change(before.longest_id_bytes(), book.longest_id_bytes())?;
-        limits::RULES_BYTES.check_change(limits::json_bytes(before), limits::json_bytes(&book))?;
+        let after = before.clone().with_edits(edits)?;
+        limits::RULE_ID_BYTES.check_change(before.longest_id_bytes(), after.longest_id_bytes())?;
+        limits::RULES_BYTES.check_change(limits::json_bytes(before), limits::json_bytes(&after))?;
+
         // Validate before the write: `install` cannot refuse a row.
-        Rules::new(book.clone())?;
-        let is_new = |rule: &&Rule| !before.rules().any(|known| known == *rule);
-        let has_store =
-            |rule: &Rule| self.stores.iter().any(|it| !it.is_tombstone() && rule.matches_store(it));
-        if let Some(rule) = book.rules().filter(|rule| !has_store(rule)).find(is_new) {
-            return Err(invalid(format!("no store has the labels that {rule} wants")));
+        Rules::new(after.clone())?;
+
+        let is_new = |rule: &&Rule| !before.rules().any(|existing| existing == *rule);
+        let has_store = |rule: &Rule| {
+            self.stores.iter().any(|store| !store.is_tombstone() && rule.matches_store(store))
+        };
+        if let Some(rule) = after.rules().filter(|rule| !has_store(rule)).find(is_new) {
+            return Err(invalid(format!("no store has the labels that {rule} requires")));
         }
+
         // The default rule follows the settings, so an edit of it would be undone unless they change too.
-        let mut changes = match book.rules().filter(|rule| rule.is_default()).find(is_new) {
+        let mut changes = match after.rules().filter(|rule| rule.is_default()).find(is_new) {
             Some(rule) => self.default_rule_changes(rule)?,
             None => Vec::new(),
         };
-        changes.extend((book != *before).then_some(Change::Rules(book)));
+        if after != *before {
+            changes.push(Change::Rules(after));
+        }
         Ok(Decision { response: (), changes })
     }
 
-    /// Which replica of a region serves which rule.
+    /// Matches the replicas of a region to its placement rules.
     pub fn fit(&self, record: &RegionRecord, now: Moment) -> RegionFit<'_> {
         self.view(now).match_rules(record)
     }
@@ -52,18 +58,21 @@ impl Cluster {
         is_fully_replicated(&self.view(now), record, None)
     }
 
-    /// To be called whenever the rules or the settings may have changed.
+    /// Updates the default rule from the settings that it mirrors. Call it whenever either may have changed.
     pub(super) fn sync_default_rule(&mut self) {
         let replicas_max = self.meta.map_or(1, |settings| settings.max_peer_count);
         self.rules.sync_default_rule(replicas_max, self.schedule_settings.current());
     }
 
+    /// Returns the changes that make the settings and the replica count match an edited default rule.
     fn default_rule_changes(&self, default: &Rule) -> Result<Vec<Change>> {
-        let places = Map::from_iter([
-            ("location-labels".to_string(), default.location_labels.clone().into()),
-            ("isolation-level".to_string(), default.isolation_level.clone().into()),
-        ]);
-        let count = metapb::Cluster { max_peer_count: default.count, ..self.meta()? };
-        Ok([self.change_settings(&places)?.changes, self.put_meta(Some(count))?.changes].concat())
+        let mut settings = Map::new();
+        settings.insert("location-labels".to_string(), default.location_labels.clone().into());
+        settings.insert("isolation-level".to_string(), default.isolation_level.clone().into());
+        let meta = metapb::Cluster { max_peer_count: default.count, ..self.meta()? };
+
+        let mut changes = self.change_settings(&settings)?.changes;
+        changes.extend(self.put_meta(Some(meta))?.changes);
+        Ok(changes)
     }
 }

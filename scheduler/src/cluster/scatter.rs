@@ -45,15 +45,15 @@ use crate::state::stores::StoreRecord;
 pub struct BatchOutcome {
     /// Regions that are done or in progress.
     pub succeeded: Vec<RegionId>,
-    /// Others, with the reason.
+    /// The remaining regions, each with the reason for its failure.
     pub failed: BTreeMap<RegionId, String>,
 }
 
 impl BatchOutcome {
-    /// The percentage that succeeded.
+    /// Returns the percentage of regions that succeeded, which is 100 for an empty request.
     pub fn percentage(&self) -> u64 {
-        let all = self.succeeded.len() + self.failed.len();
-        (self.succeeded.len() * 100).checked_div(all).map_or(100, |percent| percent as u64)
+        let total = self.succeeded.len() + self.failed.len();
+        (self.succeeded.len() * 100).checked_div(total).map_or(100, |percent| percent as u64)
     }
 }
 
@@ -67,26 +67,29 @@ const GROUP_NAME_BYTES_MAX: usize = 1_024;
 /// Recently used scatter groups.
 #[derive(Debug, Default)]
 pub(super) struct ScatterGroups {
+    /// Each group with the time of its last use.
     by_name: BTreeMap<String, (Moment, ScatterGroup)>,
 }
 
 impl ScatterGroups {
+    /// Removes and returns the named group, or an empty one if it is unknown or has expired.
     fn take(&mut self, name: &str, now: Moment) -> ScatterGroup {
-        self.by_name.retain(|_, (last, _)| now.since(*last) < GROUP_TTL);
-        self.by_name.remove(name).unwrap_or_default().1
+        self.by_name.retain(|_, (last_used, _)| now.since(*last_used) < GROUP_TTL);
+        self.by_name.remove(name).map(|(_, group)| group).unwrap_or_default()
     }
 
-    fn put(&mut self, name: &str, spread: ScatterGroup, now: Moment) {
+    /// Stores a group after use, evicting the least recently used one if there are too many.
+    fn put(&mut self, name: &str, group: ScatterGroup, now: Moment) {
         if self.by_name.len() >= GROUPS_MAX {
-            let oldest = self.by_name.iter().min_by_key(|(_, (last, _))| last.monotonic);
-            let oldest = oldest.expect("there are some").0.clone();
+            let oldest = self.by_name.iter().min_by_key(|(_, (last_used, _))| last_used.monotonic);
+            let oldest = oldest.map(|(name, _)| name.clone()).expect("the map is full");
             self.by_name.remove(&oldest);
         }
-        self.by_name.insert(name.to_string(), (now, spread));
+        self.by_name.insert(name.to_string(), (now, group));
     }
 }
 
-/// Where one region of a group was sent.
+/// The stores that were chosen for one region of a group.
 #[derive(Debug)]
 struct RegionPlacement {
     replicas: Vec<StoreId>,
@@ -102,27 +105,27 @@ struct ScatterGroup {
 }
 
 impl ScatterGroup {
-    fn add(&mut self, region: RegionId, place: RegionPlacement) {
+    fn add(&mut self, region: RegionId, placement: RegionPlacement) {
         self.remove(region);
-        for store in &place.replicas {
+        for store in &placement.replicas {
             *self.replicas.entry(*store).or_default() += 1;
         }
-        if let Some(leader) = place.leader {
+        if let Some(leader) = placement.leader {
             *self.leaders.entry(leader).or_default() += 1;
         }
-        self.placements.insert(region, place);
+        self.placements.insert(region, placement);
     }
 
     /// Removes a region from the counts, so that it does not compete with itself when scattered again.
     fn remove(&mut self, region: RegionId) {
-        let Some(place) = self.placements.remove(&region) else {
+        let Some(placement) = self.placements.remove(&region) else {
             return;
         };
-        for store in &place.replicas {
-            *self.replicas.get_mut(store).expect("it was counted") -= 1;
+        for store in &placement.replicas {
+            *self.replicas.get_mut(store).expect("`add` counted the replica") -= 1;
         }
-        if let Some(leader) = &place.leader {
-            *self.leaders.get_mut(leader).expect("it was counted") -= 1;
+        if let Some(leader) = &placement.leader {
+            *self.leaders.get_mut(leader).expect("`add` counted the leader") -= 1;
         }
     }
 }
@@ -133,7 +136,7 @@ enum ScatterError {
     #[error("{0} is unknown")]
     UnknownRegion(RegionId),
 
-    #[error("{0} is not whole")]
+    #[error("{0} has missing, extra or unhealthy replicas")]
     NotFullyReplicated(Box<Region>),
 
     #[error("{0} has an operator already")]
@@ -144,48 +147,51 @@ impl Cluster {
     /// Spreads regions over the stores, evenly among those of their group.
     pub fn scatter(
         &mut self,
-        group: &str,
+        group_name: &str,
         regions: &[RegionId],
         now: Moment,
     ) -> Result<Decision<BatchOutcome>> {
         self.meta()?;
-        if group.len() > GROUP_NAME_BYTES_MAX {
+        if group_name.len() > GROUP_NAME_BYTES_MAX {
             return Err(super::invalid(format!(
-                "the name of a group may have {GROUP_NAME_BYTES_MAX} bytes"
+                "the name of a group may have at most {GROUP_NAME_BYTES_MAX} bytes"
             )));
         }
-        let mut spread = self.scatter_groups.take(group, now);
-        let done = self.scatter_all(regions, &mut spread, now);
-        self.scatter_groups.put(group, spread, now);
-        done
+
+        // Move the group out, so that it can be changed together with `self`. It is put back even after an error.
+        let mut group = self.scatter_groups.take(group_name, now);
+        let result = self.scatter_all(regions, &mut group, now);
+        self.scatter_groups.put(group_name, group, now);
+        result
     }
 
     fn scatter_all(
         &mut self,
         regions: &[RegionId],
-        spread: &mut ScatterGroup,
+        group: &mut ScatterGroup,
         now: Moment,
     ) -> Result<Decision<BatchOutcome>> {
-        let mut several = BatchOutcome::default();
+        let mut outcome = BatchOutcome::default();
         let mut changes = Vec::new();
         for id in regions {
-            match self.scatter_one(*id, spread, now)? {
-                Ok(more) => {
-                    several.succeeded.push(*id);
-                    changes.extend(more);
+            match self.scatter_one(*id, group, now)? {
+                Ok(region_changes) => {
+                    outcome.succeeded.push(*id);
+                    changes.extend(region_changes);
                 }
                 Err(reason) => {
-                    several.failed.insert(*id, reason.to_string());
+                    outcome.failed.insert(*id, reason.to_string());
                 }
             }
         }
-        Ok(Decision { response: several, changes: super::steps::keep_last_id_bound(changes) })
+        Ok(Decision { response: outcome, changes: super::steps::keep_last_id_bound(changes) })
     }
 
+    /// Starts the operator that scatters one region. The inner error fails only this region, the outer one the request.
     fn scatter_one(
         &mut self,
         id: RegionId,
-        spread: &mut ScatterGroup,
+        group: &mut ScatterGroup,
         now: Moment,
     ) -> Result<std::result::Result<Vec<Change>, ScatterError>> {
         let Some(record) = self.regions.get(id).cloned() else {
@@ -198,62 +204,68 @@ impl Cluster {
         if !self.operators.can_start(id, Priority::Admin) {
             return Ok(Err(ScatterError::HasOperator(id)));
         }
-        spread.remove(id);
-        let fit = view.fit(&record).map(|fit| scatter_fit(&view, &record, fit, spread));
+
+        group.remove(id);
+        let fit = view.fit(&record).map(|fit| scatter_fit(&view, &record, fit, group));
         let (voters, learners) = match &fit {
             Some(fit) => (stores_with_role(fit, true), stores_with_role(fit, false)),
-            None => (choose_voter_stores(&view, &record, spread), Vec::new()),
+            None => (choose_voter_stores(&view, &record, group), Vec::new()),
         };
-        let leads = |store: &&StoreId| {
+
+        let can_lead = |store: &&StoreId| {
             let peer = record.region.peer_on_store(**store);
-            let refused = peer.map(|peer| check_leader_target(&view, &record, peer));
-            // Claims are compared below, as they will be after the moves.
-            matches!(refused, None | Some(Ok(()) | Err(FilterReason::RoleMismatch)))
+            let eligibility = peer.map(|peer| check_leader_target(&view, &record, peer));
+            // A role mismatch is ignored here: the rank below compares the roles as they will be after the moves.
+            matches!(eligibility, None | Some(Ok(()) | Err(FilterReason::RoleMismatch)))
                 && !view.evicted_stores.contains(store)
         };
-        let count = |store: &&StoreId| {
-            let own = !record.has_leader_on(**store);
-            let claim = Reverse(fit.as_ref().map(|fit| fit.leader_preference(**store)));
-            (claim, spread.leaders.get(store).copied().unwrap_or(0), own, **store)
+        let leader_rank = |store: &&StoreId| {
+            let needs_transfer = !record.has_leader_on(**store);
+            let preference = Reverse(fit.as_ref().map(|fit| fit.leader_preference(**store)));
+            (preference, group.leaders.get(store).copied().unwrap_or(0), needs_transfer, **store)
         };
-        let leader = voters.iter().filter(leads).min_by_key(count).copied();
+        let leader = voters.iter().filter(can_lead).min_by_key(leader_rank).copied();
         let transferees = transferee_candidates(&view, &record);
-        // Count the goal rather than the present stores, so that the group's next region goes elsewhere.
-        spread.add(id, RegionPlacement { replicas: [&voters[..], &learners].concat(), leader });
-        let goal =
+
+        // Count the target stores rather than the current ones, so that the group's next region goes elsewhere.
+        group.add(id, RegionPlacement { replicas: [&voters[..], &learners].concat(), leader });
+        let target =
             TargetPlacement { voters, learners, leader, transferees, ..TargetPlacement::default() };
-        let kind = OperatorKind::Admin;
-        let priority = Priority::Admin;
         let plan = Plan {
             region: id,
             name: "scatter-region",
-            kind,
-            priority,
-            task: OperatorTask::Placement(goal),
+            kind: OperatorKind::Admin,
+            priority: Priority::Admin,
+            task: OperatorTask::Placement(target),
         };
         Ok(Ok(self.start_operator(plan, &record, now)?))
     }
 
-    /// Refuses what [`Cluster::split_at`] must not do for a client, as if all splits were on the fullest store.
+    /// Checks a client's request for [`Cluster::split_at`] against the limits on keys and on replicas per store. It
+    /// assumes the worst case, in which all new regions are on the store with the most replicas.
     pub fn check_client_split(&self, keys: &[Bytes]) -> Result<()> {
         split_limits::check_keys(keys).map_err(super::invalid)?;
+
         let is_new = |key: &&Bytes| {
-            self.regions.by_key(key).is_some_and(|it| {
-                it.region.start_key != **key && self.operators.can_start(it.id(), Priority::Admin)
+            self.regions.by_key(key).is_some_and(|record| {
+                record.region.start_key != **key
+                    && self.operators.can_start(record.id(), Priority::Admin)
             })
         };
-        let new: Vec<_> = keys.iter().filter(is_new).cloned().collect();
+        let new_keys: Vec<_> = keys.iter().filter(is_new).cloned().collect();
+
         let steps = self.operators()?.flat_map(|operator| &operator.steps);
-        // Splits that are under way will add replicas that no tally shows yet.
-        let coming: usize = steps
+        // Running splits will add replicas that the store totals do not include yet.
+        let pending_splits: usize = steps
             .map(|step| if let Step::Split { keys, .. } = step { keys.len() } else { 0 })
             .sum();
-        let present = self
+        let replica_count_max = self
             .stores
             .iter()
             .map(|store| self.regions.store_totals(store.id()).replicas.len())
             .max();
-        split_limits::check_replicas(&new, present.unwrap_or(0) + coming).map_err(super::invalid)
+        split_limits::check_replicas(&new_keys, replica_count_max.unwrap_or(0) + pending_splits)
+            .map_err(super::invalid)
     }
 
     /// Returns the boundary that a request to split at `key` gets, or the error with which a leader would refuse it.
@@ -270,6 +282,7 @@ impl Cluster {
         if is_reserved(key) && key != region.start {
             return Err(super::invalid(TENANT_SPLIT_REFUSAL));
         }
+
         boundary::for_request(key, region, policy).map_err(|error| match error {
             BoundaryError::Raw(key) => super::invalid(format!(
                 "a split at the raw key \"{}\" would break TiKV's transactional clients. Split at an encoded key, or \
@@ -284,43 +297,50 @@ impl Cluster {
     /// Splits regions at `keys`. A key that is already a boundary counts as done.
     pub fn split_at(&mut self, keys: &[Bytes], now: Moment) -> Result<Decision<BatchOutcome>> {
         self.meta()?;
-        let mut several = BatchOutcome::default();
+        let mut outcome = BatchOutcome::default();
         let policy = self.view(now).raw_boundaries();
         let formatter = KeyFormatter::redacted(self.has_keyspaces());
+
         // A region has only one operator, so all its keys go into one step.
-        let mut cuts: BTreeMap<RegionId, Vec<Bytes>> = BTreeMap::new();
+        let mut keys_by_region: BTreeMap<RegionId, Vec<Bytes>> = BTreeMap::new();
         for key in keys {
             let key = &self.boundary_for(key, policy, formatter)?;
             let Some(record) = self.regions.by_key(key) else {
-                several.failed.insert(RegionId::new(0), "no region is known for a key".to_string());
+                outcome.failed.insert(RegionId::new(0), "no region is known for a key".to_string());
                 continue;
             };
             if *key == record.region.start_key {
-                several.succeeded.push(record.id())
+                outcome.succeeded.push(record.id())
             } else {
-                cuts.entry(record.id()).or_default().push(key.clone())
+                keys_by_region.entry(record.id()).or_default().push(key.clone())
             }
         }
+
         let mut changes = Vec::new();
-        for (region, mut keys) in cuts {
+        for (region, mut keys) in keys_by_region {
             keys.sort();
             keys.dedup();
-            let record = self.regions.get(region).expect("it was found by a key").clone();
+            let record = self.regions.get(region).expect("the region was just looked up").clone();
             let task = OperatorTask::Step(Step::Split { policy: CheckPolicy::Usekey, keys });
-            let kind = OperatorKind::Split;
-            let priority = Priority::Admin;
-            let plan = Plan { region, name: "split-at-keys", kind, priority, task };
+            let plan = Plan {
+                region,
+                name: "split-at-keys",
+                kind: OperatorKind::Split,
+                priority: Priority::Admin,
+                task,
+            };
+
             if record.leader.is_none() {
-                several.failed.insert(region, "no leader has reported".to_string());
+                outcome.failed.insert(region, "no leader has reported".to_string());
             } else if !self.operators.can_start(region, Priority::Admin) {
-                several.failed.insert(region, "it has an operator already".to_string());
+                outcome.failed.insert(region, "it has an operator already".to_string());
             } else {
                 changes.extend(self.start_operator(plan, &record, now)?);
                 // Not a success yet: the client retries until its keys are boundaries.
-                several.failed.insert(region, "it is being split".to_string());
+                outcome.failed.insert(region, "it is being split".to_string());
             }
         }
-        Ok(Decision { response: several, changes })
+        Ok(Decision { response: outcome, changes })
     }
 }
 
@@ -329,56 +349,66 @@ impl Cluster {
 fn choose_voter_stores(
     view: &ClusterView<'_>,
     record: &RegionRecord,
-    spread: &ScatterGroup,
+    group: &ScatterGroup,
 ) -> Vec<StoreId> {
-    let has = |store: StoreId| record.region.peer_on_store(store).is_some();
+    let has_replica = |store: StoreId| record.region.peer_on_store(store).is_some();
     // The isolation level is checked below, against the picks rather than the present replicas.
-    let may = |store: &&StoreRecord| {
-        has(store.id()) || check_placement_among(view, record, store, None, Vec::new).is_ok()
+    let is_eligible = |store: &&StoreRecord| {
+        has_replica(store.id())
+            || check_placement_among(view, record, store, None, Vec::new).is_ok()
     };
-    let mut left: Vec<&StoreRecord> = view.stores.iter().filter(may).collect();
+    let mut candidates: Vec<&StoreRecord> = view.stores.iter().filter(is_eligible).collect();
+
     let mut chosen: Vec<&StoreRecord> = Vec::new();
-    while chosen.len() < view.replicas_max && !left.is_empty() {
+    while chosen.len() < view.replicas_max && !candidates.is_empty() {
         let rank = |store: &&StoreRecord| {
-            let count = spread.replicas.get(&store.id()).copied().unwrap_or(0);
+            let count = group.replicas.get(&store.id()).copied().unwrap_or(0);
             let crowding = Crowding::new(store, &chosen, view.settings.into());
-            (crowding, count, !has(store.id()), store.id())
+            (crowding, count, !has_replica(store.id()), store.id())
         };
-        let best = left.iter().copied().min_by_key(rank).expect("some are left");
-        left.retain(|store| store.id() != best.id());
+        let best = candidates.iter().copied().min_by_key(rank).expect("a candidate remains");
+        candidates.retain(|store| store.id() != best.id());
         chosen.push(best);
+
         // Present stores stay eligible, so that the region never ends up with fewer replicas.
-        left.retain(|store| {
-            has(store.id()) || isolation_violation(store, &chosen, view.settings.into()).is_none()
+        candidates.retain(|store| {
+            has_replica(store.id())
+                || isolation_violation(store, &chosen, view.settings.into()).is_none()
         });
     }
     chosen.into_iter().map(StoreRecord::id).collect()
 }
 
-/// Like [`choose_voter_stores`], under placement rules: moves each replica to the store that has the fewest replicas of the group
-/// and fits equally well.
+/// Chooses the stores for a region under placement rules. Each replica moves to the store that has the fewest replicas
+/// of the group and fits the rules equally well.
 fn scatter_fit<'a>(
     view: &ClusterView<'a>,
     record: &RegionRecord,
     mut fit: RegionFit<'a>,
-    spread: &ScatterGroup,
+    group: &ScatterGroup,
 ) -> RegionFit<'a> {
-    let count = |store: StoreId| spread.replicas.get(&store).copied().unwrap_or(0);
+    let replica_count = |store: StoreId| group.replicas.get(&store).copied().unwrap_or(0);
     for from in record.region.peers.iter().map(|peer| peer.store()) {
         let is_better = |to: &&StoreRecord| {
-            count(to.id()) < count(from)
+            replica_count(to.id()) < replica_count(from)
                 && fit.replica_on(to.id()).is_none()
                 && check_placement(view, record, to, None).is_ok()
                 && !is_worse_fit(view, record, &fit, &fit.with_move(from, to))
         };
-        if let Some(to) = view.stores.iter().filter(is_better).min_by_key(|to| count(to.id())) {
+        if let Some(to) =
+            view.stores.iter().filter(is_better).min_by_key(|to| replica_count(to.id()))
+        {
             fit = fit.with_move(from, to);
         }
     }
     fit
 }
 
-/// The stores of the voters, or of the learners.
-fn stores_with_role(fit: &RegionFit<'_>, votes: bool) -> Vec<StoreId> {
-    fit.replicas().iter().filter(|it| it.is_voter == votes).map(|it| it.store.id()).collect()
+/// Returns the stores of the voters, or of the learners if `is_voter` is false.
+fn stores_with_role(fit: &RegionFit<'_>, is_voter: bool) -> Vec<StoreId> {
+    fit.replicas()
+        .iter()
+        .filter(|replica| replica.is_voter == is_voter)
+        .map(|replica| replica.store.id())
+        .collect()
 }

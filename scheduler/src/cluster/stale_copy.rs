@@ -1,10 +1,10 @@
-//! Notices a data directory that was put back from an old copy, as when a virtual machine is rolled back. Such a
-//! directory is consistent in itself, so the scheduler and the stores remember how far the other had come.
+//! Detects a data directory that was restored from an old copy, as when a virtual machine is rolled back. Such a
+//! directory is consistent in itself, so the scheduler and the stores each remember the other's progress.
 //!
-//! * The scheduler's is old if a store has a higher id, or a later [`Watermark`]. The scheduler then skips all ids and
-//!   timestamps that it may have issued, and raises an [alarm](super::alarms).
-//! * A store's is old if it registers with a lower *generation* than it has reported. It is refused before it votes,
-//!   and heals as from [corruption](super::corruption).
+//! * The scheduler's directory is stale if a store has seen a higher id or a later [`Watermark`]. The scheduler then
+//!   skips all ids and timestamps that it may have issued, and raises an [alarm](super::alarms).
+//! * A store's directory is stale if the store registers with a lower *generation* than it has reported. It is rejected
+//!   before it votes, and recovers as it would from [corruption](super::corruption).
 //!
 //! Raft has evidence of its own, which also covers the members of a group (`raftstore/src/peer/step.rs`).
 //!
@@ -30,13 +30,14 @@ use crate::{Error, Result};
 
 const ALARM_NAME: &str = "old-scheduler";
 
-/// Timestamps go on for a few heartbeats after the last watermark that a store has saved.
+/// Covers the timestamps that were issued in the few heartbeats after the last watermark that a store has saved.
 const TIMESTAMP_MARGIN_MS: u64 = 10_000;
 
 /// A store's generation is saved when it has grown by this much, which takes a minute.
 const GENERATION_SAVE_STEP: u64 = 20;
 
 impl Cluster {
+    /// Returns the bounds on the ids and timestamps issued so far, which stores save and report back.
     pub fn watermark(&self) -> Watermark {
         let incarnation = self.started_at.wall_ms ^ self.started_at.monotonic.as_nanos() as u64;
         Watermark {
@@ -46,35 +47,44 @@ impl Cluster {
         }
     }
 
-    /// Returns the row that raises the watermark. It stands still until a store has reported, or an old copy would
-    /// outgrow the evidence against it.
+    /// Returns the change that raises the watermark, or `None` until a store has reported. Otherwise a stale scheduler
+    /// could raise its watermark past those of the stores, and would go undetected.
     pub fn watermark_change(&self, limit_ms: u64) -> Option<Change> {
-        let is_checked = self.stores.iter().any(|store| store.heartbeat.is_some());
-        is_checked.then_some(Change::Watermark(limit_ms))
+        let has_store_reported = self.stores.iter().any(|store| store.heartbeat.is_some());
+        has_store_reported.then_some(Change::Watermark(limit_ms))
     }
 
     /// Whether a store has seen more of this scheduler's state than the scheduler has.
     pub fn is_stale_copy(&self, report: &StoreReport) -> bool {
         planted!(OldCopyBelieved, return false);
-        let own = self.watermark();
-        let seen = report.watermark.unwrap_or_default();
+        let current = self.watermark();
+        let reported = report.watermark.unwrap_or_default();
+
         // No scheduler has issued such values, and skipping past them would leave no ids or timestamps.
-        if report.id_max.max(seen.id_bound) > ID_MAX || seen.timestamp_limit_ms > WALL_MS_MAX {
+        if report.id_max.max(reported.id_bound) > ID_MAX
+            || reported.timestamp_limit_ms > WALL_MS_MAX
+        {
             return false;
         }
-        // The present limit may have passed that of an earlier leader state by now.
-        let of_this_incarnation =
-            if seen.incarnation == own.incarnation { own.timestamp_limit_ms } else { 0 };
-        report.id_max.max(seen.id_bound) > own.id_bound
-            || seen.timestamp_limit_ms > self.inherited_watermark_ms.max(of_this_incarnation)
+
+        // Compare with the current limit only if this leader issued the watermark: by now, that limit may have passed
+        // the watermark of a forgotten leader.
+        let incarnation_limit_ms = if reported.incarnation == current.incarnation {
+            current.timestamp_limit_ms
+        } else {
+            0
+        };
+        report.id_max.max(reported.id_bound) > current.id_bound
+            || reported.timestamp_limit_ms > self.inherited_watermark_ms.max(incarnation_limit_ms)
     }
 
-    /// For an old copy: the Unix millisecond above which timestamps must go on.
+    /// Returns the Unix millisecond above which a stale scheduler must resume issuing timestamps.
     pub fn timestamp_floor_ms(&self, report: &StoreReport) -> u64 {
         report.watermark.unwrap_or_default().timestamp_limit_ms + TIMESTAMP_MARGIN_MS
     }
 
-    /// Makes an old copy safe to go on with, but for its timestamps. Returns the alarm, unless that is done already.
+    /// Makes it safe to continue from a stale copy, except for timestamps ([`Cluster::timestamp_floor_ms`]). Returns
+    /// the alarm that it raises, or `None` if the scheduler has already recovered.
     pub fn recover_from_stale_copy(
         &mut self,
         store: StoreId,
@@ -84,9 +94,11 @@ impl Cluster {
         if !self.is_stale_copy(report) {
             return Ok(Decision { response: None, changes: vec![] });
         }
-        // Otherwise the store's next heartbeat would count as new evidence.
-        self.inherited_watermark_ms =
-            self.inherited_watermark_ms.max(self.timestamp_floor_ms(report));
+
+        // Raise the watermark, or the store's next heartbeat would count as new evidence.
+        let floor_ms = self.timestamp_floor_ms(report);
+        self.inherited_watermark_ms = self.inherited_watermark_ms.max(floor_ms);
+
         let alarm = Alarm {
             name: ALARM_NAME.to_string(),
             title: "The scheduler was started from an old copy of its data directory".to_string(),
@@ -98,15 +110,19 @@ impl Cluster {
                 store.get()
             ),
         };
+
         // The records of range deletions since the copy are lost.
-        let mut changes = vec![assume_deleted_before(self.timestamp_floor_ms(report))];
+        let mut changes = vec![assume_deleted_before(floor_ms)];
+
         let id_max = report.id_max.max(report.watermark.unwrap_or_default().id_bound);
         changes.push(Change::IdBound(self.ids.skip_to(id_max.saturating_add(ID_MARGIN))));
+
         // Stores may have collected versions up to their safe point.
         if report.safe_point > self.gc.safe_points.txn() {
             changes.push(Change::TxnSafePoint(report.safe_point));
         }
-        changes.push(self.record_lost_stamps(self.timestamp_floor_ms(report)));
+
+        changes.push(self.record_lost_stamps(floor_ms));
         changes.extend(self.raise_alarm(&alarm).changes);
         Ok(Decision { response: Some(alarm), changes })
     }
@@ -116,18 +132,26 @@ impl Cluster {
         self.has_keyspaces() && self.records.alarms.contains_key(ALARM_NAME)
     }
 
-    /// Returns the row of the next forgotten keyspace. Its regions were split off when it was created.
+    /// Returns the change that restores the next forgotten keyspace, if any. Such a keyspace is recognised by the
+    /// region boundary that was made when it was created.
     pub(super) fn recover_lost_keyspace(&self, now: Moment) -> Option<Change> {
-        let id = self.keyspaces.next_id().ok().filter(|_| self.may_lack_keyspaces())?;
+        if !self.may_lack_keyspaces() {
+            return None;
+        }
+
+        let id = self.keyspaces.next_id().ok()?;
         let (_, end) = keyspace_bounds(KeyMode::Transactional, id.try_into().ok()?);
-        (self.regions.by_key(&end)?.region.start_key == end)
-            .then(|| Change::Keyspace(lost_keyspace(id, now.wall_ms)))
+        let has_boundary = self.regions.by_key(&end)?.region.start_key == end;
+        has_boundary.then(|| Change::Keyspace(lost_keyspace(id, now.wall_ms)))
     }
 
     /// Refuses a store whose directory is an old copy.
     pub(super) fn check_generation(&self, store: &Store) -> Result<()> {
-        let record = self.stores.get(StoreId::new(store.id)).filter(|it| !it.is_tombstone());
-        let known = record.map_or(0, |it| it.store.generation.max(it.report.generation));
+        let record =
+            self.stores.get(StoreId::new(store.id)).filter(|record| !record.is_tombstone());
+        let known =
+            record.map_or(0, |record| record.store.generation.max(record.report.generation));
+
         // Generation 0 passes: it is how an operator accepts an old copy.
         if (1..known).contains(&store.generation) {
             Err(Error::StaleCopy { store: store.id, known, found: store.generation })
@@ -141,8 +165,8 @@ impl Cluster {
         self.stores.iter().filter_map(|record| {
             let saved = record.store.generation;
             let generation = record.report.generation;
-            let is_due = generation
-                > if saved == 0 { 0 } else { saved.saturating_add(GENERATION_SAVE_STEP) };
+            let threshold = if saved == 0 { 0 } else { saved.saturating_add(GENERATION_SAVE_STEP) };
+            let is_due = generation > threshold;
             is_due.then(|| Change::Store(Store { generation, ..record.store.clone() }))
         })
     }

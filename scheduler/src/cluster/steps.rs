@@ -50,7 +50,7 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(300);
 /// One in this many repair slots is reserved for regions that have lost a replica.
 const RESERVED_SLOTS_DIVISOR: usize = 4;
 
-/// An order for a region's leader. Void unless the region still has this epoch and this leader.
+/// A command for a region's leader. It is ignored unless the region still has this epoch and this leader.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Instruction {
     pub region_id: RegionId,
@@ -64,13 +64,12 @@ impl Cluster {
     pub fn needs_step(&self, id: RegionId, now: Moment) -> bool {
         let Some(record) = self.regions.get(id) else { return false };
         let view = self.view(now);
-        let running = self.operators.get(id);
-        match running.filter(|it| view.cancel_reason(it, record).is_none()) {
-            Some(operator) => operator.command(record).is_some(),
-            None => {
-                running.is_some()
-                    || matches!(self.check_on_heartbeat(record, now), CheckResult::Schedule(_))
+        match self.operators.get(id) {
+            // An obsolete operator needs `next_step` too, which cancels it.
+            Some(operator) => {
+                view.cancel_reason(operator, record).is_some() || operator.command(record).is_some()
             }
+            None => matches!(self.check_on_heartbeat(record, now), CheckResult::Schedule(_)),
         }
     }
 
@@ -81,38 +80,42 @@ impl Cluster {
         store: StoreId,
         now: Moment,
     ) -> Result<Decision<Option<Instruction>>> {
-        let nothing = Decision { response: None, changes: vec![] };
+        let no_instruction = Decision { response: None, changes: vec![] };
         // Leadership may have moved since the push was queued.
-        let known = self.regions.get(id).filter(|record| record.has_leader_on(store)).cloned();
-        let Some(record) = known else { return Ok(nothing) };
-        // First, so that the checkers can plan a replacement in the same call.
+        let record = self.regions.get(id).filter(|record| record.has_leader_on(store)).cloned();
+        let Some(record) = record else { return Ok(no_instruction) };
+
+        // Cancel first, so that the checkers can plan a replacement in the same call.
         self.cancel_if_obsolete(&record, now);
         let mut changes = Vec::new();
         if self.operators.get(id).is_none() {
             let CheckResult::Schedule(plan) = self.check_on_heartbeat(&record, now) else {
-                return Ok(nothing);
+                return Ok(no_instruction);
             };
             changes = self.start_operator(plan, &record, now)?;
         }
+
         let command = self.operators.get(id).and_then(|operator| operator.command(&record));
         self.operators.mark_sent(id, now);
-        let leader = record.leader.expect("it is led");
+        let leader = record.leader.expect("the region has a leader on `store`");
         let epoch = record.region.epoch();
         let response = command.map(|command| Instruction { region_id: id, epoch, leader, command });
         Ok(Decision { response, changes })
     }
 
-    /// Runs periodic work. The answer is whether there are instructions to push.
+    /// Runs periodic work. The response is whether there are instructions to push.
     pub fn tick(&mut self, now: Moment) -> Result<Decision<bool>> {
         let mut changes = Vec::new();
         if !self.is_bootstrapped() {
             return Ok(Decision { response: false, changes });
         }
+
         self.detect_pause(now);
         self.update_prepared(now);
         self.schedule_settings.tick(now);
         // A temporary setting that the default rule mirrors may just have expired.
         self.sync_default_rule();
+
         // Ending operators frees slots for those that start below.
         self.operators.tick(&self.regions, now);
         self.cancel_obsolete_operators(now);
@@ -123,12 +126,14 @@ impl Cluster {
                 changes.extend(self.balance(now)?);
             }
         }
+
         changes.extend(self.recover_lost_keyspace(now));
-        // Before burials, whose rows must win.
+        // Both of these write store records. The tombstones come last, so that they are not overwritten.
         changes.extend(self.generation_changes());
         changes.extend(self.bury_empty_stores(now));
         changes.extend(self.silence_changes(now));
         changes.extend(self.manual_learners_change());
+
         self.drop_unreachable_pushes(now);
         let response = self.operators.stores_with_steps().next().is_some();
         Ok(Decision { response, changes: keep_last_id_bound(changes) })
@@ -139,12 +144,12 @@ impl Cluster {
         self.operators.queue_step(region, store);
     }
 
-    /// Takes up to `operator_limit` regions from the push queue of `store`.
+    /// Takes up to `limit` regions from the push queue of `store`.
     pub fn take_queued_steps(&mut self, store: StoreId, limit: usize) -> Vec<RegionId> {
         self.operators.take_queued(store, limit)
     }
 
-    /// Whether enough is known to compare stores.
+    /// Whether enough regions and stores have reported for stores to be compared.
     pub fn is_prepared(&self) -> bool {
         self.is_prepared
     }
@@ -188,6 +193,7 @@ impl Cluster {
         {
             return CheckResult::Healthy;
         }
+
         let verdict = checkers::check(view, record);
         let CheckResult::Schedule(plan) = &verdict else { return verdict };
         // Leaving a joint configuration is never put off: the region can do nothing else.
@@ -208,45 +214,52 @@ impl Cluster {
         record: &RegionRecord,
         now: Moment,
     ) -> Result<Vec<Change>> {
-        if let OperatorTask::Placement(goal) | OperatorTask::Merge(goal, _) = &mut plan.task {
-            goal.swaps = order_swaps(&self.view(now), record, goal);
+        if let OperatorTask::Placement(placement) | OperatorTask::Merge(placement, _) =
+            &mut plan.task
+        {
+            placement.swaps = order_swaps(&self.view(now), record, placement);
         }
 
-        let needed = match &plan.task {
-            OperatorTask::Placement(goal) | OperatorTask::Merge(goal, _) => {
-                goal.new_replica_count(record) as u64
+        let id_count = match &plan.task {
+            OperatorTask::Placement(placement) | OperatorTask::Merge(placement, _) => {
+                placement.new_replica_count(record) as u64
             }
             OperatorTask::Step(_) => 0,
         };
         // `1..1` is empty: a plan without new replicas needs no id, and so no write.
         let mut ids = 1..1;
         let mut changes = Vec::new();
-        if needed > 0 {
-            let Decision { response: last, changes: bound } = self.allocate_ids(needed)?;
-            (ids, changes) = (last + 1 - needed..last + 1, bound);
+        if id_count > 0 {
+            let allocation = self.allocate_ids(id_count)?;
+            let end_id = allocation.response + 1;
+            ids = end_id - id_count..end_id;
+            changes = allocation.changes;
         }
-        let gives_up = plan.name == REMOVE_STARVED_LEARNER;
+
+        let removes_starved_learner = plan.name == REMOVE_STARVED_LEARNER;
         let Some(operator) = self.operators.start(plan, ids, record, now) else {
             return Ok(changes);
         };
+
         // Count the failure against the store, or it could be chosen for the replacement again and again.
-        if gives_up {
+        if removes_starved_learner {
             for peer in operator.peers_to_remove() {
                 self.stores.record_replica_failure(peer.store(), now);
             }
         }
+
         // Charge at the start, so that the next plan of the same tick sees the limit.
-        let moved: Vec<(StoreId, StoreLimitKind)> = operator
+        let charges: Vec<(StoreId, StoreLimitKind)> = operator
             .influence()
             .filter_map(|(store, effect)| match effect.regions {
                 0 => None,
-                more if more > 0 => Some((store, StoreLimitKind::Add)),
+                delta if delta > 0 => Some((store, StoreLimitKind::Add)),
                 _ => Some((store, StoreLimitKind::Remove)),
             })
             .collect();
-        for (store, way) in moved {
-            let rate = self.view(now).store_limit(store, way);
-            self.store_limits.take(store, way, record.weight(), rate, now);
+        for (store, kind) in charges {
+            let rate = self.view(now).store_limit(store, kind);
+            self.store_limits.take(store, kind, record.weight(), rate, now);
         }
         Ok(changes)
     }
@@ -254,10 +267,10 @@ impl Cluster {
     /// Sets `is_prepared` once enough regions and stores have reported. It stays set until a restart.
     pub(super) fn update_prepared(&mut self, now: Moment) {
         let reported = self.regions.reported_count();
-        let all = self.regions.len();
-        let is_known = all > 0 && reported * 100 >= all * REPORTED_PERCENT;
+        let total = self.regions.len();
+        let has_enough_regions = total > 0 && reported * 100 >= total * REPORTED_PERCENT;
         self.is_prepared = self.is_prepared
-            || (is_known && self.stores.most_have_reported())
+            || (has_enough_regions && self.stores.most_have_reported())
             || now.since(self.started_at) >= PREPARE_TIMEOUT;
         planted!(BalanceUnprepared, self.is_prepared = true);
     }
@@ -267,19 +280,21 @@ impl Cluster {
         let mut changes = Vec::new();
         // Move the balancers out, so that they can be mutated while the view borrows `self`.
         let mut balancers = std::mem::replace(&mut self.balancers, balance::Balancers::new(0));
-        let no_leaders = balancers.evicted_stores().clone();
-        for place in 0..balancers.len() {
+        let evicted_stores = balancers.evicted_stores().clone();
+
+        for index in 0..balancers.len() {
             for _ in 0..OPERATORS_PER_TICK_MAX {
                 // A new view for each plan, whose scores include the operators that were just started.
                 let view = ClusterView {
-                    evicted_stores: &no_leaders,
+                    evicted_stores: &evicted_stores,
                     is_balancing: true,
                     ..self.view(now)
                 };
-                let Some(plan) = balancers.next_plan(place, &view) else { break };
-                let record = self.regions.get(plan.region).expect("it was chosen just now").clone();
+                let Some(plan) = balancers.next_plan(index, &view) else { break };
+                let record =
+                    self.regions.get(plan.region).expect("a balancer chose the region").clone();
                 match self.start_operator(plan, &record, now) {
-                    Ok(more) => changes.extend(more),
+                    Ok(operator_changes) => changes.extend(operator_changes),
                     Err(error) => {
                         self.balancers = balancers;
                         return Err(error);
@@ -287,6 +302,7 @@ impl Cluster {
                 }
             }
         }
+
         self.balancers = balancers;
         Ok(changes)
     }
@@ -301,29 +317,32 @@ impl Cluster {
         }
     }
 
+    /// Cancels all operators that can no longer finish.
     fn cancel_obsolete_operators(&mut self, now: Moment) {
         let view = self.view(now);
-        let is_hopeless = |region: RegionId| {
+        let cancel_reason = |region: RegionId| {
             let operator = self.operators.get(region)?;
             view.cancel_reason(operator, self.regions.get(region)?)
         };
         let running = self.operators.iter().map(|operator| operator.region);
-        let hopeless: Vec<(RegionId, String)> =
-            running.filter_map(|region| Some((region, is_hopeless(region)?))).collect();
-        for (region, reason) in hopeless {
+        let obsolete: Vec<(RegionId, String)> =
+            running.filter_map(|region| Some((region, cancel_reason(region)?))).collect();
+
+        for (region, reason) in obsolete {
             self.operators.finish(region, EndStatus::Cancelled(reason), now);
         }
     }
 
+    /// Cancels the region's operator if it can no longer finish.
     fn cancel_if_obsolete(&mut self, record: &RegionRecord, now: Moment) {
         let operator = self.operators.get(record.id());
-        let reason = operator.and_then(|it| self.view(now).cancel_reason(it, record));
+        let reason = operator.and_then(|operator| self.view(now).cancel_reason(operator, record));
         if let Some(reason) = reason {
             self.operators.finish(record.id(), EndStatus::Cancelled(reason), now);
         }
     }
 
-    /// How many operators of each kind run.
+    /// Returns the number of running operators of `kind`.
     pub fn running_operator_count(&self, kind: OperatorKind) -> usize {
         self.operators.count(kind)
     }
@@ -336,19 +355,28 @@ fn has_slot(view: &ClusterView<'_>, plan: &Plan, record: &RegionRecord) -> bool 
     if plan.kind != OperatorKind::Replica {
         return running < limit;
     }
-    let need = view.repair_rank(record);
+
+    let rank = view.repair_rank(record);
     // Reserve slots for regions that have lost a replica, so that emptying a store cannot starve them.
-    let wanted = view.rules.voters_at(&record.region.start_key);
-    let kept = if need < wanted { 0 } else { limit / RESERVED_SLOTS_DIVISOR };
-    let is_its_turn =
-        view.repair_queue.reserved_for(Slot::Repair).is_none_or(|first| need <= first);
-    running + kept < limit && is_its_turn
+    let required_voters = view.rules.voters_at(&record.region.start_key);
+    let reserved = if rank < required_voters { 0 } else { limit / RESERVED_SLOTS_DIVISOR };
+
+    // A lower rank is more urgent. A queued repair that is more urgent gets the slot first.
+    let is_its_turn = view
+        .repair_queue
+        .reserved_for(Slot::Repair)
+        .is_none_or(|reserved_rank| rank <= reserved_rank);
+    running + reserved < limit && is_its_turn
 }
 
-/// Keeps only the last id bound, which is the highest.
+/// Drops all changes of the id bound except the last, which is the highest.
 pub(super) fn keep_last_id_bound(changes: Vec<Change>) -> Vec<Change> {
     let is_bound = |change: &Change| matches!(change, Change::IdBound(_));
-    let last = changes.iter().rposition(is_bound);
-    let kept = |(place, change)| (!is_bound(&change) || Some(place) == last).then_some(change);
-    changes.into_iter().enumerate().filter_map(kept).collect()
+    let last_bound = changes.iter().rposition(is_bound);
+    changes
+        .into_iter()
+        .enumerate()
+        .filter(|(index, change)| !is_bound(change) || Some(*index) == last_bound)
+        .map(|(_, change)| change)
+        .collect()
 }

@@ -39,7 +39,7 @@ const SAMPLED_REGIONS_MAX: usize = 256;
 /// The progress of emptying a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DrainProgress {
-    /// Regions with a replica there.
+    /// The number of regions that still have a replica on the store.
     pub remaining: usize,
     /// The region count when this scheduler first saw the store offline.
     pub initial: usize,
@@ -49,13 +49,13 @@ pub struct DrainProgress {
     pub reasons: BTreeMap<String, usize>,
 }
 
-/// `37 of 412 regions left, 3 stuck: store 2 has a replica already, store 4 is down`.
+/// Formats as `37 of 412 regions left, 3 stuck: store 2 has a replica already, store 4 is down`.
 impl std::fmt::Display for DrainProgress {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(formatter, "{} of {} regions left", self.remaining, self.initial)?;
         if self.stuck > 0 {
-            let most = self.reasons.iter().max_by_key(|(_, count)| **count);
-            let reason = most.map_or("", |(reason, _)| reason);
+            let most_common = self.reasons.iter().max_by_key(|(_, count)| **count);
+            let reason = most_common.map_or("", |(reason, _)| reason);
             write!(formatter, ", {} stuck: {reason}", self.stuck)?;
         }
         Ok(())
@@ -78,6 +78,7 @@ impl Cluster {
         if destroyed && self.view(now).is_reachable(id) {
             return Err(invalid(format!("{id} still sends heartbeats: its disk is not gone")));
         }
+
         let store = to_offline(&record.store, destroyed);
         Ok(Decision {
             response: self.store_shortage(record, now),
@@ -85,16 +86,17 @@ impl Cluster {
         })
     }
 
-    /// Buries a store at once, with whatever it holds, so that it can never come back.
+    /// Turns a store into a tombstone at once, even if it has replicas, so that it can never come back.
     pub fn declare_lost(&self, id: StoreId, now: Moment) -> Result<Decision<()>> {
         let record = self.store(id)?;
         if !record.is_tombstone() && self.view(now).is_reachable(id) {
-            let silent = record.heartbeat_age(now).as_secs();
-            let patience = self.disconnect_timeout.as_secs();
+            let silence = record.heartbeat_age(now).as_secs();
+            let timeout = self.disconnect_timeout.as_secs();
             return Err(invalid(format!(
-                "{id} was heard from {silent} s ago; a store counts as lost after {patience} s without a heartbeat"
+                "{id} was heard from {silence} s ago; a store counts as lost after {timeout} s without a heartbeat"
             )));
         }
+
         let store = to_tombstone(&to_offline(&record.store, true));
         Ok(Decision { response: (), changes: store_changes(record, store) })
     }
@@ -102,14 +104,27 @@ impl Cluster {
     /// Describes the first rule that would have too few stores without `leaving`.
     fn store_shortage(&self, leaving: &StoreRecord, now: Moment) -> Option<String> {
         let view = self.view(now);
-        let stays = |store: &&StoreRecord| store.id() != leaving.id() && view.is_up(store.id());
-        self.rules.effective().filter(|rule| rule.matches_store(leaving)).find_map(|rule| {
-            let others = self.stores.iter().filter(stays).filter(|it| rule.matches_store(it)).count();
-            let wanted = rule.count as usize;
-            (others < wanted).then(|| if self.rules.has_only_default_rule(KeyBounds::ALL) { format!(
-                    "{wanted} replicas are required for every region, and {others} other stores are up"
-                ) } else { format!("{rule} wants {wanted} replicas, and has {others} other stores") })
-        })
+        for rule in self.rules.effective().filter(|rule| rule.matches_store(leaving)) {
+            let others = self
+                .stores
+                .iter()
+                .filter(|store| store.id() != leaving.id() && view.is_up(store.id()))
+                .filter(|store| rule.matches_store(store))
+                .count();
+            let required = rule.count as usize;
+            if others >= required {
+                continue;
+            }
+
+            return Some(if self.rules.has_only_default_rule(KeyBounds::ALL) {
+                format!(
+                    "{required} replicas are required for every region, and {others} other stores are up"
+                )
+            } else {
+                format!("{rule} requires {required} replicas, and has {others} other stores")
+            });
+        }
+        None
     }
 
     /// Cancels the removal of a store.
@@ -119,8 +134,9 @@ impl Cluster {
             return Err(Error::StoreTombstone(id.get()));
         }
         if record.store.physically_destroyed {
-            return Err(invalid(format!("the disk of {id} was declared gone")));
+            return Err(invalid(format!("the disk of {id} was declared destroyed")));
         }
+
         let store = metapb::Store {
             state: StoreState::Up.into(),
             node_state: NodeState::Serving.into(),
@@ -132,16 +148,16 @@ impl Cluster {
     /// Refuses a registration that would add one store too many, or make a store's record too large.
     pub(super) fn check_store_limits(&self, store: &metapb::Store) -> Result<()> {
         limits::STORE_BYTES.check(store.encoded_len())?;
-        let Some(known) = self.stores.get(StoreId::new(store.id)) else {
+        let Some(existing) = self.stores.get(StoreId::new(store.id)) else {
             return limits::STORES.check(self.stores.iter().count() + 1);
         };
 
         // The labels of earlier registrations are kept, so they could pile up. A plain restart adds none.
-        let mut merged = known.store.clone();
+        let mut merged = existing.store.clone();
         merged.labels =
             store.labels.iter().filter(|label| !is_reserved_label(&label.key)).cloned().collect();
-        merge_labels(&mut merged.labels, &known.store.labels);
-        limits::STORE_BYTES.check_change(known.store.encoded_len(), merged.encoded_len())
+        merge_labels(&mut merged.labels, &existing.store.labels);
+        limits::STORE_BYTES.check_change(existing.store.encoded_len(), merged.encoded_len())
     }
 
     /// Sets the given labels and keeps the others. An empty value deletes a label.
@@ -150,15 +166,19 @@ impl Cluster {
         if record.is_tombstone() {
             return Err(Error::StoreTombstone(id.get()));
         }
-        if let Some(reason) = labels.iter().find_map(|it| label_problem(&it.key, &it.value)) {
+        if let Some(reason) =
+            labels.iter().find_map(|label| label_problem(&label.key, &label.value))
+        {
             return Err(invalid(reason));
         }
-        let mut changed = labels.iter().filter(|it| record.label(&it.key) != Some(&it.value));
-        if let Some(StoreLabel { key, .. }) = changed.find(|it| is_reserved_label(&it.key)) {
+        let mut changed =
+            labels.iter().filter(|label| record.label(&label.key) != Some(&label.value));
+        if let Some(StoreLabel { key, .. }) = changed.find(|label| is_reserved_label(&label.key)) {
             return Err(invalid(format!("label {key} is reserved: only the store sets it")));
         }
+
         let mut store = record.store.clone();
-        store.labels.retain(|known| !labels.iter().any(|new| new.key == known.key));
+        store.labels.retain(|existing| !labels.iter().any(|new| new.key == existing.key));
         store.labels.extend(labels.iter().filter(|label| !label.value.is_empty()).cloned());
         limits::LABELS_BYTES.check_change(labels_bytes(&record.store), labels_bytes(&store))?;
         Ok(Decision { response: (), changes: store_changes(record, store) })
@@ -178,24 +198,29 @@ impl Cluster {
         })
     }
 
-    /// Sets how many replicas may come to a store, or leave it, in a minute.
+    /// Sets how many replicas may be added to a store, or removed from it, per minute.
     pub fn set_limit(
         &self,
         id: StoreId,
-        ways: &[StoreLimitKind],
+        kinds: &[StoreLimitKind],
         rate: u32,
     ) -> Result<Decision<()>> {
         if rate == 0 || rate > 1_000_000 {
             return Err(invalid(format!("a limit is {rate}; it must be from 1 to 1000000")));
         }
-        self.update_tuning(id, |tuning| {
-            ways.iter().fold(tuning, |tuning, way| match way {
-                StoreLimitKind::Add => StoreTuning { add_limit: Some(rate), ..tuning },
-                StoreLimitKind::Remove => StoreTuning { remove_limit: Some(rate), ..tuning },
-            })
+
+        self.update_tuning(id, |mut tuning| {
+            for kind in kinds {
+                match kind {
+                    StoreLimitKind::Add => tuning.add_limit = Some(rate),
+                    StoreLimitKind::Remove => tuning.remove_limit = Some(rate),
+                }
+            }
+            tuning
         })
     }
 
+    /// Saves the result of applying `change` to the store's weights and limits.
     fn update_tuning(
         &self,
         id: StoreId,
@@ -205,37 +230,40 @@ impl Cluster {
         if record.is_tombstone() {
             return Err(Error::StoreTombstone(id.get()));
         }
+
         let tuning = change(record.tuning);
-        let unchanged = tuning == record.tuning;
-        let changes = if unchanged { vec![] } else { vec![Change::Tuning(id, tuning)] };
+        let is_unchanged = tuning == record.tuning;
+        let changes = if is_unchanged { vec![] } else { vec![Change::Tuning(id, tuning)] };
         Ok(Decision { response: (), changes })
     }
 
     /// Deletes all tombstones, keeping only their ids. Returns how many there were.
     pub fn remove_tombstones(&self) -> Result<Decision<usize>> {
-        let gone: Vec<StoreId> =
+        let tombstones: Vec<StoreId> =
             self.stores()?.filter(|record| record.is_tombstone()).map(StoreRecord::id).collect();
-        let changes = gone.iter().flat_map(|id| {
+        let changes = tombstones.iter().flat_map(|id| {
             [Change::StoreRemoved(*id), Change::TuningRemoved(*id), Change::StoreIdRetired(*id)]
         });
-        Ok(Decision { response: gone.len(), changes: changes.collect() })
+        Ok(Decision { response: tombstones.len(), changes: changes.collect() })
     }
 
-    /// Returns `None` unless the store is being emptied.
+    /// Returns the progress of emptying a store, or `None` if it is not being emptied.
     pub fn drain_progress(&self, id: StoreId, now: Moment) -> Result<Option<DrainProgress>> {
         let record = self.store(id)?;
         if record.liveness(now, self.store_timeouts()) != Liveness::Offline {
             return Ok(None);
         }
-        let here = &self.regions.store_totals(id).replicas;
-        let remaining = here.len();
-        let mut leaving = DrainProgress {
+
+        let regions = &self.regions.store_totals(id).replicas;
+        let remaining = regions.len();
+        let mut progress = DrainProgress {
             remaining,
             initial: self.drain_start_counts.get(&id).copied().unwrap_or(0).max(remaining),
             stuck: 0,
             reasons: BTreeMap::new(),
         };
-        for region in here.iter().take(SAMPLED_REGIONS_MAX) {
+
+        for region in regions.iter().take(SAMPLED_REGIONS_MAX) {
             let Some(record) = self.regions.get(region) else { continue };
             let reason = match (record.leader, self.operators.get(region)) {
                 (_, Some(_)) => continue,
@@ -247,31 +275,34 @@ impl Cluster {
                     CheckResult::Healthy | CheckResult::Schedule(_) => continue,
                 },
             };
-            leaving.stuck += 1;
-            *leaving.reasons.entry(reason).or_default() += 1;
+            progress.stuck += 1;
+            *progress.reasons.entry(reason).or_default() += 1;
         }
-        Ok(Some(leaving))
+        Ok(Some(progress))
     }
 
-    /// Turns emptied offline stores into tombstones.
+    /// Turns emptied offline stores into tombstones. Also tracks the initial region counts for [`DrainProgress`].
     pub(super) fn bury_empty_stores(&mut self, now: Moment) -> Vec<Change> {
-        let patience = self.store_timeouts();
+        let timeouts = self.store_timeouts();
         let offline: Vec<StoreId> = self
             .stores
             .iter()
-            .filter(|record| record.liveness(now, patience) == Liveness::Offline)
+            .filter(|record| record.liveness(now, timeouts) == Liveness::Offline)
             .map(StoreRecord::id)
             .collect();
+
         self.drain_start_counts.retain(|id, _| offline.contains(id));
         for id in &offline {
-            let left = self.regions.replica_count(*id);
-            let at_first = self.drain_start_counts.entry(*id).or_default();
-            *at_first = left.max(*at_first);
+            let remaining = self.regions.replica_count(*id);
+            let initial = self.drain_start_counts.entry(*id).or_default();
+            *initial = remaining.max(*initial);
         }
+
         // Until enough regions have reported, the records may miss replicas on the store.
-        let is_prepared = self.is_prepared;
-        let empty =
-            offline.into_iter().filter(|_| is_prepared).filter(|id| self.is_store_empty(*id, now));
+        if !self.is_prepared {
+            return Vec::new();
+        }
+        let empty = offline.into_iter().filter(|id| self.is_store_empty(*id, now));
         let records = empty.filter_map(|id| self.stores.get(id));
         records.map(|record| Change::Store(self.bury_empty_store(&record.store))).collect()
     }
@@ -287,14 +318,16 @@ impl Cluster {
     /// Whether the store has no replicas, by the scheduler's count and, unless the store is lost, by its own.
     fn is_store_empty(&self, id: StoreId, now: Moment) -> bool {
         let Some(record) = self.stores.get(id) else { return false };
-        let by_itself = record.heartbeat.as_ref().map(|heartbeat| heartbeat.stats.region_count);
+        let reported_count =
+            record.heartbeat.as_ref().map(|heartbeat| heartbeat.stats.region_count);
         let is_lost = record.store.physically_destroyed
             || record.heartbeat_age(now) > self.store_timeouts().down;
         planted!(BuriedEarly, return true);
+
         // A running operator may be adding a replica that no heartbeat shows yet.
         self.regions.replica_count(id) == 0
             && self.operators.influence_on(id).regions <= 0
-            && (by_itself == Some(0) || is_lost)
+            && (reported_count == Some(0) || is_lost)
     }
 
     /// Registers a new store at the address of an old one, if allowed. Returns `None` if this is not such a takeover.
@@ -306,67 +339,79 @@ impl Cluster {
         if self.stores.get(StoreId::new(store.id)).is_some() || store.address.is_empty() {
             return Ok(None);
         }
-        let patience = self.store_timeouts();
+
+        let timeouts = self.store_timeouts();
         // At most one store at this address is not destroyed; prefer that one.
-        let before = self
+        let predecessor = self
             .stores
             .iter()
             .filter(|record| !record.is_tombstone() && record.store.address == store.address)
             .min_by_key(|record| record.store.physically_destroyed);
-        let Some(before) = before else { return Ok(None) };
-        let silence = before.heartbeat_age(now);
-        let regions = self.regions.replica_count(before.id());
+        let Some(predecessor) = predecessor else { return Ok(None) };
+        let silence = predecessor.heartbeat_age(now);
+        let replica_count = self.regions.replica_count(predecessor.id());
+
         // The old store may still be running, or only restarting.
-        if silence <= patience.disconnected {
+        if silence <= timeouts.disconnected {
             return Err(Error::AddressHeldByLiveStore {
-                store: before.store.id,
+                store: predecessor.store.id,
                 address: store.address.clone(),
                 silent_seconds: silence.as_secs(),
-                timeout_seconds: patience.disconnected.as_secs(),
+                timeout_seconds: timeouts.disconnected.as_secs(),
             });
         }
+
         // A takeover is final, so it must not cost a region its majority unless an operator accepts that.
-        let needed = self.count_dependent_regions(before.id(), now);
-        if needed > 0 && !before.store.physically_destroyed {
+        let dependent_regions = self.count_dependent_regions(predecessor.id(), now);
+        if dependent_regions > 0 && !predecessor.store.physically_destroyed {
             return Err(Error::AddressHeldBySilentStore {
-                store: before.store.id,
+                store: predecessor.store.id,
                 address: store.address.clone(),
                 silent_seconds: silence.as_secs(),
-                regions: needed,
+                regions: dependent_regions,
             });
         }
+
         // A store with replicas stays offline until the checkers have replaced them.
-        let old = if regions == 0 && self.is_prepared {
-            self.bury_empty_store(&before.store)
+        let retired = if replica_count == 0 && self.is_prepared {
+            self.bury_empty_store(&predecessor.store)
         } else {
-            to_offline(&before.store, true)
+            to_offline(&predecessor.store, true)
         };
-        // Admit against a copy in which the address is free: the real list may change only after the write.
+
+        // Validate against a copy in which the address is free: the real list may change only after the write.
         let mut stores = self.stores.clone();
-        stores.install(old.clone(), now);
-        let mut changes = store_changes(before, old);
+        stores.install(retired.clone(), now);
+        let mut changes = store_changes(predecessor, retired);
         changes.push(Change::Store(stores.validate_registration(store.clone())?));
         Ok(Some(changes))
     }
 
     /// Registers a new store with the labels, weights and limits of the destroyed one whose address it takes.
+    /// Returns `None` if the store is not new, or has no such predecessor.
     pub(super) fn inherit_store_settings(&self, store: &metapb::Store) -> Option<Vec<Change>> {
         let id = StoreId::new(store.id);
-        let is_before =
-            |it: &&StoreRecord| it.store.physically_destroyed && it.store.address == store.address;
-        let before = self
+        if self.stores.get(id).is_some() {
+            return None;
+        }
+        let predecessor = self
             .stores
             .iter()
-            .filter(is_before)
-            .last()
-            .filter(|_| self.stores.get(id).is_none())?;
+            .filter(|record| {
+                record.store.physically_destroyed && record.store.address == store.address
+            })
+            .last()?;
+
         let mut store = store.clone();
-        merge_labels(&mut store.labels, &before.store.labels);
-        let tuning =
-            (before.tuning != StoreTuning::default()).then_some(Change::Tuning(id, before.tuning));
-        Some([Change::Store(store)].into_iter().chain(tuning).collect())
+        merge_labels(&mut store.labels, &predecessor.store.labels);
+        let mut changes = vec![Change::Store(store)];
+        if predecessor.tuning != StoreTuning::default() {
+            changes.push(Change::Tuning(id, predecessor.tuning));
+        }
+        Some(changes)
     }
 
+    /// Counts the regions that have no leader or no healthy majority without `store`.
     fn count_dependent_regions(&self, store: StoreId, now: Moment) -> usize {
         let records =
             self.regions.store_totals(store).replicas.iter().filter_map(|id| self.regions.get(id));
@@ -375,9 +420,9 @@ impl Cluster {
 
     /// Whether the store has sent a heartbeat to this leader, and shows no sign of having stopped since.
     pub(super) fn is_responding(&self, id: StoreId, now: Moment) -> bool {
-        self.stores
-            .get(id)
-            .is_some_and(|it| it.heartbeat.is_some() && !it.is_silent(now, self.store_timeouts()))
+        self.stores.get(id).is_some_and(|record| {
+            record.heartbeat.is_some() && !record.is_silent(now, self.store_timeouts())
+        })
     }
 
     /// Whether a region has no leader on another store, or no healthy majority without `store`.
@@ -401,10 +446,12 @@ fn labels_bytes(store: &metapb::Store) -> usize {
     limits::pairs_bytes(store.labels.iter().map(|label| (&label.key, &label.value)))
 }
 
+/// Returns the change that saves `after`, or nothing if the store is unchanged.
 pub(super) fn store_changes(before: &StoreRecord, after: metapb::Store) -> Vec<Change> {
     if before.store == after { vec![] } else { vec![Change::Store(after)] }
 }
 
+/// Returns a copy of `store` that is being removed. A disk that was declared destroyed stays so.
 pub(super) fn to_offline(store: &metapb::Store, destroyed: bool) -> metapb::Store {
     metapb::Store {
         state: StoreState::Offline.into(),

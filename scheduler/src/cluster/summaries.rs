@@ -15,7 +15,7 @@ use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::{Liveness, StoreRecord};
 
-/// The size at which a region is oversized: 1.5 times the stores' split size. No etcd tenant is.
+/// The size at which a region is oversized: 1.5 times the stores' split size. Regions of etcd tenants are exempt.
 const OVERSIZED_MIB: u64 = 144;
 
 /// The size up to which a region is undersized.
@@ -30,7 +30,7 @@ pub struct StoreSummary {
     pub region_score: f64,
     /// Replicas of typical size that may be added per minute.
     pub add_limit: u32,
-    /// Likewise for removals.
+    /// Replicas of typical size that may be removed per minute.
     pub remove_limit: u32,
     pub replicas: usize,
     pub leaders: usize,
@@ -43,9 +43,9 @@ pub struct StoreSummary {
 /// Region problems, named as in PD.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RegionFault {
-    /// Fewer replicas than wanted.
+    /// Fewer replicas than the placement rules require.
     MissPeer,
-    /// More replicas than wanted.
+    /// More replicas than the placement rules require.
     ExtraPeer,
     /// A replica that its leader has not heard from.
     DownPeer,
@@ -57,13 +57,14 @@ pub enum RegionFault {
     OfflinePeer,
     /// Nearly empty.
     EmptyRegion,
-    /// Larger than stores with the usual configuration let a region become.
+    /// Larger than a region can grow with the default store configuration.
     OversizedRegion,
     /// Small enough to merge with its neighbour.
     UndersizedRegion,
 }
 
 impl RegionFault {
+    /// Parses the name that PD's API uses for a fault.
     pub fn parse(text: &str) -> Option<RegionFault> {
         Some(match text {
             "miss-peer" => RegionFault::MissPeer,
@@ -81,12 +82,13 @@ impl RegionFault {
 }
 
 impl Cluster {
-    /// The busiest regions that a store leads, the busiest first.
+    /// Returns up to `limit` of the busiest regions that a store leads, busiest first.
     pub fn hot_regions(&self, leader: StoreId, limit: usize) -> Vec<Arc<RegionRecord>> {
         let busiest = self.regions.store_totals(leader).hot_leaders.iter().rev().take(limit);
         busiest.filter_map(|(_, id)| self.regions.get(*id).cloned()).collect()
     }
 
+    /// Returns the summary of one store. A store that is known to have stopped is shown as disconnected at once.
     pub fn store_summary(&self, id: StoreId, now: Moment) -> Result<StoreSummary> {
         let record = self.store(id)?;
         let view = self.view(now);
@@ -94,7 +96,8 @@ impl Cluster {
             Liveness::Up if record.has_stopped() => Liveness::Disconnected,
             liveness => liveness,
         };
-        let held = self.regions.store_totals(id);
+
+        let totals = self.regions.store_totals(id);
         Ok(StoreSummary {
             record: record.clone(),
             liveness,
@@ -102,15 +105,15 @@ impl Cluster {
             region_score: view.region_score(id, 0),
             add_limit: view.store_limit(id, StoreLimitKind::Add),
             remove_limit: view.store_limit(id, StoreLimitKind::Remove),
-            replicas: held.replicas.len(),
-            leaders: held.leaders.len(),
-            replica_mib: held.reported_mib,
-            leader_mib: held.leader_mib,
+            replicas: totals.replicas.len(),
+            leaders: totals.leaders.len(),
+            replica_mib: totals.reported_mib,
+            leader_mib: totals.leader_mib,
             drain_progress: self.drain_progress(id, now)?,
         })
     }
 
-    /// All stores, by id.
+    /// Returns the summaries of all stores, ordered by id.
     pub fn store_summaries(&self, now: Moment) -> Result<Vec<StoreSummary>> {
         self.stores()?.map(|record| self.store_summary(record.id(), now)).collect()
     }

@@ -7,8 +7,8 @@
 //! **Invariant.** A point outside the history never becomes a part of it, however far later leaders raise the limit.
 //! Checked by `a_rollback_loses_the_timestamps_after_its_snapshot_for_good`.
 //!
-//! What it does not do: the limit is saved up to `tso-window` ahead, so a snapshot of a running scheduler also
-//! claims the timestamps of that time after it.
+//! What it does not do: the limit is saved up to `tso-window` ahead, so the history in a snapshot of a running
+//! scheduler also includes the timestamps that were issued up to that long after the snapshot.
 
 use skerry_proto::gcpb::{CheckTimelineRequest, CheckTimelineResponse};
 use skerry_proto::types::Ts;
@@ -19,7 +19,8 @@ use crate::state::history::{HistoryStamp, Timeline};
 use crate::state::records::Record;
 
 impl Cluster {
-    /// Checks a watch's point, and begins this leader's timeline if it has none. `nonce` is a random number for its id.
+    /// Checks whether a watch's timeline and timestamp are in the cluster's history. If this leader has no timeline
+    /// yet, it begins one with the random number `nonce` as its id.
     pub fn check_timeline(
         &mut self,
         point: &CheckTimelineRequest,
@@ -46,13 +47,13 @@ impl Cluster {
         let response = CheckTimelineResponse {
             header: None,
             has_diverged: point.timeline != 0 && !is_in_history,
-            timeline: self.own_timeline.expect("it has begun"),
+            timeline: self.own_timeline.expect("this leader has begun a timeline"),
             ts_limit: Ts::compose(self.timestamp_limit_ms, 0).get(),
         };
         Decision { response, changes }
     }
 
-    /// Whether [`Cluster::end_earlier_timelines`] must come before the timestamp limit is raised.
+    /// Whether [`Cluster::end_earlier_timelines`] must be called before the timestamp limit is raised.
     pub fn has_timelines_to_end(&self) -> bool {
         self.records.timelines.iter().any(|timeline| self.must_end_timeline(timeline))
     }
@@ -73,6 +74,7 @@ impl Cluster {
         Decision::from_record(Record::Timelines(timelines))
     }
 
+    /// Whether `timeline` belongs to an earlier leader and is still open.
     fn must_end_timeline(&self, timeline: &Timeline) -> bool {
         timeline.end_ms.is_none() && Some(timeline.id) != self.own_timeline
     }

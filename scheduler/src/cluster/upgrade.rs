@@ -3,10 +3,10 @@
 //! 1. A new cluster uses the newest format that its first store and its scheduler read.
 //! 2. During an upgrade the format stays, so any process may go back to the older release.
 //! 3. Once every store reads a newer format, an operator *finishes* the upgrade, which raises the format for good.
-//! 4. Each store hears of that with its next heartbeat, marks its data directory, and reports the mark. Features of
+//! 4. Each store learns of it with its next heartbeat, marks its data directory, and reports the mark. Features of
 //!    the new format are used only on stores that have done so.
 //!
-//! **Invariant.** No store that is registered, or registers later, reads less than the cluster's format.
+//! **Invariant.** Every store that is registered, or registers later, can read the cluster's format.
 //! Checked by `no_store_reads_less_than_the_format_of_the_cluster`.
 
 use skerry_proto::gcpb::RangeDeletion;
@@ -18,7 +18,7 @@ use super::{Cluster, Decision, invalid};
 use crate::Result;
 use crate::persist::Change;
 
-/// The newest format that a store's program reads. A record that names none stands for the oldest.
+/// Returns the newest format that a store can read. A store that reports none can read only the oldest.
 pub(crate) fn newest_format(store: &Store) -> u32 {
     match store.newest_format {
         0 => format::OLDEST,
@@ -26,28 +26,29 @@ pub(crate) fn newest_format(store: &Store) -> u32 {
     }
 }
 
-/// Step 1. Returns the format of a cluster that `store` bootstraps.
+/// Returns the format of a cluster that `store` bootstraps: the newest that both it and the scheduler can read.
 pub(super) fn first_format(store: &Store) -> u32 {
     newest_format(store).min(format::NEWEST)
 }
 
 impl Cluster {
+    /// Returns the data format that the cluster uses.
     pub fn format(&self) -> u32 {
         self.format
     }
 
-    /// Step 3. Returns the new format.
+    /// Raises the cluster's format to the newest of this release, and returns it. This cannot be undone.
     pub fn finish_upgrade(&self) -> Result<Decision<u32>> {
         self.finish_upgrade_to(format::NEWEST)
     }
 
-    /// Raises the cluster's format to `target`, if every store reads that.
+    /// Raises the cluster's format to `target`. Fails unless every store can read that format.
     pub(super) fn finish_upgrade_to(&self, target: u32) -> Result<Decision<u32>> {
         let stores = self.stores()?.filter(|record| !record.is_tombstone());
-        let behind = stores.filter(|record| newest_format(&record.store) < target);
-        let behind: Vec<String> = behind.map(|record| record.store.id.to_string()).collect();
-        if !behind.is_empty() {
-            let stores = behind.join(", ");
+        let outdated = stores.filter(|record| newest_format(&record.store) < target);
+        let outdated: Vec<String> = outdated.map(|record| record.store.id.to_string()).collect();
+        if !outdated.is_empty() {
+            let stores = outdated.join(", ");
             return Err(invalid(format!("these stores still run an older release: {stores}")));
         }
 
@@ -55,6 +56,7 @@ impl Cluster {
         if self.format < target {
             changes.push(Change::Format(target));
         }
+
         // With a recorded format, `Cluster::restore` no longer assumes lost range deletions. So save that assumption.
         if self.format == format::UNMARKED
             && let Some(newest_ts) = self.range_deletions.keys().last()
@@ -64,15 +66,17 @@ impl Cluster {
         Ok(Decision { response: target, changes })
     }
 
+    /// Rejects a store that cannot read the cluster's format.
     pub(super) fn check_format(&self, store: &Store) -> Result<()> {
         let required = self.format.max(format::OLDEST);
-        match newest_format(store) {
-            newest if newest >= required => Ok(()),
-            newest => Err(invalid(format!(
-                "store {} reads only data format {newest}, and the cluster uses format {}; start it with a newer \
-                 release",
-                store.id, required
-            ))),
+        let newest = newest_format(store);
+        if newest < required {
+            return Err(invalid(format!(
+                "store {} reads only data format {newest}, and the cluster uses format {required}; start it with a \
+                 newer release",
+                store.id
+            )));
         }
+        Ok(())
     }
 }

@@ -47,7 +47,7 @@ impl World {
     /// `fields` are further ones of the request, each after a comma. Leaves the split to the checker.
     fn create(&mut self, name: &str, fields: &str) -> std::result::Result<Tenant, String> {
         let new = serde_json::from_str::<NewEtcdTenant>(&format!(r#"{{"name":"{name}"{fields}}}"#));
-        let decision = self.cluster.create_etcd_tenant(new.map_err(|it| it.to_string())?, 7);
+        let decision = self.cluster.create_etcd_tenant(new.map_err(|error| error.to_string())?, 7);
         self.take(decision).map_err(|error| error.to_string())
     }
 
@@ -95,7 +95,9 @@ fn each_limit_on_a_new_tenant_decides_alone() {
     let cursor = world.cluster.etcd_tenants_since(None).cursor;
     assert_eq!(world.create("b", r#","preferred_id":7"#).unwrap().id, 7);
     assert_eq!(world.cluster.etcd_tenants_since(cursor).tenants.len(), 1);
-    (4..TENANTS_MAX).for_each(|number| drop(world.create(&format!("t{number}"), "").unwrap()));
+    for number in 4..TENANTS_MAX {
+        world.create(&format!("t{number}"), "").unwrap();
+    }
     assert!(world.create("c", "").unwrap_err().contains("at most 10000"));
     assert_eq!(world.cluster.etcd_tenants_since(cursor).tenants.len(), TENANTS_MAX);
 }
@@ -120,7 +122,8 @@ fn a_tenant_is_neither_split_nor_merged_until_its_data_is_gone() {
         world.delete(&tenants[at]);
     }
     world.hours(2);
-    let limit = serde_json::Map::from_iter([("split-size-mib".to_string(), 100.into())]);
+    let limit =
+        [("split-size-mib".to_string(), serde_json::Value::from(100))].into_iter().collect();
     world.cluster.install(vec![Change::Settings(limit)], now);
     world.regions.get_mut(&id).unwrap().report.approximate_size = 1 << 30;
     world.all_report();
@@ -132,7 +135,9 @@ fn a_tenant_is_neither_split_nor_merged_until_its_data_is_gone() {
 fn tenants_spread_over_the_stores() {
     let (mut world, _) = world_with(&[]);
     world.measure(&[4, 5, 6]).unwrap();
-    (0..90).for_each(|number| drop(world.create(&format!("t{number}"), "").unwrap()));
+    for number in 0..90 {
+        world.create(&format!("t{number}"), "").unwrap();
+    }
     world.hours(1);
     for held in (1..=6).map(|id| world.cluster.regions.store_totals(StoreId::new(id))) {
         let counts = (held.replicas.len(), held.leaders.len());

@@ -64,7 +64,7 @@ fn no_merge_crosses_a_boundary_of_the_api_version_or_a_keyspace() {
         let labels = vec![StoreLabel { key: VERSION_LABEL.into(), value: version.into() }];
         world.register(Store { labels, ..new_store(1, None, None) }).unwrap();
         let [mut left, mut right] = ["r1 c1v1 [,) p3@s1", "r2 c1v1 [,) p4@s1"]
-            .map(|it| RegionRecord::without_leader(parse_region(it)));
+            .map(|text| RegionRecord::without_leader(parse_region(text)));
         left.region.end_key = encode_bytes(key).into();
         right.region.start_key = left.region.end_key.clone();
         // Neither has a leader, but the boundary is checked first.
@@ -96,9 +96,9 @@ fn a_fit_does_not_depend_on_the_order_of_its_replicas() {
     let book = book(&[("pd/more", "1 follower")]);
     let stores: Vec<_> = world.cluster.stores.iter().collect();
     let served = |order: [usize; 3]| {
-        let replicas = order.map(|it| FitReplica { store: stores[it], is_voter: true });
+        let replicas = order.map(|index| FitReplica { store: stores[index], is_voter: true });
         let fit = RegionFit::new(book.rules().collect(), replicas.to_vec());
-        fit.assignments().map(|(_, stores)| stores[0].id()).into_iter().collect::<Vec<_>>()
+        fit.assignments().map(|(_, stores)| stores[0].id()).collect::<Vec<_>>()
     };
     for order in [[0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
         assert_eq!(served(order), served([0, 1, 2]));
@@ -117,6 +117,7 @@ fn every_key_needs_a_rule_that_may_lead_and_at_most_one_that_must() {
 #[test]
 fn edits_leave_the_rules_sorted_and_no_group_empty() {
     let book = book(&[("a/x", "1 voter index:1"), ("a/y", "1 voter"), ("b/z", "delete")]);
-    assert_eq!(Vec::from_iter(book.rules().map(|rule| &rule.id[..])), ["y", "x", "default"]);
+    let ids: Vec<_> = book.rules().map(|rule| &rule.id[..]).collect();
+    assert_eq!(ids, ["y", "x", "default"]);
     assert_eq!(book.bundles().len(), 2);
 }

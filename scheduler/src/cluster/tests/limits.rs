@@ -141,7 +141,7 @@ fn listing_all_keyspaces_does_not_multiply_the_barriers() {
     }
     let all = fixture.cluster.all_safe_points().unwrap();
     let counts = all.iter().map(|(_, marks)| marks.barriers(0).count());
-    assert_eq!(Vec::from_iter(counts), [2, 0, 0, 1, 0]);
+    assert_eq!(counts.collect::<Vec<_>>(), [2, 0, 0, 1, 0]);
 }
 
 #[test]
@@ -181,7 +181,8 @@ fn settings_operators_quotas_and_restores_are_limited_in_size() {
     let mut cluster = Fixture::new().cluster;
     let long = "x".repeat(2 << 20);
 
-    let settings = Map::from_iter([("location-labels".to_string(), json!([long]))]);
+    let settings: Map<_, _> =
+        [("location-labels".to_string(), json!([long]))].into_iter().collect();
     assert_refused(cluster.change_settings(&settings), "change of settings");
     let minute = Duration::from_secs(60);
     assert_refused(

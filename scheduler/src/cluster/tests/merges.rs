@@ -40,7 +40,7 @@ impl World {
         let store = StoreId::new(store);
         let replica = |id| {
             let known =
-                self.regions.get(&RegionId::new(id)).and_then(|it| it.report.region.clone());
+                self.regions.get(&RegionId::new(id)).and_then(|truth| truth.report.region.clone());
             // Any other id stands for the child of a split that has not been reported yet.
             let child = || parse_region(&format!("r{id} c9v9 [,) p9@{store:?}"));
             vec![CorruptedReplica::new(&known.unwrap_or_else(child), store)]
@@ -51,7 +51,8 @@ impl World {
             ReleaseRequest { cluster_id, address, what, kind: None, replicas: region.map(replica) };
         let decision = self.cluster.release_corrupted_replicas(store, &request, self.now());
         let answer = self.take(decision)?;
-        let shown = self.cluster.corruptions(self.now()).map(|it| format!("health: {it}\n"));
-        Ok(format!("{answer:?}\n{}", String::from_iter(shown)))
+        let lines =
+            self.cluster.corruptions(self.now()).map(|report| format!("health: {report}\n"));
+        Ok(format!("{answer:?}\n{}", lines.collect::<String>()))
     }
 }

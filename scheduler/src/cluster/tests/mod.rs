@@ -161,7 +161,7 @@ struct Runner {
 }
 
 const ID: ClusterId = ClusterId::new(77);
-const PATIENCE: StoreTimeouts =
+const TIMEOUTS: StoreTimeouts =
     StoreTimeouts { disconnected: Duration::from_secs(20), down: Duration::from_secs(1_800) };
 
 impl Runner {
@@ -463,7 +463,7 @@ fn writes(changes: &[Change]) -> String {
 
 fn print_store(record: &StoreRecord, now: Moment) -> String {
     let store = &record.store;
-    let mut line = format!("s{} {} {}", store.id, store.address, record.liveness(now, PATIENCE));
+    let mut line = format!("s{} {} {}", store.id, store.address, record.liveness(now, TIMEOUTS));
     for label in &store.labels {
         write!(line, " {}:{}", label.key, label.value).expect("strings take everything");
     }

@@ -258,7 +258,10 @@ impl goldenscript::Runner for World {
             }
             Command::Tick => {
                 let told = self.tick();
-                Ok(told.into_iter().map(|it| print_instruction(Some(it)) + "\n").collect())
+                Ok(told
+                    .into_iter()
+                    .map(|instruction| print_instruction(Some(instruction)) + "\n")
+                    .collect())
             }
             Command::Run { seconds } => Ok(self.run_for(*seconds)),
             Command::Wait { seconds } => {
@@ -385,7 +388,7 @@ impl World {
             unreachable!("as above")
         };
         let mut store = new_store(*id, address.as_deref(), None);
-        store.labels = label.iter().flat_map(|it| it.split(' ')).map(parse_label).collect();
+        store.labels = label.iter().flat_map(|text| text.split(' ')).map(parse_label).collect();
         self.register(store)?;
         let stats = StoreStats {
             store_id: *id,
@@ -425,7 +428,7 @@ impl World {
         };
         self.regions.insert(id, Truth { report, empty: BTreeSet::new() });
         let told = self.report(id);
-        Ok(told.map(|it| print_instruction(Some(it)) + "\n").unwrap_or_default())
+        Ok(told.map(|instruction| print_instruction(Some(instruction)) + "\n").unwrap_or_default())
     }
 
     fn load(&mut self, regions: &str, size: Option<u64>, flow: [Option<u64>; 2]) -> Outcome {
@@ -457,16 +460,18 @@ impl World {
         assert_eq!(self.tenths - before, seconds * 10);
         let ended = self.cluster.finished_operators().expect("bootstrapped");
         let ended: Vec<_> =
-            ended.take_while(|it| it.finished_at.monotonic > since.monotonic).collect();
+            ended.take_while(|finished| finished.finished_at.monotonic > since.monotonic).collect();
         if ended.len() <= 6 {
-            let line = |it: &&crate::schedule::operator::FinishedOperator| {
-                format!("{}: {}\n", it.operator, it.status)
+            let line = |finished: &&crate::schedule::operator::FinishedOperator| {
+                format!("{}: {}\n", finished.operator, finished.status)
             };
             return ended.iter().rev().map(line).collect();
         }
         let mut counts: BTreeMap<String, usize> = BTreeMap::new();
-        for it in ended {
-            *counts.entry(format!("{}: {}", it.operator.name, it.status)).or_default() += 1;
+        for finished in ended {
+            *counts
+                .entry(format!("{}: {}", finished.operator.name, finished.status))
+                .or_default() += 1;
         }
         counts.into_iter().map(|(name, count)| format!("{count} x {name}\n")).collect()
     }
@@ -502,7 +507,7 @@ impl World {
             Command::Set { name, value, seconds } => {
                 let value =
                     serde_json::from_str(value).unwrap_or_else(|_| Value::String(value.clone()));
-                let change = Map::from_iter([(name.clone(), value)]);
+                let change: Map<_, _> = [(name.clone(), value)].into_iter().collect();
                 if let Some(time) = seconds.map(Duration::from_secs) {
                     let done = cluster.change_settings_temporarily(&change, time, now);
                     return done.map(|()| String::new()).map_err(|error| error.to_string().into());
@@ -605,11 +610,12 @@ impl World {
             Command::Why => cluster.explain_balancers(now).expect("bootstrapped"),
             Command::Balancers => {
                 let statuses = cluster.balancers(now).expect("bootstrapped");
-                let line = |it: crate::schedule::balance::BalancerStatus| {
-                    let pause =
-                        it.pause_remaining.map(|it| format!(", pauses for {} s", it.as_secs()));
-                    let name = it.spec.name.as_str();
-                    let stores = it.spec.stores;
+                let line = |status: crate::schedule::balance::BalancerStatus| {
+                    let pause = status
+                        .pause_remaining
+                        .map(|pause| format!(", pauses for {} s", pause.as_secs()));
+                    let name = status.spec.name.as_str();
+                    let stores = status.spec.stores;
                     format!("{name} {stores:?}{}", pause.unwrap_or_default())
                 };
                 statuses.into_iter().map(line).collect()
@@ -674,8 +680,10 @@ fn restlessness(world: &mut World) -> Vec<String> {
     world.hours(1);
     let running = world.cluster.operators().expect("bootstrapped").map(ToString::to_string);
     let ended = world.cluster.finished_operators().expect("bootstrapped");
-    let ended = ended.take_while(|it| it.finished_at.monotonic > since.monotonic);
-    running.chain(ended.map(|it| format!("{}: {}", it.operator, it.status))).collect()
+    let ended = ended.take_while(|finished| finished.finished_at.monotonic > since.monotonic);
+    running
+        .chain(ended.map(|finished| format!("{}: {}", finished.operator, finished.status)))
+        .collect()
 }
 
 /// Each script produces its recorded output, and leaves a cluster that settles.

@@ -95,7 +95,7 @@ fn set_rules(world: &mut World, texts: &[String]) {
 /// Whether a region breaks rules that could be obeyed. It is compared with them without the help of a fit.
 fn is_misplaced(world: &World, record: &RegionRecord) -> bool {
     let rules = world.cluster.rules.config().rules();
-    let slots: Vec<&Rule> = rules.flat_map(|it| vec![it; it.count as usize]).collect();
+    let slots: Vec<&Rule> = rules.flat_map(|rule| vec![rule; rule.count as usize]).collect();
     let admits =
         |rule: &Rule, id| rule.matches_store(world.cluster.store(StoreId::new(id)).expect("known"));
     let serves = |rule: &Rule, id| {

@@ -83,7 +83,12 @@ impl World {
         for (id, stats) in &self.stats {
             if !self.silent.contains(id) {
                 let here = self.regions.values().filter(|truth| {
-                    truth.report.region.iter().flat_map(|it| &it.peers).any(|it| it.store_id == *id)
+                    truth
+                        .report
+                        .region
+                        .iter()
+                        .flat_map(|region| &region.peers)
+                        .any(|peer| peer.store_id == *id)
                 });
                 let count = u32::try_from(here.count()).expect("few") + stats.region_count;
                 let mut stats = StoreStats { region_count: count, ..stats.clone() };
@@ -229,8 +234,12 @@ impl World {
         for instruction in told {
             self.carry_out(instruction);
         }
-        let catching_up: Vec<RegionId> =
-            self.regions.iter().filter(|(_, it)| !it.empty.is_empty()).map(|(id, _)| *id).collect();
+        let catching_up: Vec<RegionId> = self
+            .regions
+            .iter()
+            .filter(|(_, truth)| !truth.empty.is_empty())
+            .map(|(id, _)| *id)
+            .collect();
         for id in catching_up {
             let truth = self.regions.get_mut(&id).expect("listed above");
             let takes_nothing = |peer: &&Peer| {

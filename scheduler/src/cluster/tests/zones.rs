@@ -41,7 +41,8 @@ fn cluster(on: &str, rule: Option<&str>) -> World {
 
 impl World {
     fn set(&mut self, name: &str, value: Value) {
-        let decision = self.cluster.change_settings(&Map::from_iter([(name.to_string(), value)]));
+        let change: Map<_, _> = [(name.to_string(), value)].into_iter().collect();
+        let decision = self.cluster.change_settings(&change);
         self.take(decision).unwrap();
     }
 
@@ -86,7 +87,7 @@ impl World {
                 let voters = record.voters().filter(|peer| peer.role() != PeerRole::DemotingVoter);
                 let zones: Vec<_> = voters.map(|peer| ZONES[peer.store_id as usize - 1]).collect();
                 assert_eq!(
-                    BTreeSet::from_iter(&zones).len(),
+                    zones.iter().collect::<BTreeSet<_>>().len(),
                     zones.len().min(3),
                     "{}",
                     record.region
@@ -112,7 +113,10 @@ fn drains_and_repairs_wait_for_a_rate_limited_store() {
     let faults: [fn(&mut World); 3] = [
         |world| world.drain(3),
         |world| world.silence(3),
-        |world| [2, 3].into_iter().for_each(|store| world.drain(store)),
+        |world| {
+            world.drain(2);
+            world.drain(3);
+        },
     ];
     for rule in RULES {
         for fault in faults {

@@ -165,7 +165,7 @@ async fn splits_and_settings_that_cannot_be_are_refused() {
     let asks = [
         (ask(None, 1), "no region to split"),
         (ask(Some(whole()), 0), "at least one split key"),
-        (ask(Some(whole()), u32::MAX), "ids are more than"),
+        (ask(Some(whole()), u32::MAX), "ids at once"),
         (ask(Some(with_epoch(None)), 1), "has no epoch"),
         (ask(Some(region(4, 1, "z", "a")), 1), "has no keys"),
         (ask(Some(region(9, 1, "", "")), 1), "region 9 not found"),
@@ -196,8 +196,8 @@ async fn splits_and_settings_that_cannot_be_are_refused() {
     }
     let settings = |id, max_peer_count| Some(metapb::Cluster { id, max_peer_count });
     let changes = [
-        (None, "no settings"),
-        (settings(served.cluster_id + 1, 5), "settings of another cluster"),
+        (None, "no cluster settings"),
+        (settings(served.cluster_id + 1, 5), "belong to another cluster"),
         (settings(served.cluster_id, 0), "max-replicas is 0"),
     ];
     for (cluster, words) in changes {
