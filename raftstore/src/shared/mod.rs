@@ -8,7 +8,7 @@
 //! | `published` | the replicas of reserved ranges, and their observer |
 //! | `replica_table`, `lock_table` | the terms, indexes and locks of replicas, for resolved timestamps and watches |
 //! | `changes` | recently written keys, for incremental backups |
-//! | `disk_health`, `worker_ticks` | whether the disk and the raft workers still make progress |
+//! | `disk_health` | whether the disk still makes progress |
 //! | `disk_space` | which stores have full disks, and which writes are still admitted |
 //! | `lag`, `latencies` | replicas that lag, and the duration of writes |
 
@@ -23,4 +23,3 @@ pub(crate) mod meta;
 pub mod published;
 pub mod replica_table;
 pub mod store_context;
-pub(crate) mod worker_ticks;

@@ -25,7 +25,6 @@ use crate::shared::local_reader::ReadDelegates;
 use crate::shared::meta::StoreMeta;
 use crate::shared::published::PublishedReplicas;
 use crate::shared::replica_table::ReplicaTable;
-use crate::shared::worker_ticks::WorkerTicks;
 use crate::snapshot;
 
 /// Handles to a store's shared state. Cheap to clone.
@@ -137,6 +136,30 @@ impl StoreContext {
 fn worker_index(region_id: RegionId, kind: u64, workers: usize) -> usize {
     let workers = u64::try_from(workers).expect("a small number");
     usize::try_from(splitmix64(region_id.get() ^ kind) % workers).expect("below the workers")
+}
+
+/// The time of each raft worker's last tick, in nanoseconds on the store's clock. It shows whether all workers are
+/// still ticking: a store with a hung worker must not look alive.
+#[derive(Debug)]
+pub struct WorkerTicks(Vec<AtomicU64>);
+
+impl WorkerTicks {
+    /// Starts as if every worker had ticked at `now`.
+    pub fn new(workers: usize, now: Duration) -> WorkerTicks {
+        WorkerTicks((0..workers).map(|_| AtomicU64::new(nanoseconds(now))).collect())
+    }
+
+    pub(crate) fn record_tick(&self, worker: usize, now: Duration) {
+        self.0[worker].store(nanoseconds(now), Ordering::Relaxed);
+    }
+
+    pub(crate) fn have_all_ticked_since(&self, moment: Duration) -> bool {
+        self.0.iter().all(|pulse| pulse.load(Ordering::Relaxed) >= nanoseconds(moment))
+    }
+}
+
+fn nanoseconds(moment: Duration) -> u64 {
+    u64::try_from(moment.as_nanos()).expect("five hundred years")
 }
 
 #[cfg(test)]

@@ -45,8 +45,7 @@ use crate::shared::disk_health::DiskHealth;
 use crate::shared::disk_space::DiskSpace;
 use crate::shared::local_reader::ReadDelegates;
 use crate::shared::meta::StoreMeta;
-use crate::shared::store_context::StoreContext;
-use crate::shared::worker_ticks::WorkerTicks;
+use crate::shared::store_context::{StoreContext, WorkerTicks};
 use crate::{Result, snapshot};
 
 pub mod bootstrap;
