@@ -16,11 +16,11 @@ pub struct RequestContext {
     pub store_id: StoreId,
     /// The term of the view that the request was computed from. `None` for most requests.
     pub term: Option<Term>,
-    /// The raw wire value, which may be invalid.
+    /// The API version as it came over the wire. It may be invalid.
     pub api_version: i32,
     /// Whether a follower may serve the read.
     pub replica_read: bool,
-    /// Whether the follower may skip asking its leader if the read's timestamp is resolved.
+    /// Whether a follower may serve the read without contacting its leader, if the read's timestamp is resolved.
     pub stale_read: bool,
 }
 

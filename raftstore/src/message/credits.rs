@@ -2,10 +2,10 @@
 //! the log to lagging followers.
 //!
 //! Each task with entries carries a [`Credit`], which releases its bytes on drop and so cannot leak. While the log or
-//! apply limit is reached, the worker takes no entries from raft ([`Credits::has_capacity`]); its replicas wait for a result
-//! or the next tick. So a slow disk ties up no more memory than the limits plus one Ready. Raft bounds its own backlog,
-//! since those entries are not reported as durable. While the third limit is reached, nothing more is read from the log
-//! for followers ([`Credits::may_catch_up`]), however many are lagging.
+//! apply limit is reached, the worker takes no entries from raft ([`Credits::has_capacity`]); its replicas wait for a
+//! result or the next tick. So a slow disk ties up no more memory than the limits plus one Ready. Raft bounds its own
+//! backlog, since those entries are not reported as durable. While the catch-up limit is reached, nothing more is read
+//! from the log for followers ([`Credits::may_catch_up`]), however many are lagging.
 //!
 //! Released credit also shows that the disk is making progress: see [`crate::shared::disk_health`].
 //!
@@ -99,13 +99,14 @@ impl Credits {
 }
 
 impl Credit {
-    /// Tasks without entries are free: they are few, and most turn out to be empty.
+    /// Charges `account` for a task. Tasks without entries are free: they are few, and most turn out to be empty.
     fn take(account: &Arc<Account>, entries: &[raft::eraftpb::Entry]) -> Credit {
         if entries.is_empty() {
             return Credit::default();
         }
-        let of_entry = |entry: &raft::eraftpb::Entry| ENTRY_BYTES + entry.data.len();
-        let bytes = TASK_BYTES + entries.iter().map(of_entry).sum::<usize>();
+
+        let entry_bytes: usize = entries.iter().map(|entry| ENTRY_BYTES + entry.data.len()).sum();
+        let bytes = TASK_BYTES + entry_bytes;
         account.bytes.fetch_add(bytes, Ordering::Relaxed);
         Credit { bytes, account: Some(account.clone()) }
     }

@@ -19,29 +19,29 @@ use crate::region::size::{RegionSize, SizeEstimate};
 /// The effects of one round, in the order they arose.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// To other stores.
+    /// Raft messages for other stores.
     pub send: Vec<RaftMessage>,
-    /// To the log writer.
+    /// Tasks for the log writer.
     pub log: Vec<LogTask>,
-    /// To apply workers.
+    /// Messages for the apply workers.
     pub apply: Vec<ApplyMessage>,
-    /// To the store worker.
+    /// Messages for the store worker.
     pub store: Vec<StoreMessage>,
-    /// To raft workers, each to the one that owns the region.
+    /// Messages for raft workers. Each goes to the worker that owns its region.
     pub workers: Vec<WorkerMessage>,
-    /// From the log writer to raft workers.
+    /// Results of the log writer, for raft workers.
     pub persisted: Vec<Persisted>,
-    /// From apply workers to raft workers.
+    /// Results of an apply worker, for raft workers.
     pub applied: Vec<ApplyResult>,
-    /// To the background.
+    /// Tasks for the background worker.
     pub background: Vec<BackgroundTask>,
-    /// To the snapshot builder.
+    /// Tasks for the snapshot builder.
     pub snapshot_builds: Vec<SnapshotBuildTask>,
-    /// To the scheduler.
+    /// Region heartbeats for the scheduler.
     pub reports: Vec<RegionReport>,
-    /// To the scheduler: requests for the ids that splits need.
+    /// Requests to the scheduler for the ids that splits need.
     pub split_requests: Vec<AskSplit>,
-    /// To the scheduler: membership checks for replicas that hear from no peer.
+    /// Requests to the scheduler to check the membership of replicas that hear from no peer.
     pub orphaned: Vec<OrphanedPeer>,
 }
 
@@ -58,27 +58,31 @@ impl OrphanedPeer {
     /// if that region is newer than its own.
     pub fn tombstone_if_removed(&self, region: &metapb::Region) -> Option<RaftMessage> {
         let is_member = region.peer_by_id(self.peer.peer_id()).is_some();
-        (region.region_id() == self.region_id && !is_member)
-            .then(|| RaftMessage { region_epoch: region.region_epoch, ..self.tombstone() })
+        if region.region_id() != self.region_id || is_member {
+            return None;
+        }
+        Some(RaftMessage { region_epoch: region.region_epoch, ..self.tombstone() })
     }
 
-    /// Returns a tombstone message if newer regions have all keys of `own`, the region as the replica knows it. `known`
-    /// are the scheduler's regions from its start key on.
+    /// Returns a tombstone message if newer regions cover all keys of `local_region`, the region as the replica knows
+    /// it. `scheduler_regions` are the scheduler's regions in key order, from the start of `local_region` on.
     pub fn tombstone_if_superseded(
         &self,
-        own: &metapb::Region,
-        known: &[metapb::Region],
+        local_region: &metapb::Region,
+        scheduler_regions: &[metapb::Region],
     ) -> Option<RaftMessage> {
-        let mut covered = &own.start_key;
-        for region in known {
-            let is_newer = region.id != own.id && region.epoch().version > own.epoch().version;
-            if !is_newer || !region.contains_key(covered) {
+        let mut covered_until = &local_region.start_key;
+        for region in scheduler_regions {
+            let is_newer = region.id != local_region.id
+                && region.epoch().version > local_region.epoch().version;
+            if !is_newer || !region.contains_key(covered_until) {
                 return None;
             }
-            if compare_ends(&region.end_key, &own.end_key).is_ge() {
+
+            if compare_ends(&region.end_key, &local_region.end_key).is_ge() {
                 return Some(RaftMessage { is_region_gone: true, ..self.tombstone() });
             }
-            covered = &region.end_key;
+            covered_until = &region.end_key;
         }
         None
     }
@@ -115,8 +119,7 @@ pub struct RegionReport {
     pub pending: Vec<PeerId>,
     /// Replicas that have been silent, and for how many ticks.
     pub down: Vec<(PeerId, u64)>,
-    /// The region's approximate size.
-    /// `None` if the leader does not know it yet.
+    /// The region's approximate size, or `None` if the leader does not know it yet.
     pub size: Option<SizeEstimate>,
     /// Data written since the last report.
     pub written: RegionSize,

@@ -19,13 +19,14 @@ pub trait Transport: Send + Sync {
 
 /// Sends reports and requests to the scheduler.
 pub trait ReportSink: Send + Sync {
+    /// Sends region heartbeats.
     fn report(&self, reports: Vec<RegionReport>);
 
     /// Requests ids for splits. Each split comes back as a command.
-    fn request_splits(&self, asks: Vec<AskSplit>);
+    fn request_splits(&self, requests: Vec<AskSplit>);
 
-    /// Looks up whether orphaned replicas are still members of their regions ([`OrphanedPeer::tombstone_if_removed`]). The default
-    /// does nothing, so they are kept.
+    /// Looks up whether orphaned replicas are still members of their regions
+    /// ([`OrphanedPeer::tombstone_if_removed`]). The default does nothing, so the replicas are kept.
     fn validate_peers(&self, _orphaned: Vec<OrphanedPeer>) {}
 }
 

@@ -6,7 +6,7 @@
 //! | raft worker | log writer | [`LogTask`] |
 //! | log writer | raft worker | [`Persisted`] |
 //! | raft worker | apply worker | [`ApplyMessage`] |
-//! | apply worker | raft worker | [`Applied`] |
+//! | apply worker | raft worker | [`ApplyResult`] |
 //! | apply worker | log writer | [`LogTask`], passed on |
 //! | raft worker | store worker | [`StoreMessage`] |
 //! | raft worker, apply worker | background | [`BackgroundTask`] |
@@ -43,7 +43,7 @@ pub mod reply;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PeerSerial(pub u64);
 
-/// To the raft worker that owns the region.
+/// A message to a raft worker. A message about one region goes to the worker that owns the region.
 #[derive(Debug)]
 pub enum WorkerMessage {
     /// One tick has passed, for every replica of the worker.
@@ -52,10 +52,10 @@ pub enum WorkerMessage {
     Reconfigure(Arc<RaftConfig>),
     /// Makes the worker's leaders report to the scheduler now.
     Report {
-        /// Include sleeping leaders: the scheduler may be new and know no regions.
+        /// Include hibernating leaders: the scheduler may be new and know no regions.
         include_hibernating: bool,
     },
-    /// From a replica on another store.
+    /// A message from a replica on another store.
     Raft(Box<RaftMessage>),
     /// A heartbeat from another store.
     StoreLiveness {
@@ -65,7 +65,7 @@ pub enum WorkerMessage {
     },
     /// Wakes a replica whose range blocks another, so that it checks its membership.
     Wake { region_id: RegionId },
-    /// From a client or the scheduler.
+    /// A request from a client or the scheduler.
     Command(Box<Command>),
     /// Results from the log writer.
     Persisted(Vec<Persisted>),
@@ -85,7 +85,7 @@ pub enum WorkerMessage {
     SnapshotSent {
         region_id: RegionId,
         to_peer: PeerId,
-        /// Whether it arrived whole.
+        /// Whether the complete snapshot arrived.
         delivered: bool,
     },
     /// Requests log compaction, because the region's old entries pin log files.
@@ -97,11 +97,11 @@ pub enum WorkerMessage {
         region_id: RegionId,
         /// The region's epoch at the time of the check.
         epoch: metapb::RegionEpoch,
-        /// In order, without the data prefix. Empty if no split is needed.
+        /// The split keys in order, without the data prefix. Empty if no split is needed.
         keys: Vec<bytes::Bytes>,
         size: SizeEstimate,
     },
-    /// The result of a measurement.
+    /// The region size that a [`BackgroundTask::Measure`] found.
     Measured { region: Arc<metapb::Region>, size: RegionSize },
     /// A frozen neighbour asks `target` to absorb or decline it.
     Merge { target: Box<metapb::Region>, step: mergepb::Step },
@@ -116,6 +116,7 @@ pub struct Command {
     pub kind: CommandKind,
 }
 
+/// The operation that a [`Command`] requests, with the callback for its outcome.
 #[derive(Debug)]
 pub enum CommandKind {
     /// Writes a batch atomically. Keys are data keys.
@@ -137,6 +138,7 @@ pub enum CommandKind {
 /// Which replicas may serve a read. All reads are linearizable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consistency {
+    /// Only the leader.
     Leader,
     /// Any replica, after it gets a read index from the leader.
     Replica,
@@ -157,7 +159,7 @@ pub struct WriteReceipt {
 /// The region or regions that result from an admin command.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AdminResult {
-    /// In order of their keys.
+    /// The regions in key order.
     pub regions: Vec<Arc<metapb::Region>>,
 }
 
@@ -166,9 +168,9 @@ pub struct AdminResult {
 pub struct RegionView {
     /// Covers the whole engine; the reader must stay within the region.
     pub view: Arc<dyn View>,
-    /// The region at that moment.
+    /// The region when the view was taken.
     pub region: Arc<metapb::Region>,
-    /// The term in which it was taken.
+    /// The term in which the view was taken.
     pub term: Term,
     /// The reader adds its traffic here.
     pub reads: Arc<FlowCounter>,
@@ -200,11 +202,11 @@ pub enum PeerOrigin {
     Disk,
     /// Created by a message from a leader or candidate.
     Message,
-    /// Split off another region, or made of its data after the loss of its majority.
+    /// Split off another region, or rebuilt from the data of a region that lost its majority.
     Split {
         /// The parent's replica here led the region when it applied the split.
         campaign: bool,
-        /// Its share of the parent's size.
+        /// The new region's share of the parent's size.
         size: SizeEstimate,
     },
 }
@@ -224,11 +226,11 @@ impl PeerOrigin {
 pub struct LogTask {
     pub region_id: RegionId,
     pub serial: PeerSerial,
-    /// Echoed in [`Persisted`].
+    /// Identifies the task to its replica, which gets the number back in [`Persisted`].
     pub number: u64,
     pub operations: Vec<LogOperation>,
     pub must_sync: bool,
-    /// Sent when the task is done. The raft worker need not be woken for that.
+    /// Messages that the log writer sends when the task is done, so that the raft worker need not be woken.
     pub acknowledgements: Vec<RaftMessage>,
     /// Released when the task is done.
     pub credit: Credit,
@@ -242,12 +244,19 @@ impl LogTask {
         number: u64,
         operations: Vec<LogOperation>,
     ) -> LogTask {
-        let (acknowledgements, credit) = Default::default();
-        LogTask { region_id, serial, number, operations, must_sync: true, acknowledgements, credit }
+        LogTask {
+            region_id,
+            serial,
+            number,
+            operations,
+            must_sync: true,
+            acknowledgements: Vec::new(),
+            credit: Credit::default(),
+        }
     }
 }
 
-/// A log task is done.
+/// The log writer's confirmation that a [`LogTask`] is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Persisted {
     pub region_id: RegionId,
@@ -256,28 +265,20 @@ pub struct Persisted {
     pub number: u64,
 }
 
-/// To the apply worker that owns the region.
+/// A message to the apply worker that owns the region.
 #[derive(Debug)]
 pub enum ApplyMessage {
     /// Starts applying for a replica from this state. Replaces any earlier registration of the region.
     Register(Box<ApplyRegistration>),
+    /// Applies committed entries.
     Apply(Box<ApplyTask>),
     /// Takes a view for a snapshot, after all earlier tasks are applied.
-    Snapshot {
-        region_id: RegionId,
-        serial: PeerSerial,
-    },
+    Snapshot { region_id: RegionId, serial: PeerSerial },
     /// Syncs `data` to the data engine, then passes `task` to the log writer. If the log writer did both, a slow data
     /// engine would hold up the logs of all regions.
-    SyncDataThenLog {
-        data: WriteBatch,
-        task: LogTask,
-    },
-    /// Stops applying for a replica. Confirmed by [`Applied::removed`].
-    Remove {
-        region_id: RegionId,
-        serial: PeerSerial,
-    },
+    SyncDataThenLog { data: WriteBatch, task: LogTask },
+    /// Stops applying for a replica. Confirmed by [`ApplyResult::removed`].
+    Remove { region_id: RegionId, serial: PeerSerial },
 }
 
 /// The state from which an apply worker starts for a replica.
@@ -299,15 +300,15 @@ pub struct ApplyRegistration {
 pub struct ApplyTask {
     pub region_id: RegionId,
     pub serial: PeerSerial,
-    /// In order, and contiguous with the previous task's entries.
+    /// The entries in index order, contiguous with those of the previous task.
     pub entries: Vec<eraftpb::Entry>,
     /// The highest index that is committed and durable on this replica.
     pub commit_index: u64,
-    /// The term of that entry.
+    /// The term of the entry at `commit_index`.
     pub commit_term: u64,
     /// When the replica learned that these entries are committed.
     pub committed_at: Duration,
-    /// The proposals that these entries settle.
+    /// The proposals whose outcome these entries decide.
     pub proposals: Vec<Proposal>,
     /// Released when the entries are applied.
     pub credit: Credit,
@@ -334,7 +335,7 @@ pub enum Waiters {
 }
 
 impl Waiters {
-    /// Replies to all that the command certainly had no effect.
+    /// Replies to every caller that the command certainly had no effect.
     pub fn refuse(self, refusal: Refusal) {
         match self {
             Waiters::Write(replies) => {
@@ -342,17 +343,21 @@ impl Waiters {
                     reply.refuse(refusal.clone());
                 }
             }
-            Waiters::Admin(reply) => {
-                reply.into_iter().for_each(|reply| reply.refuse(refusal.clone()))
-            }
+            Waiters::Admin(Some(reply)) => reply.refuse(refusal),
+            Waiters::Admin(None) => {}
         }
     }
 
-    /// Replies to all that the outcome is unknown.
+    /// Replies to every caller that the outcome is unknown.
     pub fn unknown(self, reason: &'static str) {
         match self {
-            Waiters::Write(replies) => replies.into_iter().for_each(|reply| reply.unknown(reason)),
-            Waiters::Admin(reply) => reply.into_iter().for_each(|reply| reply.unknown(reason)),
+            Waiters::Write(replies) => {
+                for reply in replies {
+                    reply.unknown(reason);
+                }
+            }
+            Waiters::Admin(Some(reply)) => reply.unknown(reason),
+            Waiters::Admin(None) => {}
         }
     }
 }
@@ -429,7 +434,7 @@ pub enum RegionChange {
     },
 }
 
-/// To the store worker.
+/// A message to the store worker.
 #[derive(Debug)]
 pub enum StoreMessage {
     /// A message for a region that has no replica here.
@@ -457,7 +462,7 @@ pub enum BackgroundTask {
     },
     /// Remove data keys that belong to no region here any more.
     CleanRange {
-        /// Without data prefix.
+        /// The keys to remove, without the data prefix.
         range: KeyRange,
     },
     /// Measure a region and find its split keys.
@@ -470,7 +475,7 @@ pub enum BackgroundTask {
     },
     /// Use these settings from now on.
     Reconfigure(Arc<RaftConfig>),
-    /// Find out how large a region is, when there is time.
+    /// Measure a region's size, at low priority.
     Measure(Arc<metapb::Region>),
     /// Truncate the log, once the entries' effects are durable in the data engine.
     CompactLog {
@@ -486,8 +491,9 @@ pub struct SnapshotBuildTask {
     pub serial: PeerSerial,
     /// The applied index and term when the view was taken.
     pub id: SnapshotId,
-    /// The region at that moment, and its merge step.
+    /// The region when the view was taken.
     pub region: Arc<metapb::Region>,
+    /// The merge step that is stored with the region.
     pub merge: Option<mergepb::Step>,
     pub newest_commit: Option<u64>,
     pub view: Arc<dyn View>,

@@ -1,9 +1,9 @@
 //! Exactly one reply for every request.
 //!
 //! The caller passes a [`Reply`], which calls back once with an [`Outcome`]: *done*, *refused* (certainly not done), or
-//! *unknown*. A reply that is dropped unanswered, by mistake or at shutdown, reports *unknown* and is counted; the
-//! simulator checks that the count is 0 after every step. Dropping never panics, because a panic during unwinding would
-//! hide the original one.
+//! *unknown*. A reply that is dropped without an outcome, by mistake or at shutdown, reports *unknown* and is counted;
+//! the simulator checks that the count is 0 after every step. Dropping never panics, because a panic during unwinding
+//! would hide the original one.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,25 +18,25 @@ use crate::region::InvalidChange;
 /// How a request ended.
 #[derive(Debug)]
 pub enum Outcome<T> {
-    /// It happened.
+    /// The request took effect.
     Done(T),
-    /// It did not happen and never will.
+    /// The request did not take effect and never will.
     Refused(Refusal),
-    /// It may have happened, or may still happen. Repeating it blindly could do it twice.
+    /// The request may have taken effect, or may still do so. A blind retry could apply it twice.
     Unknown(&'static str),
 }
 
 /// Why a request was certainly not done. Each variant says what the caller should do next.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Refusal {
-    /// Ask the leader, if one is known.
+    /// Send the request to the leader, if one is known.
     #[error("region {} is led by another replica", .region_id.get())]
     NotLeader { region_id: RegionId, leader: Option<metapb::Peer> },
     /// Look up where the region is.
     #[error("region {} is not on this store", .0.get())]
     RegionNotFound(RegionId),
     /// Look up the region again: its range or replicas have changed.
-    #[error("the region's version is not that of the request")]
+    #[error("the region version does not match the request")]
     EpochNotMatch(Vec<Arc<metapb::Region>>),
     /// Look up which region holds the key.
     #[error("a key is not in region {}", .region.id)]
@@ -53,12 +53,13 @@ pub enum Refusal {
     #[error("the request is for store {}, this is store {}", .requested.get(), .actual.get())]
     StoreMismatch { requested: StoreId, actual: StoreId },
     /// Retry: leadership has changed since the request was computed or proposed.
-    #[error("the term of the request has passed")]
+    #[error("the request's term is stale")]
     StaleCommand,
     /// Retry later.
     #[error("not now: {0}")]
     Busy(&'static str),
-    /// Retry later: every majority includes a store that has no space to catch up, or a silent one. Both are store ids.
+    /// Retry later: every majority includes a store that is silent or has no space to catch up. The lists hold store
+    /// ids.
     #[error("too few replicas have the disk space to catch up")]
     DiskFull { full: Vec<u64>, silent: Vec<u64> },
     /// Send a smaller request.
@@ -77,7 +78,7 @@ impl From<InvalidChange> for Refusal {
     }
 }
 
-/// Makes replies and counts those that were dropped.
+/// Creates replies, and counts those that were dropped without an outcome.
 #[derive(Debug, Default)]
 pub struct ReplyTracker {
     dropped: AtomicU64,
@@ -92,12 +93,12 @@ impl ReplyTracker {
     /// Creates a reply that calls `respond` with the outcome.
     pub fn reply<T>(
         self: &Arc<Self>,
-        answer: impl FnOnce(Outcome<T>) + Send + 'static,
+        respond: impl FnOnce(Outcome<T>) + Send + 'static,
     ) -> Reply<T> {
-        Reply { respond: Some(Box::new(answer)), tracker: self.clone() }
+        Reply { respond: Some(Box::new(respond)), tracker: self.clone() }
     }
 
-    /// How many were dropped without an answer.
+    /// Returns how many replies were dropped without an outcome.
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
@@ -116,22 +117,23 @@ pub struct Reply<T> {
 }
 
 impl<T> Reply<T> {
+    /// Passes the outcome to the caller's callback, on this thread.
     pub fn respond(mut self, outcome: Outcome<T>) {
-        let answer = self.respond.take().expect("an answer consumes the reply");
-        answer(outcome);
+        let respond = self.respond.take().expect("a reply is used only once");
+        respond(outcome);
     }
 
-    /// It happened.
+    /// Reports that the request took effect.
     pub fn done(self, value: T) {
         self.respond(Outcome::Done(value));
     }
 
-    /// It did not happen and never will.
+    /// Reports that the request did not take effect and never will.
     pub fn refuse(self, refusal: Refusal) {
         self.respond(Outcome::Refused(refusal));
     }
 
-    /// It may or may not have happened.
+    /// Reports that the request may or may not have taken effect.
     pub fn unknown(self, reason: &'static str) {
         self.respond(Outcome::Unknown(reason));
     }
@@ -139,10 +141,10 @@ impl<T> Reply<T> {
 
 impl<T> Drop for Reply<T> {
     fn drop(&mut self) {
-        let Some(answer) = self.respond.take() else { return };
+        let Some(respond) = self.respond.take() else { return };
         if !self.tracker.disarmed.load(Ordering::Relaxed) {
             self.tracker.dropped.fetch_add(1, Ordering::Relaxed);
-            answer(Outcome::Unknown("the request was dropped without an answer"));
+            respond(Outcome::Unknown("the request was dropped without a response"));
         }
     }
 }
