@@ -1,8 +1,8 @@
 //! The keys that were recently written in each replica, so that an incremental backup reads only around them.
 //!
-//! 1. An apply worker records each entry's raw keys and commit records, before it writes them.
-//! 2. A backup notes the applied index of every view that it reads, and the [`ChangeLog::log_id`] the replica.
-//! 3. The next backup asks for the [`ChangeLog::keys_since`] that index.
+//! 1. An apply worker records the keys of each entry's raw pairs and commit records before it writes them.
+//! 2. A backup remembers the applied index of every view that it reads, and the replica's [`ChangeLog::log_id`].
+//! 3. The next backup calls [`ChangeLog::keys_since`] with that index.
 //!
 //! **Invariant.** A list of keys is complete for every view that was taken before it. If keys were dropped for lack of
 //! memory, a range was deleted or a snapshot installed, there is no list. Checked by `a_list_is_complete_or_missing`.
@@ -21,43 +21,54 @@ use crate::engine::{ColumnFamily, KeyRange, Operation};
 use crate::planted::planted;
 use crate::region::state::INITIAL_INDEX;
 
-/// The keys of one region, which are searched one by one, and those of a store. The oldest are dropped first.
+/// The memory limit for the keys of one region, which are searched linearly. The oldest keys are dropped first.
 const REGION_BYTES_MAX: usize = 512 << 10;
+/// The memory limit for the keys of all regions together.
 const STORE_BYTES_MAX: usize = 16 << 20;
 
-/// See the module docs.
+/// The recently written keys of all replicas on a store.
 #[derive(Debug, Default)]
 pub struct ChangeLog(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
     regions: BTreeMap<RegionId, RegionLog>,
+    /// Set by [`ChangeLog::enable`].
     keeps_keys: bool,
-    /// The size of all keys.
+    /// The total length of [`RegionLog::keys`] in all regions.
     bytes: usize,
     /// Counts the changes of raw pairs in all regions.
     sequence: u64,
 }
 
+/// The recently written keys of one replica.
 #[derive(Debug, Default)]
 struct RegionLog {
     /// `None` for the child of a split, until its replica starts.
     id: Option<u64>,
     /// The keys of all entries after this index are here.
     complete_after: u64,
-    /// For each key, the oldest first: its entry's index, its family, its length and its bytes.
+    /// Encoded [`KeyRecord`]s, oldest first. Each consists of the index, the family, the key's length and the key.
     keys: Vec<u8>,
     /// The sequence number of the last change of raw pairs in the region's range.
     raw_sequence: u64,
 }
 
+/// One written key, decoded from [`RegionLog::keys`].
+struct KeyRecord<'a> {
+    /// The index of the entry that wrote the key.
+    index: u64,
+    family: u8,
+    key: &'a [u8],
+}
+
 impl ChangeLog {
-    /// Keeps keys from now on.
+    /// Starts recording keys. Until then, only the index and sequence number of the last write are tracked.
     pub fn enable(&self) {
         self.0.lock().keeps_keys = true;
     }
 
-    /// Returns a number that differs for another replica, and after a restart or a snapshot.
+    /// Returns the id of a replica's change log. It differs between replicas, and after a restart or a snapshot.
     pub fn log_id(&self, region_id: RegionId) -> Option<u64> {
         self.0.lock().regions.get(&region_id)?.id
     }
@@ -72,23 +83,24 @@ impl ChangeLog {
     ) -> Option<BTreeSet<Bytes>> {
         let state = self.0.lock();
         let log = state.regions.get(&region_id).filter(|log| log.complete_after <= index)?;
+
         let mut rest = &log.keys[..];
         let mut keys = BTreeSet::new();
         while !rest.is_empty() {
-            let (written_at, of_family, key) = take_key(&mut rest);
-            if written_at > index && of_family == family as u8 && range.contains(key) {
-                keys.insert(Bytes::copy_from_slice(key));
+            let record = take_record(&mut rest);
+            if record.index > index && record.family == family as u8 && range.contains(record.key) {
+                keys.insert(Bytes::copy_from_slice(record.key));
             }
         }
         Some(keys)
     }
 
-    /// Returns a number that the [`ChangeLog::raw_sequence`] of every later change exceeds.
+    /// Returns the current sequence number. Every later change gets a higher [`ChangeLog::raw_sequence`].
     pub fn sequence(&self) -> u64 {
         self.0.lock().sequence
     }
 
-    /// Returns the sequence number of the last change of a replica's raw pairs, or the highest if it is unknown.
+    /// Returns the sequence number of the last change of a replica's raw pairs, or `u64::MAX` for an unknown replica.
     pub fn raw_sequence(&self, region_id: RegionId) -> u64 {
         self.0.lock().regions.get(&region_id).map_or(u64::MAX, |log| log.raw_sequence)
     }
@@ -97,10 +109,14 @@ impl ChangeLog {
     pub(crate) fn register(&self, region_id: RegionId, id: u64, applied_index: u64) {
         let mut state = self.0.lock();
         state.sequence += 1;
-        let of_split = state
+
+        // A split changes no data, so a child keeps the sequence number that it inherited. Any other start counts as
+        // a change.
+        let inherited_log = state
             .remove(region_id)
             .filter(|log| log.id.is_none() && applied_index == INITIAL_INDEX);
-        let raw_sequence = of_split.map_or(state.sequence, |log| log.raw_sequence);
+        let raw_sequence = inherited_log.map_or(state.sequence, |log| log.raw_sequence);
+
         state.regions.insert(
             region_id,
             RegionLog {
@@ -116,7 +132,7 @@ impl ChangeLog {
         self.0.lock().remove(region_id);
     }
 
-    /// Notes that a split or a merge has moved keys from one region to another.
+    /// Records that a split or a merge has moved keys between regions, so that `to` counts the raw changes of `from`.
     pub(crate) fn inherit(&self, from: RegionId, to: RegionId) {
         let mut state = self.0.lock();
         state.sequence += 1;
@@ -125,10 +141,11 @@ impl ChangeLog {
         log.raw_sequence = log.raw_sequence.max(inherited);
     }
 
-    /// Step 1.
+    /// Records the keys of the entry at `index`. Must be called before the entry's operations are written.
     pub(crate) fn record(&self, region_id: RegionId, index: u64, operations: &[Operation]) {
         let State { regions, keeps_keys, bytes, sequence } = &mut *self.0.lock();
         let Some(log) = regions.get_mut(&region_id) else { return };
+
         *bytes -= log.keys.len();
         for operation in operations {
             let (family, key) = match operation {
@@ -150,22 +167,29 @@ impl ChangeLog {
                 }
                 _ => continue,
             };
+
             if family == ColumnFamily::Raw {
                 *sequence += 1;
                 log.raw_sequence = *sequence;
             }
-            match key.filter(|_| *keeps_keys) {
-                Some(key) => log.push(index, family, key),
-                None => (log.complete_after, log.keys) = (index, Vec::new()),
+
+            match key {
+                Some(key) if *keeps_keys => log.push(index, family, key),
+                _ => {
+                    // The written keys are not recorded, so no list that includes this entry would be complete.
+                    log.complete_after = index;
+                    log.keys = Vec::new();
+                }
             }
         }
         *bytes += log.keys.len();
+
         if *bytes > STORE_BYTES_MAX {
-            // Quiet regions keep their keys: a backup gains the most from them.
-            let share =
-                STORE_BYTES_MAX / 2 / regions.values().filter(|log| !log.keys.is_empty()).count();
+            // With equal shares, quiet regions keep their keys. A backup gains the most from those.
+            let regions_with_keys = regions.values().filter(|log| !log.keys.is_empty()).count();
+            let bytes_per_region = STORE_BYTES_MAX / 2 / regions_with_keys;
             for log in regions.values_mut() {
-                log.truncate(share);
+                log.truncate(bytes_per_region);
             }
             *bytes = regions.values().map(|log| log.keys.len()).sum();
         }
@@ -174,7 +198,9 @@ impl ChangeLog {
 
 impl State {
     fn remove(&mut self, region_id: RegionId) -> Option<RegionLog> {
-        self.regions.remove(&region_id).inspect(|log| self.bytes -= log.keys.len())
+        let log = self.regions.remove(&region_id)?;
+        self.bytes -= log.keys.len();
+        Some(log)
     }
 }
 
@@ -182,27 +208,31 @@ impl RegionLog {
     fn push(&mut self, index: u64, family: ColumnFamily, key: &[u8]) {
         self.keys.put_u64(index);
         self.keys.put_u8(family as u8);
-        self.keys.put_u32(u32::try_from(key.len()).expect("it fits into an entry"));
+        self.keys.put_u32(u32::try_from(key.len()).expect("a key is smaller than its raft entry"));
         self.keys.put_slice(key);
+
         if self.keys.len() > REGION_BYTES_MAX {
             self.truncate(REGION_BYTES_MAX / 2);
         }
     }
 
+    /// Drops the oldest keys until at most `bytes_max` bytes remain.
     fn truncate(&mut self, bytes_max: usize) {
         let mut rest = &self.keys[..];
         while rest.len() > bytes_max {
-            self.complete_after = take_key(&mut rest).0;
+            self.complete_after = take_record(&mut rest).index;
         }
         self.keys = rest.to_vec();
     }
 }
 
-fn take_key<'a>(rest: &mut &'a [u8]) -> (u64, u8, &'a [u8]) {
+/// Decodes the first record of `rest`, and advances `rest` past it.
+fn take_record<'a>(rest: &mut &'a [u8]) -> KeyRecord<'a> {
     let index = rest.get_u64();
     let family = rest.get_u8();
     let length = rest.get_u32();
-    (index, family, rest.split_off(..length as usize).expect("it was pushed whole"))
+    let key = rest.split_off(..length as usize).expect("the buffer holds only complete records");
+    KeyRecord { index, family, key }
 }
 
 #[cfg(test)]

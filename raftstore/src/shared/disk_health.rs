@@ -8,7 +8,7 @@
 //!    outstanding tasks ([`crate::message::credits`]). After `hang-timeout` without progress, the disk *hangs*.
 //! 2. The log writer times its syncs, and stores exchange the mean in their heartbeats ([`crate::store`]). A disk is
 //!    *slow* if another store's is much faster.
-//! 3. Leaders on a hung or slow disk transfer leadership to a healthy store ([`crate::peer`], module `hand_over`).
+//! 3. Leaders on a hung or slow disk transfer leadership to a healthy store (`peer/leader_transfer.rs`).
 //! 4. After `hang-exit-timeout` the process exits without touching the disk ([`crate::store::threads`]). A restart
 //!    may help, and the supervisor sees the failure.
 //!
@@ -22,7 +22,7 @@ use std::time::Duration;
 use crate::message::credits::Credits;
 use crate::planted::planted;
 
-/// Each sync has a weight of `1 / SHARE` in the moving average.
+/// Each sync has a weight of `1 / SMOOTHING_DIVISOR` in the moving average.
 const SMOOTHING_DIVISOR: u64 = 8;
 /// Ticks without a sync after which the mean is halved, because it is out of date.
 const STALE_TICKS: u64 = 100;
@@ -53,8 +53,7 @@ impl DiskHealth {
 
     /// Returns for how many ticks the disk has had work and completed none.
     pub fn stalled_ticks(&self) -> u64 {
-        let seen = self.stalled_ticks.iter().map(|ticks| ticks.load(Ordering::Relaxed));
-        seen.max().unwrap_or(0)
+        self.stalled_ticks.iter().map(|ticks| ticks.load(Ordering::Relaxed)).max().unwrap_or(0)
     }
 
     /// The moving average of the sync time.
@@ -63,11 +62,12 @@ impl DiskHealth {
     }
 
     /// Records the duration of a sync. Only the log writer calls this.
-    pub(crate) fn record_sync(&self, took: Duration) {
-        let took = u64::try_from(took.as_micros()).unwrap_or(u64::MAX / SMOOTHING_DIVISOR);
-        let mean = self.sync_us.load(Ordering::Relaxed);
-        self.sync_us
-            .store((mean * (SMOOTHING_DIVISOR - 1) + took) / SMOOTHING_DIVISOR, Ordering::Relaxed);
+    pub(crate) fn record_sync(&self, latency: Duration) {
+        let latency_us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX / SMOOTHING_DIVISOR);
+        let old_mean = self.sync_us.load(Ordering::Relaxed);
+        let new_mean = (old_mean * (SMOOTHING_DIVISOR - 1) + latency_us) / SMOOTHING_DIVISOR;
+
+        self.sync_us.store(new_mean, Ordering::Relaxed);
         self.ticks_since_sync.store(0, Ordering::Relaxed);
     }
 
@@ -82,9 +82,9 @@ impl DiskHealth {
     }
 }
 
-/// Whether a mean sync time of `own` is slow compared with `other`. A hung disk's time counts as infinite.
-pub(crate) fn is_slow(own: Duration, other: Duration) -> bool {
-    own >= SLOW_SYNC_MIN && other < own / SLOW_FACTOR
+/// Whether a mean sync time of `latency` is slow compared with another disk's. A hung disk's time counts as infinite.
+pub(crate) fn is_slow(latency: Duration, other_latency: Duration) -> bool {
+    latency >= SLOW_SYNC_MIN && other_latency < latency / SLOW_FACTOR
 }
 
 /// Tracks whether one raft worker's log and apply tasks make progress.
@@ -92,7 +92,7 @@ pub(crate) fn is_slow(own: Duration, other: Duration) -> bool {
 pub(crate) struct ProgressMonitor {
     /// Tasks completed by the log writer and by the apply workers, as of the last tick.
     completed: [u64; 2],
-    /// For each of the two, consecutive ticks with work but no progress.
+    /// Consecutive ticks with work but no progress, for the log writer and for the apply workers.
     stalled_ticks: [u64; 2],
 }
 
@@ -100,13 +100,19 @@ impl ProgressMonitor {
     /// Checks for progress, and publishes the result in `disk`.
     pub(crate) fn tick(&mut self, worker: usize, credits: &Credits, disk: &DiskHealth) {
         planted!(HangOverlooked, return);
-        for (number, (has_work, returns)) in credits.progress().into_iter().enumerate() {
-            let has_moved = std::mem::replace(&mut self.completed[number], returns) != returns;
-            let ticks = &mut self.stalled_ticks[number];
-            *ticks = if has_work && !has_moved { *ticks + 1 } else { 0 };
+
+        for (stage, (has_work, completed)) in credits.progress().into_iter().enumerate() {
+            if has_work && completed == self.completed[stage] {
+                self.stalled_ticks[stage] += 1;
+            } else {
+                self.stalled_ticks[stage] = 0;
+            }
+            self.completed[stage] = completed;
         }
+
         let longest = self.stalled_ticks.into_iter().max().unwrap_or(0);
         disk.stalled_ticks[worker].store(longest, Ordering::Relaxed);
+
         if worker == 0 {
             disk.tick();
         }

@@ -8,7 +8,7 @@
 //!
 //! 1. The store's disk monitor determines the local state ([`DiskSpace::set_local_usage`]).
 //! 2. Stores send their state with every batch of raft messages ([`DiskSpace::on_report`]), several times a second even
-//!    while all regions sleep.
+//!    while all regions hibernate.
 //! 3. The leader rejects a write before proposing it if it could not commit without a store that lacks space. Learners
 //!    and silent stores do not count, and a joint configuration needs both of its majorities.
 //! 4. Whatever leaders send, a full store appends entries only within a budget ([`DiskSpace::charge_append`]).
@@ -51,22 +51,25 @@ const CHARGE_PERIOD: Duration = Duration::from_secs(5);
 /// How many bytes of a full disk the entries from leaders may take, as of the last disk check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppendLimits {
-    /// For any replica.
+    /// The budget that all replicas share.
     pub general: u64,
-    /// In addition, for replicas that have caught up, so that the backlog of others does not stop their deletes.
+    /// An extra budget for replicas that have caught up, so that the backlog of others does not stop their deletes.
     pub caught_up: u64,
 }
 
 /// Disk space promised to recent appends, which the last disk check may not have seen.
 #[derive(Default)]
 struct Charges {
+    /// The number of the current [`CHARGE_PERIOD`] on the monotonic clock.
     period: u64,
+    /// The bytes charged in the current period.
     current: u64,
+    /// The bytes charged in the period before it.
     previous: u64,
 }
 
 impl Charges {
-    /// Adds `bytes`, unless that would exceed `limit`.
+    /// Adds `bytes`, unless that would exceed `limit`. Returns whether they were added.
     fn try_add(&mut self, bytes: u64, limit: u64, now: Duration) -> bool {
         let period = now.as_secs() / CHARGE_PERIOD.as_secs();
         if period > self.period {
@@ -82,7 +85,7 @@ impl Charges {
     }
 }
 
-/// The [`AppendLimits`], if any, and what is charged to each.
+/// The [`AppendLimits`], if any, and the charges against each of the two limits.
 #[derive(Default)]
 struct AppendBudget {
     limits: Option<AppendLimits>,
@@ -105,7 +108,7 @@ struct Shortage {
     silent: Vec<u64>,
 }
 
-/// The last message from another store.
+/// The disk state that another store last reported.
 struct Report {
     usage: DiskUsage,
     received_at: Duration,
@@ -114,25 +117,26 @@ struct Report {
 /// The disk states of this store and its peers.
 pub struct DiskSpace {
     store_id: StoreId,
-    /// A [`DiskUsage`].
+    /// The [`DiskUsage`] of this store, as its wire value.
     local_usage: AtomicI32,
     snapshot_bytes_max: AtomicU64,
     append_budget: Mutex<AppendBudget>,
     /// Whether any of `reports` is full or exhausted. Lets almost all writes skip the mutex.
     is_any_other_full: AtomicBool,
     reports: Mutex<BTreeMap<StoreId, Report>>,
+    /// The time without a report after which a store counts as silent.
     silent_after: Duration,
     refused_writes: AtomicU64,
     clock: Arc<dyn Clock>,
 }
 
 impl DiskSpace {
-    /// Creates states that no replica sees. Those of a running store come from its handle.
+    /// Creates an instance that is not connected to any replica. A running store's instance comes from its handle.
     pub fn new(store_id: StoreId) -> Arc<DiskSpace> {
         DiskSpace::with_config(store_id, &RaftConfig::default(), Arc::new(SystemClock))
     }
 
-    /// Assumes enough space until the disk is first checked.
+    /// Creates the instance of a store. It assumes enough space until the disk is first checked.
     pub(crate) fn with_config(
         store_id: StoreId,
         config: &RaftConfig,
@@ -225,8 +229,8 @@ impl DiskSpace {
         refused_from: DiskUsage,
         region: impl FnOnce() -> Option<Arc<Region>>,
     ) -> Result<(), NoSpace> {
-        let own = self.local_usage();
-        if own < refused_from && !self.is_any_other_full() {
+        let local_usage = self.local_usage();
+        if local_usage < refused_from && !self.is_any_other_full() {
             return Ok(());
         }
         let Some(region) = region() else { return Ok(()) };
@@ -238,8 +242,8 @@ impl DiskSpace {
             return Err(NoSpace::InMajority { full, silent });
         }
 
-        // A full leader has space for the few writes before its transfer. An exhausted one has not.
-        if own == DiskUsage::Exhausted {
+        // A full leader has space for the few writes before its transfer. An exhausted leader does not.
+        if local_usage == DiskUsage::Exhausted {
             return Err(NoSpace::OnLeader(region.region_id()));
         }
         Ok(())
@@ -253,6 +257,7 @@ impl DiskSpace {
         region: Option<Arc<Region>>,
     ) -> Result<(), NoSpace> {
         let Some(region) = region else { return Ok(()) };
+
         let shortage = self.shortage(&region, |_, usage| usage == DiskUsage::Exhausted);
         if shortage.is_some() && bytes <= EXHAUSTED_DELETION_BYTES_MAX {
             // Followers charge the entry when they receive it.
@@ -260,6 +265,7 @@ impl DiskSpace {
                 return Ok(());
             }
         }
+
         self.admit(DiskUsage::Exhausted, || Some(region))
     }
 
@@ -273,11 +279,12 @@ impl DiskSpace {
         else {
             return Ok(());
         };
+
         self.refused_writes.fetch_add(1, Ordering::Relaxed);
         Err(Refusal::DiskFull { full, silent })
     }
 
-    /// Returns the voters that are missing, if some lack space and the responsive rest is no majority.
+    /// Returns the full and the silent voters, if some voter lacks space and the remaining ones are not a majority.
     fn shortage(
         &self,
         region: &Region,
@@ -298,7 +305,7 @@ impl DiskSpace {
             |peer: &Peer| !full.contains(&peer.store_id) && !silent.contains(&peer.store_id);
         let is_admitted = full.is_empty() || has_quorum(region, can_store);
         planted!(OneFullDiskRefuses, let is_admitted = full.is_empty());
-        (!is_admitted).then_some(Shortage { full, silent })
+        if is_admitted { None } else { Some(Shortage { full, silent }) }
     }
 
     /// Returns the state of a store's disk, or `None` if the store is silent.
@@ -306,6 +313,7 @@ impl DiskSpace {
         if store_id == self.store_id {
             return Some(self.local_usage());
         }
+
         let reports = self.reports.lock();
         let report = reports.get(&store_id)?;
         let age = self.clock.monotonic().saturating_sub(report.received_at);

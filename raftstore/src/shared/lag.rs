@@ -27,8 +27,10 @@ pub struct Lag {
 impl Lag {
     /// The estimated time to catch up, or `None` if the lag is not shrinking.
     pub fn catch_up_time(&self) -> Option<Duration> {
-        (self.bytes_per_second > 0)
-            .then(|| Duration::from_secs(self.bytes.div_ceil(self.bytes_per_second)))
+        if self.bytes_per_second == 0 {
+            return None;
+        }
+        Some(Duration::from_secs(self.bytes.div_ceil(self.bytes_per_second)))
     }
 }
 
@@ -42,16 +44,23 @@ pub struct LagTracker(Mutex<BTreeMap<RegionId, (Lags, Duration)>>);
 impl LagTracker {
     /// Replaces a region's lags by those at `now`, and computes their catch-up rates.
     pub(crate) fn record(&self, region_id: RegionId, mut lags: Lags, now: Duration) {
-        let mut all = self.0.lock();
-        let (earlier, seen_at) = all.remove(&region_id).unwrap_or_default();
-        let passed_ms = u64::try_from((now - seen_at).as_millis()).unwrap_or(u64::MAX).max(1);
+        let mut regions = self.0.lock();
+        let (previous_lags, measured_at) = regions.remove(&region_id).unwrap_or_default();
+        let elapsed_ms = u64::try_from((now - measured_at).as_millis()).unwrap_or(u64::MAX).max(1);
+
         for (peer_id, lag) in &mut lags {
-            let before = earlier.get(peer_id).filter(|it| it.needs_snapshot == lag.needs_snapshot);
-            let gained = before.map_or(0, |before| before.bytes.saturating_sub(lag.bytes));
-            lag.bytes_per_second = gained.saturating_mul(1_000) / passed_ms;
+            // The size of missing entries cannot be compared with the size of a snapshot.
+            let caught_up_bytes = match previous_lags.get(peer_id) {
+                Some(previous) if previous.needs_snapshot == lag.needs_snapshot => {
+                    previous.bytes.saturating_sub(lag.bytes)
+                }
+                _ => 0,
+            };
+            lag.bytes_per_second = caught_up_bytes.saturating_mul(1_000) / elapsed_ms;
         }
+
         if !lags.is_empty() {
-            all.insert(region_id, (lags, now));
+            regions.insert(region_id, (lags, now));
         }
     }
 
@@ -60,9 +69,10 @@ impl LagTracker {
         self.0.lock().remove(&region_id);
     }
 
+    /// Returns all replicas that are far behind, ordered by region and peer.
     pub fn list(&self) -> Vec<(RegionId, PeerId, Lag)> {
-        let all = self.0.lock();
-        let rows = all.iter().flat_map(|(region_id, (lags, _))| {
+        let regions = self.0.lock();
+        let rows = regions.iter().flat_map(|(region_id, (lags, _))| {
             lags.iter().map(|(peer_id, lag)| (*region_id, *peer_id, *lag))
         });
         rows.collect()

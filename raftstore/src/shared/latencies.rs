@@ -10,6 +10,7 @@ pub const BUCKETS: [f64; 24] = [
     0.003_5, 0.006, 0.01, 0.02, 0.035, 0.06, 0.1, 0.2, 0.35, 0.6, 1.0, 2.0, 4.0, 8.0,
 ];
 
+/// The write latency histograms of one store.
 #[derive(Debug)]
 pub struct Latencies {
     pub log_sync: Histogram,

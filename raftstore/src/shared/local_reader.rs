@@ -78,20 +78,23 @@ impl ReadDelegate {
 
     /// Sets the end of the lease.
     pub fn set_lease(&self, until: Duration) {
-        let nanoseconds = u64::try_from(until.as_nanos()).expect("five hundred years");
+        let nanoseconds =
+            u64::try_from(until.as_nanos()).expect("the monotonic clock is below 500 years");
         self.lease.store(nanoseconds, Ordering::SeqCst);
     }
 
-    /// Never lowers it: for a published replica, the apply worker calls this ahead of the raft worker.
+    /// Raises the applied index. A lower `index` is ignored, because the apply worker of a published replica calls
+    /// this ahead of the raft worker.
     pub fn set_applied(&self, index: u64) {
         self.applied.fetch_max(index, Ordering::SeqCst);
     }
 
+    /// Records that a follower may serve reads at `index`. Lease reads stop until the leader has applied it too.
     pub fn raise_read_floor(&self, index: u64) {
         self.read_floor.fetch_max(index, Ordering::SeqCst);
     }
 
-    /// The floor, for the next delegate of the same leader.
+    /// Returns the read floor, which the next delegate of the same leader must inherit.
     pub fn read_floor(&self) -> u64 {
         self.read_floor.load(Ordering::SeqCst)
     }
@@ -104,10 +107,21 @@ impl ReadDelegate {
     /// Whether a view may be served, given that it was taken before `now` and includes index `applied`.
     pub fn can_serve(&self, now: Duration, applied: u64) -> bool {
         let lease = Duration::from_nanos(self.lease.load(Ordering::SeqCst));
-        let promised = self.read_floor.load(Ordering::SeqCst);
+        let read_floor = self.read_floor.load(Ordering::SeqCst);
         planted!(StaleLease if !lease.is_zero(), let lease = lease + Duration::from_secs(10));
-        planted!(ReadFloorIgnored, let promised = 0);
-        self.valid.load(Ordering::SeqCst) && now < lease && applied >= promised
+        planted!(ReadFloorIgnored, let read_floor = 0);
+
+        self.valid.load(Ordering::SeqCst) && now < lease && applied >= read_floor
+    }
+
+    /// Combines a view of the engine with this leader's region and term.
+    fn region_view(&self, view: Arc<dyn View>) -> RegionView {
+        RegionView {
+            view,
+            region: self.region.clone(),
+            term: Term::new(self.term),
+            reads: self.reads.clone(),
+        }
     }
 }
 
@@ -115,7 +129,7 @@ impl ReadDelegate {
 #[derive(Debug, Default)]
 pub struct ReadDelegates {
     delegates: DashMap<RegionId, Arc<ReadDelegate>>,
-    /// Of all replicas, and not only of leaders.
+    /// The recently written keys of all replicas on this store, including followers.
     pub(crate) changes: Arc<ChangeLog>,
 }
 
@@ -131,8 +145,7 @@ impl ReadDelegates {
 
     /// Installs a delegate, and invalidates the previous one.
     pub fn set(&self, delegate: Arc<ReadDelegate>) {
-        let former = self.delegates.insert(delegate.region.region_id(), delegate);
-        for former in former {
+        if let Some(former) = self.delegates.insert(delegate.region.region_id(), delegate) {
             former.invalidate();
         }
     }
@@ -146,7 +159,7 @@ impl ReadDelegates {
 
     /// Stops a region's lease reads before its range changes.
     pub fn invalidate(&self, region_id: RegionId) {
-        for delegate in self.get(region_id) {
+        if let Some(delegate) = self.get(region_id) {
             delegate.invalidate();
         }
     }
@@ -181,90 +194,88 @@ impl LocalReader {
         &self.registry.changes
     }
 
-    /// Returns views of one moment, by region id. Needs no lease, and wakes no replica.
+    /// Returns a view of every region that this store leads, all of the same moment and ordered by region id. It needs
+    /// no lease and wakes no replica.
     pub fn unconfirmed_views(&self) -> Vec<UnconfirmedView> {
-        let mut led: Vec<_> = self
-            .registry
-            .delegates
-            .iter()
-            .map(|it| (it.value().clone(), it.applied() < it.read_floor()))
-            .collect();
-        led.sort_by_key(|(delegate, _)| delegate.region.id);
+        // Load the applied indexes first, so that the view includes at least those entries.
+        let mut leaders = Vec::new();
+        for entry in self.registry.delegates.iter() {
+            let is_behind = entry.applied() < entry.read_floor();
+            leaders.push((entry.value().clone(), is_behind));
+        }
+        leaders.sort_by_key(|(delegate, _)| delegate.region.id);
+
         let view = self.engine.view();
-        let views = led.into_iter().map(|(delegate, is_behind)| {
-            let region = delegate.region.clone();
-            let term = Term::new(delegate.term);
-            let reads = delegate.reads.clone();
-            UnconfirmedView {
-                view: RegionView { view: view.clone(), region, term, reads },
+        leaders
+            .into_iter()
+            .map(|(delegate, is_behind)| UnconfirmedView {
+                view: delegate.region_view(view.clone()),
                 is_behind,
-            }
-        });
-        views.collect()
+            })
+            .collect()
     }
 
-    /// A region that this store leads, as it was a moment ago.
+    /// Returns a region's metadata if this store leads it. The result may already be out of date.
     pub fn region(&self, region_id: RegionId) -> Option<Arc<metapb::Region>> {
         self.registry.get(region_id).map(|delegate| delegate.region.clone())
     }
 
     /// Whether this store leads the region in `term`, and no other can have been elected.
     pub fn has_lease(&self, region_id: RegionId, term: Term) -> bool {
-        let delegate = self.registry.get(region_id).filter(|delegate| delegate.term == term.get());
-        delegate
-            .is_some_and(|delegate| delegate.can_serve(self.clock.monotonic(), delegate.applied()))
+        let Some(delegate) = self.registry.get(region_id) else { return false };
+        delegate.term == term.get()
+            && delegate.can_serve(self.clock.monotonic(), delegate.applied())
     }
 
-    /// Returns a view if this store leads the region with a valid lease. On `None`, ask the raft worker.
-    pub fn read(
-        &self,
-        context: &RequestContext,
-    ) -> Option<std::result::Result<RegionView, Refusal>> {
+    /// Returns a view if this store leads the region with a valid lease. On `None`, send the read to the raft worker.
+    pub fn read(&self, context: &RequestContext) -> Option<Result<RegionView, Refusal>> {
         let delegate = self.registry.get(context.region_id)?;
+
+        // The order matters: applied index, view, clock. See the module's invariant.
         let applied = delegate.applied();
         let view: Arc<dyn View> = self.engine.view();
         if !delegate.can_serve(self.clock.monotonic(), applied) {
             return None;
         }
-        Some(check_context(&delegate, context).map(|()| RegionView {
-            view,
-            region: delegate.region.clone(),
-            term: Term::new(delegate.term),
-            reads: delegate.reads.clone(),
-        }))
+
+        Some(check_context(&delegate, context).map(|()| delegate.region_view(view)))
     }
 
     /// Returns the latest value of one data key without the cost of a view, if the lease is still valid *after* the
-    /// read. On `None`, ask the raft worker.
+    /// read. On `None`, send the read to the raft worker.
     pub fn get(
         &self,
         context: &RequestContext,
         family: ColumnFamily,
         data_key: &[u8],
-    ) -> Option<std::result::Result<EngineResult<Option<Bytes>>, Refusal>> {
+    ) -> Option<Result<EngineResult<Option<Bytes>>, Refusal>> {
         let delegate = self.registry.get(context.region_id)?;
-        if let Err(refusal) = check_context(&delegate, context)
-            .and_then(|()| check_key_in_region(&delegate, data_key))
-        {
-            return delegate
-                .can_serve(self.clock.monotonic(), delegate.applied())
-                .then_some(Err(refusal));
+        let request_check = check_context(&delegate, context)
+            .and_then(|()| check_key_in_region(&delegate, data_key));
+        if let Err(refusal) = request_check {
+            // A delegate that cannot serve reads may be out of date, so the raft worker decides instead.
+            if !delegate.can_serve(self.clock.monotonic(), delegate.applied()) {
+                return None;
+            }
+            return Some(Err(refusal));
         }
+
         let applied = delegate.applied();
         let value = self.engine.get(family, data_key);
         if !delegate.can_serve(self.clock.monotonic(), applied) {
             return None;
         }
-        let length = value.as_ref().ok().and_then(Option::as_ref).map_or(0, Bytes::len);
-        delegate.reads.record(1, (data_key.len() + length) as u64);
+
+        let value_bytes = match &value {
+            Ok(Some(value)) => value.len(),
+            _ => 0,
+        };
+        delegate.reads.record(1, (data_key.len() + value_bytes) as u64);
         Some(Ok(value))
     }
 }
 
-fn check_key_in_region(
-    delegate: &ReadDelegate,
-    data_key: &[u8],
-) -> std::result::Result<(), Refusal> {
+fn check_key_in_region(delegate: &ReadDelegate, data_key: &[u8]) -> Result<(), Refusal> {
     let key = keys::region_key(data_key).expect("user data has a data prefix");
     if delegate.region.contains_key(key) {
         Ok(())
@@ -276,18 +287,18 @@ fn check_key_in_region(
     }
 }
 
-fn check_context(
-    delegate: &ReadDelegate,
-    context: &RequestContext,
-) -> std::result::Result<(), Refusal> {
+/// Checks that a request is meant for this replica, at its current region version and term.
+fn check_context(delegate: &ReadDelegate, context: &RequestContext) -> Result<(), Refusal> {
     let requested = context.peer_id;
     let actual = delegate.peer.peer_id();
     if requested != PeerId::default() && requested != actual {
         return Err(Refusal::PeerMismatch { requested, actual });
     }
+
     if context.epoch.version != delegate.region.epoch().version {
         return Err(Refusal::EpochNotMatch(vec![delegate.region.clone()]));
     }
+
     match context.term {
         Some(term) if term.get() != delegate.term => Err(Refusal::StaleCommand),
         _ => Ok(()),

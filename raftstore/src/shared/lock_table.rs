@@ -1,5 +1,6 @@
-//! The locks of a region that this store leads, kept from its log by [`super::replica_table`]. Scanning them again and
-//! again would pass the tombstones of all recent transactions.
+//! An in-memory copy of the locks of a region that this store leads. It is filled by one scan, and then
+//! [`super::replica_table`] updates it from applied entries. Repeated scans would have to skip the tombstones of all
+//! recent transactions.
 //!
 //! **Invariant.** From the index of its one scan on, the table has exactly the locks of the applied index. Checked by
 //! `entries_that_are_applied_during_the_scan_win`.
@@ -12,9 +13,10 @@ use skerry_proto::types::Ts;
 use crate::engine::{ColumnFamily, Operation};
 use crate::planted::planted;
 
-/// About 8,000 locks. A region with more is part of a large transaction, and has no table.
+/// The memory limit of one table, about 8,000 locks. A region with more is part of a large transaction, and gets no
+/// table.
 pub const BYTES_MAX: usize = 1 << 20;
-/// The memory of a lock besides its key.
+/// The memory that a lock uses in addition to its key.
 pub const LOCK_BYTES: usize = 96;
 
 /// Returns the highest timestamp at which a stored lock cannot commit a change, or `None` if it changes nothing. This
@@ -24,13 +26,16 @@ pub type LockDecoder = fn(&[u8]) -> Option<Ts>;
 /// Data keys, each with the result of [`LockDecoder`].
 pub type Locks = Vec<(Bytes, Ts)>;
 
+/// The locks of one region, by data key.
 pub(super) struct LockTable {
-    /// Identifies the table, for the scan that belongs to it.
+    /// Identifies the table, so that a scan started for an earlier table is not added to this one.
     pub(super) id: u64,
     decode: LockDecoder,
-    /// `None` for a lock that was removed before the scan has arrived.
+    /// A value of `None` marks a lock that was removed during the scan, so that the scan cannot bring it back.
     locks: BTreeMap<Bytes, Option<Ts>>,
+    /// The applied index of the scanned view, or `None` while the scan is running.
     scanned_at: Option<u64>,
+    /// The approximate memory usage.
     pub(super) bytes: usize,
 }
 
@@ -39,7 +44,7 @@ impl LockTable {
         LockTable { id, decode, locks: BTreeMap::new(), scanned_at: None, bytes: 0 }
     }
 
-    /// Returns whether the table is still right.
+    /// Updates the table for an applied operation. Returns `false` if the table is now invalid and must be dropped.
     pub(super) fn apply(&mut self, operation: &Operation) -> bool {
         match operation {
             Operation::Put(ColumnFamily::Lock, key, lock) => self.set(key, (self.decode)(lock)),
@@ -54,24 +59,38 @@ impl LockTable {
     pub(super) fn add_scan(&mut self, index: u64, scanned: Locks) {
         planted!(LockTableUnscanned, let scanned = Locks::new());
         let applied = std::mem::take(&mut self.locks);
-        (self.scanned_at, self.bytes) = (Some(index), 0);
-        for (key, ts) in scanned.into_iter().map(|(key, ts)| (key, Some(ts))).chain(applied) {
+        self.scanned_at = Some(index);
+        self.bytes = 0;
+
+        for (key, ts) in scanned {
+            self.set(&key, Some(ts));
+        }
+
+        // Entries that were applied during the scan take precedence over it.
+        for (key, ts) in applied {
             self.set(&key, ts);
         }
     }
 
-    /// A view can be ahead of the published index, and then lacks locks whose commits lie beyond that index.
+    /// Returns the locks as of the published `applied_index`, or `None` if the scan is unfinished or ahead of it.
     pub(super) fn locks_at(&self, applied_index: u64) -> Option<Locks> {
-        let locks = self.locks.iter().filter_map(|(key, ts)| Some((key.clone(), (*ts)?)));
-        (self.scanned_at? <= applied_index).then(|| locks.collect())
+        // A view that is ahead of the published index lacks the locks whose commits lie beyond that index.
+        if self.scanned_at? > applied_index {
+            return None;
+        }
+
+        let locks = self.locks.iter().filter_map(|(key, ts)| ts.map(|ts| (key.clone(), ts)));
+        Some(locks.collect())
     }
 
+    /// Sets the lock on `key`, or removes it if `ts` is `None`.
     fn set(&mut self, key: &[u8], ts: Option<Ts>) {
         if self.locks.remove(key).is_some() {
             self.bytes -= LOCK_BYTES + key.len();
         }
+
         if ts.is_some() || self.scanned_at.is_none() {
-            // A copy, because the key shares the memory of its whole entry.
+            // Copy the key, which would otherwise keep its whole raft entry in memory.
             self.locks.insert(Bytes::copy_from_slice(key), ts);
             self.bytes += LOCK_BYTES + key.len();
         }

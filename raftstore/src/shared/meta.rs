@@ -41,8 +41,9 @@ pub struct StoreMeta {
     accepted_snapshots: BTreeMap<RegionId, Arc<metapb::Region>>,
     /// Children of applied splits whose replicas have not started yet.
     reserved_children: BTreeMap<RegionId, PeerId>,
-    /// The target of each frozen region.
+    /// The merge target of each region that is frozen for a merge.
     frozen: BTreeMap<RegionId, RegionId>,
+    /// Messages for replicas that do not exist yet, oldest first.
     parked: VecDeque<RaftMessage>,
 }
 
@@ -57,7 +58,7 @@ impl StoreMeta {
         self.regions.values()
     }
 
-    /// The replica here, initialised or not.
+    /// The id of the region's replica on this store, initialised or not.
     pub fn peer(&self, region_id: RegionId) -> Option<PeerId> {
         self.peers.get(&region_id).copied()
     }
@@ -79,6 +80,7 @@ impl StoreMeta {
         if let Some(other) = self.overlapping(&region.bounds()) {
             panic!("{region} overlaps {other}");
         }
+
         self.ranges.insert(EndKey::from_wire(&region.end_key), region_id);
         self.peers.insert(region_id, peer);
         self.reserved_children.remove(&region_id);
@@ -105,11 +107,15 @@ impl StoreMeta {
         self.frozen.contains_key(&region_id)
     }
 
-    /// Returns the neighbour that was frozen for `target` and that this newer form of it reaches into.
+    /// Returns the neighbour that `target` has absorbed: one that is frozen to merge into it, and that its range now
+    /// overlaps.
     pub fn absorbed_by(&self, target: &metapb::Region) -> Option<Arc<metapb::Region>> {
-        let sources = self.frozen.iter().filter(|(_, id)| **id == target.region_id());
-        let mut sources = sources.filter_map(|(source, _)| self.regions.get(source));
-        sources.find(|source| source.bounds().overlaps(&target.bounds())).cloned()
+        self.frozen
+            .iter()
+            .filter(|(_, target_id)| **target_id == target.region_id())
+            .filter_map(|(source_id, _)| self.regions.get(source_id))
+            .find(|source| source.bounds().overlaps(&target.bounds()))
+            .cloned()
     }
 
     /// Updates a region that may have absorbed a neighbour. Returns that neighbour, which loses its range.
@@ -138,6 +144,7 @@ impl StoreMeta {
         self.reserved_children.insert(region_id, peer);
     }
 
+    /// Cancels a reservation made by [`StoreMeta::reserve_child`].
     pub fn release_child(&mut self, region_id: RegionId) {
         self.reserved_children.remove(&region_id);
     }
@@ -168,29 +175,37 @@ impl StoreMeta {
         self.accepted_snapshots.contains_key(&region_id)
     }
 
-    /// Returns a region or accepted snapshot, other than `but`, that overlaps `bounds`.
-    pub fn conflict(&self, bounds: &KeyBounds<'_>, but: RegionId) -> Option<Arc<metapb::Region>> {
-        self.conflict_except(bounds, &[but])
+    /// Returns a region or accepted snapshot, other than `except`, that overlaps `bounds`.
+    pub fn conflict(
+        &self,
+        bounds: &KeyBounds<'_>,
+        except: RegionId,
+    ) -> Option<Arc<metapb::Region>> {
+        self.conflict_except(bounds, &[except])
     }
 
-    /// Returns what keeps a snapshot of `region` from being accepted. A neighbour that it has absorbed does not.
+    /// Returns a region or accepted snapshot whose range prevents accepting a snapshot of `region`. A neighbour that
+    /// `region` has absorbed is no conflict, provided that `region` is initialised here.
     pub fn snapshot_conflict(&self, region: &metapb::Region) -> Option<Arc<metapb::Region>> {
-        let own = region.region_id();
-        let absorbed = self.absorbed_by(region).filter(|_| self.regions.contains_key(&own));
+        let region_id = region.region_id();
+        let absorbed = self.absorbed_by(region).filter(|_| self.regions.contains_key(&region_id));
         planted!(MergedSnapshotRefused, let absorbed = None);
-        let absorbed = absorbed.map_or(own, |source| source.region_id());
-        self.conflict_except(&region.bounds(), &[own, absorbed])
+
+        let absorbed_id = absorbed.map_or(region_id, |source| source.region_id());
+        self.conflict_except(&region.bounds(), &[region_id, absorbed_id])
     }
 
     fn conflict_except(
         &self,
         bounds: &KeyBounds<'_>,
-        but: &[RegionId],
+        except: &[RegionId],
     ) -> Option<Arc<metapb::Region>> {
         let accepted =
             self.accepted_snapshots.values().filter(|region| region.bounds().overlaps(bounds));
-        let mut all = accepted.chain(self.in_range(bounds));
-        all.find(|region| !but.contains(&region.region_id())).cloned()
+        accepted
+            .chain(self.in_range(bounds))
+            .find(|region| !except.contains(&region.region_id()))
+            .cloned()
     }
 
     /// Returns the parts of `range` that no region or accepted snapshot covers.
@@ -198,21 +213,25 @@ impl StoreMeta {
         let bounds = KeyBounds::new(&range.start, &range.end);
         let accepted =
             self.accepted_snapshots.values().filter(|region| region.bounds().overlaps(&bounds));
-        let mut taken: Vec<&Arc<metapb::Region>> = self.in_range(&bounds).chain(accepted).collect();
-        taken.sort_by(|one, other| one.start_key.cmp(&other.start_key));
+        let mut occupants: Vec<&Arc<metapb::Region>> =
+            self.in_range(&bounds).chain(accepted).collect();
+        occupants.sort_by(|one, other| one.start_key.cmp(&other.start_key));
+
+        // An accepted snapshot may overlap a region, so the position must never move backwards.
         let mut gaps = Vec::new();
-        let mut from = range.start.clone();
-        for region in taken {
-            if region.start_key > from {
-                gaps.push(KeyRange { start: from.clone(), end: region.start_key.clone() });
+        let mut position = range.start.clone();
+        for region in occupants {
+            if region.start_key > position {
+                gaps.push(KeyRange { start: position.clone(), end: region.start_key.clone() });
             }
             if region.end_key.is_empty() {
                 return gaps;
             }
-            from = from.max(region.end_key.clone());
+            position = position.max(region.end_key.clone());
         }
-        if is_before_end(&from, &range.end) {
-            gaps.push(KeyRange { start: from, end: range.end.clone() });
+
+        if is_before_end(&position, &range.end) {
+            gaps.push(KeyRange { start: position, end: range.end.clone() });
         }
         gaps
     }
@@ -227,11 +246,11 @@ impl StoreMeta {
 
     /// Takes the messages that were kept for a region.
     pub fn unpark(&mut self, region_id: RegionId) -> Vec<RaftMessage> {
-        let (mine, others) = std::mem::take(&mut self.parked)
+        let (messages, others): (VecDeque<_>, VecDeque<_>) = std::mem::take(&mut self.parked)
             .into_iter()
             .partition(|message| message.region_id == region_id.get());
         self.parked = others;
-        Vec::from_iter::<VecDeque<RaftMessage>>(mine)
+        messages.into()
     }
 
     /// Initialised regions that share a key with `bounds`.
@@ -239,9 +258,10 @@ impl StoreMeta {
         &'a self,
         bounds: &'a KeyBounds<'a>,
     ) -> impl Iterator<Item = &'a Arc<metapb::Region>> {
-        let from = EndKey::Key(bytes::Bytes::copy_from_slice(bounds.start));
+        // End keys are exclusive, so the first candidate is the first region that ends after the start.
+        let position = EndKey::Key(bytes::Bytes::copy_from_slice(bounds.start));
         self.ranges
-            .range((Excluded(from), Unbounded))
+            .range((Excluded(position), Unbounded))
             .map(|(_, region_id)| &self.regions[region_id])
             .take_while(|region| bounds.end.is_empty() || region.start_key < bounds.end)
     }
@@ -250,6 +270,7 @@ impl StoreMeta {
         self.in_range(bounds).next().cloned()
     }
 
+    /// Removes a region from `ranges`, unless another region has taken over its end key.
     fn remove_range(&mut self, region_id: RegionId) {
         if let Some(region) = self.regions.get(&region_id) {
             let end = EndKey::from_wire(&region.end_key);
@@ -328,15 +349,17 @@ mod tests {
                 };
                 all.iter().find(holds).map(|region| region.id)
             };
-            for (start, end) in (0..KEYS).flat_map(|it| (it + 1..=KEYS).map(move |end| (it, end))) {
+            for (start, end) in
+                (0..KEYS).flat_map(|start| (start + 1..=KEYS).map(move |end| (start, end)))
+            {
                 let (start_key, end_key) = bounds(start, end);
                 let asked = KeyBounds::new(&start_key, &end_key);
                 let held: Vec<u64> = (start..end).filter_map(holder).collect();
                 for but in [0, 1, 2] {
                     let found = meta.conflict(&asked, RegionId::new(but)).map(|region| region.id);
                     let mut others = held.iter().filter(|id| **id != but);
-                    let is_right =
-                        found.map_or(others.clone().count() == 0, |id| others.any(|it| *it == id));
+                    let is_right = found
+                        .map_or(others.clone().count() == 0, |id| others.any(|other| *other == id));
                     assert!(is_right, "seed {seed}: {found:?} in {asked} but {but}");
                 }
                 let gaps = meta.gaps(&KeyRange { start: start_key.clone(), end: end_key.clone() });

@@ -2,7 +2,7 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
-//! | `store_context` | all of it in one struct, of which each actor has a copy |
+//! | `store_context` | handles to all shared state in one struct, of which each actor has a copy |
 //! | `meta` | the regions of the store and their ranges |
 //! | `local_reader` | reads under a lease, on the caller's thread |
 //! | `published` | the replicas of reserved ranges, and their observer |

@@ -1,5 +1,5 @@
 //! This store's replicas of reserved ranges, for the threads that serve clients. Raft workers publish them if their
-//! policy says so (`peer/policy.rs`), and an [`Observer`] hears of every change.
+//! policy says so (`peer/policy.rs`), and an [`Observer`] is notified of every change.
 //!
 //! **Invariant.** A view is taken under the lock of its replica's entry. A raft worker changes that entry before the
 //! data is replaced or removed, so the view shows the whole range. Checked by
@@ -17,9 +17,10 @@ use crate::message::RegionView;
 use crate::region::policy::RangeId;
 use crate::shared::store_context::StoreContext;
 
-/// Is called on the store's own threads, under no lock, and must not block.
+/// Receives the changes of published replicas. It is called on the store's threads with no lock held, and must not
+/// block.
 pub trait Observer: Send + Sync {
-    /// New views show a write or a snapshot.
+    /// A write or a snapshot has been applied, and is visible in new views.
     fn on_apply(&self, range: RangeId);
 
     /// The replica is new, or has another leader or term.
@@ -36,17 +37,19 @@ pub type IsDeleted = fn(Arc<dyn View>, RangeId) -> bool;
 #[derive(Clone, Debug, PartialEq)]
 pub struct PublishedReplica {
     pub region: Arc<Region>,
-    /// `None` also if it has been silent for an election timeout.
+    /// The leader's store, or `None` if the leader is unknown or has been silent for an election timeout.
     pub leader: Option<StoreId>,
     pub term: Term,
-    /// Rises when a leader falls silent, or loses its majority, but not for a transfer.
+    /// How often a leader has gone silent or lost its majority. Leader transfers do not count.
     pub leaders_lost: u64,
+    /// Whether a snapshot is replacing the replica's data.
     pub is_installing: bool,
 }
 
+/// The published replicas of one store, by reserved range.
 #[derive(Default)]
 pub struct PublishedReplicas {
-    /// Each with its applied index.
+    /// Each replica with its applied index.
     replicas: DashMap<RangeId, (PublishedReplica, AtomicU64)>,
     /// Weak, because the observer has a handle of the store.
     observer: OnceLock<Weak<dyn Observer>>,
@@ -62,12 +65,12 @@ impl PublishedReplicas {
         }
     }
 
-    /// Lets the regions of deleted ranges be merged.
+    /// Sets the function that recognises deleted ranges, which allows their regions to be merged.
     pub fn allow_merges(&self, is_deleted: IsDeleted) {
         let _ = self.is_deleted.set(is_deleted);
     }
 
-    /// In ascending order.
+    /// Returns the ranges that have a published replica here, in ascending order.
     pub fn ids(&self) -> Vec<RangeId> {
         let mut ids: Vec<_> = self.replicas.iter().map(|entry| *entry.key()).collect();
         ids.sort_unstable();
@@ -80,9 +83,15 @@ impl PublishedReplicas {
         Some((replica.clone(), applied.load(Ordering::Relaxed)))
     }
 
+    /// Takes a view of a range. Returns `None` if it is not published here, or a snapshot is replacing its data.
     pub(crate) fn view(&self, range: RangeId, environment: &StoreContext) -> Option<RegionView> {
         let (replica, _) = &*self.replicas.get(&range)?;
-        (!replica.is_installing).then(|| RegionView {
+        if replica.is_installing {
+            return None;
+        }
+
+        // The entry is still locked, so the raft worker cannot start to replace or remove the data.
+        Some(RegionView {
             view: environment.engine.view(),
             region: replica.region.clone(),
             term: replica.term,
@@ -90,23 +99,32 @@ impl PublishedReplicas {
         })
     }
 
+    /// Whether `view` shows the range as deleted. Always false before [`PublishedReplicas::allow_merges`] is called.
     pub(crate) fn is_deleted(&self, view: Arc<dyn View>, range: RangeId) -> bool {
         self.is_deleted.get().is_some_and(|is_deleted| is_deleted(view, range))
     }
 
+    /// Publishes a replica's current state, and notifies the observer of any change.
     pub(crate) fn set(&self, range: RangeId, replica: &PublishedReplica, applied_index: u64) {
         let mut former = None;
         self.replicas
             .entry(range)
-            .and_modify(|(known, applied)| {
-                former = Some(std::mem::replace(known, replica.clone()));
+            .and_modify(|(current, applied)| {
+                former = Some(std::mem::replace(current, replica.clone()));
                 applied.fetch_max(applied_index, Ordering::Relaxed);
             })
             .or_insert_with(|| (replica.clone(), applied_index.into()));
-        if former.as_ref().is_none_or(|it| (it.leader, it.term) != (replica.leader, replica.term)) {
+
+        // The entry is unlocked by now, so the observer may read it.
+        let has_role_changed = former
+            .as_ref()
+            .is_none_or(|former| former.leader != replica.leader || former.term != replica.term);
+        if has_role_changed {
             self.notify(|observer| observer.on_role_change(range));
         }
-        if former.is_some_and(|former| former.is_installing && !replica.is_installing) {
+
+        let was_installing = former.is_some_and(|former| former.is_installing);
+        if was_installing && !replica.is_installing {
             self.notify(|observer| observer.on_apply(range));
         }
     }
@@ -116,10 +134,15 @@ impl PublishedReplicas {
         self.notify(|observer| observer.on_remove(range));
     }
 
-    /// Called by an apply worker after it has written its batch.
+    /// Raises a replica's applied index. Called by an apply worker after it has written its batch.
     pub(crate) fn applied(&self, range: RangeId, index: u64, has_written: bool) {
-        let raised = self.replicas.get(&range).map(|it| it.1.fetch_max(index, Ordering::Relaxed));
-        if raised.is_some() && has_written {
+        let Some(entry) = self.replicas.get(&range) else { return };
+        let (_, applied_index) = entry.value();
+        applied_index.fetch_max(index, Ordering::Relaxed);
+        // The observer must be called with no lock held.
+        drop(entry);
+
+        if has_written {
             self.notify(|observer| observer.on_apply(range));
         }
     }

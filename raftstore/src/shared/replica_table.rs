@@ -8,8 +8,8 @@
 //!
 //! **Invariants.**
 //!
-//! 1. A term or an epoch is here before any message that depends on it leaves the store.
-//! 2. An entry is here after views show it, and before its client is answered.
+//! 1. A term or an epoch is published before any message that depends on it leaves the store.
+//! 2. An entry is published after views show it, and before its client gets a response.
 //!
 //! Checked by `transactional_seeds_hold`.
 //!
@@ -34,13 +34,14 @@ use crate::engine::{ColumnFamily, KeyRange, Operation};
 
 /// A store counts as watched for this long after a request of a watch.
 const WATCHED_SECONDS: u64 = 60;
-/// The cached entries. A watch that keeps up reads no log engine, and many watches decode no entry twice.
+/// The memory limit of the entry cache. With the cache, a watch that keeps up never reads the log engine, and an entry
+/// is decoded only once for all watches.
 const CACHE_BYTES_MAX: usize = 8 << 20;
 /// The memory of a cached operation, besides its key and value.
 const OPERATION_BYTES: usize = 160;
-/// All lock tables together.
+/// The memory limit of all lock tables together.
 const LOCKS_BYTES_MAX: usize = 16 << 20;
-/// The cursors of all transitions. A watch that needs an older one scans.
+/// The most cursors to keep in all transitions together. A watch that needs an evicted transition has to scan.
 const SUCCESSORS_MAX: usize = 8_192;
 
 /// The writes of an entry.
@@ -48,17 +49,17 @@ pub type Operations = Arc<[Operation]>;
 /// For each [`Space`], an index after which no entry has written to it.
 pub type LastWriteIndexes = [u64; 4];
 
-/// A raft worker's part of a replica. A frozen, installing or ending one has none, nor has one whose policy
-/// is `skips_change_feed`.
+/// The state that a raft worker publishes for a replica. A replica has none while it is frozen, installing a snapshot
+/// or being destroyed, or if its policy has `skips_change_feed`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaRole {
     pub epoch: RegionEpoch,
     pub term: u64,
-    /// Whether it considers itself leader, and has applied all entries of earlier terms.
+    /// Whether the replica considers itself leader, and has applied all entries of earlier terms.
     pub is_leader: bool,
 }
 
-/// An apply worker's part of a replica.
+/// The state that an apply worker publishes for a replica.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AppliedState {
     pub region: Arc<Region>,
@@ -67,36 +68,36 @@ pub struct AppliedState {
     pub newest_commit: Option<u64>,
 }
 
-/// A leader at one moment.
+/// A consistent copy of a leader's published state.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PublishedLeader {
     pub applied: AppliedState,
     pub term: u64,
-    /// `None` until they are scanned, and if there are too many.
+    /// The region's locks, or `None` if they have not been scanned yet or there are too many.
     pub locks: Option<Locks>,
 }
 
-/// The end of one version of a region.
+/// Records that a split or a merge has ended one version of a region.
 #[derive(Clone, Debug, Default)]
 pub struct RegionTransition {
     pub written: LastWriteIndexes,
-    /// Where the history of its keys goes on.
+    /// The log positions at which the history of the region's keys continues.
     pub successors: Arc<[Cursor]>,
 }
 
-/// An applied entry.
+/// The information that an apply worker publishes about one applied entry.
 #[derive(Default)]
 pub struct ApplyUpdate {
     pub region: Arc<Region>,
     pub state: RaftApplyState,
     pub written: LastWriteIndexes,
-    /// All of them if the store is watched, and otherwise those on locks.
+    /// All operations of the entry if the store is watched, and otherwise only those on locks.
     pub operations: Vec<Operation>,
     /// The size of the entry, if the store is watched.
     pub cached_bytes: Option<usize>,
-    /// The starts of the regions that it splits off.
+    /// The first log positions of the regions that the entry splits off.
     pub children: Vec<Cursor>,
-    /// The id and version of the region that it absorbs.
+    /// The id and version of the region that the entry merges into this one.
     pub source: Option<(u64, u64)>,
 }
 
@@ -114,11 +115,11 @@ pub fn space_of(operation: &Operation) -> Option<Space> {
     }
 }
 
-/// See the module docs.
+/// The published state of all replicas on a store.
 #[derive(Default)]
 pub struct ReplicaTable {
     state: Mutex<State>,
-    /// In seconds of the monotonic clock.
+    /// When the store stops counting as watched, in seconds of the monotonic clock.
     watched_until: AtomicU64,
 }
 
@@ -127,22 +128,25 @@ struct State {
     roles: BTreeMap<RegionId, ReplicaRole>,
     applied: BTreeMap<RegionId, AppliedState>,
     locks: BTreeMap<RegionId, LockTable>,
+    /// The memory used by all lock tables.
     locks_bytes: usize,
     lock_tables_created: u64,
     /// The replicas whose term or epoch has changed.
     changed_roles: BTreeSet<RegionId>,
     /// The present and former leaders that have changed in any way.
     changed_leaders: BTreeSet<RegionId>,
+    /// The task that waits in [`ReplicaTable::poll_changed_leaders`].
     waker: Option<Waker>,
-    /// By region and index.
+    /// The entries that leaders have recently applied, by region id and index.
     cache: FifoCache<Operations>,
-    /// How many of its entries are newer than the last [`ReplicaTable::take_entries`].
+    /// How many entries leaders have applied since the last [`ReplicaTable::take_entries`].
     unread_entries: usize,
-    /// By region and version.
+    /// Recent splits and merges, by region id and the version that they ended.
     transitions: FifoCache<RegionTransition>,
 }
 
 impl ReplicaTable {
+    /// Publishes a replica's role, or withdraws it.
     pub fn set_role(&self, region_id: RegionId, role: Option<ReplicaRole>) {
         let mut state = self.state.lock();
         match role {
@@ -152,7 +156,7 @@ impl ReplicaTable {
         state.reset(region_id);
     }
 
-    /// Notes a replica that has started, or has installed a snapshot.
+    /// Publishes the applied state of a replica that has started, or has installed a snapshot.
     pub fn register(&self, region: Arc<Region>, apply_state: &RaftApplyState) {
         let RaftApplyState { applied_index: index, newest_commit, .. } = *apply_state;
         let mut state = self.state.lock();
@@ -169,6 +173,7 @@ impl ReplicaTable {
         state.reset(region_id);
     }
 
+    /// Publishes applied entries. Their writes must already be visible in the data engine.
     pub fn publish(&self, updates: impl IntoIterator<Item = ApplyUpdate>) {
         let mut state = self.state.lock();
         for update in updates {
@@ -184,21 +189,23 @@ impl ReplicaTable {
         now.as_secs() < self.watched_until.load(Ordering::Relaxed)
     }
 
-    /// Returns a replica, with its role if that is for the applied epoch.
+    /// Returns a replica's applied state and its role. The role is omitted unless it belongs to the applied epoch.
     pub fn get(&self, region_id: RegionId) -> Option<(AppliedState, Option<ReplicaRole>)> {
         let state = self.state.lock();
         Some((state.applied.get(&region_id)?.clone(), state.role(region_id)))
     }
 
-    /// Returns the end of a position's version, if that has ended and is still known.
+    /// Returns the transition that ended the region version of `position`, if there was one and it is still cached.
     pub fn transition(&self, position: &Position) -> Option<RegionTransition> {
         self.state.lock().transitions.values.get(&(position.region_id, position.version)).cloned()
     }
 
+    /// Returns the operations of an applied entry, if it is in the cache.
     pub(crate) fn cached(&self, region_id: u64, index: u64) -> Option<Operations> {
         self.state.lock().cache.values.get(&(region_id, index)).cloned()
     }
 
+    /// Returns the replicas whose term or epoch has changed since the last call.
     pub fn take_changed_roles(&self) -> BTreeSet<RegionId> {
         std::mem::take(&mut self.state.lock().changed_roles)
     }
@@ -207,16 +214,10 @@ impl ReplicaTable {
     pub fn take_changed_leaders(&self) -> BTreeMap<RegionId, Option<PublishedLeader>> {
         let mut state = self.state.lock();
         let changed = std::mem::take(&mut state.changed_leaders);
-        let leader = |id| {
-            let term = state.role(id).filter(|it| it.is_leader)?.term;
-            let applied = &state.applied[&id];
-            let locks = state.locks.get(&id).and_then(|locks| locks.locks_at(applied.index));
-            Some(PublishedLeader { applied: applied.clone(), term, locks })
-        };
-        changed.into_iter().map(|id| (id, leader(id))).collect()
+        changed.into_iter().map(|region_id| (region_id, state.leader(region_id))).collect()
     }
 
-    /// Is ready while there are changed leaders. Wakes only its last caller.
+    /// Returns `Ready` while there are changed leaders to take. Only the most recent caller is woken.
     pub fn poll_changed_leaders(&self, context: &Context<'_>) -> Poll<()> {
         let mut state = self.state.lock();
         if !state.changed_leaders.is_empty() {
@@ -226,7 +227,7 @@ impl ReplicaTable {
         Poll::Pending
     }
 
-    /// Returns the entries that leaders have applied since the last call, unless some are not cached.
+    /// Returns the entries that leaders have applied since the last call, or `None` if some are not cached.
     pub fn take_entries(&self) -> Option<Vec<Operations>> {
         let State { cache, unread_entries, .. } = &mut *self.state.lock();
         let first = cache.order.len().checked_sub(std::mem::take(unread_entries))?;
@@ -241,42 +242,69 @@ impl ReplicaTable {
         scan: impl FnOnce() -> Result<Option<(u64, Locks)>, E>,
     ) -> Result<(), E> {
         let mut state = self.state.lock();
-        if state.locks.contains_key(&region_id)
-            || !state.role(region_id).is_some_and(|it| it.is_leader)
-        {
+        let is_leader = state.role(region_id).is_some_and(|role| role.is_leader);
+        if !is_leader || state.locks.contains_key(&region_id) {
             return Ok(());
         }
+
+        // Create the table before the scan, so that it sees every entry that the scan's view misses.
         state.lock_tables_created += 1;
-        let id = state.lock_tables_created;
-        state.locks.insert(region_id, LockTable::new(id, decode));
+        let table_id = state.lock_tables_created;
+        state.locks.insert(region_id, LockTable::new(table_id, decode));
         drop(state);
-        let mut scanned = scan();
-        let found = scanned.as_mut().ok().and_then(Option::take);
+
+        // An error is returned only at the end, because the unfilled table must be dropped first.
+        let (scanned_locks, result) = match scan() {
+            Ok(scanned_locks) => (scanned_locks, Ok(())),
+            Err(error) => (None, Err(error)),
+        };
+
         let mut state = self.state.lock();
-        state.change_locks(region_id, |table| {
-            table.id == id && found.map(|(index, locks)| table.add_scan(index, locks)).is_some()
+        state.change_locks(region_id, |table| match scanned_locks {
+            // The table may have been replaced during the scan.
+            Some((index, locks)) if table.id == table_id => {
+                table.add_scan(index, locks);
+                true
+            }
+            _ => false,
         });
         state.mark_leader_changed(region_id);
-        scanned.map(drop)
+        result
     }
 
     /// Drops the lock tables that may have a lock which was deleted without raft.
     pub fn invalidate_locks(&self) {
         let mut state = self.state.lock();
-        let stale =
-            state.locks.iter().filter(|(_, it)| it.bytes > 0 || it.locks_at(u64::MAX).is_none());
-        for id in stale.map(|(id, _)| *id).into_iter().collect::<Vec<_>>() {
-            state.reset(id);
+        let mut stale_regions = Vec::new();
+        for (region_id, table) in &state.locks {
+            // An empty table is stale too if its scan is still running.
+            if table.bytes > 0 || table.locks_at(u64::MAX).is_none() {
+                stale_regions.push(*region_id);
+            }
+        }
+
+        for region_id in stale_regions {
+            state.reset(region_id);
         }
     }
 }
 
 impl State {
+    /// Returns a replica's role, if the raft worker and the apply worker have published the same epoch.
     fn role(&self, region_id: RegionId) -> Option<ReplicaRole> {
         let epoch = self.applied.get(&region_id)?.region.epoch();
         self.roles.get(&region_id).copied().filter(|role| role.epoch == epoch)
     }
 
+    /// Returns a copy of a replica's state, if it leads its region.
+    fn leader(&self, region_id: RegionId) -> Option<PublishedLeader> {
+        let role = self.role(region_id).filter(|role| role.is_leader)?;
+        let applied = &self.applied[&region_id];
+        let locks = self.locks.get(&region_id).and_then(|table| table.locks_at(applied.index));
+        Some(PublishedLeader { applied: applied.clone(), term: role.term, locks })
+    }
+
+    /// Drops a replica's lock table, and marks the replica as changed.
     fn reset(&mut self, region_id: RegionId) {
         self.change_locks(region_id, |_| false);
         self.changed_roles.insert(region_id);
@@ -285,10 +313,12 @@ impl State {
 
     fn mark_leader_changed(&mut self, region_id: RegionId) {
         self.changed_leaders.insert(region_id);
-        self.waker.take().into_iter().for_each(Waker::wake);
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
     }
 
-    /// Drops the table if `change` returns `false`, or has made it too large.
+    /// Runs `change` on a region's lock table, if any. Drops the table if `change` returns `false` or makes it too big.
     fn change_locks(&mut self, region_id: RegionId, change: impl FnOnce(&mut LockTable) -> bool) {
         let Some(table) = self.locks.get_mut(&region_id) else { return };
         self.locks_bytes -= table.bytes;
@@ -296,52 +326,68 @@ impl State {
         if change(table) && table.bytes <= bytes_max {
             self.locks_bytes += table.bytes;
         } else {
-            drop(self.locks.remove(&region_id))
+            self.locks.remove(&region_id);
         }
     }
 
+    /// Advances a replica by one applied entry. Does nothing if the replica is not registered.
     fn publish(&mut self, update: ApplyUpdate) {
         let ApplyUpdate { region, state, written, operations, cached_bytes, mut children, source } =
             update;
         let id = region.region_id();
         let index = state.applied_index;
         let Some(applied) = self.applied.get_mut(&id) else { return };
-        let former = applied.region.epoch();
+
+        // After a split or a merge, watches need to know in which logs the history of the keys continues.
+        let former_epoch = applied.region.epoch();
         let epoch = region.epoch();
-        if former.version != epoch.version {
+        if former_epoch.version != epoch.version {
             children.push(Cursor::new(region.bounds(), Some(Position::new(&region, index))));
-            let ended = RegionTransition { written: applied.written, successors: children.into() };
-            // A source is frozen, so its last version has no writes.
-            let source =
-                source.map(|it| (it, RegionTransition { written: [0; 4], ..ended.clone() }));
-            for (key, it) in source.into_iter().chain([((region.id, former.version), ended)]) {
-                self.transitions.push(key, it.successors.len(), it, SUCCESSORS_MAX);
+            let transition =
+                RegionTransition { written: applied.written, successors: children.into() };
+            let size = transition.successors.len();
+            if let Some(source) = source {
+                // The source of a merge is frozen, so its last version has no writes.
+                let source_transition = RegionTransition { written: [0; 4], ..transition.clone() };
+                self.transitions.push(source, size, source_transition, SUCCESSORS_MAX);
             }
+            self.transitions.push(
+                (region.id, former_epoch.version),
+                size,
+                transition,
+                SUCCESSORS_MAX,
+            );
         }
+
         let written = std::array::from_fn(|space| written[space].max(applied.written[space]));
         *applied = AppliedState { region, index, written, newest_commit: state.newest_commit };
-        if former != epoch {
+        if former_epoch != epoch {
             self.reset(id);
         }
+
+        // Only leaders track locks and cache entries.
         if !self.roles.get(&id).is_some_and(|role| role.is_leader) {
             return;
         }
         self.change_locks(id, |table| operations.iter().all(|operation| table.apply(operation)));
-        match cached_bytes.map(|bytes| bytes + OPERATION_BYTES * (1 + operations.len())) {
-            Some(bytes) => {
-                self.cache.push((id.get(), index), bytes, operations.into(), CACHE_BYTES_MAX)
-            }
-            None => self.cache = FifoCache::default(),
+
+        if let Some(entry_bytes) = cached_bytes {
+            let bytes = entry_bytes + OPERATION_BYTES * (1 + operations.len());
+            self.cache.push((id.get(), index), bytes, operations.into(), CACHE_BYTES_MAX);
+        } else {
+            // The store is not watched, so free the cache.
+            self.cache = FifoCache::default();
         }
         self.unread_entries += 1;
         self.mark_leader_changed(id);
     }
 }
 
-/// A map that drops its oldest values.
+/// A map of limited total size that evicts its oldest values first.
 #[derive(Default)]
 struct FifoCache<T> {
     values: BTreeMap<(u64, u64), T>,
+    /// The key and size of each value, oldest first.
     order: VecDeque<((u64, u64), usize)>,
     size: usize,
 }
@@ -351,6 +397,7 @@ impl<T> FifoCache<T> {
         self.values.insert(key, value);
         self.order.push_back((key, size));
         self.size += size;
+
         while self.size > size_max
             && let Some((key, size)) = self.order.pop_front()
         {
@@ -403,7 +450,7 @@ mod tests {
             table.track_locks(lead(&table, id).region_id(), |_| None, scan).unwrap();
         }
         assert_eq!(
-            table.take_changed_leaders().into_values().filter_map(|it| it?.locks).count(),
+            table.take_changed_leaders().into_values().filter_map(|leader| leader?.locks).count(),
             16
         );
         table.invalidate_locks();

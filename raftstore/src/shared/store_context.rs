@@ -45,8 +45,10 @@ pub struct StoreContext {
     pub meta: Arc<Mutex<StoreMeta>>,
     /// Delegates for lease reads on callers' threads.
     pub read_delegates: Arc<ReadDelegates>,
+    /// The terms, applied indexes and locks of replicas, for resolved timestamps and watches.
     pub replicas: Arc<ReplicaTable>,
     pub policies: RegionPolicies,
+    /// The replicas of reserved ranges.
     pub published: Arc<PublishedReplicas>,
     /// Tracks snapshot files and which are in use.
     pub snapshots: Arc<snapshot::SnapManager>,
@@ -86,7 +88,7 @@ pub struct StoreCounters {
     pub region_scans: AtomicU64,
     /// Split checks that used samples.
     pub region_samples: AtomicU64,
-    /// Tables that were made of log entries and ingested.
+    /// Tables that were built from log entries and ingested.
     pub tables_ingested: AtomicU64,
     /// Incoming messages dropped because a queue was full.
     pub messages_dropped: AtomicU64,
@@ -133,9 +135,11 @@ impl StoreContext {
     }
 }
 
-fn worker_index(region_id: RegionId, kind: u64, workers: usize) -> usize {
-    let workers = u64::try_from(workers).expect("a small number");
-    usize::try_from(splitmix64(region_id.get() ^ kind) % workers).expect("below the workers")
+/// Assigns a region to one of `workers` workers by hashing its id.
+fn worker_index(region_id: RegionId, salt: u64, workers: usize) -> usize {
+    let workers = u64::try_from(workers).expect("the worker count fits in a u64");
+    let index = splitmix64(region_id.get() ^ salt) % workers;
+    usize::try_from(index).expect("the index is below the worker count")
 }
 
 /// The time of each raft worker's last tick, in nanoseconds on the store's clock. It shows whether all workers are
@@ -154,12 +158,12 @@ impl WorkerTicks {
     }
 
     pub(crate) fn have_all_ticked_since(&self, moment: Duration) -> bool {
-        self.0.iter().all(|pulse| pulse.load(Ordering::Relaxed) >= nanoseconds(moment))
+        self.0.iter().all(|last_tick| last_tick.load(Ordering::Relaxed) >= nanoseconds(moment))
     }
 }
 
 fn nanoseconds(moment: Duration) -> u64 {
-    u64::try_from(moment.as_nanos()).expect("five hundred years")
+    u64::try_from(moment.as_nanos()).expect("the monotonic clock is below 500 years")
 }
 
 #[cfg(test)]
