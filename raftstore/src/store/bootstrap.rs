@@ -43,19 +43,23 @@ pub(super) fn write(
     mut batch: WriteBatch,
 ) -> Result<()> {
     put_new_region(&mut batch, region, Some(0));
+
     // Write the data engine first, since a restart looks there. A log on its own would never be found or removed.
     engine.write(batch, Durability::Synced)?;
     init_log(log, region.id)
 }
 
+/// Durably writes the initial raft state of a new region.
 fn init_log(log: &dyn LogEngine, region_id: u64) -> Result<()> {
     let state = initial_hard_state(&raft::eraftpb::HardState::default());
+
     // Clear anything left by an attempt that crashed.
-    let logged = vec![
+    let operations = vec![
         LogOperation::Clean(region_id),
         LogOperation::State(region_id, local_state(&state, INITIAL_INDEX)),
     ];
-    log.write(logged, Durability::Synced).map(|_| ())
+    log.write(operations, Durability::Synced)?;
+    Ok(())
 }
 
 /// Returns the region that was prepared but not yet confirmed or withdrawn, writing its log if that is missing.
@@ -64,6 +68,7 @@ pub fn prepared(engine: &dyn Engine, log: &dyn LogEngine) -> Result<Option<metap
     let region = metapb::Region::decode(stored).map_err(|error| {
         Error::corrupted(CorruptionKind::Record, "the prepared first region", error)
     })?;
+
     if log.state(region.id)?.is_none() {
         init_log(log, region.id)?;
     }
@@ -79,8 +84,8 @@ pub fn confirm(engine: &dyn Engine) -> Result<()> {
 
 /// Removes the prepared region because the cluster was bootstrapped with another. The marker is removed last.
 pub fn clear_prepared(engine: &dyn Engine, log: &dyn LogEngine, region_id: u64) -> Result<()> {
-    let logged = vec![LogOperation::Clean(region_id)];
-    log.write(logged, Durability::Synced)?;
+    log.write(vec![LogOperation::Clean(region_id)], Durability::Synced)?;
+
     let mut batch = WriteBatch::new();
     batch.delete(RAFT, keys::region_state(region_id));
     batch.delete(RAFT, keys::apply_state(region_id));

@@ -18,6 +18,7 @@ use skerry_proto::types::RegionId;
 use crate::message::{ApplyResult, Persisted};
 use crate::planted::planted;
 
+/// A result of the log writer or of an apply worker.
 pub(super) enum DeferredResult {
     Persisted(Persisted),
     Applied(ApplyResult),
@@ -34,13 +35,16 @@ pub(super) struct DeferredResults {
 impl DeferredResults {
     /// Keeps a deferred result. Returns whether its replica must be visited now.
     pub(super) fn defer(&mut self, region_id: RegionId, result: DeferredResult) -> bool {
-        let is_due = self.awaiting.contains(&region_id)
-            || matches!(&result, DeferredResult::Applied(applied) if applied.is_significant());
+        let is_significant =
+            matches!(&result, DeferredResult::Applied(applied) if applied.is_significant());
+        let is_due = is_significant || self.awaiting.contains(&region_id);
         planted!(DeferredResultLost if !is_due, return false);
+
         self.results.entry(region_id).or_default().push(result);
         is_due
     }
 
+    /// Removes and returns a region's deferred results, oldest first.
     pub(super) fn take(&mut self, region_id: RegionId) -> Vec<DeferredResult> {
         self.results.remove(&region_id).unwrap_or_default()
     }
@@ -50,14 +54,16 @@ impl DeferredResults {
         self.results.keys().copied().collect()
     }
 
-    pub(super) fn set_awaiting(&mut self, region_id: RegionId, awaits: bool) {
-        if awaits {
-            self.awaiting.insert(region_id)
+    /// Records whether a replica needs its next results at once.
+    pub(super) fn set_awaiting(&mut self, region_id: RegionId, awaits_results: bool) {
+        if awaits_results {
+            self.awaiting.insert(region_id);
         } else {
-            self.awaiting.remove(&region_id)
-        };
+            self.awaiting.remove(&region_id);
+        }
     }
 
+    /// Whether any replica needs its next results at once.
     pub(super) fn is_any_awaited(&self) -> bool {
         !self.awaiting.is_empty()
     }

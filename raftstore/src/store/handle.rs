@@ -9,6 +9,7 @@ use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::{PeerId, RegionId, Term};
 
 use super::inbox::Urgency;
+use super::liveness::parse_liveness_heartbeat;
 use super::router::{Router, queued_message_bytes};
 use super::{SnapshotPrecheck, raft_worker, snapshot_precheck};
 use crate::config::{RaftConfig, RawBoundaries};
@@ -38,7 +39,7 @@ pub struct WeakStoreHandle {
 }
 
 impl WeakStoreHandle {
-    /// The store, if it still runs.
+    /// Returns a handle, unless the store has been dropped.
     pub fn upgrade(&self) -> Option<StoreHandle> {
         self.router.upgrade().map(|router| StoreHandle { router })
     }
@@ -58,9 +59,10 @@ impl StoreHandle {
             CommandKind::Write { .. } => Urgency::Deferrable,
             CommandKind::Read { .. } | CommandKind::Admin { .. } => Urgency::Urgent,
         };
+
         let message = WorkerMessage::Command(Box::new(command));
-        let offered = self.router.workers[owner].offer(message, 0, urgency);
-        if let Err(WorkerMessage::Command(command)) = offered {
+        let result = self.router.workers[owner].offer(message, 0, urgency);
+        if let Err(WorkerMessage::Command(command)) = result {
             raft_worker::refuse(command.kind, Refusal::Busy("too many commands are queued"));
         }
     }
@@ -69,24 +71,32 @@ impl StoreHandle {
     /// and counted; raft retransmits them.
     pub fn receive(&self, messages: impl IntoIterator<Item = RaftMessage>) {
         let Router { environment, workers, .. } = &*self.router;
-        let mut parts: Vec<Vec<_>> = workers.iter().map(|_| Vec::new()).collect();
+        let mut batches: Vec<Vec<_>> = workers.iter().map(|_| Vec::new()).collect();
         for message in messages {
-            if let Some(alive) = raft_worker::liveness_message_factory(&message) {
-                for part in parts.iter_mut() {
-                    part.push((alive(), size_of::<WorkerMessage>()));
+            // Each worker tracks the liveness of other stores itself, so all of them get the heartbeat.
+            if let Some((store_id, liveness)) = parse_liveness_heartbeat(&message) {
+                for batch in &mut batches {
+                    let heartbeat =
+                        WorkerMessage::StoreLiveness { store_id, liveness: liveness.clone() };
+                    batch.push((heartbeat, size_of::<WorkerMessage>()));
                 }
                 continue;
             }
+
             let owner = environment.worker_of(RegionId::new(message.region_id));
             let bytes = queued_message_bytes(&message);
-            parts[owner].push((WorkerMessage::Raft(Box::new(message)), bytes));
+            batches[owner].push((WorkerMessage::Raft(Box::new(message)), bytes));
         }
-        for (worker, part) in workers.iter().zip(parts).filter(|(_, part)| !part.is_empty()) {
-            self.router.count_dropped(worker.offer_all(part));
+
+        for (worker, batch) in workers.iter().zip(batches) {
+            if !batch.is_empty() {
+                let dropped_count = worker.offer_all(batch);
+                self.router.count_dropped(dropped_count);
+            }
         }
     }
 
-    /// Reports that a message to a peer could not be sent.
+    /// Reports that a message to a peer could not be sent. The report is dropped if the worker's queue is full.
     pub fn report_unreachable(&self, region_id: RegionId, to_peer: PeerId) {
         let owner = self.router.environment.worker_of(region_id);
         let message = WorkerMessage::Unreachable { region_id, to_peer };
@@ -111,11 +121,13 @@ impl StoreHandle {
         Arc::new(self.router.environment.clone())
     }
 
+    /// Returns this store's replicas of reserved ranges.
     pub fn published(&self) -> &PublishedReplicas {
         &self.router.environment.published
     }
 
-    /// Returns whatever the range's replica has applied, unless a snapshot is replacing it. Wakes nothing.
+    /// Returns a view of the data that the range's replica has applied, without waking the replica. Returns `None` if
+    /// the range is not published here, or a snapshot is replacing its data.
     pub fn published_view(&self, range: RangeId) -> Option<RegionView> {
         self.published().view(range, &self.router.environment)
     }
@@ -130,33 +142,35 @@ impl StoreHandle {
         if self.router.environment.policies.for_region(&region).never_splits {
             return;
         }
+
         let size = SizeEstimate::default();
         self.router.background.push([BackgroundTask::CheckSplit { region, halve: true, size }]);
     }
 
-    /// Makes every leader on this store report to the scheduler now, including sleeping ones if `include_hibernating`.
+    /// Makes the leaders on this store report to the scheduler now.
     pub fn report_regions(&self, include_hibernating: bool) {
-        let report = || WorkerMessage::Report { include_hibernating };
-        for worker in self.router.workers.iter() {
-            worker.push([report()]);
+        for worker in &self.router.workers {
+            worker.push([WorkerMessage::Report { include_hibernating }]);
         }
     }
 
-    /// Takes the fields [`RaftConfig::ONLINE`] from `new`, which must be valid.
-    pub fn reconfigure(&self, new: &RaftConfig) {
+    /// Applies the settings of `new_config` that are listed in [`RaftConfig::ONLINE`]. `new_config` must be valid.
+    pub fn reconfigure(&self, new_config: &RaftConfig) {
         let Router { environment, workers, background, .. } = &*self.router;
-        let config = Arc::new(environment.config.with_online(new));
+        let config = Arc::new(environment.config.with_online(new_config));
+
         environment.snapshots.set_limits(super::snapshot_limits(&config));
         environment.snapshot_rates.set_rate(config.snapshot_bytes_per_second.bytes());
         *self.router.raw_boundaries.lock() = config.raw_boundaries;
-        // First, so that it has the new sizes when replicas ask for split checks.
+
+        // The background worker comes first, so that it has the new sizes when replicas request split checks.
         background.push([BackgroundTask::Reconfigure(config.clone())]);
-        for worker in workers.iter() {
+        for worker in workers {
             worker.push([WorkerMessage::Reconfigure(config.clone())]);
         }
     }
 
-    /// Returns the current value of the setting, which can change while the store runs.
+    /// Returns the current value of [`RaftConfig::raw_boundaries`], which can change while the store runs.
     pub fn raw_boundaries(&self) -> RawBoundaries {
         *self.router.raw_boundaries.lock()
     }

@@ -10,8 +10,8 @@
 //!
 //! Not every message is worth a wake-up: see [`Urgency`].
 //!
-//! Several threads may run one actor, one after the other. The thread whose turn it is has the queue's [`ActorGuard`], and
-//! meanwhile no other is woken.
+//! Several threads may run one actor, one after the other. The thread whose turn it is has the queue's
+//! [`ActorGuard`], and meanwhile no other thread is woken.
 //!
 //! A queue is full at a message count or a byte count, whichever is reached first. Only offered messages count towards
 //! the bytes, and only while queued. A message larger than the byte limit still fits into an empty queue.
@@ -20,6 +20,7 @@ use std::collections::VecDeque;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
+/// The message queue of one actor, which is called its owner.
 #[derive(Debug)]
 pub(super) struct Inbox<T> {
     state: Mutex<State<T>>,
@@ -49,7 +50,7 @@ pub(super) enum Urgency {
     /// Wakes the owner only if no expected message will.
     Deferrable,
     /// Stays in the queue until another message wakes the owner. Deferrable while the owner [wants
-    /// deferred results](Inbox::want_deferred_results).
+    /// deferred results](Inbox::set_wants_deferred_results).
     DeferredResult,
 }
 
@@ -71,11 +72,12 @@ impl<T> Drop for ActorGuard<'_, T> {
     }
 }
 
+/// Whether a queue's actor is waiting, about to run, or running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OwnerState {
-    /// It waits to be woken.
+    /// The actor waits to be woken.
     Idle,
-    /// It has been woken, or has not started yet.
+    /// The actor has been woken, or has not started yet.
     Awake,
     /// A thread has the [`ActorGuard`].
     Held,
@@ -85,14 +87,15 @@ enum OwnerState {
 struct State<T> {
     /// Each message with its offered size in bytes.
     messages: VecDeque<(T, usize)>,
-    /// The sum of those sizes.
+    /// The total size of the queued messages.
     bytes: usize,
     is_closed: bool,
     owner: OwnerState,
     /// Whether anything but deferred results was added since the queue was last empty.
     has_waking_messages: bool,
+    /// Whether deferred results alone are a reason to wake the owner.
     wants_deferred_results: bool,
-    /// Messages that are certain to be pushed.
+    /// The number of results that were promised by [`Inbox::expect`] and have not arrived yet.
     expected: usize,
 }
 
@@ -102,26 +105,34 @@ impl<T> State<T> {
         !self.messages.is_empty() && (self.has_waking_messages || self.wants_deferred_results)
     }
 
+    /// Adds an external message, or hands it back if the queue is full or closed.
     fn try_push(&mut self, message: T, bytes: usize, capacity: Capacity) -> Result<(), T> {
-        let is_full = self.messages.len() >= capacity.messages
-            || self.bytes > 0 && self.bytes.saturating_add(bytes) > capacity.bytes;
+        let exceeds_bytes = self.bytes > 0 && self.bytes.saturating_add(bytes) > capacity.bytes;
+        let is_full = self.messages.len() >= capacity.messages || exceeds_bytes;
         if self.is_closed || is_full {
             return Err(message);
         }
+
         self.messages.push_back((message, bytes));
         self.bytes += bytes;
         self.has_waking_messages = true;
         Ok(())
     }
 
+    /// Removes and returns up to `count` of the oldest messages.
     fn take_batch(&mut self, count: usize) -> Vec<T> {
-        self.has_waking_messages &= count < self.messages.len();
-        let State { messages, bytes: waiting, .. } = self;
-        let taken = messages.drain(..count.min(messages.len())).map(|(message, bytes)| {
-            *waiting -= bytes;
-            message
-        });
-        taken.collect()
+        let count = count.min(self.messages.len());
+        let mut batch = Vec::with_capacity(count);
+        for (message, bytes) in self.messages.drain(..count) {
+            self.bytes -= bytes;
+            batch.push(message);
+        }
+
+        if self.messages.is_empty() {
+            assert_eq!(self.bytes, 0, "an empty queue must have no bytes charged");
+            self.has_waking_messages = false;
+        }
+        batch
     }
 }
 
@@ -147,7 +158,7 @@ impl<T> Inbox<T> {
         self.wake(state);
     }
 
-    /// Like [`Inbox::push`], for a message that is not urgent.
+    /// Adds a message even if the queue is full. `urgency` decides whether the owner is woken.
     pub(super) fn push_with_urgency(&self, message: T, urgency: Urgency) {
         let mut state = self.state.lock();
         state.messages.push_back((message, 0));
@@ -155,7 +166,7 @@ impl<T> Inbox<T> {
         self.wake_for(state, urgency);
     }
 
-    /// Sets whether deferred results wake the owner. Called during its turn.
+    /// Sets whether deferred results wake the owner. Called during the owner's turn.
     pub(super) fn set_wants_deferred_results(&self, wants: bool) {
         self.state.lock().wants_deferred_results = wants;
     }
@@ -165,10 +176,12 @@ impl<T> Inbox<T> {
         self.state.lock().expected += count;
     }
 
-    /// Adds a deferred result that carries `count` of the expected results. Deferred messages wake the owner now.
+    /// Adds a deferred result that carries `count` of the expected results. Any [`Urgency::Deferrable`] messages that
+    /// were waiting for it wake the owner now.
     pub(super) fn push_expected(&self, message: T, count: usize) {
         let mut state = self.state.lock();
-        state.expected = state.expected.checked_sub(count).expect("what was expected comes once");
+        state.expected =
+            state.expected.checked_sub(count).expect("no more results arrive than were expected");
         state.messages.push_back((message, 0));
         self.wake(state);
     }
@@ -176,25 +189,27 @@ impl<T> Inbox<T> {
     /// Adds a message of `bytes` if there is capacity, or hands it back.
     pub(super) fn offer(&self, message: T, bytes: usize, urgency: Urgency) -> Result<(), T> {
         let mut state = self.state.lock();
-        let refused = state.try_push(message, bytes, self.capacity);
-        if refused.is_ok() {
-            self.wake_for(state, urgency);
-        }
-        refused
+        state.try_push(message, bytes, self.capacity)?;
+        self.wake_for(state, urgency);
+        Ok(())
     }
 
     /// Adds the (message, size) pairs that fit and wakes the owner once. Returns how many were refused.
     pub(super) fn offer_all(&self, messages: Vec<(T, usize)>) -> usize {
         let mut state = self.state.lock();
-        let offered = messages.into_iter();
-        let refused = offered
-            .filter_map(|(message, bytes)| state.try_push(message, bytes, self.capacity).err());
-        let refused = refused.count();
+        let mut refused_count = 0;
+        for (message, bytes) in messages {
+            if state.try_push(message, bytes, self.capacity).is_err() {
+                refused_count += 1;
+            }
+        }
+
         self.wake(state);
-        refused
+        refused_count
     }
 
-    /// The caller's push and this check share one lock, so the expected message cannot arrive between them.
+    /// Wakes the owner for a new message, unless that message can wait for an expected result. The caller's push and
+    /// this check share one lock, so the expected result cannot arrive between them.
     fn wake_for(&self, state: MutexGuard<'_, State<T>>, urgency: Urgency) {
         if urgency == Urgency::Urgent || state.expected == 0 {
             self.wake(state);
@@ -215,32 +230,37 @@ impl<T> Inbox<T> {
         self.state.lock().is_due()
     }
 
-    /// Takes the hold if the owner is idle.
+    /// Acquires the right to run the actor, if it is idle.
     pub(super) fn try_acquire(&self) -> Option<ActorGuard<'_, T>> {
         let mut state = self.state.lock();
-        (state.owner == OwnerState::Idle).then(|| {
-            state.owner = OwnerState::Held;
-            ActorGuard(self)
-        })
+        if state.owner != OwnerState::Idle {
+            return None;
+        }
+
+        state.owner = OwnerState::Held;
+        Some(ActorGuard(self))
     }
 
-    /// Waits for messages, and takes up to `count` together with the `hold`. A caller that has the hold gives it up
-    /// only while it waits. Returns `None` once the queue is closed.
+    /// Waits for messages, takes up to `count` of them, and stores the right to run the actor in `guard`. A caller
+    /// that already has the guard gives it up only while it waits. Returns `None` once the queue is closed.
     pub(super) fn take<'a>(
         &'a self,
-        hold: &mut Option<ActorGuard<'a, T>>,
+        guard: &mut Option<ActorGuard<'a, T>>,
         count: usize,
     ) -> Option<Vec<T>> {
         let mut state = self.state.lock();
-        if let Some(own) = hold.take() {
-            // Dropping it would wake another thread for work that this one is about to take.
-            std::mem::forget(own);
+        if let Some(previous_guard) = guard.take() {
+            // Dropping the guard would wake another thread for work that this one is about to take.
+            std::mem::forget(previous_guard);
             state.owner = OwnerState::Awake;
         }
+
         while !state.is_closed {
+            // While another thread runs the actor, leave the messages and the owner's state to that thread.
             if state.owner != OwnerState::Held {
                 if state.is_due() {
-                    (state.owner, *hold) = (OwnerState::Held, Some(ActorGuard(self)));
+                    state.owner = OwnerState::Held;
+                    *guard = Some(ActorGuard(self));
                     return Some(state.take_batch(count));
                 }
                 state.owner = OwnerState::Idle;
@@ -257,9 +277,9 @@ impl<T> Inbox<T> {
 
     /// Inspects the queued messages.
     #[cfg(test)]
-    pub(super) fn inspect<R>(&self, look: impl FnOnce(&mut dyn Iterator<Item = &T>) -> R) -> R {
+    pub(super) fn inspect<R>(&self, visit: impl FnOnce(&mut dyn Iterator<Item = &T>) -> R) -> R {
         let state = self.state.lock();
-        look(&mut state.messages.iter().map(|(message, _)| message))
+        visit(&mut state.messages.iter().map(|(message, _)| message))
     }
 
     /// Closes the queue and wakes the owner.

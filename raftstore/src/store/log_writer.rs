@@ -6,8 +6,9 @@
 //!
 //! It has no state of its own, and never waits for the data engine, which may be slow for unrelated reasons.
 //!
-//! **Invariant.** A task is acknowledged and reported only after it and all earlier tasks are as durable as they asked
-//! to be. The effects of a round leave when it is over. Checked by `a_batch_is_synced_if_any_of_its_tasks_must_be` and
+//! **Invariant.** A task is acknowledged and reported only after it and all earlier tasks are as durable as they
+//! require, because effects are dispatched only when the round is over. Checked by
+//! `a_batch_is_synced_if_any_of_its_tasks_must_be` and
 //! `a_follower_acknowledges_only_after_its_sync_and_then_applies_what_was_committed_meanwhile`.
 
 use crate::Result;
@@ -23,33 +24,41 @@ pub(super) fn handle_batch(
     tasks: Vec<LogTask>,
     effects: &mut Effects,
 ) -> Result<()> {
-    let mut log = Vec::new();
+    let mut operations = Vec::new();
     let mut must_sync = false;
     // Hold the credits until the write completes.
     let mut credits = Vec::with_capacity(tasks.len());
     for task in tasks {
         must_sync |= task.must_sync;
-        log.extend(task.operations);
-        effects.send.extend(task.acknowledgements);
-        let LogTask { region_id, serial, number, .. } = task;
+        operations.extend(task.operations);
         credits.push(task.credit);
-        effects.persisted.push(Persisted { region_id, serial, number });
+
+        // These effects are not dispatched until the write below has succeeded.
+        effects.send.extend(task.acknowledgements);
+        effects.persisted.push(Persisted {
+            region_id: task.region_id,
+            serial: task.serial,
+            number: task.number,
+        });
     }
-    if !log.is_empty() {
+
+    if !operations.is_empty() {
         planted!(SkipFsync, let must_sync = false);
         let durability = if must_sync { Durability::Synced } else { Durability::Buffered };
         let StoreContext { clock, disk_health, counters, .. } = environment;
-        let began = clock.monotonic();
-        let bytes = environment.log.write(log, durability)?;
+        let started_at = clock.monotonic();
+        let bytes = environment.log.write(operations, durability)?;
+
         if must_sync {
-            let took = clock.monotonic() - began;
-            disk_health.record_sync(took);
-            counters.latencies.log_sync.observe(took.as_secs_f64());
+            let latency = clock.monotonic() - started_at;
+            disk_health.record_sync(latency);
+            counters.latencies.log_sync.observe(latency.as_secs_f64());
         }
         StoreCounters::add(&counters.log_bytes, bytes);
         StoreCounters::add(&counters.log_writes, 1);
         StoreCounters::add(&counters.log_syncs, u64::from(must_sync));
     }
+
     drop(credits);
     Ok(())
 }

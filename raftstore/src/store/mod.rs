@@ -1,8 +1,8 @@
 //! The actors of one store, driven by threads ([`threads`]) or step by step, as in the simulator.
 //!
-//! Each actor has a queue (`router`). [`Store::run_actor`] runs one actor on a bounded batch and dispatches its effects to
-//! other actors' queues, other stores and the scheduler. Nothing happens between turns, and turns are deterministic:
-//! two runs with the same turns are identical.
+//! Each actor has a queue (`router`). In one *turn*, [`Store::run_actor`] runs one actor on a bounded batch and
+//! dispatches its effects to other actors' queues, other stores and the scheduler. Nothing happens between turns, and
+//! turns are deterministic: two runs with the same turns are identical.
 //!
 //! | actor | how many | queue |
 //! | --- | --- | --- |
@@ -68,6 +68,12 @@ mod tests;
 pub mod threads;
 mod watchdog;
 
+/// The most cores that default worker counts are based on. A store that has its machine to itself gets more workers
+/// through its configuration.
+const DEFAULT_CORES_MAX: usize = 4;
+/// The actors that exist once: the log writer, the store worker, the background worker and the snapshot builder.
+const SINGLETON_ACTORS: usize = 4;
+
 /// The arguments of [`Store::open`].
 pub struct StoreOptions {
     pub store_id: StoreId,
@@ -102,47 +108,52 @@ pub struct Store {
 
 impl Store {
     /// Opens a store: recovers from any crash and starts the replicas found on disk.
-    pub fn open(parts: StoreOptions) -> Result<Store> {
-        parts.config.validate()?;
-        // Only a store that has its machine to itself gets more workers, from its configuration.
-        let config = parts.config.for_cores(skerry_base::time::cores().min(4));
-        let incarnation = recover::next_incarnation(parts.engine.as_ref())?;
-        let snapshots = snapshot::SnapManager::open(&parts.snapshots, snapshot_limits(&config))?;
+    pub fn open(options: StoreOptions) -> Result<Store> {
+        options.config.validate()?;
+        let config = options.config.for_cores(skerry_base::time::cores().min(DEFAULT_CORES_MAX));
+
+        let incarnation = recover::next_incarnation(options.engine.as_ref())?;
+        let snapshots = snapshot::SnapManager::open(&options.snapshots, snapshot_limits(&config))?;
         let rate = config.snapshot_bytes_per_second.bytes();
-        let snapshot_rates = snapshot::RateLimits::new(&parts.clock, rate);
+        let snapshot_rates = snapshot::RateLimits::new(&options.clock, rate);
+
         let environment = StoreContext {
-            store_id: parts.store_id,
+            store_id: options.store_id,
             incarnation,
-            seed: parts.seed,
+            seed: options.seed,
             credits: Arc::new(Credits::new(&config)),
-            worker_ticks: Arc::new(WorkerTicks::new(config.workers, parts.clock.monotonic())),
+            worker_ticks: Arc::new(WorkerTicks::new(config.workers, options.clock.monotonic())),
             disk_health: Arc::new(DiskHealth::new(config.workers)),
-            disk_space: DiskSpace::with_config(parts.store_id, &config, parts.clock.clone()),
+            disk_space: DiskSpace::with_config(options.store_id, &config, options.clock.clone()),
             lag_tracker: Arc::default(),
             config: Arc::new(config),
-            engine: parts.engine,
-            log: parts.log,
+            engine: options.engine,
+            log: options.log,
             meta: Arc::new(Mutex::new(StoreMeta::default())),
             read_delegates: Arc::new(ReadDelegates::default()),
             replicas: Arc::default(),
-            policies: parts.policies,
+            policies: options.policies,
             published: Arc::default(),
             snapshots,
             snapshot_rates: Arc::new(snapshot_rates),
-            started_at: parts.clock.monotonic(),
-            clock: parts.clock,
-            logger: parts.logger,
+            started_at: options.clock.monotonic(),
+            clock: options.clock,
+            logger: options.logger,
             counters: Arc::default(),
             follower_reads: Arc::default(),
             read_guard: Arc::default(),
         };
-        let found = recover::recover(&environment)?;
-        let count = environment.config.workers;
+
+        let recovered_peers = recover::recover(&environment)?;
+
+        let worker_count = environment.config.workers;
         let (stop_ticking, stopping) = bounded(1);
         let outbox = Arc::new(Outbox::default());
         let router = Arc::new(Router::new(&environment, stopping, outbox.clone()));
         let store = Store {
-            workers: (0..count).map(|it| RaftWorker::new(&environment, it, count)).collect(),
+            workers: (0..worker_count)
+                .map(|index| RaftWorker::new(&environment, index, worker_count))
+                .collect(),
             appliers: router.appliers.iter().map(|_| ApplyWorker::new(&environment)).collect(),
             store_worker: StoreWorker::new(&environment),
             background: BackgroundWorker::new(&environment),
@@ -151,12 +162,15 @@ impl Store {
             outbox,
             stop_ticking,
         };
-        let workers = found.into_iter().map(|new| WorkerMessage::Create(Box::new(new))).collect();
+
+        // Each replica starts when its raft worker runs.
+        let workers =
+            recovered_peers.into_iter().map(|peer| WorkerMessage::Create(Box::new(peer))).collect();
         store.handle.router.dispatch(Effects { workers, ..Effects::default() });
         Ok(store)
     }
 
-    /// Lets corruption that the store's threads meet raise the alarm of this process ([`crate::corruption`]).
+    /// Makes the store's threads raise the process-wide alarm when they detect corruption ([`crate::corruption`]).
     pub fn with_corruption_alarm(self) -> Store {
         self.handle.router.raises_alarm.store(true, std::sync::atomic::Ordering::Relaxed);
         self
@@ -164,7 +178,7 @@ impl Store {
 
     /// The number of actors. They are indexed in the order of the table in the module documentation.
     pub fn actor_count(&self) -> usize {
-        self.workers.len() + self.appliers.len() + 4
+        self.workers.len() + self.appliers.len() + SINGLETON_ACTORS
     }
 
     /// Whether an actor is awake and has queued messages.
@@ -175,9 +189,9 @@ impl Store {
     fn inbox_of(&self, actor: Actor) -> &dyn Wakeable {
         let router = &self.handle.router;
         match actor {
-            Actor::Worker(number) => &router.workers[number],
+            Actor::Worker(index) => &router.workers[index],
             Actor::LogWriter => &router.log,
-            Actor::Applier(number) => &router.appliers[number],
+            Actor::Applier(index) => &router.appliers[index],
             Actor::Store => &router.store,
             Actor::Background => &router.background,
             Actor::Builder => &router.snapshot_builds,
@@ -188,23 +202,26 @@ impl Store {
     pub fn run_actor(&mut self, actor: usize) -> Result<()> {
         let actor = self.actor_at(actor);
         let router = &self.handle.router;
-        let batch = router.environment.config.batch_messages_max;
+        let batch_size = router.environment.config.batch_messages_max;
+
         let mut effects = Effects::default();
         match actor {
-            Actor::Worker(number) => {
-                let messages = router.workers[number].take_now(batch);
-                router.clear_worker_tick(number, &messages);
-                self.workers[number].handle_batch(messages, &mut effects)?;
-                router.workers[number]
-                    .set_wants_deferred_results(self.workers[number].awaits_results());
+            Actor::Worker(index) => {
+                let inbox = &router.workers[index];
+                let messages = inbox.take_now(batch_size);
+                router.clear_worker_tick(index, &messages);
+
+                let worker = &mut self.workers[index];
+                worker.handle_batch(messages, &mut effects)?;
+                inbox.set_wants_deferred_results(worker.awaits_results());
             }
             Actor::LogWriter => {
                 let tasks = router.log.take_now(usize::MAX);
                 log_writer::handle_batch(&router.environment, tasks, &mut effects)?;
             }
-            Actor::Applier(number) => {
-                let tasks = router.appliers[number].take_now(batch);
-                self.appliers[number].handle_batch(tasks, &mut effects)?;
+            Actor::Applier(index) => {
+                let tasks = router.appliers[index].take_now(batch_size);
+                self.appliers[index].handle_batch(tasks, &mut effects)?;
             }
             Actor::Store => {
                 self.store_worker.handle_batch(router.store.take_now(usize::MAX), &mut effects)?;
@@ -216,20 +233,20 @@ impl Store {
                 self.background.handle_batch(tasks, &mut effects)?;
             }
             Actor::Builder => {
-                for order in router.snapshot_builds.take_now(1) {
-                    SnapshotBuilder::new(&router.environment).build(
-                        order,
-                        &mut |_| {},
-                        &mut effects,
-                    );
+                for task in router.snapshot_builds.take_now(1) {
+                    // Without a thread of its own, the builder does not pause for the rate limit.
+                    let builder = SnapshotBuilder::new(&router.environment);
+                    builder.build(task, &mut |_| {}, &mut effects);
                 }
             }
         }
+
         router.dispatch(effects);
         self.inbox_of(actor).park_if_idle();
         Ok(())
     }
 
+    /// Returns the actor with this index. See [`Store::actor_count`] for the order.
     fn actor_at(&self, actor: usize) -> Actor {
         let workers = self.workers.len();
         let appliers = self.appliers.len();
@@ -283,42 +300,47 @@ impl Store {
         commands
     }
 
-    /// Messages for other stores.
+    /// Takes the buffered messages for other stores.
     pub fn take_sent(&mut self) -> Vec<RaftMessage> {
         std::mem::take(&mut self.outbox.lock().sent)
     }
 
-    /// Reports for the scheduler.
+    /// Takes the buffered region heartbeats for the scheduler.
     pub fn take_reports(&mut self) -> Vec<RegionReport> {
         std::mem::take(&mut self.outbox.lock().reports)
     }
 
-    /// Split requests for the scheduler.
+    /// Takes the buffered split requests for the scheduler.
     pub fn take_split_requests(&mut self) -> Vec<AskSplit> {
         std::mem::take(&mut self.outbox.lock().split_requests)
     }
 
-    /// Replicas that have lost contact with all their peers.
+    /// Takes the buffered reports of replicas that have lost contact with all their peers.
     pub fn take_orphaned(&mut self) -> Vec<OrphanedPeer> {
         std::mem::take(&mut self.outbox.lock().orphaned)
     }
 
     /// Returns each replica's status in region order, for invariant checks, status pages and tests.
     pub fn peer_statuses(&self) -> Vec<PeerStatus> {
-        let mut all: Vec<PeerStatus> =
+        let mut statuses: Vec<PeerStatus> =
             self.workers.iter().flat_map(RaftWorker::peer_statuses).collect();
-        all.sort_by_key(|status| status.region.id);
-        all
+        statuses.sort_by_key(|status| status.region.id);
+        statuses
     }
 
     /// Stops the store, replying to pending requests and refusing queued ones.
     pub fn stop(mut self) {
-        self.workers.iter_mut().for_each(RaftWorker::stop);
-        self.appliers.iter_mut().for_each(ApplyWorker::stop);
+        for worker in &mut self.workers {
+            worker.stop();
+        }
+        for applier in &mut self.appliers {
+            applier.stop();
+        }
         self.handle.router.refuse_all();
     }
 }
 
+/// Identifies one of a store's actors. Raft workers and apply workers carry their index.
 #[derive(Clone, Copy)]
 enum Actor {
     Worker(usize),

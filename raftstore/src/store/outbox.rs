@@ -6,9 +6,11 @@ use skerry_proto::raft_serverpb::RaftMessage;
 use crate::message::effects::{AskSplit, OrphanedPeer, RegionReport};
 use crate::message::external::{ReportSink, Transport};
 
+/// Stands in for the network and the scheduler, and keeps everything that is sent to them.
 #[derive(Default)]
 pub(super) struct Outbox(Mutex<Output>);
 
+/// The messages and requests that the driver has not collected yet.
 #[derive(Default)]
 pub(super) struct Output {
     pub(super) sent: Vec<RaftMessage>,
@@ -34,8 +36,8 @@ impl ReportSink for Outbox {
         self.lock().reports.extend(reports);
     }
 
-    fn request_splits(&self, asks: Vec<AskSplit>) {
-        self.lock().split_requests.extend(asks);
+    fn request_splits(&self, requests: Vec<AskSplit>) {
+        self.lock().split_requests.extend(requests);
     }
 
     fn validate_peers(&self, orphaned: Vec<OrphanedPeer>) {

@@ -8,9 +8,9 @@
 //! 2. Turn each dirty replica's `Ready` into effects, as long as the worker has credit ([`crate::message::credits`]).
 //!    Replicas that got no credit stay dirty, and the next round starts with the first of them.
 //!
-//! Sleeping replicas are not ticked. One wakes when a message arrives for it, or when a store it depends on goes silent
-//! or restarts ([`super::liveness`]). So that sleeping leaders still report, a sweep visits a few replicas per tick
-//! and covers all of them once per report interval.
+//! Hibernating replicas are not ticked. One wakes when a message arrives for it, or when a store it depends on goes
+//! silent or restarts ([`super::liveness`]). So that hibernating leaders still report, a sweep visits a few replicas
+//! per tick and covers all of them once per report interval.
 //!
 //! **Invariant.** A replica is only accessed during a round of its worker. Regions therefore wait for each other only
 //! within one batch, and replica code is written as if single-threaded. Checked by
@@ -29,7 +29,7 @@ use skerry_proto::types::{RegionId, StoreId};
 use slog::{info, warn};
 
 use super::deferred_results::{DeferredResult, DeferredResults};
-use super::liveness::{LivenessTracker, parse_liveness_heartbeat};
+use super::liveness::LivenessTracker;
 use crate::Result;
 use crate::config::RaftConfig;
 use crate::engine::log::LogOperation;
@@ -41,10 +41,14 @@ use crate::message::{
 };
 use crate::peer::{Peer, PeerStatus};
 use crate::planted::planted;
-use crate::region::state::{initial_apply_state, initial_hard_state, local_state, newest_commit};
+use crate::region::state::{
+    INITIAL_INDEX, INITIAL_TERM, hard_state, initial_apply_state, initial_hard_state, local_state,
+    newest_commit,
+};
 use crate::shared::disk_health::{ProgressMonitor, is_slow};
 use crate::shared::store_context::{StoreContext, StoreCounters};
 
+/// The actor that runs raft for a share of the store's regions.
 pub(super) struct RaftWorker {
     environment: StoreContext,
     index: usize,
@@ -59,10 +63,12 @@ pub(super) struct RaftWorker {
     /// Replicas that may have a `Ready`: touched in this round, or left over from a round that ran out of credit.
     dirty: BTreeSet<RegionId>,
     deferred_results: DeferredResults,
-    /// Where phase 2 starts. It rotates, so that regions with small ids cannot starve the others of credit.
+    /// The first region whose `Ready` is handled. It rotates, so that small ids cannot starve the others of credit.
     round_start: RegionId,
-    /// Tracks the disk's progress on this worker's tasks. The flag is whether the disk hung at the last tick.
-    disk_monitor: (ProgressMonitor, bool),
+    /// Tracks the disk's progress on this worker's tasks.
+    disk_monitor: ProgressMonitor,
+    /// Whether the disk was hung at the last tick.
+    is_disk_hung: bool,
     /// The state of the disk at the last tick.
     disk_usage: DiskUsage,
     /// Serials are unique across workers: each of n workers takes every n-th number.
@@ -71,7 +77,7 @@ pub(super) struct RaftWorker {
 }
 
 impl RaftWorker {
-    /// Creates worker `number` of `count`, with no replicas and its own credits.
+    /// Creates worker `index` of `count`, with no replicas and its own credits.
     pub(super) fn new(environment: &StoreContext, index: usize, count: usize) -> RaftWorker {
         let credits = Arc::new(Credits::new(&environment.config));
         RaftWorker {
@@ -85,7 +91,8 @@ impl RaftWorker {
             dirty: BTreeSet::new(),
             deferred_results: DeferredResults::default(),
             round_start: RegionId::default(),
-            disk_monitor: (ProgressMonitor::default(), false),
+            disk_monitor: ProgressMonitor::default(),
+            is_disk_hung: false,
             disk_usage: DiskUsage::Enough,
             next_serial: index as u64 + 1,
             serial_step: count as u64,
@@ -102,44 +109,57 @@ impl RaftWorker {
         for message in messages {
             self.handle(message, effects)?;
         }
+
+        self.handle_ready(effects);
+        Ok(())
+    }
+
+    /// Turns the `Ready` of each dirty replica into effects, as far as the worker's credit allows.
+    fn handle_ready(&mut self, effects: &mut Effects) {
         // Visit dirty replicas in id order, wrapping around from the first one that was last denied credit.
-        let mut wrapped = std::mem::take(&mut self.dirty);
-        let from_start = wrapped.split_off(&self.round_start);
+        let mut before_start = std::mem::take(&mut self.dirty);
+        let from_start = before_start.split_off(&self.round_start);
         let mut first_denied = None;
-        for region_id in from_start.into_iter().chain(wrapped) {
+        for region_id in from_start.into_iter().chain(before_start) {
             let Some(peer) = self.peers.get_mut(&region_id) else { continue };
+
             // Sample before `ready` spends credit: a replica that uses up the last of it has had its turn.
             let had_credit = self.environment.credits.has_capacity();
-            // Call it even without credit: heartbeats and votes must not wait behind entries.
+            // Call `ready` even without credit: heartbeats and votes must not wait behind entries.
             peer.ready(effects);
             peer.publish_role();
             peer.publish_replica();
             self.deferred_results.set_awaiting(region_id, peer.awaits_results());
+
             let awaits_catch_up_credit = peer.awaits_catch_up_credit();
             if awaits_catch_up_credit || !self.environment.credits.has_capacity() {
-                // It may have entries left to persist, apply or send to a lagging follower. Retry in the next round,
-                // even if no message arrives for it.
+                // The replica may have entries left to persist, apply or send to a lagging follower. Retry in the next
+                // round, even if no message arrives for it.
                 self.dirty.insert(region_id);
                 let was_denied = awaits_catch_up_credit || !had_credit;
-                first_denied = first_denied.or(was_denied.then_some(region_id));
+                if was_denied && first_denied.is_none() {
+                    first_denied = Some(region_id);
+                }
             }
-            // It just fell asleep and exchanges no more raft heartbeats, so store liveness heartbeats must now detect
-            // failures.
+
+            // A replica that starts to hibernate exchanges no more raft heartbeats, so liveness heartbeats must now
+            // detect failures.
             if peer.is_hibernating() && self.awake.remove(&region_id) {
                 self.liveness.track(peer.region());
                 self.liveness.reset_timeouts(peer.region(), |store| peer.depends_on(store));
                 self.environment.counters.replicas_hibernating.fetch_add(1, Ordering::Relaxed);
             }
-            // It has been destroyed. Messages parked for the region may now create its successor.
+
+            // Once a replica is destroyed, messages parked for the region may create its successor.
             if peer.is_destroyed() {
                 self.peers.remove(&region_id);
                 self.awake.remove(&region_id);
                 effects.store.push(StoreMessage::Unpark(region_id));
             }
         }
+
         // For fairness, the first replica that was denied credit goes first next time.
         self.round_start = first_denied.unwrap_or(self.round_start);
-        Ok(())
     }
 
     /// Whether a result of the log writer or an apply worker must wake this worker.
@@ -148,35 +168,34 @@ impl RaftWorker {
         self.deferred_results.is_any_awaited() || !self.dirty.is_empty()
     }
 
+    /// Delivers one message to the replicas that it concerns.
     fn handle(&mut self, message: WorkerMessage, effects: &mut Effects) -> Result<()> {
         match message {
             WorkerMessage::Tick => self.tick(effects),
             WorkerMessage::Raft(message) => self.receive(*message, effects)?,
             WorkerMessage::Command(command) => self.handle_command(*command, effects),
-            WorkerMessage::Persisted(all) => {
-                for it in all {
-                    self.defer(it.region_id, DeferredResult::Persisted(it), effects)
+            WorkerMessage::Persisted(results) => {
+                for result in results {
+                    self.defer(result.region_id, DeferredResult::Persisted(result), effects);
                 }
             }
-            WorkerMessage::Applied(all) => {
-                for it in all {
-                    self.defer(it.region_id, DeferredResult::Applied(it), effects);
+            WorkerMessage::Applied(results) => {
+                for result in results {
+                    self.defer(result.region_id, DeferredResult::Applied(result), effects);
                 }
             }
-            WorkerMessage::Create(new) => self.create_peer(*new, effects)?,
-            WorkerMessage::Replace(order) => {
-                if let Some(peer) = self.visit_peer(replaced_region(&order), effects) {
-                    peer.replace(*order, effects)?;
+            WorkerMessage::Create(new_peer) => self.create_peer(*new_peer, effects)?,
+            WorkerMessage::Replace(replacement) => {
+                if let Some(peer) = self.visit_peer(replaced_region(&replacement), effects) {
+                    peer.replace(*replacement, effects)?;
                 }
             }
             WorkerMessage::Reconfigure(config) => self.reconfigure(config, effects),
             WorkerMessage::Report { include_hibernating } => {
-                let reporting = self
-                    .peers
-                    .values_mut()
-                    .filter(|peer| include_hibernating || !peer.is_hibernating());
-                for peer in reporting {
-                    peer.report(effects);
+                for peer in self.peers.values_mut() {
+                    if include_hibernating || !peer.is_hibernating() {
+                        peer.report(effects);
+                    }
                 }
             }
             other => self.handle_event(other, effects),
@@ -189,54 +208,60 @@ impl RaftWorker {
         for peer in self.peers.values_mut() {
             peer.reconfigure(config.clone(), effects);
         }
-        // It counts in parts of the old report interval.
+
+        // This counter's unit depends on the report interval, which may have changed.
         self.visits_due = 0;
-        if config.hibernate_after_ticks == 0 {
-            for region_id in self.peers.keys().copied().collect::<Vec<_>>() {
+
+        let is_hibernation_disabled = config.hibernate_after_ticks == 0;
+        if is_hibernation_disabled {
+            let region_ids: Vec<RegionId> = self.peers.keys().copied().collect();
+            for region_id in region_ids {
                 self.wake(region_id, effects);
             }
         }
+
         self.environment.config = config;
     }
 
+    /// Delivers a notification from another actor, another replica or the transport. None of them can fail.
     fn handle_event(&mut self, message: WorkerMessage, effects: &mut Effects) {
         match message {
             WorkerMessage::SnapshotBuilt { region_id, serial, built } => {
-                let peer =
-                    self.visit_peer(region_id, effects).filter(|peer| peer.serial() == serial);
-                if let Some(peer) = peer {
+                if let Some(peer) = self.visit_peer(region_id, effects)
+                    && peer.serial() == serial
+                {
                     peer.on_snapshot_built(built);
                 }
             }
             WorkerMessage::SnapshotInstalled { region_id, serial } => {
-                let peer =
-                    self.visit_peer(region_id, effects).filter(|peer| peer.serial() == serial);
-                if let Some(peer) = peer {
+                if let Some(peer) = self.visit_peer(region_id, effects)
+                    && peer.serial() == serial
+                {
                     peer.on_snapshot_installed(effects);
                     let region = peer.region().clone();
                     self.liveness.track(&region);
                 }
             }
             WorkerMessage::SnapshotSent { region_id, to_peer, delivered } => {
-                for peer in self.visit_peer(region_id, effects) {
+                if let Some(peer) = self.visit_peer(region_id, effects) {
                     peer.on_snapshot_sent(to_peer, delivered);
                 }
             }
             WorkerMessage::Unreachable { region_id, to_peer } => {
-                for peer in self.visit_peer(region_id, effects) {
+                if let Some(peer) = self.visit_peer(region_id, effects) {
                     peer.report_unreachable(to_peer.get());
                 }
             }
             WorkerMessage::ForceCompactLog { region_id } => {
                 // Only a leader can truncate the log, so don't wake a follower.
-                if self.peers.get(&region_id).is_some_and(Peer::is_leader) {
-                    self.visit_peer(region_id, effects)
-                        .into_iter()
-                        .for_each(Peer::force_compact_log);
+                let is_leader = self.peers.get(&region_id).is_some_and(Peer::is_leader);
+                if is_leader && let Some(peer) = self.visit_peer(region_id, effects) {
+                    peer.force_compact_log();
                 }
             }
             WorkerMessage::StoreLiveness { store_id, liveness } => {
-                if self.liveness.record_heartbeat(store_id, &liveness) {
+                let has_restarted = self.liveness.record_heartbeat(store_id, &liveness);
+                if has_restarted {
                     self.wake_dependents(store_id, effects);
                 }
             }
@@ -247,9 +272,8 @@ impl RaftWorker {
                 }
             }
             WorkerMessage::Measured { region, size } => {
-                // A sleeping leader can report without waking.
-                let peer = self.peers.get_mut(&region.region_id());
-                for peer in peer {
+                // A hibernating leader can report without waking.
+                if let Some(peer) = self.peers.get_mut(&region.region_id()) {
                     peer.on_measured(&region, size, effects);
                 }
             }
@@ -262,26 +286,28 @@ impl RaftWorker {
         }
     }
 
-    /// Visits a region's replica and returns it: marks it dirty, wakes it if it is asleep, and delivers its deferred
+    /// Visits a region's replica and returns it: marks it dirty, wakes it if it hibernates, and delivers its deferred
     /// results.
     fn visit_peer(&mut self, region_id: RegionId, effects: &mut Effects) -> Option<&mut Peer> {
         let deferred_results = self.deferred_results.take(region_id);
         let peer = self.peers.get_mut(&region_id)?;
         self.dirty.insert(region_id);
+
         if peer.is_hibernating() {
             peer.wake(|store| self.liveness.ticks_since_message(store));
             if self.awake.insert(region_id) {
                 self.environment.counters.replicas_hibernating.fetch_sub(1, Ordering::Relaxed);
             }
         }
+
         for result in deferred_results {
             match result {
-                DeferredResult::Persisted(it) if it.serial == peer.serial() => {
-                    peer.on_persisted(it.number, effects)
+                DeferredResult::Persisted(persisted) if persisted.serial == peer.serial() => {
+                    peer.on_persisted(persisted.number, effects);
                 }
-                DeferredResult::Applied(it) if it.serial == peer.serial() => {
-                    let has_changes = !it.changes.is_empty();
-                    peer.applied(it, effects);
+                DeferredResult::Applied(applied) if applied.serial == peer.serial() => {
+                    let has_changes = !applied.changes.is_empty();
+                    peer.applied(applied, effects);
                     // A membership change may have added stores to exchange liveness heartbeats with.
                     if has_changes {
                         self.liveness.track(peer.region());
@@ -300,16 +326,20 @@ impl RaftWorker {
     }
 
     fn tick(&mut self, effects: &mut Effects) {
+        // No result may be deferred beyond the next tick.
         for region_id in self.deferred_results.regions() {
             self.wake(region_id, effects);
         }
-        // Sleeping replicas run no election timer, so they must be woken when a store goes silent.
+
+        // Hibernating replicas run no election timer, so they must be woken when a store goes silent.
         for store in self.liveness.tick() {
             self.wake_dependents(store, effects);
         }
         effects.send.extend(self.liveness.liveness_heartbeats());
+
         self.check_disk_health(effects);
         self.check_disk_space(effects);
+
         for region_id in &self.awake {
             let peer = self.peers.get_mut(region_id).expect("an awake replica is on this worker");
             peer.tick(effects);
@@ -319,34 +349,35 @@ impl RaftWorker {
     }
 
     /// Transfers leaders to healthier stores when the disk starts to hang, and once per election timeout while it hangs
-    /// or is slow. Sleeping leaders move only if it hangs, since their next write would block.
+    /// or is slow. Hibernating leaders move only if it hangs, since their next write would block.
     fn check_disk_health(&mut self, effects: &mut Effects) {
         let StoreContext { credits, disk_health, config, logger, .. } = &self.environment;
-        self.disk_monitor.0.tick(self.index, credits, disk_health);
-        let hangs = disk_health.stalled_ticks() >= config.hang_ticks;
-        let hung = std::mem::replace(&mut self.disk_monitor.1, hangs);
-        if hangs && !hung {
+        self.disk_monitor.tick(self.index, credits, disk_health);
+
+        let is_hung = disk_health.stalled_ticks() >= config.hang_ticks;
+        let was_hung = std::mem::replace(&mut self.is_disk_hung, is_hung);
+        let is_new_hang = is_hung && !was_hung;
+        if is_new_hang {
             warn!(logger, "the disk is making no progress"; "ticks" => disk_health.stalled_ticks());
-        } else if hung && !hangs {
-            info!(logger, "the disk works again");
+        } else if was_hung && !is_hung {
+            info!(logger, "the disk is making progress again");
         }
-        let is_time = self.liveness.ticks().is_multiple_of(config.election_ticks as u64);
-        let own = if hangs { Duration::MAX } else { disk_health.sync_latency() };
+
         // Act at once on a new hang. Otherwise act periodically, and only if some other disk could count as faster.
-        if !(hangs && !hung || is_time && is_slow(own, Duration::ZERO)) {
+        let is_due = self.liveness.ticks().is_multiple_of(config.election_ticks as u64);
+        let latency = if is_hung { Duration::MAX } else { disk_health.sync_latency() };
+        let should_transfer = is_new_hang || (is_due && is_slow(latency, Duration::ZERO));
+        if !should_transfer {
             return;
         }
-        let leads = |(region_id, peer): (&RegionId, &Peer)| {
-            (peer.is_leader() && (hangs || !peer.is_hibernating())).then_some(*region_id)
-        };
-        let leaders: Vec<RegionId> = self.peers.iter().filter_map(leads).collect();
+
+        let leaders =
+            self.regions_where(|peer| peer.is_leader() && (is_hung || !peer.is_hibernating()));
         for region_id in leaders {
             self.wake(region_id, effects);
-            let peers = &mut self.peers;
-            let neighbours = &self.liveness;
-            let peer = peers.get_mut(&region_id).expect("looked at above");
+            let peer = self.peers.get_mut(&region_id).expect("waking a replica does not remove it");
             peer.transfer_leader_off_slow_disk(|store| {
-                is_slow(own, neighbours.sync_latency(store))
+                is_slow(latency, self.liveness.sync_latency(store))
             });
         }
     }
@@ -361,33 +392,35 @@ impl RaftWorker {
             return;
         }
 
-        let is_affected = |peer: &&Peer| {
+        let affected_regions = self.regions_where(|peer| {
             // A visit also updates whether the replica is published.
             let must_publish = has_changed && peer.policy().publishes_replicas;
             must_publish || !peer.voters_with_more_space().is_empty()
-        };
-        let affected: Vec<RegionId> =
-            self.peers.values().filter(is_affected).map(Peer::region_id).collect();
-        for region_id in affected {
+        });
+        for region_id in affected_regions {
             if let Some(peer) = self.visit_peer(region_id, effects) {
                 peer.transfer_leader_off_full_disk();
             }
         }
     }
 
-    /// Wakes the sleeping replicas that depend on a store that went silent or restarted.
+    /// Returns the ids of the regions whose replicas satisfy `predicate`, in ascending order.
+    fn regions_where(&self, predicate: impl Fn(&Peer) -> bool) -> Vec<RegionId> {
+        self.peers.values().filter(|peer| predicate(peer)).map(Peer::region_id).collect()
+    }
+
+    /// Wakes the hibernating replicas that depend on a store that went silent or restarted.
     fn wake_dependents(&mut self, store: StoreId, effects: &mut Effects) {
-        let sleepers =
-            self.peers.iter().filter(|(_, peer)| peer.is_hibernating() && peer.depends_on(store));
-        let sleepers: Vec<RegionId> = sleepers.map(|(region_id, _)| *region_id).collect();
-        for region_id in sleepers {
+        let dependents = self.regions_where(|peer| peer.is_hibernating() && peer.depends_on(store));
+        for region_id in dependents {
             self.wake(region_id, effects);
         }
     }
 
     /// Advances the sweep by one tick's share, so that it visits every replica once per report interval.
     fn sweep(&mut self, effects: &mut Effects) {
-        let ticks = usize::try_from(self.environment.config.report_ticks).expect("a small number");
+        let ticks = usize::try_from(self.environment.config.report_ticks)
+            .expect("the report interval fits in a usize");
         self.visits_due += self.peers.len().max(1);
         for _ in 0..self.visits_due / ticks {
             self.sweep_next(effects);
@@ -395,30 +428,35 @@ impl RaftWorker {
         self.visits_due %= ticks;
     }
 
+    /// Moves the sweep on by one replica.
     fn sweep_next(&mut self, effects: &mut Effects) {
         if self.peers.range(self.sweep_cursor..).next().is_none() {
             // The pass is complete. Start over, and forget stores that no longer share a region with this worker.
             self.sweep_cursor = RegionId::default();
             self.liveness.track_only(self.peers.values().map(|peer| &**peer.region()));
         }
+
         let Some((region_id, peer)) = self.peers.range_mut(self.sweep_cursor..).next() else {
             return;
         };
         let region_id = *region_id;
         self.sweep_cursor = RegionId::new(region_id.get() + 1);
+
         if peer.is_hibernating() && peer.on_sweep(effects) {
             self.wake(region_id, effects);
         }
     }
 
+    /// Passes a message from another store to its replica, or to the store worker if the region has none here.
     fn receive(&mut self, message: RaftMessage, effects: &mut Effects) -> Result<()> {
         let region_id = RegionId::new(message.region_id);
         let store = message.to_peer.map(|peer| peer.store());
         if store != Some(self.environment.store_id) {
-            warn!(self.environment.logger, "a message for another store"; "to" => ?message.to_peer);
+            warn!(self.environment.logger, "dropped a message for another store"; "to" => ?message.to_peer);
             StoreCounters::add(&self.environment.counters.messages_refused, 1);
             return Ok(());
         }
+
         self.liveness.record_message(message.from_peer.unwrap_or_default().store());
         match self.visit_peer(region_id, effects) {
             Some(peer) => peer.step(message, effects)?,
@@ -429,52 +467,67 @@ impl RaftWorker {
 
     fn handle_command(&mut self, command: Command, effects: &mut Effects) {
         let region_id = command.context.region_id;
-        match self
-            .visit_peer(region_id, effects)
-            .filter(|peer| peer.is_initialised() && !peer.is_destroying())
-        {
-            Some(peer) => peer.handle_command(command, effects),
-            None => refuse(command.kind, Refusal::RegionNotFound(region_id)),
+        match self.visit_peer(region_id, effects) {
+            Some(peer) if peer.is_initialised() && !peer.is_destroying() => {
+                peer.handle_command(command, effects)
+            }
+            _ => refuse(command.kind, Refusal::RegionNotFound(region_id)),
         }
     }
 
+    /// Keeps a result for the replica's next visit. Delivers it now if it is due, or if the replica is dirty anyway.
     fn defer(&mut self, region_id: RegionId, result: DeferredResult, effects: &mut Effects) {
-        if self.deferred_results.defer(region_id, result) || self.dirty.contains(&region_id) {
+        let is_due = self.deferred_results.defer(region_id, result);
+        if is_due || self.dirty.contains(&region_id) {
             self.wake(region_id, effects);
         }
     }
 
     /// Creates a replica unless the region already has one here. A split replaces an uninitialised replica.
-    fn create_peer(&mut self, new: NewPeer, effects: &mut Effects) -> Result<()> {
-        let region_id = new.region.region_id();
-        let mut former = HardState::default();
-        if let Some(present) = self.visit_peer(region_id, effects) {
-            let is_split = matches!(new.origin, PeerOrigin::Split { .. });
-            if is_split && present.is_destroying() {
+    fn create_peer(&mut self, new_peer: NewPeer, effects: &mut Effects) -> Result<()> {
+        let region_id = new_peer.region.region_id();
+        let mut former_state = HardState::default();
+        if let Some(existing) = self.visit_peer(region_id, effects) {
+            let is_split = matches!(new_peer.origin, PeerOrigin::Split { .. });
+            if is_split && existing.is_destroying() {
                 // The region has already removed this store, so the child would only be destroyed in turn.
-                present.on_split_during_destroy(effects);
+                existing.on_split_during_destroy(effects);
                 return Ok(());
             }
-            if !is_split || present.is_initialised() {
+
+            if !is_split || existing.is_initialised() {
                 // An earlier request created the replica. Just deliver the messages.
-                assert!(!is_split, "{} is here", present.region());
-                let mut messages = new.messages.into_iter();
-                return messages.try_for_each(|message| present.step(message, effects));
+                assert!(
+                    !is_split,
+                    "the child of a split is already initialised: {}",
+                    existing.region()
+                );
+                for message in new_peer.messages {
+                    existing.step(message, effects)?;
+                }
+                return Ok(());
             }
+
             // A message created an empty replica before the split was applied here. Keep its term and vote.
-            former = present.hard_state();
-            present.on_replaced();
+            former_state = existing.hard_state();
+            existing.on_replaced();
         }
-        let applied = self.stored_apply_state(&new)?;
+
+        let applied = self.stored_apply_state(&new_peer)?;
         let serial = PeerSerial(self.next_serial);
         self.next_serial += self.serial_step;
-        let born = match new.origin {
-            PeerOrigin::Split { .. } => Some(self.init_child_log(&new, serial, &former, effects)?),
+        let child_hard_state = match new_peer.origin {
+            PeerOrigin::Split { .. } => {
+                Some(self.init_child_log(&new_peer, serial, &former_state, effects)?)
+            }
             PeerOrigin::Disk | PeerOrigin::Message => None,
         };
-        let mut peer = Peer::new(&self.environment, serial, &new, applied, born, effects)?;
-        let NewPeer { origin, messages, .. } = new;
+
+        let mut peer =
+            Peer::new(&self.environment, serial, &new_peer, applied, child_hard_state, effects)?;
+        let NewPeer { origin, messages, .. } = new_peer;
         peer.start(origin, messages, effects)?;
+
         self.liveness.track(peer.region());
         self.peers.insert(region_id, peer);
         self.awake.insert(region_id);
@@ -484,38 +537,45 @@ impl RaftWorker {
     }
 
     /// Queues and returns the initial hard state of a split's child. It preserves any vote that the child's predecessor
-    /// on this store cast, whether already stored or still being persisted (`former`).
+    /// on this store cast, whether already stored or still being persisted (`former_state`).
     fn init_child_log(
         &self,
-        new: &NewPeer,
+        new_peer: &NewPeer,
         serial: PeerSerial,
-        former: &HardState,
+        former_state: &HardState,
         effects: &mut Effects,
     ) -> Result<HardState> {
-        let region_id = new.region.region_id();
+        let region_id = new_peer.region.region_id();
         let stored = self.environment.log.state(region_id.get())?;
-        let stored =
-            stored.map(|state| crate::region::state::hard_state(region_id, &state)).transpose()?;
-        let newest = stored.filter(|stored| stored.term > former.term).unwrap_or(former.clone());
+        let stored = stored.map(|state| hard_state(region_id, &state)).transpose()?;
+        let newest = match stored {
+            Some(stored) if stored.term > former_state.term => stored,
+            _ => former_state.clone(),
+        };
         planted!(ChildForgetsVote, let newest = HardState::default());
+
         let state = initial_hard_state(&newest);
-        let stored = local_state(&state, crate::region::state::INITIAL_INDEX);
-        let operations = vec![LogOperation::State(region_id.get(), stored)];
-        let task = LogTask::new(region_id, serial, 0, operations);
+        let operation = LogOperation::State(region_id.get(), local_state(&state, INITIAL_INDEX));
+        let task = LogTask::new(region_id, serial, 0, vec![operation]);
         effects.log.push(LogTask { must_sync: false, ..task });
         Ok(state)
     }
 
-    fn stored_apply_state(&self, new: &NewPeer) -> Result<(RaftApplyState, u64)> {
-        if new.region.peers.is_empty() {
+    /// Returns the apply state that a new replica starts from, and the term of its last applied entry.
+    fn stored_apply_state(&self, new_peer: &NewPeer) -> Result<(RaftApplyState, u64)> {
+        // An uninitialised replica has applied nothing.
+        if new_peer.region.peers.is_empty() {
             return Ok((RaftApplyState::default(), 0));
         }
-        if matches!(new.origin, PeerOrigin::Split { .. }) {
-            let newest_commit = newest_commit(&*self.environment.engine, new.region.region_id())?;
+
+        if matches!(new_peer.origin, PeerOrigin::Split { .. }) {
+            let newest_commit =
+                newest_commit(&*self.environment.engine, new_peer.region.region_id())?;
             let state = RaftApplyState { newest_commit, ..initial_apply_state() };
-            return Ok((state, crate::region::state::INITIAL_TERM));
+            return Ok((state, INITIAL_TERM));
         }
-        super::recover::stored_apply_state(&self.environment, new.region.region_id())
+
+        super::recover::stored_apply_state(&self.environment, new_peer.region.region_id())
     }
 
     /// Returns each replica's status, for invariant checks, status pages and tests.
@@ -525,16 +585,10 @@ impl RaftWorker {
 
     /// Replies to all pending requests when the store stops.
     pub(super) fn stop(&mut self) {
-        self.peers.values_mut().for_each(Peer::stop);
+        for peer in self.peers.values_mut() {
+            peer.stop();
+        }
     }
-}
-
-/// If `message` is another store's liveness heartbeat, returns a function that makes each raft worker's copy of it.
-pub(super) fn liveness_message_factory(
-    message: &RaftMessage,
-) -> Option<impl Fn() -> WorkerMessage> {
-    let (store_id, liveness) = parse_liveness_heartbeat(message)?;
-    Some(move || WorkerMessage::StoreLiveness { store_id, liveness: liveness.clone() })
 }
 
 /// Refuses a command of any kind.
@@ -549,12 +603,13 @@ pub(super) fn refuse(kind: CommandKind, refusal: Refusal) {
 /// Discards a message left in a queue at shutdown, refusing it if it is a command.
 pub(super) fn refuse_command(message: WorkerMessage) {
     if let WorkerMessage::Command(command) = message {
-        refuse(command.kind, Refusal::Busy("the store stops"));
+        refuse(command.kind, Refusal::Busy("the store is stopping"));
     }
 }
 
-fn replaced_region(order: &Replacement) -> RegionId {
-    let region = order.replica.as_ref().and_then(|replica| replica.region.as_ref());
+/// Returns the region of the replica to replace, or id 0 if the request names none.
+fn replaced_region(replacement: &Replacement) -> RegionId {
+    let region = replacement.replica.as_ref().and_then(|replica| replica.region.as_ref());
     region.map(|region| region.region_id()).unwrap_or_default()
 }
 
@@ -569,10 +624,10 @@ pub(super) fn region_of(message: &WorkerMessage) -> Option<RegionId> {
         | WorkerMessage::Applied(_) => None,
         WorkerMessage::Raft(message) => Some(RegionId::new(message.region_id)),
         WorkerMessage::Command(command) => Some(command.context.region_id),
-        WorkerMessage::Create(new) => Some(new.region.region_id()),
+        WorkerMessage::Create(new_peer) => Some(new_peer.region.region_id()),
         WorkerMessage::Measured { region, .. } => Some(region.region_id()),
         WorkerMessage::Merge { target, .. } => Some(target.region_id()),
-        WorkerMessage::Replace(order) => Some(replaced_region(order)),
+        WorkerMessage::Replace(replacement) => Some(replaced_region(replacement)),
         WorkerMessage::SnapshotBuilt { region_id, .. }
         | WorkerMessage::SnapshotInstalled { region_id, .. }
         | WorkerMessage::SnapshotSent { region_id, .. }

@@ -3,8 +3,8 @@
 //! 1. Increment and sync the incarnation before anything else: it keeps read contexts unique across restarts.
 //! 2. Read every region state. *Tombstone*: delete any remaining log. *Applying*: restore the raft state from its copy
 //!    if the log was not replaced yet, and install the snapshot again. *Normal*: start the replica.
-//! 3. Remove data outside all regions, and all snapshot files but those that are installed in the background,
-//!    while the store runs.
+//! 3. Remove data outside all regions. Remove all snapshot files, except those of snapshots that will be installed in
+//!    the background while the store runs.
 //!
 //! **Invariant.** A store whose log lacks acknowledged entries refuses to start, and names the region
 //! (`peer/log/recover.rs`). Checked by `a_start_knows_what_was_committed_and_refuses_a_log_that_has_lost_of_it`.
@@ -32,84 +32,95 @@ const RAFT: ColumnFamily = ColumnFamily::Raft;
 /// Durably increments the store's incarnation and returns the new value.
 pub(crate) fn next_incarnation(engine: &dyn Engine) -> Result<u64> {
     let stored = engine.get(RAFT, keys::STORE_INCARNATION)?;
-    let former =
-        stored.and_then(|bytes| Some(u64::from_be_bytes(*bytes.first_chunk()?))).unwrap_or(0);
+    let previous =
+        stored.and_then(|bytes| bytes.first_chunk().copied()).map_or(0, u64::from_be_bytes);
+    let incarnation = previous + 1;
+
     let mut batch = WriteBatch::new();
-    let count = (former + 1).to_be_bytes().to_vec();
-    batch.put(RAFT, Bytes::from_static(keys::STORE_INCARNATION), count);
+    batch.put(
+        RAFT,
+        Bytes::from_static(keys::STORE_INCARNATION),
+        incarnation.to_be_bytes().to_vec(),
+    );
     engine.write(batch, Durability::Synced)?;
-    Ok(former + 1)
+    Ok(incarnation)
 }
 
 /// Completes work that a crash interrupted, and returns the replicas to start.
 pub(crate) fn recover(environment: &StoreContext) -> Result<Vec<NewPeer>> {
-    let mut found = Vec::new();
+    let mut peers = Vec::new();
     for state in region_states(environment.engine.as_ref())? {
         let region = state.region.clone().unwrap_or_default();
         let policy = environment.policies.for_region(&region);
         match state.state() {
             PeerState::Tombstone => clean_up_tombstone(environment, &region)?,
-            // This may take minutes, for which the other regions must not wait.
+            // Installing such a snapshot may take minutes, and the other regions must not wait for it.
             PeerState::Applying if policy.installs_snapshots_in_background => {
                 let (applied, _) = stored_apply_state(environment, region.region_id())?;
                 restore_raft_state(environment, region.region_id(), applied.applied_index)?;
-                let new = new_peer(environment, region, state.merge)?;
-                environment.meta.lock().accept_snapshot(new.region.clone());
-                found.push(new);
+                let replica = new_peer(environment, region, state.merge)?;
+                environment.meta.lock().accept_snapshot(replica.region.clone());
+                peers.push(replica);
             }
             PeerState::Applying => {
                 reinstall_snapshot(environment, &region)?;
-                found.push(new_peer(environment, region, state.merge)?);
+                peers.push(new_peer(environment, region, state.merge)?);
             }
-            PeerState::Normal => found.push(new_peer(environment, region, state.merge)?),
+            PeerState::Normal => peers.push(new_peer(environment, region, state.merge)?),
         }
     }
+
     let mut meta = environment.meta.lock();
-    for new in &found {
-        meta.set_region(new.region.clone(), new.peer.peer_id());
-        // Replicas start in any order, so a target may apply its absorb before the source has started.
-        let target = new.merge.as_ref().and_then(mergepb::Step::target);
-        meta.set_frozen(new.region.region_id(), target.map(metapb::Region::region_id));
+    for replica in &peers {
+        meta.set_region(replica.region.clone(), replica.peer.peer_id());
+        // Replicas start in any order, so the target of a merge may absorb the source before that has started.
+        let target = replica.merge.as_ref().and_then(mergepb::Step::target);
+        meta.set_frozen(replica.region.region_id(), target.map(metapb::Region::region_id));
     }
     drop(meta);
+
+    // This deletes all data that no region in `meta` covers, so the regions must be registered first.
     clean_range(environment, &KeyRange::default())?;
     environment.snapshots.gc(&|id, side| {
         let meta = environment.meta.lock();
         side == Side::Receiver && meta.has_accepted_snapshot(RegionId::new(id.region_id))
     })?;
     crate::apply::ingest::remove_leftovers(environment.snapshots.directory())?;
-    Ok(found)
+    Ok(peers)
 }
 
+/// Reads the stored state of every region, including tombstones.
 pub(super) fn region_states(engine: &dyn Engine) -> Result<Vec<RegionLocalState>> {
     let (start, end) = keys::region_state_range();
     let view = engine.view();
     let mut cursor = view.cursor(RAFT, &KeyRange { start, end })?;
+
     let mut states = Vec::new();
     let mut is_valid = cursor.seek_to_first()?;
     while is_valid {
-        let state = RegionLocalState::decode(cursor.value());
-        states.push(state.map_err(|error| {
+        let state = RegionLocalState::decode(cursor.value()).map_err(|error| {
             Error::corrupted(CorruptionKind::Record, "the state of a region", error)
-        })?);
+        })?;
+        states.push(state);
         is_valid = cursor.next()?;
     }
     Ok(states)
 }
 
+/// Describes the replica to start for a stored region. A region without a peer on this store is corrupted.
 fn new_peer(
     environment: &StoreContext,
     region: metapb::Region,
     merge: Option<mergepb::Step>,
 ) -> Result<NewPeer> {
-    let own = region.peer_on_store(environment.store_id).copied();
-    let peer = own.ok_or_else(|| {
+    let peer = region.peer_on_store(environment.store_id).copied().ok_or_else(|| {
         Error::corrupted(
             CorruptionKind::Record,
             format!("the state of {}", region.region_id()),
             format!("{region} has no replica on {}", environment.store_id),
         )
     })?;
+
     planted!(FreezeForgotten, let merge = None);
     Ok(NewPeer {
         region: Arc::new(region),
@@ -129,6 +140,7 @@ fn clean_up_tombstone(environment: &StoreContext, region: &metapb::Region) -> Re
         batch.delete(RAFT, keys::snapshot_raft_state(region.id));
         environment.engine.write(batch, Durability::Synced)?;
     }
+
     if log.state(region.id)?.is_none() && log.bounds(region.id)?.is_none() {
         return Ok(());
     }
@@ -142,6 +154,7 @@ fn reinstall_snapshot(environment: &StoreContext, region: &metapb::Region) -> Re
     let region_id = region.region_id();
     let (applied, _) = stored_apply_state(environment, region_id)?;
     restore_raft_state(environment, region_id, applied.applied_index)?;
+
     let truncated = applied.truncated_state.unwrap_or_default();
     let id = SnapshotId { region_id: region.id, term: truncated.term, index: truncated.index };
     install_snapshot(environment, id, region)
@@ -149,6 +162,7 @@ fn reinstall_snapshot(environment: &StoreContext, region: &metapb::Region) -> Re
 
 /// Resets the log to the accepted snapshot's raft state, unless that was already done.
 fn restore_raft_state(environment: &StoreContext, region_id: RegionId, index: u64) -> Result<()> {
+    // The data engine keeps a copy of the raft state, for a crash before the log is replaced.
     let copy = environment.engine.get(RAFT, &keys::snapshot_raft_state(region_id.get()))?;
     let Some(copy) = copy else { return Ok(()) };
     let copy = RaftLocalState::decode(copy).map_err(|error| {
@@ -158,27 +172,29 @@ fn restore_raft_state(environment: &StoreContext, region_id: RegionId, index: u6
             error,
         )
     })?;
+
     let stored = environment.log.state(region_id.get())?;
-    let replaced = match &stored {
+    let is_log_replaced = match &stored {
         Some(stored) => {
-            let log = hard_state(region_id, stored)?;
-            let copy = hard_state(region_id, &copy)?;
+            let log_term = hard_state(region_id, stored)?.term;
+            let copy_term = hard_state(region_id, &copy)?.term;
             stored.last_index >= index
-                && log.term >= copy.term
+                && log_term >= copy_term
                 && log_begins_at(environment, region_id, index)?
         }
         None => false,
     };
-    if replaced {
+    if is_log_replaced {
         return Ok(());
     }
+
     let batch =
         vec![LogOperation::Clean(region_id.get()), LogOperation::State(region_id.get(), copy)];
     environment.log.write(batch, Durability::Synced)?;
     Ok(())
 }
 
-/// Whether the log holds nothing from before the snapshot.
+/// Whether the log holds no entry at or below the snapshot's `index`.
 fn log_begins_at(environment: &StoreContext, region_id: RegionId, index: u64) -> Result<bool> {
     let bounds = environment.log.bounds(region_id.get())?;
     Ok(bounds.is_none_or(|bounds| bounds.first > index))
@@ -190,11 +206,12 @@ pub(crate) fn stored_apply_state(
     region_id: RegionId,
 ) -> Result<(RaftApplyState, u64)> {
     let stored = environment.engine.get(RAFT, &keys::apply_state(region_id.get()))?;
-    let missing = |reason: &str| {
+    let corrupted = |reason: &str| {
         Error::corrupted(CorruptionKind::Record, format!("the apply state of {region_id}"), reason)
     };
-    let stored = stored.ok_or_else(|| missing("it is missing"))?;
-    let state = RaftApplyState::decode(stored).map_err(|error| missing(&error.to_string()))?;
+    let stored = stored.ok_or_else(|| corrupted("it is missing"))?;
+    let state = RaftApplyState::decode(stored).map_err(|error| corrupted(&error.to_string()))?;
+
     let truncated = state.truncated_state.unwrap_or_default();
     let term = match environment.log.entry(region_id.get(), state.applied_index)? {
         Some(entry) => entry.term,

@@ -3,7 +3,8 @@
 //! * **A region has lost its majority.** A running store lists its replicas ([`StoreHandle::inventory`]) and carries
 //!   out the orders that `scheduler/src/recovery/majority.rs` derives from the lists of all stores
 //!   ([`StoreHandle::rebuild`]).
-//! * **A replica is corrupted.** Before its store starts, it is given up ([`tombstone_replicas`]), once its region has removed it.
+//! * **A replica is corrupted.** Once its region has removed it, the replica is discarded before its store starts
+//!   ([`tombstone_replicas`]).
 //!
 //! **Invariant.** A replica that loses its data here leaves a tombstone, so it never votes under its old id again.
 //! Checked by `the_background_check_finds_a_broken_table_and_only_its_replicas_are_replaced` and `merge_seeds_hold`.
@@ -33,9 +34,12 @@ impl StoreHandle {
     /// Lists all replicas and tombstones, as the engines have them. Blocks on the disk.
     pub fn inventory(&self) -> Result<Inventory> {
         let environment = &self.router.environment;
-        let states = region_states(&*environment.engine)?;
-        let listed = states.into_iter().map(|state| describe(environment, state));
-        let mut replicas = listed.collect::<Result<Vec<Replica>>>()?;
+        let mut replicas = Vec::new();
+        for state in region_states(&*environment.engine)? {
+            replicas.push(describe(environment, state)?);
+        }
+
+        // Uninitialised replicas have no region state of their own on disk.
         let store_id = environment.store_id.get();
         let meta = environment.meta.lock();
         replicas.extend(meta.uninitialised().map(|(region_id, peer)| Replica {
@@ -47,7 +51,7 @@ impl StoreHandle {
         Ok(Inventory { store_id, replicas })
     }
 
-    /// Starts an order. One that no longer fits the store is ignored. Blocks on the disk.
+    /// Starts to carry out a recovery order. An order that no longer applies is ignored. Blocks on the disk.
     pub fn rebuild(&self, order: Order) -> Result<()> {
         let environment = &self.router.environment;
         let message = match order.kind {
@@ -56,13 +60,14 @@ impl StoreHandle {
             Some(order::Kind::Bury(id)) => return mark_region_gone(environment, RegionId::new(id)),
             None => None,
         };
-        self.router
-            .dispatch(Effects { workers: message.into_iter().collect(), ..Effects::default() });
+
+        let workers = message.into_iter().collect();
+        self.router.dispatch(Effects { workers, ..Effects::default() });
         Ok(())
     }
 
-    /// Reads entries of a region's log from `first` on, so that the engine checks them. Returns the index to go on with
-    /// and the bytes read, or `None` at the end of the log.
+    /// Reads about `bytes_max` of a region's log from index `first` on, so that the engine checks the entries. Returns
+    /// the next index to read and the bytes read, or `None` at the end of the log.
     pub fn verify_log(
         &self,
         region_id: RegionId,
@@ -70,9 +75,11 @@ impl StoreHandle {
         bytes_max: u64,
     ) -> Result<Option<(u64, u64)>> {
         let log = &self.router.environment.log;
-        let Some(bounds) = log.bounds(region_id.get())?.filter(|it| it.last >= first) else {
+        let Some(bounds) = log.bounds(region_id.get())? else { return Ok(None) };
+        if first > bounds.last {
             return Ok(None);
-        };
+        }
+
         let mut index = first.max(bounds.first);
         let mut bytes = 0;
         while index <= bounds.last && bytes < bytes_max {
@@ -84,6 +91,7 @@ impl StoreHandle {
     }
 }
 
+/// Builds the inventory entry for a stored region state. Only a replica with complete data reports its log position.
 fn describe(environment: &StoreContext, stored: RegionLocalState) -> Result<Replica> {
     let state = match stored.state() {
         PeerState::Normal => State::Whole,
@@ -94,34 +102,45 @@ fn describe(environment: &StoreContext, stored: RegionLocalState) -> Result<Repl
     let region = stored.region.unwrap_or_default();
     let region_id = region.region_id();
     let peer = region.peer_on_store(environment.store_id).copied();
-    let region = Some(region);
-    let merge = stored.merge;
-    let replica = Replica { state: state.into(), region, peer, merge, ..Replica::default() };
+    let replica = Replica {
+        state: state.into(),
+        region: Some(region),
+        peer,
+        merge: stored.merge,
+        ..Replica::default()
+    };
     if state != State::Whole {
         return Ok(replica);
     }
+
     let (applied, applied_term) = match stored_apply_state(environment, region_id) {
-        Ok(found) => found,
-        // The replica was destroyed a moment ago.
+        Ok(state_and_term) => state_and_term,
+        // The replica may have been destroyed since its region state was read.
         Err(error) => match region_state(&*environment.engine, region_id)? {
-            Some(now) if now.state() == PeerState::Tombstone => return describe(environment, now),
+            Some(current) if current.state() == PeerState::Tombstone => {
+                return describe(environment, current);
+            }
             _ => return Err(error),
         },
     };
-    let logged = environment.log.state(region_id.get())?.map_or(0, |state| state.last_index);
-    let last_index = logged.max(applied.applied_index);
-    let last = environment.log.entry(region_id.get(), last_index)?;
+
+    let last_log_index =
+        environment.log.state(region_id.get())?.map_or(0, |state| state.last_index);
+    let last_index = last_log_index.max(applied.applied_index);
+    let last_entry = environment.log.entry(region_id.get(), last_index)?;
     Ok(Replica {
         applied_index: applied.applied_index,
         last_index,
-        last_term: last.map_or(applied_term, |entry| entry.term),
+        last_term: last_entry.map_or(applied_term, |entry| entry.term),
         leads: environment.read_delegates.get(region_id).is_some(),
         ..replica
     })
 }
 
-/// Writes a region without data, and returns the message that starts it.
+/// Writes a region without data, and returns the message that starts its replica. Returns `None` if the id or the
+/// range is in use here, or if this store is not the region's only voter.
 fn create_empty(environment: &StoreContext, region: Arc<Region>) -> Result<Option<WorkerMessage>> {
+    // Check and claim the range under one lock, so that no other replica takes it in between.
     let mut meta = environment.meta.lock();
     let is_taken = meta.peer(region.region_id()).is_some()
         || meta.conflict(&region.bounds(), region.region_id()).is_some();
@@ -131,44 +150,50 @@ fn create_empty(environment: &StoreContext, region: Arc<Region>) -> Result<Optio
     let peer = region.peers[0];
     meta.set_region(region.clone(), peer.peer_id());
     drop(meta);
+
     warn!(environment.logger, "creating an empty region for keys that are lost"; "region" => region.id);
+
     // An earlier replica's data may not have been cleared yet.
     let mut batch = WriteBatch::new();
-    for (family, space) in
-        ColumnFamily::DATA.into_iter().flat_map(|it| DataSpace::ALL.map(|space| (it, space)))
-    {
-        let (start, end) = space.range(&region.start_key, &region.end_key);
-        batch.delete_range(family, KeyRange { start, end });
+    for family in ColumnFamily::DATA {
+        for space in DataSpace::ALL {
+            let (start, end) = space.range(&region.start_key, &region.end_key);
+            batch.delete_range(family, KeyRange { start, end });
+        }
     }
     super::bootstrap::write(&*environment.engine, &*environment.log, &region, batch)?;
-    let new = NewPeer { region, peer, origin: PeerOrigin::Disk, merge: None, messages: Vec::new() };
-    Ok(Some(WorkerMessage::Create(Box::new(new))))
+
+    let new_peer =
+        NewPeer { region, peer, origin: PeerOrigin::Disk, merge: None, messages: Vec::new() };
+    Ok(Some(WorkerMessage::Create(Box::new(new_peer))))
 }
 
-/// Makes a tombstone end every replica of its region that it hears from, should a lost store come back.
+/// Marks a tombstone's region as gone. If a lost store comes back, its replica is destroyed once it contacts this one.
 fn mark_region_gone(environment: &StoreContext, region_id: RegionId) -> Result<()> {
-    let state = region_state(&*environment.engine, region_id)?;
-    let Some(region) =
-        state.filter(|it| it.state() == PeerState::Tombstone).and_then(|it| it.region)
-    else {
+    let Some(state) = region_state(&*environment.engine, region_id)? else { return Ok(()) };
+    if state.state() != PeerState::Tombstone {
         return Ok(());
-    };
+    }
+    let Some(region) = state.region else { return Ok(()) };
+
     let mut batch = WriteBatch::new();
     put_region_state(&mut batch, &region_gone_state(&region));
     environment.engine.write(batch, Durability::Synced)
 }
 
-/// Returns the regions of a stopped store that must be given up if those that `is_corrupted` accepts are. The target of
-/// a frozen region is among them, because it may yet need that region's data.
+/// Returns the regions whose replicas a stopped store must discard: the corrupted ones, and their merge targets. The
+/// target of a frozen region is included because it may still need that region's data.
 pub fn affected_regions(
     engine: &dyn Engine,
     is_corrupted: impl Fn(&Region) -> bool,
 ) -> Result<Vec<Region>> {
     let mut states = region_states(engine)?;
     states.retain(|state| state.state() != PeerState::Tombstone);
+
     let corrupted = states.iter().filter(|state| state.region.as_ref().is_some_and(&is_corrupted));
     let targets = corrupted.filter_map(|state| state.merge.as_ref().and_then(Step::target));
     let targets: Vec<u64> = targets.map(|target| target.id).collect();
+
     let regions = states.into_iter().filter_map(|state| state.region);
     Ok(regions.filter(|region| is_corrupted(region) || targets.contains(&region.id)).collect())
 }
@@ -181,8 +206,8 @@ pub fn tombstone_replicas(
 ) -> Result<()> {
     let mut batch = WriteBatch::new();
     for region in regions {
-        let own = region.peer_on_store(store_id).copied().unwrap_or_default();
-        put_region_state(&mut batch, &tombstone_state(region, own));
+        let peer = region.peer_on_store(store_id).copied().unwrap_or_default();
+        put_region_state(&mut batch, &tombstone_state(region, peer));
     }
     engine.write(batch, Durability::Synced)
 }

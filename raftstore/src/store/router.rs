@@ -15,7 +15,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crossbeam_channel::Receiver;
 use parking_lot::Mutex;
 use skerry_proto::raft_serverpb::RaftMessage;
-use skerry_proto::types::RegionId;
 
 use super::inbox::{ActorGuard, Capacity, Inbox, Urgency};
 use super::raft_worker;
@@ -32,9 +31,10 @@ use crate::{apply, background};
 /// The queue length at which a raft worker or the store worker refuses external messages.
 pub(super) const MESSAGES_WAITING_MAX: usize = 40_960;
 
+/// The queues of all actors of a store, and its connections to the network and the scheduler.
 pub(super) struct Router {
     pub(super) environment: StoreContext,
-    /// The current setting. `environment` has the one with which the store was opened.
+    /// The current value of this online setting. `environment` keeps the value with which the store was opened.
     pub(super) raw_boundaries: Mutex<RawBoundaries>,
     pub(super) workers: Vec<Inbox<WorkerMessage>>,
     /// Whether a tick waits in the queue of each raft worker.
@@ -45,6 +45,7 @@ pub(super) struct Router {
     pub(super) appliers: Vec<Inbox<ApplyMessage>>,
     pub(super) store: Inbox<StoreMessage>,
     pub(super) background: Inbox<BackgroundTask>,
+    /// Whether a tick waits in the background worker's queue.
     pub(super) background_tick_waiting: AtomicBool,
     pub(super) snapshot_builds: Inbox<SnapshotBuildTask>,
     /// See [`super::Store::with_corruption_alarm`].
@@ -56,24 +57,26 @@ pub(super) struct Router {
 }
 
 impl Router {
+    /// Creates empty queues. `outside` receives the messages for both other stores and the scheduler.
     pub(super) fn new<O: Transport + ReportSink + 'static>(
         environment: &StoreContext,
         stopping: Receiver<()>,
         outside: Arc<O>,
     ) -> Router {
         let config = &environment.config;
-        let from_outside = Capacity {
+        let external_capacity = Capacity {
             messages: MESSAGES_WAITING_MAX,
             bytes: config.messages_waiting_size_max.as_usize(),
         };
+
         Router {
             raw_boundaries: Mutex::new(config.raw_boundaries),
-            workers: (0..config.workers).map(|_| Inbox::new(from_outside)).collect(),
+            workers: (0..config.workers).map(|_| Inbox::new(external_capacity)).collect(),
             ticks_waiting: (0..config.workers).map(|_| AtomicBool::new(false)).collect(),
             ticks: AtomicU64::new(0),
             log: Inbox::new(Capacity::INTERNAL),
             appliers: (0..config.apply_workers).map(|_| Inbox::new(Capacity::INTERNAL)).collect(),
-            store: Inbox::new(from_outside),
+            store: Inbox::new(external_capacity),
             background: Inbox::new(Capacity::INTERNAL),
             background_tick_waiting: AtomicBool::new(false),
             snapshot_builds: Inbox::new(Capacity::INTERNAL),
@@ -90,42 +93,32 @@ impl Router {
         if !effects.send.is_empty() {
             self.transport.send(effects.send);
         }
+
+        // Announce the results before the log writer gets the tasks, because it may finish them at once.
         self.expect_persisted(&effects.log);
         push_all(&self.log, effects.log);
+
         for message in effects.store {
             self.send_to_store_worker(message);
         }
         push_all(&self.background, effects.background);
         push_all(&self.snapshot_builds, effects.snapshot_builds);
-        let applier_of =
-            |task: &ApplyMessage| self.environment.apply_worker_of(apply::region_of(task));
-        for (applier, tasks) in
-            self.appliers.iter().zip(group_by_owner(effects.apply, &self.appliers, applier_of))
-        {
+
+        let apply_batches = group_by_owner(effects.apply, self.appliers.len(), |task| {
+            self.environment.apply_worker_of(apply::region_of(task))
+        });
+        for (applier, tasks) in self.appliers.iter().zip(apply_batches) {
             push_all(applier, tasks);
         }
-        self.send_to_owners(
-            effects.persisted,
-            |it: &Persisted| it.region_id,
-            |owner, part| {
-                let count = part.len();
-                owner.push_expected(WorkerMessage::Persisted(part), count);
-            },
-        );
-        self.send_to_owners(
-            effects.applied,
-            |it: &ApplyResult| it.region_id,
-            |owner, part| {
-                // Not urgent: clients already have their replies, and reads are delayed by at most one log write.
-                let is_news = part.iter().any(ApplyResult::is_significant);
-                let urgency = if is_news { Urgency::Deferrable } else { Urgency::DeferredResult };
-                owner.push_with_urgency(WorkerMessage::Applied(part), urgency);
-            },
-        );
+
+        self.send_persisted(effects.persisted);
+        self.send_applied(effects.applied);
         for message in effects.workers {
-            let region_id = raft_worker::region_of(&message).expect("for one region");
+            let region_id = raft_worker::region_of(&message)
+                .expect("a dispatched worker message is for a single region");
             self.workers[self.environment.worker_of(region_id)].push([message]);
         }
+
         if !effects.reports.is_empty() {
             self.scheduler.report(effects.reports);
         }
@@ -139,30 +132,47 @@ impl Router {
 
     /// Tells each worker's inbox to expect one `Persisted` result per log task.
     fn expect_persisted(&self, tasks: &[LogTask]) {
-        for (number, worker) in self.workers.iter().enumerate() {
-            let is_of_worker =
-                |task: &&LogTask| self.environment.worker_of(task.region_id) == number;
-            let count = tasks.iter().filter(is_of_worker).count();
+        for (index, worker) in self.workers.iter().enumerate() {
+            let count = tasks
+                .iter()
+                .filter(|task| self.environment.worker_of(task.region_id) == index)
+                .count();
             if count > 0 {
                 worker.expect(count);
             }
         }
     }
 
-    /// Sends results to the workers that own their regions, one message per worker.
-    fn send_to_owners<T>(
-        &self,
-        results: Vec<T>,
-        region_of: impl Fn(&T) -> RegionId,
-        push: impl Fn(&Inbox<WorkerMessage>, Vec<T>),
-    ) {
-        let owner_of = |result: &T| self.environment.worker_of(region_of(result));
-        for (worker, part) in
-            self.workers.iter().zip(group_by_owner(results, &self.workers, owner_of))
-        {
-            if !part.is_empty() {
-                push(worker, part);
+    /// Sends the log writer's results to the raft workers that own their regions, one message per worker.
+    fn send_persisted(&self, results: Vec<Persisted>) {
+        let batches = group_by_owner(results, self.workers.len(), |result| {
+            self.environment.worker_of(result.region_id)
+        });
+
+        for (worker, batch) in self.workers.iter().zip(batches) {
+            let count = batch.len();
+            if count > 0 {
+                worker.push_expected(WorkerMessage::Persisted(batch), count);
             }
+        }
+    }
+
+    /// Sends an apply worker's results to the raft workers that own their regions, one message per worker.
+    fn send_applied(&self, results: Vec<ApplyResult>) {
+        let batches = group_by_owner(results, self.workers.len(), |result| {
+            self.environment.worker_of(result.region_id)
+        });
+
+        for (worker, batch) in self.workers.iter().zip(batches) {
+            if batch.is_empty() {
+                continue;
+            }
+
+            // Not urgent: clients already have their replies, and reads are delayed by at most one log write.
+            let is_significant = batch.iter().any(ApplyResult::is_significant);
+            let urgency =
+                if is_significant { Urgency::Deferrable } else { Urgency::DeferredResult };
+            worker.push_with_urgency(WorkerMessage::Applied(batch), urgency);
         }
     }
 
@@ -171,11 +181,10 @@ impl Router {
         match message {
             StoreMessage::UnknownRegion(message) => {
                 let bytes = queued_message_bytes(&message);
-                let refused = self
-                    .store
-                    .offer(StoreMessage::UnknownRegion(message), bytes, Urgency::Urgent)
-                    .is_err();
-                self.count_dropped(usize::from(refused));
+                let message = StoreMessage::UnknownRegion(message);
+                if self.store.offer(message, bytes, Urgency::Urgent).is_err() {
+                    self.count_dropped(1);
+                }
             }
             StoreMessage::Unpark(_) => self.store.push([message]),
         }
@@ -188,12 +197,13 @@ impl Router {
 
     /// Queues a tick for each actor that is due one, unless its previous tick is still queued.
     pub(super) fn tick(&self) {
-        let passed = 1 + self.ticks.fetch_add(1, Ordering::Relaxed);
-        if passed.is_multiple_of(background::TICK_INTERVAL)
+        let ticks = 1 + self.ticks.fetch_add(1, Ordering::Relaxed);
+        if ticks.is_multiple_of(background::TICK_INTERVAL)
             && !self.background_tick_waiting.swap(true, Ordering::Relaxed)
         {
             self.background.push([BackgroundTask::Tick]);
         }
+
         for (worker, waiting) in self.workers.iter().zip(&self.ticks_waiting) {
             if !waiting.swap(true, Ordering::Relaxed) {
                 worker.push([WorkerMessage::Tick]);
@@ -204,23 +214,23 @@ impl Router {
     /// Waits for a raft worker's next batch. Returns `None` once the queues are closed.
     pub(super) fn take_for_worker<'a>(
         &'a self,
-        number: usize,
-        hold: &mut Option<ActorGuard<'a, WorkerMessage>>,
+        index: usize,
+        guard: &mut Option<ActorGuard<'a, WorkerMessage>>,
     ) -> Option<Vec<WorkerMessage>> {
         let messages =
-            self.workers[number].take(hold, self.environment.config.batch_messages_max)?;
-        self.clear_worker_tick(number, &messages);
+            self.workers[index].take(guard, self.environment.config.batch_messages_max)?;
+        self.clear_worker_tick(index, &messages);
         Some(messages)
     }
 
     /// Allows the next tick to be queued if the worker's batch contains the pending one.
-    pub(super) fn clear_worker_tick(&self, number: usize, messages: &[WorkerMessage]) {
+    pub(super) fn clear_worker_tick(&self, index: usize, messages: &[WorkerMessage]) {
         if messages.iter().any(|message| matches!(message, WorkerMessage::Tick)) {
-            self.ticks_waiting[number].store(false, Ordering::Relaxed);
+            self.ticks_waiting[index].store(false, Ordering::Relaxed);
         }
     }
 
-    /// Like [`Router::clear_worker_tick`], for the background actor.
+    /// Allows the next background tick to be queued if `tasks` contains the pending one.
     pub(super) fn clear_background_tick(&self, tasks: &[BackgroundTask]) {
         if tasks.iter().any(|task| matches!(task, BackgroundTask::Tick)) {
             self.background_tick_waiting.store(false, Ordering::Relaxed);
@@ -229,16 +239,25 @@ impl Router {
 
     /// Refuses or abandons the requests still queued after the actors have stopped.
     pub(super) fn refuse_all(&self) {
-        self.workers.iter().flat_map(Inbox::drain).for_each(raft_worker::refuse_command);
-        self.appliers.iter().flat_map(Inbox::drain).for_each(apply::abandon);
-        // The engine cannot close while their views exist.
+        for message in self.workers.iter().flat_map(Inbox::drain) {
+            raft_worker::refuse_command(message);
+        }
+        for message in self.appliers.iter().flat_map(Inbox::drain) {
+            apply::abandon(message);
+        }
+
+        // Queued snapshot builds hold views, and the engine cannot close while a view exists.
         drop(self.snapshot_builds.drain());
     }
 
     /// Closes all queues, which makes the threads exit.
     pub(super) fn close(&self) {
-        self.workers.iter().for_each(Inbox::close);
-        self.appliers.iter().for_each(Inbox::close);
+        for worker in &self.workers {
+            worker.close();
+        }
+        for applier in &self.appliers {
+            applier.close();
+        }
         self.log.close();
         self.store.close();
         self.background.close();
@@ -255,21 +274,23 @@ pub(super) fn queued_message_bytes(message: &RaftMessage) -> usize {
 }
 
 /// Groups messages by owner, so that each owner is woken only once. Returns no groups if there are no messages.
-fn group_by_owner<T, O>(
+fn group_by_owner<T>(
     messages: Vec<T>,
-    owners: &[O],
+    owner_count: usize,
     owner_of: impl Fn(&T) -> usize,
 ) -> Vec<Vec<T>> {
     if messages.is_empty() {
         return Vec::new();
     }
-    let mut parts: Vec<Vec<T>> = owners.iter().map(|_| Vec::new()).collect();
+
+    let mut groups: Vec<Vec<T>> = (0..owner_count).map(|_| Vec::new()).collect();
     for message in messages {
-        parts[owner_of(&message)].push(message);
+        groups[owner_of(&message)].push(message);
     }
-    parts
+    groups
 }
 
+/// Queues the messages. An empty list neither locks the queue nor wakes its owner.
 fn push_all<T>(inbox: &Inbox<T>, messages: Vec<T>) {
     if !messages.is_empty() {
         inbox.push(messages);

@@ -10,6 +10,7 @@ use skerry_proto::types::RegionId;
 
 use super::recover::stored_apply_state;
 use crate::Result;
+use crate::engine::{ColumnFamily, keys};
 use crate::region::state::hard_state;
 use crate::shared::store_context::StoreContext;
 
@@ -18,39 +19,41 @@ use crate::shared::store_context::StoreContext;
 pub enum SnapshotPrecheck {
     /// The files appear to be needed.
     Needed,
-    /// The replica has applied everything in it. Raft still needs the message, so that it replies with its position and
-    /// the leader continues from there.
+    /// The replica has applied everything in the snapshot. Raft still needs the message, so that it replies with its
+    /// position and the leader continues from there.
     AlreadyApplied,
     /// The replica has seen a newer term and ignores this leader.
     StaleTerm,
 }
 
+/// Compares the snapshot in the `offered` message with the persisted state of the replica that it is for.
 pub(super) fn precheck(
     environment: &StoreContext,
     offered: &RaftMessage,
 ) -> Result<SnapshotPrecheck> {
     let region_id = RegionId::new(offered.region_id);
-    let meta = environment.meta.lock();
-    let present = meta.peer(region_id);
-    drop(meta);
+    let local_peer = environment.meta.lock().peer(region_id);
     let Ok(message) = Message::parse_from_bytes(&offered.message) else {
         return Ok(SnapshotPrecheck::Needed);
     };
-    if present.is_none() || present != offered.to_peer.map(|peer| peer.peer_id()) {
+
+    // The persisted state says nothing about a replica that does not exist here yet.
+    if local_peer.is_none() || local_peer != offered.to_peer.map(|peer| peer.peer_id()) {
         return Ok(SnapshotPrecheck::Needed);
     }
+
     let stored = environment.log.state(region_id.get())?;
     let stored = stored.map(|state| hard_state(region_id, &state)).transpose()?;
     if stored.is_some_and(|stored| stored.term > message.term) {
         return Ok(SnapshotPrecheck::StaleTerm);
     }
-    let is_initialised = environment
-        .engine
-        .get(crate::engine::ColumnFamily::Raft, &crate::engine::keys::apply_state(region_id.get()))?
-        .is_some();
+
+    let apply_state_key = keys::apply_state(region_id.get());
+    let is_initialised = environment.engine.get(ColumnFamily::Raft, &apply_state_key)?.is_some();
     if !is_initialised {
         return Ok(SnapshotPrecheck::Needed);
     }
+
     let (applied, _) = stored_apply_state(environment, region_id)?;
     if message.get_snapshot().get_metadata().index <= applied.applied_index {
         Ok(SnapshotPrecheck::AlreadyApplied)

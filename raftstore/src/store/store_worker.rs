@@ -4,9 +4,9 @@
 //! or be early (the split that creates the replica is not applied yet). It is checked against the region's stored
 //! state, then against the ranges of other regions.
 //!
-//! **Invariants.** Only vote requests and initial heartbeats create a replica, since an empty replica would answer an
-//! append wrongly. A tombstone blocks every message that is not newer than it. The child of a pending split is created
-//! only by that split. Checked by `only_a_candidate_and_the_first_words_of_a_leader_begin_a_replica`,
+//! **Invariants.** Only vote requests and initial heartbeats create a replica, since an empty replica would respond
+//! wrongly to an append. A tombstone blocks every message that is not newer than it. The child of a pending split is
+//! created only by that split. Checked by `only_a_candidate_and_the_first_words_of_a_leader_begin_a_replica`,
 //! `in_the_place_of_a_replica_that_was_removed_only_a_newer_one_begins` and `raft_seeds_hold`.
 
 use std::sync::Arc;
@@ -23,9 +23,10 @@ use crate::Result;
 use crate::message::effects::Effects;
 use crate::message::{NewPeer, PeerOrigin, StoreMessage, WorkerMessage};
 use crate::peer::tombstone_for;
-use crate::region::state::region_state;
+use crate::region::state::{INITIAL_TERM, region_state};
 use crate::shared::store_context::StoreContext;
 
+/// The actor that decides whether a message for an unknown region creates a replica, is parked, or is dropped.
 pub(super) struct StoreWorker {
     environment: StoreContext,
 }
@@ -53,16 +54,18 @@ impl StoreWorker {
 
     /// Redelivers the messages parked for a region.
     fn unpark(&mut self, region_id: RegionId, effects: &mut Effects) {
-        let mut meta = self.environment.meta.lock();
-        let messages = meta.unpark(region_id);
-        drop(meta);
-        let messages = messages.into_iter().map(|message| WorkerMessage::Raft(Box::new(message)));
-        effects.workers.extend(messages);
+        let messages = self.environment.meta.lock().unpark(region_id);
+        for message in messages {
+            effects.workers.push(WorkerMessage::Raft(Box::new(message)));
+        }
     }
 
+    /// Handles a message for which its raft worker found no replica.
     fn handle_unknown_region(&mut self, message: RaftMessage, effects: &mut Effects) -> Result<()> {
         let (Some(from), Some(to)) = (message.from_peer, message.to_peer) else { return Ok(()) };
         let region_id = RegionId::new(message.region_id);
+
+        // A stored state means that the region had a replica here, or that one is about to start.
         if let Some(state) = region_state(&*self.environment.engine, region_id)? {
             if state.is_region_gone {
                 reply_region_gone(&message, from, to, effects);
@@ -76,6 +79,7 @@ impl StoreWorker {
                 return Ok(());
             }
         }
+
         if message.is_tombstone || message.extra_msg.is_some() || !may_create(&message) {
             return Ok(());
         }
@@ -99,9 +103,11 @@ impl StoreWorker {
         if is_newer && !message.is_tombstone {
             return true;
         }
+
         // The sender may have been removed too, without knowing it.
         let is_member = region.peer_by_id(from.peer_id()).is_some();
-        if epoch.conf_ver < region.epoch().conf_ver && !is_member && !message.is_tombstone {
+        let has_stale_membership = epoch.conf_ver < region.epoch().conf_ver;
+        if has_stale_membership && !is_member && !message.is_tombstone {
             effects.send.push(tombstone_for(*from, message, *to, region.epoch()));
         }
         false
@@ -120,30 +126,39 @@ impl StoreWorker {
         }
     }
 
+    /// Creates an uninitialised replica for a message. Parks the message if a split or another region is in the way.
     fn create_or_park(&mut self, message: RaftMessage, to: metapb::Peer, effects: &mut Effects) {
         let region_id = RegionId::new(message.region_id);
         let mut meta = self.environment.meta.lock();
         if meta.reserved_child(region_id).is_some() {
-            return meta.park(message);
+            // Only the split may create its child.
+            meta.park(message);
+            return;
         }
+
         if meta.peer(region_id).is_some() {
             // The replica was created after the worker checked.
             drop(meta);
-            return effects.workers.push(WorkerMessage::Raft(Box::new(message)));
+            effects.workers.push(WorkerMessage::Raft(Box::new(message)));
+            return;
         }
+
         // Overlaps can only be checked if the sender knows the region's range.
         let bounds = KeyBounds::new(&message.start_key, &message.end_key);
         let knows_range = message.region_epoch.unwrap_or_default().version > 0;
-        let conflict = knows_range.then(|| meta.conflict(&bounds, region_id)).flatten();
-        if let Some(other) = conflict {
-            debug!(self.environment.logger, "a message waits for its range";
+        if knows_range && let Some(other) = meta.conflict(&bounds, region_id) {
+            debug!(self.environment.logger, "parked a message whose range overlaps another region";
                 "region" => region_id.get(), "held by" => %other);
-            // Wake the overlapping replica: it may have been removed while asleep.
+            // Wake the overlapping replica: it may have been removed while it was hibernating.
             effects.workers.push(WorkerMessage::Wake { region_id: other.region_id() });
-            return meta.park(message);
+            meta.park(message);
+            return;
         }
+
+        // Register the replica under the same lock as the checks, so that a later message does not create it again.
         meta.add_uninitialised(region_id, to.peer_id());
         drop(meta);
+
         let region = metapb::Region { id: message.region_id, ..metapb::Region::default() };
         effects.workers.push(WorkerMessage::Create(Box::new(NewPeer {
             region: Arc::new(region),
@@ -155,7 +170,7 @@ impl StoreWorker {
     }
 }
 
-/// Replies to a replica of a region that no longer exists.
+/// Sends a tombstone to the sender of a message for a region that no longer exists.
 fn reply_region_gone(
     message: &RaftMessage,
     from: metapb::Peer,
@@ -168,13 +183,11 @@ fn reply_region_gone(
     }
 }
 
-/// Only a vote request or a leader's initial heartbeat may create a replica.
+/// Whether a message may create a replica. Only a vote request or a leader's initial heartbeat may.
 fn may_create(message: &RaftMessage) -> bool {
     let Ok(message) = Message::parse_from_bytes(&message.message) else { return false };
     match message.get_msg_type() {
-        MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-            message.term > crate::region::state::INITIAL_TERM
-        }
+        MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => message.term > INITIAL_TERM,
         MessageType::MsgHeartbeat => message.commit == 0,
         _ => false,
     }

@@ -1,4 +1,4 @@
-//! Reads replicas directly from the engines, on any thread. No worker is involved, so sleeping replicas stay asleep.
+//! Reads replicas directly from the engines, on any thread. No worker is involved, so no hibernating replica wakes.
 //!
 //! **Invariant.** The region, applied index and data come from one view, so they are consistent despite concurrent
 //! splits, snapshots and removals. Checked by `a_stored_replica_agrees_with_its_view`.
@@ -22,28 +22,29 @@ use crate::shared::replica_table::{Operations, ReplicaTable};
 use crate::shared::store_context::StoreContext;
 use crate::{CorruptionKind, Error, Result};
 
-/// One replica at one moment.
+/// A consistent view of one replica's stored state.
 pub struct StoredReplica {
-    /// Its data, and the term stored in its log. The replica had acknowledged nothing in a later term.
+    /// The replica's data, and the term stored in its log. The replica had acknowledged nothing in a later term.
     pub view: RegionView,
     /// The last entry that the view shows.
     pub applied_index: u64,
 }
 
-/// The replicas of a store.
+/// Read access to the replicas of a store that bypasses its workers.
 pub trait StoredReplicas: Send + Sync {
     /// The regions that have a replica here.
     fn stored_regions(&self) -> Vec<Arc<metapb::Region>>;
 
+    /// Returns the in-memory state of all replicas.
     fn table(&self) -> &ReplicaTable;
 
-    /// Keeps logs and caches entries for a while.
+    /// Records that a watch is active, so that the store retains logs and caches applied entries for a while.
     fn mark_watched(&self);
 
     /// Returns the writes of the applied entry at a position's index, or `None` if the log no longer has it.
     fn operations(&self, position: &Position) -> Result<Option<Operations>>;
 
-    /// Returns `None` if the region has no replica here, is frozen, or a snapshot is replacing its data.
+    /// Reads a replica. Returns `None` if the region has none here, is frozen, or a snapshot is replacing its data.
     fn replica(&self, region_id: RegionId) -> Result<Option<StoredReplica>>;
 }
 
@@ -65,35 +66,46 @@ impl StoredReplicas for StoreContext {
         if let Some(cached) = self.replicas.cached(id, index) {
             return Ok(Some(cached));
         }
-        // The first attempt can fail because truncation has just removed the file. That is no corruption.
+
+        // Retry once: a read can fail because truncation has just removed the file, which is not corruption.
         let entry = self.log.entry(id, index).or_else(|_| self.log.entry(id, index))?;
+        let Some(entry) = entry else { return Ok(None) };
+
         let region_epoch = Some(metapb::RegionEpoch { version, conf_ver: 0 });
         let region = Arc::new(metapb::Region { id, region_epoch, ..Default::default() });
-        entry
-            .map(|entry| Ok(extract_writes(&region, &[entry])?.into_operations().into()))
-            .transpose()
+        let writes = extract_writes(&region, &[entry])?;
+        Ok(Some(writes.into_operations().into()))
     }
 
     fn replica(&self, region_id: RegionId) -> Result<Option<StoredReplica>> {
         let id = region_id.get();
         let Some(raft_state) = self.log.state(id)? else { return Ok(None) };
         let term = hard_state(region_id, &raft_state)?.term;
+
         let view = self.engine.view();
         let state: Option<RegionLocalState> = read(&*view, region_id, &keys::region_state(id))?;
-        let is_frozen =
-            |state: &RegionLocalState| state.merge.as_ref().and_then(Step::target).is_some();
-        let whole = state.filter(|state| state.state() == PeerState::Normal && !is_frozen(state));
-        let Some(region) = whole.and_then(|state| state.region) else { return Ok(None) };
+        let Some(state) = state else { return Ok(None) };
+        let is_frozen = state.merge.as_ref().and_then(Step::target).is_some();
+        if state.state() != PeerState::Normal || is_frozen {
+            return Ok(None);
+        }
+        let Some(region) = state.region else { return Ok(None) };
+
         let applied: Option<RaftApplyState> = read(&*view, region_id, &keys::apply_state(id))?;
-        let region = Arc::new(region);
-        let reads = self.follower_reads.clone();
-        Ok(applied.map(|applied| StoredReplica {
-            view: RegionView { view, region, term: Term::new(term), reads },
+        let Some(applied) = applied else { return Ok(None) };
+        Ok(Some(StoredReplica {
+            view: RegionView {
+                view,
+                region: Arc::new(region),
+                term: Term::new(term),
+                reads: self.follower_reads.clone(),
+            },
             applied_index: applied.applied_index,
         }))
     }
 }
 
+/// Reads and decodes one of a region's state records. `region_id` only serves the error message.
 fn read<T: Message + Default>(
     view: &dyn View,
     region_id: RegionId,

@@ -44,6 +44,9 @@ use crate::message::effects::Effects;
 use crate::message::external::{ReportSink, Transport};
 use crate::message::{ApplyMessage, LogTask, WorkerMessage};
 
+/// While one thread of a raft worker is in an inline turn, the other one handles the worker's messages.
+const THREADS_PER_RAFT_WORKER: usize = 2;
+
 /// Owns a store's threads, and is used to stop them.
 pub struct RunningStore {
     actors: Arc<Actors>,
@@ -51,11 +54,12 @@ pub struct RunningStore {
     threads: Vec<JoinHandle<()>>,
 }
 
-/// The actors that more than one thread may run. Their locks are never contended (invariant 2).
+/// The actors that more than one thread may run. Their locks are never contended, because only the thread with the
+/// [`ActorGuard`] takes them.
 struct Actors {
     router: Arc<Router>,
     workers: Vec<Mutex<RaftWorker>>,
-    /// For each raft worker, locked by its thread that is in an inline turn.
+    /// One lock per raft worker, held by whichever of its two threads is in an inline turn.
     inline_turns: Vec<Mutex<()>>,
     appliers: Vec<Mutex<ApplyWorker>>,
 }
@@ -67,20 +71,22 @@ enum InlineTurn<'a> {
 }
 
 impl Store {
-    /// Starts the threads.
+    /// Starts the store's threads. Panics if a clone of [`Store::handle`] exists; use [`RunningStore::handle`] instead.
     pub fn run(
         self,
         transport: Arc<dyn Transport>,
         scheduler: Arc<dyn ReportSink>,
     ) -> RunningStore {
         let Store { handle, stop_ticking, workers, appliers, store_worker, background, .. } = self;
-        let router = Arc::into_inner(handle.router).expect("a store is used after it runs");
+        let router = Arc::into_inner(handle.router)
+            .expect("the store's handle must not be cloned before the store runs");
         let actors = Arc::new(Actors {
             router: Arc::new(Router { transport, scheduler, ..router }),
             inline_turns: workers.iter().map(|_| Mutex::default()).collect(),
             workers: workers.into_iter().map(Mutex::new).collect(),
             appliers: appliers.into_iter().map(Mutex::new).collect(),
         });
+
         let mut threads = vec![
             actors.spawn("log-writer", Actors::run_log_writer),
             actors.spawn("store-worker", |actors| actors.router.run_store_worker(store_worker)),
@@ -88,13 +94,17 @@ impl Store {
             actors.spawn("snapshot-build", |actors| actors.router.run_builder()),
             actors.spawn("store-tick", |actors| actors.router.run_ticker()),
         ];
-        for number in (0..actors.workers.len()).flat_map(|number| [number, number]) {
-            threads.push(actors.spawn(&format!("raft-{number}"), move |it| it.run_worker(number)));
+        for index in 0..actors.workers.len() {
+            let name = format!("raft-{index}");
+            for _ in 0..THREADS_PER_RAFT_WORKER {
+                threads.push(actors.spawn(&name, move |actors| actors.run_worker(index)));
+            }
         }
-        for number in 0..actors.appliers.len() {
-            threads
-                .push(actors.spawn(&format!("apply-{number}"), move |it| it.run_applier(number)));
+        for index in 0..actors.appliers.len() {
+            let name = format!("apply-{index}");
+            threads.push(actors.spawn(&name, move |actors| actors.run_applier(index)));
         }
+
         RunningStore { actors, stop_ticking, threads }
     }
 }
@@ -113,9 +123,10 @@ impl Actors {
         self.router.serve(&self.router.log, usize::MAX, |tasks| self.write_log(tasks));
     }
 
-    fn run_applier(&self, number: usize) {
-        let batch = self.router.environment.config.batch_messages_max;
-        self.router.serve(&self.router.appliers[number], batch, |tasks| self.apply(number, tasks));
+    fn run_applier(&self, index: usize) {
+        let batch_size = self.router.environment.config.batch_messages_max;
+        self.router
+            .serve(&self.router.appliers[index], batch_size, |tasks| self.apply(index, tasks));
     }
 
     fn write_log(&self, tasks: Vec<LogTask>) -> Effects {
@@ -123,28 +134,36 @@ impl Actors {
             .run_turn(|effects| log_writer::handle_batch(&self.router.environment, tasks, effects))
     }
 
-    fn apply(&self, number: usize, tasks: Vec<ApplyMessage>) -> Effects {
-        self.router.run_turn(|effects| self.appliers[number].lock().handle_batch(tasks, effects))
+    fn apply(&self, index: usize, tasks: Vec<ApplyMessage>) -> Effects {
+        self.router.run_turn(|effects| self.appliers[index].lock().handle_batch(tasks, effects))
     }
 
-    fn run_worker(&self, number: usize) {
+    /// The main loop of each of a raft worker's threads. Returns when the queue is closed.
+    fn run_worker(&self, index: usize) {
         let router = &self.router;
-        let inbox = &self.router.workers[number];
-        let mut hold = None;
-        while let Some(messages) = router.take_for_worker(number, &mut hold) {
+        let inbox = &self.router.workers[index];
+        let mut guard = None;
+        while let Some(messages) = router.take_for_worker(index, &mut guard) {
             let effects = router.run_turn(|effects| {
-                let mut worker = self.workers[number].lock();
+                let mut worker = self.workers[index].lock();
                 worker.handle_batch(messages, effects)?;
                 inbox.set_wants_deferred_results(worker.awaits_results());
                 Ok(())
             });
-            // Take the other actor's hold before it gets its work, or its own thread would be woken.
-            let away = self.inline_turns[number].try_lock().filter(|_| !inbox.is_due());
-            let inline_turn = away.and_then(|away| Some((self.find_inline_turn(&effects)?, away)));
+
+            // An inline turn is allowed only if the worker's other thread is not in one, and no messages are due.
+            let permit = self.inline_turns[index].try_lock().filter(|_| !inbox.is_due());
+            // Acquire the other actor's guard before it gets its work, or its own thread would be woken.
+            let inline_turn = permit.and_then(|permit| {
+                let turn = self.find_inline_turn(&effects)?;
+                Some((turn, permit))
+            });
             router.dispatch(effects);
-            if let Some((inline_turn, _away)) = inline_turn {
-                drop(hold);
-                hold = self.run_inline(inline_turn, inbox);
+
+            if let Some((inline_turn, _permit)) = inline_turn {
+                // The turn may hang on the disk, so let the worker's other thread take over meanwhile.
+                drop(guard);
+                guard = self.run_inline(inline_turn, inbox);
             }
         }
     }
@@ -154,39 +173,46 @@ impl Actors {
         if !effects.log.is_empty() {
             return self.router.log.try_acquire().map(InlineTurn::Log);
         }
+
         let region_id = apply::region_of(effects.apply.first()?);
-        let number = self.router.environment.apply_worker_of(region_id);
-        self.router.appliers[number].try_acquire().map(|hold| InlineTurn::Apply(number, hold))
+        let index = self.router.environment.apply_worker_of(region_id);
+        self.router.appliers[index].try_acquire().map(|guard| InlineTurn::Apply(index, guard))
     }
 
-    /// Runs one round of another actor. Returns the hold of the raft worker's `inbox`, unless its other thread has it.
+    /// Runs one round of another actor. Returns the guard of the raft worker's `inbox` if that worker is still idle.
     fn run_inline<'a>(
         &self,
         inline_turn: InlineTurn<'_>,
         inbox: &'a Inbox<WorkerMessage>,
     ) -> Option<ActorGuard<'a, WorkerMessage>> {
-        let batch = self.router.environment.config.batch_messages_max;
+        let batch_size = self.router.environment.config.batch_messages_max;
         let effects = match &inline_turn {
-            InlineTurn::Log(hold) => self.write_log(hold.take(usize::MAX)),
-            InlineTurn::Apply(number, hold) => self.apply(*number, hold.take(batch)),
+            InlineTurn::Log(guard) => self.write_log(guard.take(usize::MAX)),
+            InlineTurn::Apply(index, guard) => self.apply(*index, guard.take(batch_size)),
         };
-        // Before the results arrive, so that they do not wake the other thread.
-        let hold = inbox.try_acquire();
+
+        // Acquire the guard before the results arrive, so that they do not wake the worker's other thread.
+        let guard = inbox.try_acquire();
         self.router.dispatch(effects);
-        hold
+        guard
     }
 }
 
 impl Router {
     /// Runs an actor's rounds until its queue is closed.
-    fn serve<T>(&self, inbox: &Inbox<T>, batch: usize, mut round: impl FnMut(Vec<T>) -> Effects) {
-        let mut hold = None;
-        while let Some(messages) = inbox.take(&mut hold, batch) {
+    fn serve<T>(
+        &self,
+        inbox: &Inbox<T>,
+        batch_size: usize,
+        mut round: impl FnMut(Vec<T>) -> Effects,
+    ) {
+        let mut guard = None;
+        while let Some(messages) = inbox.take(&mut guard, batch_size) {
             self.dispatch(round(messages));
         }
     }
 
-    /// Runs one turn of an actor and returns its effects.
+    /// Runs one turn of an actor and returns its effects. Terminates the process if the turn fails.
     fn run_turn(&self, turn: impl FnOnce(&mut Effects) -> crate::Result<()>) -> Effects {
         let mut effects = Effects::default();
         corruption::set_thread_raises_alarm(self.raises_alarm.load(Ordering::Relaxed));
@@ -209,10 +235,11 @@ impl Router {
         let mut pause = |wait| {
             let _ = self.stopping.recv_timeout(wait);
         };
-        self.serve(&self.snapshot_builds, 1, |orders| {
+
+        self.serve(&self.snapshot_builds, 1, |tasks| {
             self.run_turn(|effects| {
-                for order in orders {
-                    builder.build(order, &mut pause, effects);
+                for task in tasks {
+                    builder.build(task, &mut pause, effects);
                 }
                 Ok(())
             })
@@ -226,13 +253,15 @@ impl Router {
         });
     }
 
+    /// Ticks the watchdog and the actors until the store stops.
     fn run_ticker(&self) {
         let config = &self.environment.config;
-        let pause = Duration::from_millis(config.tick_ms);
+        let interval = Duration::from_millis(config.tick_ms);
         let mut watchdog = Watchdog::new(config.hang_ticks_max, config.workers);
-        while self.stopping.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-            let waits = self.ticks_waiting.iter().map(|waits| waits.load(Ordering::Relaxed));
-            if let Some(reason) = watchdog.tick(waits, &self.environment.disk_health) {
+
+        while self.stopping.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
+            let ticks_waiting = self.ticks_waiting.iter().map(|flag| flag.load(Ordering::Relaxed));
+            if let Some(reason) = watchdog.tick(ticks_waiting, &self.environment.disk_health) {
                 fatal(reason);
             }
             self.tick();
@@ -253,10 +282,12 @@ impl RunningStore {
         for thread in threads {
             thread.join().expect("a panic ends the process");
         }
-        for worker in actors.workers.iter() {
+
+        // No thread can complete a request any more, so reply to those that remain.
+        for worker in &actors.workers {
             worker.lock().stop();
         }
-        for applier in actors.appliers.iter() {
+        for applier in &actors.appliers {
             applier.lock().stop();
         }
         actors.router.refuse_all();
@@ -371,7 +402,11 @@ mod tests {
     #[test]
     fn a_tick_that_waits_swallows_the_next_one_and_one_that_was_taken_does_not() {
         let router = router(&Arc::default());
-        let tick = || (0..2 * background::TICK_INTERVAL).for_each(|_| router.tick());
+        let tick = || {
+            for _ in 0..2 * background::TICK_INTERVAL {
+                router.tick();
+            }
+        };
         router.workers[0].push([WorkerMessage::Report { include_hibernating: false }]);
         tick();
         assert_eq!(
@@ -592,8 +627,12 @@ mod tests {
         let (name, outcome) = answers.try_recv().expect("a full queue refuses at once");
         assert!(matches!((name, outcome), ("too late", Outcome::Refused(Refusal::Busy(_)))));
 
-        let (workers, inline_turns, appliers) = Default::default();
-        let actors = Arc::new(Actors { router, workers, inline_turns, appliers });
+        let actors = Arc::new(Actors {
+            router,
+            workers: Vec::new(),
+            inline_turns: Vec::new(),
+            appliers: Vec::new(),
+        });
         RunningStore { actors, stop_ticking: bounded(1).0, threads: Vec::new() }.stop();
         let (name, outcome) = answers.try_recv().expect("it is answered");
         assert!(matches!((name, outcome), ("waiting", Outcome::Refused(Refusal::Busy(_)))));

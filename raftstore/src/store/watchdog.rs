@@ -7,9 +7,10 @@
 
 use crate::shared::disk_health::DiskHealth;
 
+/// Detects that the disk or a raft worker has been stalled for too long.
 #[derive(Debug)]
 pub(super) struct Watchdog {
-    /// 0 disables the watchdog.
+    /// The length of a stall, in ticks, that terminates the process. 0 disables the watchdog.
     ticks_max: u64,
     /// For each raft worker, how many ticks its pending tick has been queued.
     stalled_ticks: Vec<u64>,
@@ -20,25 +21,31 @@ impl Watchdog {
         Watchdog { ticks_max, stalled_ticks: vec![0; workers] }
     }
 
-    /// Advances time. `waits` says for each worker whether its previous tick is still queued. Returns the reason to
-    /// terminate, if any.
+    /// Advances time. `ticks_waiting` says for each worker whether its previous tick is still queued. Returns the
+    /// reason to terminate, if any.
     pub(super) fn tick(
         &mut self,
-        waits: impl Iterator<Item = bool>,
+        ticks_waiting: impl Iterator<Item = bool>,
         disk: &DiskHealth,
     ) -> Option<&'static str> {
-        for (untaken, waits) in self.stalled_ticks.iter_mut().zip(waits) {
-            *untaken = if waits { *untaken + 1 } else { 0 };
+        for (stalled_ticks, is_waiting) in self.stalled_ticks.iter_mut().zip(ticks_waiting) {
+            *stalled_ticks = if is_waiting { *stalled_ticks + 1 } else { 0 };
         }
-        let is_over = |ticks: u64| self.ticks_max > 0 && ticks >= self.ticks_max;
-        if is_over(disk.stalled_ticks()) {
+
+        if self.ticks_max == 0 {
+            return None;
+        }
+        if disk.stalled_ticks() >= self.ticks_max {
             return Some(
                 "the disk has made no progress for too long (raftstore.hang-exit-timeout)",
             );
         }
-        let is_stuck = self.stalled_ticks.iter().any(|ticks| is_over(*ticks));
-        is_stuck
-            .then_some("a raft worker is stuck, perhaps on the disk (raftstore.hang-exit-timeout)")
+        if self.stalled_ticks.iter().any(|ticks| *ticks >= self.ticks_max) {
+            return Some(
+                "a raft worker is stuck, perhaps on the disk (raftstore.hang-exit-timeout)",
+            );
+        }
+        None
     }
 }
 

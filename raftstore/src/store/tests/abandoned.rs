@@ -39,7 +39,8 @@ fn a_replica_that_knows_only_former_ones_hears_that_it_was_removed() {
     assert_eq!(cluster.replicas(3).len(), 1);
     cluster.run(100);
     assert_eq!(cluster.replicas(3), Vec::<String>::new());
-    let members: BTreeSet<u64> = cluster.leader(1).1.region.peers.iter().map(|it| it.id).collect();
+    let members: BTreeSet<u64> =
+        cluster.leader(1).1.region.peers.iter().map(|peer| peer.id).collect();
     assert_eq!(members, BTreeSet::from([14, 21, 22]));
 }
 

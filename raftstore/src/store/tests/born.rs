@@ -13,6 +13,6 @@ fn a_child_is_led_at_once_although_others_have_written_its_state_and_not_begun_i
     // Far less than an election timeout. Followers apply the split and get the vote request in the same round.
     cluster.run(1);
     let children = cluster.machines.values().flat_map(|machine| machine.store.peer_statuses());
-    let leaders = children.filter(|it| it.region.id == 2 && it.is_leader).count();
+    let leaders = children.filter(|status| status.region.id == 2 && status.is_leader).count();
     assert_eq!(leaders, 1, "the candidate's first messages were lost");
 }

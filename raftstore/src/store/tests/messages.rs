@@ -47,7 +47,8 @@ fn a_store_ends_if_a_new_leader_contradicts_a_committed_entry() {
         let store = &mut cluster.machine(follower).store;
         let own = store.peer_statuses().remove(0);
         append.set_msg_type(MessageType::MsgAppend);
-        [append.term, append.log_term] = [sender, entry].map(|it| own.term.wrapping_add_signed(it));
+        [append.term, append.log_term] =
+            [sender, entry].map(|offset| own.term.wrapping_add_signed(offset));
         append.index = own.commit;
         let message = append.write_to_bytes().expect("no required fields").into();
         store.receive(RaftMessage { message, ..envelope });
@@ -97,7 +98,8 @@ fn an_invitation_to_lead_waits_until_what_is_under_way_has_ended() {
     cluster.send(leader, cluster.context(1), CommandKind::Write { batch, reply });
     turn_workers(&mut cluster.machine(leader).store);
     let sent = cluster.machine(leader).store.take_sent();
-    let to_follower = |it: &RaftMessage| it.to_peer.is_some_and(|to| to.store_id == follower);
+    let to_follower =
+        |message: &RaftMessage| message.to_peer.is_some_and(|to| to.store_id == follower);
     let store = &mut cluster.machine(follower).store;
     for entry in sent.into_iter().filter(to_follower) {
         store.receive(entry);

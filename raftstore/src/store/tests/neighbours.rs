@@ -28,21 +28,21 @@ fn a_store_that_was_silent_before_is_missed_again_when_a_replica_relies_on_it() 
     let (mut neighbours, _, region) = neighbours();
     let missed_after =
         |neighbours: &mut LivenessTracker| (1..100).find(|_| neighbours.tick().contains(&OTHER));
-    let patience = missed_after(&mut neighbours);
-    assert!(patience.is_some_and(|ticks| ticks > config().election_ticks), "{patience:?}");
+    let timeout = missed_after(&mut neighbours);
+    assert!(timeout.is_some_and(|ticks| ticks > config().election_ticks), "{timeout:?}");
     assert_eq!(missed_after(&mut neighbours), None, "it is told once");
     neighbours.reset_timeouts(&region, |store| store == OTHER);
-    assert_eq!(missed_after(&mut neighbours), patience);
+    assert_eq!(missed_after(&mut neighbours), timeout);
     neighbours.record_heartbeat(OTHER, &says(1, 0));
     assert_eq!(
         (neighbours.ticks_since_message(OTHER), missed_after(&mut neighbours)),
-        (0, patience)
+        (0, timeout)
     );
     assert!(neighbours.ticks_since_message(OTHER) > 0);
 }
 
 #[test]
-fn a_store_that_was_started_anew_is_told_from_what_it_said_in_a_former_life() {
+fn a_store_that_was_restarted_is_told_from_what_it_said_in_a_former_life() {
     let (mut neighbours, ..) = neighbours();
     let is_new = [3, 3, 4, 3, 4, 5].map(|life| neighbours.record_heartbeat(OTHER, &says(life, 0)));
     assert_eq!(is_new, [false, false, true, false, false, true]);

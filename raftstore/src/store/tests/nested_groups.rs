@@ -34,7 +34,9 @@ fn assert_no_nesting<M: protobuf::Message>(path: &[u32]) {
 
 #[test]
 fn one_group_is_skipped_and_nested_ones_are_refused() {
-    PARTS.into_iter().for_each(assert_no_nesting::<Message>);
+    for part in PARTS {
+        assert_no_nesting::<Message>(part);
+    }
     assert_no_nesting::<Entry>(&[]);
     assert_no_nesting::<HardState>(&[]);
     assert_no_nesting::<ConfChange>(&[]);
@@ -48,7 +50,8 @@ fn a_store_drops_a_message_with_nested_groups() {
     let follower = if cluster.leader(1).0 == 1 { 2 } else { 1 };
     let (envelope, _) = heartbeat_to(&cluster, follower);
     let store = &mut cluster.machine(follower).store;
-    let refused = |it: &Store| it.handle().counters().messages_refused.load(Ordering::Relaxed);
+    let refused =
+        |store: &Store| store.handle().counters().messages_refused.load(Ordering::Relaxed);
     for path in PARTS {
         let before = refused(store);
         let message = [&envelope.message[..], &groups(path, DEEP)].concat().into();

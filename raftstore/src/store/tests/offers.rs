@@ -30,7 +30,9 @@ fn offer(from: metapb::Peer, to: metapb::Peer, term: u64, index: u64) -> RaftMes
 #[test]
 fn a_snapshot_that_a_replica_does_not_need_is_judged_before_its_bytes_come() {
     let mut cluster = Cluster::led(3, 3);
-    (0..9).for_each(|number| drop(cluster.put(1, &format!("k{number}"), "v")));
+    for number in 0..9 {
+        let _ = cluster.put(1, &format!("k{number}"), "v");
+    }
     cluster.run(5);
     let (leader, status) = cluster.leader(1);
     let follower = leader % 3 + 1;
@@ -60,6 +62,7 @@ fn a_snapshot_that_a_replica_does_not_need_is_judged_before_its_bytes_come() {
     }
     let sent = machine.store.take_sent();
     let answers = sent.iter().map(|sent| Message::parse_from_bytes(&sent.message).expect("raft's"));
-    let mut acks = answers.filter(|it| it.get_msg_type() == MessageType::MsgAppendResponse);
+    let mut acks =
+        answers.filter(|message| message.get_msg_type() == MessageType::MsgAppendResponse);
     assert!(acks.any(|ack| ack.index >= applied && !ack.reject), "{sent:?}");
 }

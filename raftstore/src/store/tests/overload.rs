@@ -161,7 +161,9 @@ fn a_slow_data_engine_holds_no_more_in_memory_than_the_credit_of_a_worker() {
     let is_applier = |store: &Store, actor| matches!(store.actor_at(actor), Actor::Applier(_));
     let most = most_that_waits(is_applier, |store| {
         let bytes_of = |message: &ApplyMessage| match message {
-            ApplyMessage::Apply(task) => task.entries.iter().map(|it| it.data.len() as u64).sum(),
+            ApplyMessage::Apply(task) => {
+                task.entries.iter().map(|entry| entry.data.len() as u64).sum()
+            }
             _ => 0,
         };
         let appliers = store.handle.router.appliers.iter();

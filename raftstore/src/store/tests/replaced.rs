@@ -16,7 +16,11 @@ pub(super) fn assert_promises_are_kept(machine: &Machine) {
     };
     let appliers = &machine.store.handle.router.appliers;
     for queue in appliers.iter() {
-        queue.inspect(|waiting| waiting.for_each(assert_task));
+        queue.inspect(|waiting| {
+            for task in waiting {
+                assert_task(task);
+            }
+        });
     }
 }
 

@@ -25,12 +25,16 @@ impl Cluster {
                 .iter()
                 .any(|status| status.region.id == 1 && status.is_hibernating)
         };
-        self.machines.iter().filter(|(_, it)| sleeps(it)).map(|(store, _)| *store).collect()
+        self.machines
+            .iter()
+            .filter(|(_, machine)| sleeps(machine))
+            .map(|(store, _)| *store)
+            .collect()
     }
 
     /// Each store's metric of sleeping replicas.
     fn counted_asleep(&self) -> Vec<u64> {
-        let counters = self.machines.values().map(|it| &it.store.environment().counters);
+        let counters = self.machines.values().map(|machine| &machine.store.environment().counters);
         counters.map(|counters| counters.replicas_hibernating.load(Ordering::Relaxed)).collect()
     }
 
@@ -200,7 +204,10 @@ fn a_replica_that_was_removed_in_its_sleep_does_not_stay() {
     cluster.muted_to = None;
     // The sweep visits it every minute, and wakes it after ten.
     cluster.run(12 * 600);
-    assert!(!cluster.replicas(removed).iter().any(|it| it.starts_with("r1 ")), "it is gone");
+    assert!(
+        !cluster.replicas(removed).iter().any(|replica| replica.starts_with("r1 ")),
+        "it is gone"
+    );
 }
 
 /// Otherwise the other region would have to wait ten minutes for the replica's own membership check.
@@ -291,7 +298,8 @@ fn stores_that_share_no_region_any_more_say_nothing_to_each_other() {
     cluster.run(2 * 600);
     cluster.sent_in(40);
     let concerns = |store: u64| {
-        let peers = cluster.overheard.iter().flat_map(|it| [it.from_peer, it.to_peer]);
+        let peers =
+            cluster.overheard.iter().flat_map(|message| [message.from_peer, message.to_peer]);
         peers.flatten().any(|peer| peer.store_id == store)
     };
     assert!(concerns(leader) && !concerns(emptied));

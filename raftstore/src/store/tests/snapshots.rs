@@ -78,7 +78,7 @@ fn files_that_a_former_process_has_left_are_gone_after_a_start() {
 
 /// Regression: each refusal left its files for ten minutes, just when a dead store had made disk space scarce.
 #[test]
-fn a_snapshot_that_was_refused_is_sent_again_a_few_times_and_only_then_built_anew() {
+fn a_snapshot_that_was_refused_is_sent_again_a_few_times_and_only_then_rebuilt() {
     for (refusals, built) in [(3, 1), (7, 2)] {
         let mut cluster = Cluster::led(4, 3);
         cluster.put_twenty("k");

@@ -46,7 +46,9 @@ impl Heard {
     fn of(cluster: &Cluster) -> Heard {
         let of_region = cluster.overheard.iter().filter(|message| message.region_id == FUZZED);
         let messages: Vec<RaftMessage> = of_region.cloned().collect();
-        let parsed = messages.iter().filter_map(|it| Message::parse_from_bytes(&it.message).ok());
+        let parsed = messages
+            .iter()
+            .filter_map(|envelope| Message::parse_from_bytes(&envelope.message).ok());
         let mut entries: Vec<Entry> = parsed.flat_map(|message| message.entries).collect();
         entries.push(Entry::default());
         Heard { messages, entries }
@@ -105,10 +107,11 @@ fn invent(rng: &mut Rng, heard: &Heard, from: u64, replica: &PeerStatus) -> Mess
         });
     }
     if rng.one_in(3) {
-        let snapshots = heard.messages.iter().filter_map(|it| {
-            Message::parse_from_bytes(&it.message).ok().filter(Message::has_snapshot)
+        let snapshots = heard.messages.iter().filter_map(|envelope| {
+            Message::parse_from_bytes(&envelope.message).ok().filter(Message::has_snapshot)
         });
-        let mut snapshot = snapshots.last().map(|mut it| it.take_snapshot()).unwrap_or_default();
+        let mut snapshot =
+            snapshots.last().map(|mut message| message.take_snapshot()).unwrap_or_default();
         let metadata = snapshot.mut_metadata();
         (metadata.index, metadata.term) = (near(rng, replica.last_index), near(rng, replica.term));
         message.set_snapshot(snapshot);
@@ -191,9 +194,10 @@ fn stops(envelope: &RaftMessage, replica: &PeerStatus, log: &MemoryLog) -> bool 
         _ => Vec::new(),
     };
     if !named.is_empty() && message.term >= replica.term {
-        named.extend(message.entries.iter().map(|it| (it.index, it.term)));
-        let own =
-            |index| log.entry(replica.region.id, index).expect("memory is read").map(|it| it.term);
+        named.extend(message.entries.iter().map(|entry| (entry.index, entry.term)));
+        let own = |index| {
+            log.entry(replica.region.id, index).expect("memory is read").map(|entry| entry.term)
+        };
         return named
             .into_iter()
             .any(|(index, term)| index <= replica.commit && Some(term) != own(index));
@@ -211,7 +215,9 @@ fn run(seed: u64) -> (u64, u64) {
     let mut rng = Rng::new(seed);
     let mut cluster = Cluster::led(3, 3);
     cluster.split(FUZZED, "m", SERVING);
-    (0..20).for_each(|number| drop(cluster.put(FUZZED, &format!("x{number}"), "v")));
+    for number in 0..20 {
+        let _ = cluster.put(FUZZED, &format!("x{number}"), "v");
+    }
     cluster.run(20);
     let heard = Heard::of(&cluster);
     let target = 1 + rng.below(3);
@@ -221,21 +227,21 @@ fn run(seed: u64) -> (u64, u64) {
     for number in 0..MESSAGES {
         let machine = cluster.machine(target);
         let all = machine.store.peer_statuses();
-        let present = all.iter().find(|it| it.region.id == FUZZED && it.last_index > 0).cloned();
+        let present =
+            all.iter().find(|status| status.region.id == FUZZED && status.last_index > 0).cloned();
         let replica = present.or(last_seen.take()).expect("it began with one");
         let envelope = make(&mut rng, &heard, &replica);
         last_seen = Some(replica);
-        if all
-            .iter()
-            .any(|it| it.region.id == envelope.region_id && stops(&envelope, it, &machine.log))
-        {
+        if all.iter().any(|status| {
+            status.region.id == envelope.region_id && stops(&envelope, status, &machine.log)
+        }) {
             stops_seen += 1;
             continue;
         }
         machine.store.receive(envelope);
         // Whether the next message is fatal depends on the state after this one.
         while let Some(actor) =
-            (0..machine.store.actor_count()).find(|it| machine.store.has_work(*it))
+            (0..machine.store.actor_count()).find(|actor| machine.store.has_work(*actor))
         {
             machine.store.run_actor(actor).expect("nothing fails");
         }

@@ -20,7 +20,11 @@ fn a_stored_replica_agrees_with_its_view() {
         assert_eq!(state.region.as_ref(), Some(&*replica.view.region));
     };
     std::thread::scope(|scope| {
-        scope.spawn(|| (0..20_000).for_each(|_| check()));
+        scope.spawn(|| {
+            for _ in 0..20_000 {
+                check();
+            }
+        });
         for (key, new) in ["a", "b", "c", "d"].into_iter().zip(2..) {
             cluster.put_twenty("k");
             cluster.split(1, key, new);

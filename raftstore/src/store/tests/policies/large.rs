@@ -21,7 +21,7 @@ impl Cluster {
         self.handle(leader).report_regions(true);
         self.settle();
         let reports = self.machine(leader).store.take_reports();
-        !reports.iter().rfind(|it| it.region.id == REGION).unwrap().pending.is_empty()
+        !reports.iter().rfind(|report| report.region.id == REGION).unwrap().pending.is_empty()
     }
 
     /// Adds the reserved range and then a small region to store 4, and lets the hanging actor do a part of the work.
@@ -73,7 +73,7 @@ fn a_build_first_removes_the_earlier_snapshots_of_its_region_and_no_others() {
     cluster.run(5);
     cluster.step(2);
     let mut earlier = cluster.snapshots(leader);
-    earlier.retain(|it| it.ends_with("_1_1"));
+    earlier.retain(|name| name.ends_with("_1_1"));
     assert_eq!(earlier, ["Sender 2_1_1".to_string(), format!("Receiver {REGION}_1_1")]);
 }
 
@@ -98,8 +98,8 @@ fn other_work_goes_on_while_a_large_snapshot_is_installed() {
     cluster.reopen(4, small());
     cluster.run(5);
     let installing =
-        cluster.machines[&4].store.peer_statuses().into_iter().map(|it| it.is_installing);
-    assert_eq!(Vec::from_iter(installing), [false, true], "nor does a start wait for it");
+        cluster.machines[&4].store.peer_statuses().into_iter().map(|status| status.is_installing);
+    assert_eq!(installing.collect::<Vec<_>>(), [false, true], "nor does a start wait for it");
     // A step that has to wait is taken up again.
     cluster.step(5);
     let applying = cluster.occupy(4, Activity::Applying);
@@ -150,7 +150,10 @@ fn the_limits_of_the_log_follow_the_size() {
         let (leader, before) = cluster.leader(REGION);
         let reports = cluster.machine(leader).store.take_reports();
         assert!(
-            reports.iter().flat_map(|it| it.size).any(|it| it.region_size.bytes > 100_000),
+            reports
+                .iter()
+                .flat_map(|report| report.size)
+                .any(|size| size.region_size.bytes > 100_000),
             "a new leader measures it"
         );
         cluster.cut_off_only(&[leader % 3 + 1]);

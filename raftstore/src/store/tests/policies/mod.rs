@@ -92,7 +92,7 @@ fn small() -> RaftConfig {
 /// How many rows a view of the range has, if there is one.
 fn rows(store: &StoreHandle) -> Option<usize> {
     let view = store.published_view(RANGE)?.view;
-    Some((0..100).filter(|it| view.get(RAW, &row(*it)).unwrap().is_some()).count())
+    Some((0..100).filter(|number| view.get(RAW, &row(*number)).unwrap().is_some()).count())
 }
 
 /// Records each notice with what the store showed at that moment.
@@ -142,7 +142,13 @@ fn an_idle_range_sleeps_and_has_no_leader_on_a_store_that_is_cut_off() {
         cluster.run(40);
         assert_eq!(rows(cluster.handle(store)), Some(0));
         cluster.settle();
-        assert!(cluster.machines[&store].store.peer_statuses().iter().all(|it| it.is_hibernating));
+        assert!(
+            cluster.machines[&store]
+                .store
+                .peer_statuses()
+                .iter()
+                .all(|status| status.is_hibernating)
+        );
         // Long enough for sleepers to check their membership.
         cluster.run(260);
         assert_eq!(notices.take(), [format!("leader {leader}")]);
@@ -161,7 +167,7 @@ fn both_followers_note_a_lost_leader_however_soon_it_is_replaced() {
         let leader = cluster.leader(REGION).0;
         let counts = |cluster: &Cluster| {
             [leader % 3 + 1, (leader + 1) % 3 + 1]
-                .map(|it| cluster.published(it).unwrap().leaders_lost)
+                .map(|store| cluster.published(store).unwrap().leaders_lost)
         };
         let before = counts(&cluster);
         cluster.cut_off_only(&[leader]);
@@ -218,7 +224,10 @@ fn a_leader_serves_nothing_older_than_a_watch_on_a_follower_has_seen() {
     assert!(reader.read(&context).is_some(), "a read after a write needs no worker");
     cluster.hanging = Some((leader, cluster.applier_of(leader, REGION)));
     cluster.put_rows(2..3);
-    assert_eq!([leader, leader % 3 + 1].map(|it| rows(cluster.handle(it))), [Some(2), Some(3)]);
+    assert_eq!(
+        [leader, leader % 3 + 1].map(|store| rows(cluster.handle(store))),
+        [Some(2), Some(3)]
+    );
     assert!(reader.read(&context).is_none());
 }
 
@@ -247,7 +256,8 @@ fn a_range_reports_its_size_and_is_neither_scanned_nor_split() {
     cluster.handle(leader).split_in_half(cluster.leader(REGION).1.region);
     cluster.run(40);
     let store = &mut cluster.machine(leader).store;
-    let report = store.take_reports().into_iter().rfind(|it| it.region.id == REGION).unwrap();
+    let report =
+        store.take_reports().into_iter().rfind(|report| report.region.id == REGION).unwrap();
     assert_eq!(report.size.unwrap().region_size.bytes as usize, 40 * (row(0).len() + ROW_BYTES));
     assert_eq!(store.handle().counters().region_scans.load(Relaxed), 0);
     for (region_id, range) in [(REGION, RANGE), (1, RangeId(9))] {

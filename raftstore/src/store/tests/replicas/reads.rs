@@ -69,8 +69,8 @@ fn a_read_whose_question_was_lost_is_asked_again_and_one_without_an_answer_ends(
 
     cluster.cut_off_only(&[follower]);
     let read = cluster.begin_get(follower, Consistency::Replica);
-    let patience = usize::try_from(config().read_wait_ticks).expect("a small number");
-    cluster.run(patience - 5);
+    let timeout = usize::try_from(config().read_wait_ticks).expect("a small number");
+    cluster.run(timeout - 5);
     assert!(read.try_recv().is_err(), "the leader may be back in a moment");
     cluster.run(10);
     let told = read.try_recv();

@@ -17,8 +17,7 @@ impl Cluster {
     fn reported_kib(&mut self, store: u64) -> Vec<(u64, Option<u64>)> {
         let reports = self.machine(store).store.take_reports().into_iter();
         let mut sizes: Vec<_> = reports
-            .map(|it| (it.region.id, it.size.map(|it| it.region_size.bytes >> 10)))
-            .into_iter()
+            .map(|report| (report.region.id, report.size.map(|size| size.region_size.bytes >> 10)))
             .collect();
         sizes.dedup();
         sizes

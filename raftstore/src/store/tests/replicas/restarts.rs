@@ -39,7 +39,7 @@ impl Cluster {
 
 /// A lease may depend on its last message before the restart, even if the replica had persisted nothing.
 #[test]
-fn a_store_that_was_started_anew_lets_a_lease_end_before_it_votes() {
+fn a_store_that_was_restarted_lets_a_lease_end_before_it_votes() {
     let mut cluster = Cluster::led(4, 3);
     let (leader, status) = cluster.leader(1);
     let [voter, candidate] =
@@ -199,7 +199,10 @@ fn a_target_may_absorb_its_source_before_that_has_started() {
         assert_eq!((merged.len(), cluster.replicas(late).len()), (1, 2));
 
         cluster.reopen(late, config);
-        cluster.hang(late, |it| matches!(it, Actor::Worker(number) if number == worker_of(source)));
+        cluster.hang(
+            late,
+            |actor| matches!(actor, Actor::Worker(number) if number == worker_of(source)),
+        );
         cluster.muted_to = None;
         cluster.run(40);
         assert_eq!(cluster.replicas(late), merged, "the source has not started");

@@ -138,8 +138,14 @@ fn a_snapshot_has_low_priority_only_if_three_voters_or_more_are_all_well() {
         cluster.put_twenty("k");
         cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(99, 4))]);
         cluster.run(20);
-        let snapshot =
-            cluster.overheard.iter().find(|it| crate::snapshot::from_message(it).is_some());
-        assert_eq!(snapshot.map(|it| it.is_low_priority), Some(expected), "{voters} voters");
+        let snapshot = cluster
+            .overheard
+            .iter()
+            .find(|message| crate::snapshot::from_message(message).is_some());
+        assert_eq!(
+            snapshot.map(|message| message.is_low_priority),
+            Some(expected),
+            "{voters} voters"
+        );
     }
 }
