@@ -1,5 +1,5 @@
 //! Garbage collection: the safe points, the barriers that hold them back, and the stores' progress.
-//! The cluster owns it ([`crate::cluster::collection`]).
+//! The cluster owns this state and drives it ([`crate::cluster::gc`]).
 //!
 //! * [`safe_points`]: the two safe points and their barriers. Persisted, since clients rely on them.
 //! * [`round`]: the stores' progress through a round. In memory: a restart repeats the round.
@@ -29,15 +29,15 @@
 //!
 //! # Keyspaces
 //!
-//! Each keyspace has its own safe points and barriers ([`SafePoints::for_scope`]); stores know only the cluster's. Raising one
-//! keyspace's safe points moves no others. The cluster's safe points never pass a keyspace's barrier or the target of a
-//! client that drives a keyspace, and they follow once those of all keyspaces have risen. So the keyspace that retains
-//! the most decides when disk space is reclaimed.
+//! Each keyspace has its own safe points and barriers ([`SafePoints::for_scope`]); stores know only the cluster's.
+//! Raising one keyspace's safe points moves no others. The cluster's safe points never pass a keyspace's barrier or the
+//! target of a client that drives a keyspace, and they follow once those of all keyspaces have risen. So the keyspace
+//! that retains the most decides when disk space is reclaimed.
 //!
 //! **Invariants.**
 //!
 //! 1. The cluster's safe points never decrease. Asserted in `install_gc`.
-//! 2. Nor do those of a keyspace. Asserted in `install_keyspace`.
+//! 2. The safe points of a keyspace never decrease. Asserted in `install_keyspace`.
 //! 3. A round collects nothing above the lowest barrier at its start.
 //!    Checked by `a_barrier_holds_it_back_until_it_falls`.
 
@@ -65,9 +65,9 @@ pub struct GcSchedule {
 /// All garbage collection state.
 #[derive(Debug)]
 pub struct GcCoordinator {
-    /// Persisted.
+    /// The safe points and barriers, which are persisted.
     pub safe_points: SafePoints,
-    /// In memory only.
+    /// The progress of the current round, which is kept in memory only.
     pub round: Round,
 }
 
@@ -80,11 +80,13 @@ impl GcCoordinator {
 impl From<ReportRequest> for GcReport {
     /// Drops the store id.
     fn from(request: ReportRequest) -> GcReport {
-        let free = request.free_of_locks.into_iter();
+        let lock_free_ranges = request.free_of_locks.into_iter();
         GcReport {
             enforced: request.enforced,
             resolved_to: request.resolved_to,
-            resolved_ranges: free.map(|range| (range.start_key, range.end_key)).collect(),
+            resolved_ranges: lock_free_ranges
+                .map(|range| (range.start_key, range.end_key))
+                .collect(),
             collecting_to: request.collecting_to,
             regions: request.regions,
             regions_left: request.regions_left,
@@ -96,13 +98,13 @@ impl From<ReportRequest> for GcReport {
 
 impl From<GcInstruction> for ReportResponse {
     /// The transport fills in the header.
-    fn from(order: GcInstruction) -> ReportResponse {
+    fn from(instruction: GcInstruction) -> ReportResponse {
         ReportResponse {
             header: None,
-            safe_point: order.safe_point,
-            lease_ms: u64::try_from(order.lease.as_millis()).unwrap_or(u64::MAX),
-            resolve_to: order.resolve_to,
-            collect_to: order.collect_to,
+            safe_point: instruction.safe_point,
+            lease_ms: u64::try_from(instruction.lease.as_millis()).unwrap_or(u64::MAX),
+            resolve_to: instruction.resolve_to,
+            collect_to: instruction.collect_to,
         }
     }
 }

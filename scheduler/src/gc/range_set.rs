@@ -1,50 +1,54 @@
-//! A set of keys, grown by ranges until it holds all keys.
+//! A union of key ranges. A round of garbage collection uses it to detect that locks are resolved on all keys.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use skerry_proto::region::EndKey;
 
-/// Ranges that neither overlap nor touch, by start key.
+/// A set of keys, stored as ranges that neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RangeSet {
+    /// The end of each range, by start key.
     ends: BTreeMap<Bytes, EndKey>,
 }
 
 impl RangeSet {
     /// Adds `start..end`. An empty `end` is unbounded.
-    pub(crate) fn insert(&mut self, start: Bytes, end: &Bytes) {
-        let mut start = start;
+    pub(crate) fn insert(&mut self, mut start: Bytes, end: &Bytes) {
         let mut end = EndKey::from_wire(end);
         if end <= EndKey::Key(start.clone()) {
             return;
         }
+
         // Merge with the preceding range if it reaches `start`.
-        let before = self.ends.range(..=start.clone()).next_back();
-        if let Some((first, reach)) = before
-            && *reach >= EndKey::Key(start.clone())
+        let previous = self.ends.range(..=start.clone()).next_back();
+        if let Some((previous_start, previous_end)) = previous
+            && *previous_end >= EndKey::Key(start.clone())
         {
-            (start, end) = (first.clone(), end.max(reach.clone()));
+            start = previous_start.clone();
+            end = end.max(previous_end.clone());
         }
+
         // Absorb the ranges that start at or before `end`.
-        while let Some((first, reach)) = self.ends.range(start.clone()..).next() {
-            if EndKey::Key(first.clone()) > end {
+        while let Some((next_start, next_end)) = self.ends.range(start.clone()..).next() {
+            if EndKey::Key(next_start.clone()) > end {
                 break;
             }
-            end = end.max(reach.clone());
-            let first = first.clone();
-            self.ends.remove(&first);
+            end = end.max(next_end.clone());
+            let next_start = next_start.clone();
+            self.ends.remove(&next_start);
         }
+
         self.ends.insert(start, end);
     }
 
-    /// Whether all keys are in it.
+    /// Whether the set contains every key.
     pub(crate) fn covers_all_keys(&self) -> bool {
-        let reach = self.ends.get(&Bytes::new());
-        reach.is_some_and(|reach| *reach == EndKey::from_wire(&Bytes::new()))
+        let first_end = self.ends.get(&Bytes::new());
+        first_end.is_some_and(|end| *end == EndKey::from_wire(&Bytes::new()))
     }
 
-    /// The first key that is not in it.
+    /// Returns the lowest key that is not in the set, or `None` if the set contains every key.
     pub(crate) fn first_missing(&self) -> Option<Bytes> {
         match self.ends.get(&Bytes::new()) {
             None => Some(Bytes::new()),
@@ -82,11 +86,14 @@ mod tests {
         /// Compares against a bitmap of one-byte keys.
         #[test]
         fn it_is_the_union_of_what_was_put_in(parts in proptest::collection::vec((0..9_u8, 0..9_u8), 0..12)) {
-            let (mut ranges, mut model) = (RangeSet::default(), [false; 9]);
+            let mut ranges = RangeSet::default();
+            let mut model = [false; 9];
             for (start, end) in parts {
                 ranges.insert(key(start), &key(end));
                 let end = if end == 0 { 9 } else { end };
-                (start..end).for_each(|number| model[usize::from(number)] = true);
+                for number in start..end {
+                    model[usize::from(number)] = true;
+                }
             }
             prop_assert_eq!(ranges.covers_all_keys(), model.iter().all(|&is_in| is_in));
             let missing = model.iter().position(|&is_in| !is_in);

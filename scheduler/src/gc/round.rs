@@ -1,5 +1,5 @@
 //! Tracks rounds of garbage collection, one per safe point: which stores have acknowledged it, which keys are free of
-//! locks, and which stores are still collecting. Pure; [`super`] describes the phases.
+//! locks, and which stores are still collecting. This module does no I/O. The [parent](super) describes the phases.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,14 +19,14 @@ const LEASE_EXPIRY_WAIT: Duration = Duration::from_secs(300 + 300 / 8);
 /// A round can finish without a store that has been silent this long: its regions have other leaders by then.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A step of a round.
+/// The phase of a round of garbage collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GcPhase {
-    /// Nothing is being done.
+    /// No round is running.
     Idle,
     /// Waiting for stores to acknowledge the safe point.
     Announce,
-    /// Locks of transactions that began at or below it are being resolved.
+    /// Locks of transactions that began at or below the safe point are being resolved.
     Resolve,
     /// Old versions are being dropped.
     Collect,
@@ -49,19 +49,19 @@ impl GcPhase {
 pub struct GcReport {
     /// The safe point that the store enforces.
     pub enforced: u64,
-    /// The timestamp up to which `free` has no locks.
+    /// The timestamp up to which `resolved_ranges` have no locks.
     pub resolved_to: u64,
     /// Lock-free ranges, as start and end keys.
     pub resolved_ranges: Vec<(Bytes, Bytes)>,
-    /// The safe point of its current or last collection.
+    /// The safe point of the store's current or last collection.
     pub collecting_to: u64,
-    /// Regions that it leads.
+    /// The number of regions that the store leads.
     pub regions: u64,
-    /// Those of them that are not done.
+    /// The number of regions that the store leads and has yet to finish.
     pub regions_left: u64,
     /// Records dropped since the store started.
     pub records_dropped: u64,
-    /// Why it is blocked, or empty.
+    /// Why the store cannot make progress. Empty if it is not blocked.
     pub blocked_by: String,
 }
 
@@ -72,9 +72,9 @@ pub struct GcInstruction {
     pub safe_point: u64,
     /// How long the store may rely on `safe_point`.
     pub lease: Duration,
-    /// Resolve the locks of transactions that began at or below this; 0: none.
+    /// Resolve the locks of transactions that began at or below this timestamp. Zero means resolve nothing.
     pub resolve_to: u64,
-    /// Drop the versions that are invisible at or above this; 0: none.
+    /// Drop the versions that are invisible at or above this timestamp. Zero means drop nothing.
     pub collect_to: u64,
 }
 
@@ -83,9 +83,9 @@ pub struct GcInstruction {
 pub struct StoreProgress {
     /// The report, without its ranges.
     pub report: GcReport,
-    /// When it came.
+    /// When the report arrived.
     pub reported_at: Moment,
-    /// When it last had no region left to collect.
+    /// When the store last had no region left to collect.
     pub done_at: Moment,
 }
 
@@ -93,9 +93,9 @@ pub struct StoreProgress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FinishedRound {
     pub safe_point: u64,
-    /// From its beginning to the last region.
+    /// The time from the start of the round until its last region was collected.
     pub duration: Duration,
-    /// When, in milliseconds since 1970.
+    /// When the round ended, in Unix milliseconds.
     pub wall_ms: u64,
 }
 
@@ -106,17 +106,18 @@ pub struct Round {
     /// The round's safe point. Strictly increasing, so it also identifies the round.
     target: u64,
     started_at: Moment,
+    /// The keys that stores have reported as free of locks up to `target`.
     resolved_ranges: RangeSet,
-    /// There are no locks of transactions that began at or below this.
+    /// All locks of transactions that began at or below this timestamp have been resolved.
     collectable_ts: u64,
     stores: BTreeMap<StoreId, StoreProgress>,
     last_finished: Option<FinishedRound>,
-    /// The next round was requested ahead of schedule.
+    /// Whether the next round was requested ahead of schedule.
     pub is_requested: bool,
 }
 
 impl Round {
-    /// Starts idle.
+    /// Creates the idle state that precedes the first round.
     pub fn new(now: Moment) -> Round {
         Round {
             phase: GcPhase::Idle,
@@ -151,10 +152,10 @@ impl Round {
 
     /// Each store's latest report.
     pub fn stores(&self) -> impl Iterator<Item = (StoreId, &StoreProgress)> {
-        self.stores.iter().map(|(id, standing)| (*id, standing))
+        self.stores.iter().map(|(id, progress)| (*id, progress))
     }
 
-    /// The first key that may still have locks in the way.
+    /// The lowest key whose locks are not yet known to be resolved in this round.
     pub fn first_unresolved_key(&self) -> Option<Bytes> {
         self.resolved_ranges.first_missing()
     }
@@ -167,20 +168,26 @@ impl Round {
     /// Begins a round if one may begin and `target` is above the last round's. `target` must be durable.
     pub fn begin(&mut self, target: u64, now: Moment) {
         if target > self.target && self.may_begin() {
-            (self.phase, self.target, self.started_at) = (GcPhase::Announce, target, now);
+            self.phase = GcPhase::Announce;
+            self.target = target;
+            self.started_at = now;
             self.resolved_ranges = RangeSet::default();
         }
     }
 
     /// Moves on to resolving once all `members` have acknowledged the safe point or their leases have expired.
     pub fn tick(&mut self, members: &[StoreId], now: Moment) {
-        let has_acknowledged =
-            |id: &StoreId| self.stores.get(id).is_some_and(|it| it.report.enforced >= self.target);
+        let has_acknowledged = |id: &StoreId| {
+            self.stores.get(id).is_some_and(|progress| progress.report.enforced >= self.target)
+        };
         // A store that has not acknowledged by then has lost its lease, and admits no transactions.
-        let is_over = now.since(self.started_at) >= LEASE_EXPIRY_WAIT;
-        if self.phase == GcPhase::Announce && (is_over || members.iter().all(has_acknowledged)) {
+        let have_leases_expired = now.since(self.started_at) >= LEASE_EXPIRY_WAIT;
+        if self.phase == GcPhase::Announce
+            && (have_leases_expired || members.iter().all(has_acknowledged))
+        {
             self.phase = GcPhase::Resolve;
         }
+
         self.stores.retain(|id, _| members.contains(id));
     }
 
@@ -192,26 +199,35 @@ impl Round {
         mut report: GcReport,
         now: Moment,
     ) -> Option<u64> {
-        let free = std::mem::take(&mut report.resolved_ranges);
+        let resolved_ranges = std::mem::take(&mut report.resolved_ranges);
         // A range that was reported for another safe point proves nothing about this one.
-        let is_of_round = self.phase == GcPhase::Resolve && report.resolved_to == self.target;
-        let unfinished = self.stores.get(&store).filter(|_| report.regions_left > 0);
-        let done_at = unfinished.map_or(now, |it| it.done_at);
+        let is_for_this_round = self.phase == GcPhase::Resolve && report.resolved_to == self.target;
+
+        let done_at = match self.stores.get(&store) {
+            Some(previous) if report.regions_left > 0 => previous.done_at,
+            _ => now,
+        };
         self.stores.insert(store, StoreProgress { report, reported_at: now, done_at });
-        if is_of_round {
-            for (start, end) in free {
+
+        if is_for_this_round {
+            for (start, end) in resolved_ranges {
                 self.resolved_ranges.insert(start, &end);
             }
-            // Only now may versions go: a lock in any region may need the commit record of its primary key in another.
+            // Versions may be dropped only once all keys are resolved: a lock in any region may need the commit record
+            // of its primary key in another.
             if self.resolved_ranges.covers_all_keys() {
-                (self.phase, self.collectable_ts) = (GcPhase::Collect, self.target);
+                self.phase = GcPhase::Collect;
+                self.collectable_ts = self.target;
                 return Some(self.target);
             }
         }
+
         if self.phase == GcPhase::Collect && self.is_collected(now) {
-            let duration = now.since(self.started_at);
-            let wall_ms = now.wall_ms;
-            self.last_finished = Some(FinishedRound { safe_point: self.target, duration, wall_ms });
+            self.last_finished = Some(FinishedRound {
+                safe_point: self.target,
+                duration: now.since(self.started_at),
+                wall_ms: now.wall_ms,
+            });
             self.phase = GcPhase::Idle;
         }
         None
@@ -219,21 +235,21 @@ impl Round {
 
     /// Whether all stores that reported recently have finished collecting.
     fn is_collected(&self, now: Moment) -> bool {
-        let speaking = self.stores.values().filter(|it| now.since(it.reported_at) < REPORT_TIMEOUT);
-        let is_done = |it: &StoreProgress| {
-            it.report.collecting_to >= self.target && it.report.regions_left == 0
-        };
-        speaking.into_iter().all(is_done)
+        self.stores
+            .values()
+            .filter(|progress| now.since(progress.reported_at) < REPORT_TIMEOUT)
+            .map(|progress| &progress.report)
+            .all(|report| report.collecting_to >= self.target && report.regions_left == 0)
     }
 
-    /// The order for stores, given the durable safe points `txn` and `gc`.
-    pub fn instruction(&self, txn: u64, gc: u64) -> GcInstruction {
+    /// Returns the instruction for stores. Both safe points must already be durable.
+    pub fn instruction(&self, txn_safe_point: u64, gc_safe_point: u64) -> GcInstruction {
         GcInstruction {
-            safe_point: txn,
+            safe_point: txn_safe_point,
             lease: LEASE,
             resolve_to: if self.phase == GcPhase::Resolve { self.target } else { 0 },
             // Nothing is dropped before the gc safe point that announces it is durable.
-            collect_to: if gc >= self.collectable_ts { self.collectable_ts } else { 0 },
+            collect_to: if gc_safe_point >= self.collectable_ts { self.collectable_ts } else { 0 },
         }
     }
 }

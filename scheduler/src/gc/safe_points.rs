@@ -17,16 +17,17 @@ pub type GcScope = Option<u32>;
 /// The safe points to which clients have raised a keyspace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyspaceSafePoints {
-    /// See [`SafePoints::txn`].
+    /// The keyspace's txn safe point, which restricts transactions ([`SafePoints::txn`]).
     pub txn: u64,
-    /// See [`SafePoints::gc`].
+    /// The keyspace's gc safe point, below which versions may be gone ([`SafePoints::gc`]).
     pub gc: u64,
 }
 
 /// Identifies a barrier. Service safe points of the legacy API are barriers too.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BarrierName {
-    /// Set for all keyspaces at once. Such barriers are listed separately but behave the same.
+    /// Whether the barrier was set for all keyspaces at once. Such barriers are listed separately, but otherwise
+    /// behave like cluster barriers.
     pub is_global: bool,
     /// A cluster barrier also holds back every keyspace.
     pub scope: GcScope,
@@ -34,28 +35,28 @@ pub struct BarrierName {
 }
 
 impl BarrierName {
-    /// A barrier of the cluster.
+    /// Names a barrier of the whole cluster.
     pub fn new(name: &str) -> BarrierName {
         BarrierName::scoped(None, name)
     }
 
-    /// A barrier of a scope.
+    /// Names a barrier of a keyspace, or of the cluster if `scope` is `None`.
     pub fn scoped(scope: GcScope, name: &str) -> BarrierName {
         BarrierName { is_global: false, scope, name: name.to_string() }
     }
 
-    /// A barrier for all keyspaces at once.
+    /// Names a barrier for all keyspaces at once.
     pub fn global(name: &str) -> BarrierName {
         BarrierName { is_global: true, ..BarrierName::new(name) }
     }
 
-    /// Whether it is the cluster's [`GC_WORKER_SERVICE`].
+    /// Whether this names the cluster's internal [`GC_WORKER_SERVICE`] barrier.
     pub fn is_gc_worker(&self) -> bool {
         self.name == GC_WORKER_SERVICE && !self.is_global && self.scope.is_none()
     }
 }
 
-/// `backup`, or `keyspace-7:backup`.
+/// Formats as `backup` for the cluster, and as `keyspace-7:backup` for a keyspace.
 impl fmt::Display for BarrierName {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.scope {
@@ -65,7 +66,7 @@ impl fmt::Display for BarrierName {
     }
 }
 
-/// Everything from `ts` on is needed.
+/// Keeps the txn safe point from passing a timestamp at which a client still needs to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Barrier {
     /// The oldest timestamp that is needed.
@@ -77,10 +78,13 @@ pub struct Barrier {
 impl Barrier {
     /// A barrier that expires after `ttl_seconds`; `i64::MAX` means never.
     pub fn with_ttl(ts: u64, ttl_seconds: i64, wall_ms: u64) -> Barrier {
-        let lasting = u64::try_from(ttl_seconds).unwrap_or(0).checked_mul(1_000);
-        let expires_ms =
-            lasting.filter(|_| ttl_seconds != i64::MAX).map(|ms| wall_ms.saturating_add(ms));
-        Barrier { ts, expires_ms }
+        if ttl_seconds == i64::MAX {
+            return Barrier { ts, expires_ms: None };
+        }
+
+        // A negative TTL expires at once, and one that overflows never expires.
+        let ttl_ms = u64::try_from(ttl_seconds).unwrap_or(0).checked_mul(1_000);
+        Barrier { ts, expires_ms: ttl_ms.map(|ttl_ms| wall_ms.saturating_add(ttl_ms)) }
     }
 
     /// Whether the barrier has not expired.
@@ -90,64 +94,74 @@ impl Barrier {
 
     /// The remaining lifetime, rounded down so that clients do not rely on the barrier for too long.
     pub fn seconds_left(&self, wall_ms: u64) -> i64 {
-        let left = |expires: u64| expires.saturating_sub(wall_ms) / 1_000;
-        self.expires_ms.map_or(i64::MAX, |expires| i64::try_from(left(expires)).unwrap_or(i64::MAX))
+        let Some(expires_ms) = self.expires_ms else { return i64::MAX };
+        let seconds = expires_ms.saturating_sub(wall_ms) / 1_000;
+        i64::try_from(seconds).unwrap_or(i64::MAX)
     }
 }
 
-/// Safe points and barriers. **Invariant.** The gc safe point is never above the txn safe point, and neither falls.
+/// The safe points and barriers of the cluster and its keyspaces.
+///
+/// **Invariant.** The gc safe point is never above the txn safe point, and neither decreases.
 /// Checked by `raising_one_mark_takes_the_other_along`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SafePoints {
     txn: u64,
     gc: u64,
     barriers: BTreeMap<BarrierName, Barrier>,
-    /// The barrier called [`GC_WORKER_SERVICE`].
+    /// The latest target of a client that drives garbage collection, stored as the barrier [`GC_WORKER_SERVICE`].
     client_target: Option<Barrier>,
     keyspaces: BTreeMap<u32, KeyspaceSafePoints>,
 }
 
 impl SafePoints {
-    /// The view from `scope`. A keyspace's safe points are never below the cluster's.
+    /// Returns the safe points and barriers that apply to `scope`. A keyspace's safe points are never below the
+    /// cluster's.
     pub fn for_scope(&self, scope: GcScope) -> SafePoints {
         let Some(keyspace) = scope else { return self.clone() };
         let KeyspaceSafePoints { txn, gc } = self.for_keyspace(keyspace);
-        let holds = |name: &BarrierName| {
+
+        let applies = |name: &BarrierName| {
             name.scope.is_none() || (name.scope == scope && name.name != GC_WORKER_SERVICE)
         };
-        let barriers = self.barriers.iter().filter(|(name, _)| holds(name));
+        let barriers = self.barriers.iter().filter(|(name, _)| applies(name));
         let barriers = barriers.map(|(name, barrier)| (name.clone(), *barrier)).collect();
         SafePoints { txn, gc, barriers, ..SafePoints::default() }
     }
 
-    /// Returns the safe points and the own barriers of each of `keyspaces`. [`SafePoints::for_scope`] would copy the cluster's
-    /// barriers for each of them, which can take gigabytes.
+    /// Returns the safe points of each of `keyspaces`, with only its own barriers. [`SafePoints::for_scope`] would
+    /// copy the cluster's barriers for each keyspace, which can take gigabytes.
     pub fn by_keyspace(&self, keyspaces: impl Iterator<Item = u32>) -> BTreeMap<u32, SafePoints> {
-        let mut all = BTreeMap::new();
+        let mut by_keyspace = BTreeMap::new();
         for id in keyspaces {
             let KeyspaceSafePoints { txn, gc } = self.for_keyspace(id);
-            all.insert(id, SafePoints { txn, gc, ..SafePoints::default() });
+            by_keyspace.insert(id, SafePoints { txn, gc, ..SafePoints::default() });
         }
-        for (name, barrier) in
-            self.barriers.iter().filter(|(name, _)| name.name != GC_WORKER_SERVICE)
-        {
-            if let Some(marks) = name.scope.and_then(|id| all.get_mut(&id)) {
-                marks.barriers.insert(name.clone(), *barrier);
+
+        for (name, barrier) in &self.barriers {
+            if name.name == GC_WORKER_SERVICE {
+                continue;
+            }
+            if let Some(safe_points) = name.scope.and_then(|id| by_keyspace.get_mut(&id)) {
+                safe_points.barriers.insert(name.clone(), *barrier);
             }
         }
-        all
+        by_keyspace
     }
 
     /// The safe points of a keyspace.
     pub fn for_keyspace(&self, keyspace: u32) -> KeyspaceSafePoints {
-        let own = self.keyspaces.get(&keyspace).copied().unwrap_or_default();
-        KeyspaceSafePoints { txn: own.txn.max(self.txn), gc: own.gc.max(self.gc) }
+        let stored = self.keyspaces.get(&keyspace).copied().unwrap_or_default();
+        KeyspaceSafePoints { txn: stored.txn.max(self.txn), gc: stored.gc.max(self.gc) }
     }
 
     /// Applies a keyspace's persisted safe points.
     pub fn install_keyspace(&mut self, keyspace: u32, points: KeyspaceSafePoints) {
         let old = self.keyspaces.insert(keyspace, points).unwrap_or_default();
-        assert!(points.txn >= old.txn && points.gc >= old.gc, "{old:?} go back to {points:?}");
+        assert!(
+            points.txn >= old.txn && points.gc >= old.gc,
+            "safe points decreased from {old:?} to {points:?}"
+        );
     }
 
     /// The txn safe point. No transaction that began at or below it may read or lock.
@@ -167,15 +181,20 @@ impl SafePoints {
 
     /// Expired barriers that are still on disk.
     pub fn expired_barriers(&self, wall_ms: u64) -> impl Iterator<Item = BarrierName> {
-        let driven =
+        let client_target =
             self.client_target.iter().map(|barrier| (BarrierName::new(GC_WORKER_SERVICE), barrier));
-        let all = self.barriers.iter().map(|(name, barrier)| (name.clone(), barrier));
-        all.chain(driven).filter(move |(_, it)| !it.is_active(wall_ms)).map(|(name, _)| name)
+        let barriers = self.barriers.iter().map(|(name, barrier)| (name.clone(), barrier));
+        barriers
+            .chain(client_target)
+            .filter(move |(_, barrier)| !barrier.is_active(wall_ms))
+            .map(|(name, _)| name)
     }
 
     /// The latest target of a client that drives collection, unless it has expired.
     pub fn client_target_ts(&self, wall_ms: u64) -> Option<u64> {
-        self.client_target.filter(|driven| driven.is_active(wall_ms)).map(|driven| driven.ts)
+        self.client_target
+            .filter(|client_target| client_target.is_active(wall_ms))
+            .map(|client_target| client_target.ts)
     }
 
     /// Looks up an active barrier.
@@ -183,23 +202,23 @@ impl SafePoints {
         self.barriers.get(name).copied().filter(|barrier| barrier.is_active(wall_ms))
     }
 
-    /// The lowest barrier.
+    /// The active barrier with the lowest timestamp.
     pub fn lowest_barrier(&self, wall_ms: u64) -> Option<(&BarrierName, Barrier)> {
         let lowest = self.barriers(wall_ms).min_by_key(|(_, barrier)| barrier.ts);
         lowest.map(|(name, barrier)| (name, *barrier))
     }
 
-    /// Returns how far the txn safe point may rise towards `wanted`, and the blocking barrier, if any.
-    pub fn clamp_to_barriers(&self, wanted: u64, wall_ms: u64) -> (u64, Option<&BarrierName>) {
+    /// Returns how far the txn safe point may rise towards `target`, and the blocking barrier, if any.
+    pub fn clamp_to_barriers(&self, target: u64, wall_ms: u64) -> (u64, Option<&BarrierName>) {
         match self.lowest_barrier(wall_ms) {
-            Some((name, barrier)) if barrier.ts < wanted => (barrier.ts.max(self.txn), Some(name)),
-            _ => (wanted.max(self.txn), None),
+            Some((name, barrier)) if barrier.ts < target => (barrier.ts.max(self.txn), Some(name)),
+            _ => (target.max(self.txn), None),
         }
     }
 
     /// Applies a persisted gc safe point, raising the txn safe point to match.
     pub fn install_gc(&mut self, gc: u64) {
-        assert!(gc >= self.gc, "the gc safe point goes back from {} to {gc}", self.gc);
+        assert!(gc >= self.gc, "the gc safe point decreased from {} to {gc}", self.gc);
         self.gc = gc;
         self.txn = self.txn.max(gc);
     }
@@ -215,7 +234,7 @@ impl SafePoints {
         if name.is_gc_worker() {
             self.client_target = Some(barrier);
         } else {
-            drop(self.barriers.insert(name, barrier))
+            self.barriers.insert(name, barrier);
         }
     }
 
@@ -223,7 +242,7 @@ impl SafePoints {
         if name.is_gc_worker() {
             self.client_target = None;
         } else {
-            drop(self.barriers.remove(name))
+            self.barriers.remove(name);
         }
     }
 }
@@ -234,42 +253,47 @@ mod tests {
 
     #[test]
     fn the_lowest_barrier_that_stands_holds_the_safe_point() {
-        let mut marks = SafePoints::default();
-        assert_eq!(marks.clamp_to_barriers(90, 0), (90, None));
-        marks.install_barrier(BarrierName::new("backup"), Barrier::with_ttl(50, 10, 1_000));
-        marks.install_barrier(BarrierName::new("feed"), Barrier::with_ttl(70, i64::MAX, 1_000));
+        let mut safe_points = SafePoints::default();
+        assert_eq!(safe_points.clamp_to_barriers(90, 0), (90, None));
+        safe_points.install_barrier(BarrierName::new("backup"), Barrier::with_ttl(50, 10, 1_000));
+        safe_points
+            .install_barrier(BarrierName::new("feed"), Barrier::with_ttl(70, i64::MAX, 1_000));
         let backup = BarrierName::new("backup");
         let feed = BarrierName::new("feed");
-        assert_eq!(marks.clamp_to_barriers(90, 10_999), (50, Some(&backup)));
-        assert_eq!(marks.clamp_to_barriers(40, 10_999), (40, None));
+        assert_eq!(safe_points.clamp_to_barriers(90, 10_999), (50, Some(&backup)));
+        assert_eq!(safe_points.clamp_to_barriers(40, 10_999), (40, None));
         assert_eq!(
-            marks.clamp_to_barriers(90, 11_000),
+            safe_points.clamp_to_barriers(90, 11_000),
             (70, Some(&feed)),
             "the lower one has expired"
         );
-        assert_eq!(marks.expired_barriers(11_000).collect::<Vec<_>>(), [backup]);
-        marks.install_txn(80);
-        assert_eq!(marks.clamp_to_barriers(90, 11_000), (80, Some(&feed)), "a mark does not fall");
-        marks.remove_barrier(&feed);
-        assert_eq!(marks.clamp_to_barriers(90, 11_000), (90, None));
+        assert_eq!(safe_points.expired_barriers(11_000).collect::<Vec<_>>(), [backup]);
+        safe_points.install_txn(80);
+        assert_eq!(
+            safe_points.clamp_to_barriers(90, 11_000),
+            (80, Some(&feed)),
+            "a safe point never decreases"
+        );
+        safe_points.remove_barrier(&feed);
+        assert_eq!(safe_points.clamp_to_barriers(90, 11_000), (90, None));
     }
 
     #[test]
     fn where_clients_want_collection_to_go_is_no_barrier() {
-        let mut marks = SafePoints::default();
+        let mut safe_points = SafePoints::default();
         let driver = BarrierName::new(GC_WORKER_SERVICE);
-        marks.install_barrier(driver.clone(), Barrier::with_ttl(50, 10, 1_000));
+        safe_points.install_barrier(driver.clone(), Barrier::with_ttl(50, 10, 1_000));
         assert_eq!(
-            (marks.barriers(1_000).count(), marks.clamp_to_barriers(90, 1_000)),
+            (safe_points.barriers(1_000).count(), safe_points.clamp_to_barriers(90, 1_000)),
             (0, (90, None))
         );
         assert_eq!(
-            (marks.client_target_ts(10_999), marks.client_target_ts(11_000)),
+            (safe_points.client_target_ts(10_999), safe_points.client_target_ts(11_000)),
             (Some(50), None)
         );
-        assert_eq!(marks.expired_barriers(11_000).next().as_ref(), Some(&driver));
-        marks.remove_barrier(&driver);
-        assert_eq!(marks.expired_barriers(11_000).count(), 0);
+        assert_eq!(safe_points.expired_barriers(11_000).next().as_ref(), Some(&driver));
+        safe_points.remove_barrier(&driver);
+        assert_eq!(safe_points.expired_barriers(11_000).count(), 0);
     }
 
     #[test]
@@ -282,10 +306,10 @@ mod tests {
 
     #[test]
     fn raising_one_mark_takes_the_other_along() {
-        let mut marks = SafePoints::default();
-        marks.install_gc(7);
-        assert_eq!((marks.gc(), marks.txn()), (7, 7));
-        marks.install_txn(5);
-        assert_eq!(marks.txn(), 7);
+        let mut safe_points = SafePoints::default();
+        safe_points.install_gc(7);
+        assert_eq!((safe_points.gc(), safe_points.txn()), (7, 7));
+        safe_points.install_txn(5);
+        assert_eq!(safe_points.txn(), 7);
     }
 }
