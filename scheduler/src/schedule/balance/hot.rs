@@ -36,7 +36,7 @@ use crate::schedule::rules::RegionFit;
 use crate::state::moment::Moment;
 use crate::state::region_tree::{HOT_RATE, RegionRecord};
 
-/// Percent of the mean by which two stores must differ.
+/// Balancing starts when the loads of two stores differ by more than this percentage of the mean.
 const TOLERANCE_PERCENT: i64 = 25;
 
 /// The number of busiest regions considered.
@@ -45,84 +45,111 @@ const CANDIDATES_MAX: usize = 32;
 /// Smaller regions are not split: sizes are known in whole MiB.
 const SPLIT_MIB_MIN: u64 = 2;
 
-/// Requested splits, with the region's MiB and the time. A region that has not shrunk since either cannot be split, or
-/// grows at its end, where the load stays. Another split would not help.
-pub(super) type RecentSplits = BTreeMap<RegionId, (u64, Moment)>;
+/// The splits that this balancer has requested. A region that has not shrunk since either cannot be split, or grows at
+/// its end, where the load stays. Another split would not help.
+pub(super) type RecentSplits = BTreeMap<RegionId, RequestedSplit>;
+
+#[derive(Debug)]
+pub(super) struct RequestedSplit {
+    /// The size of the region before the split.
+    size_mib: u64,
+    requested_at: Moment,
+}
 
 /// A split is remembered this long, and then for as long as its region stays hot.
 const SPLIT_RETENTION: Duration = Duration::from_secs(3_600);
 
-/// One kind of load on the stores.
+/// Either the leader load or the write load of each store, in bytes per second.
 struct StoreLoads {
-    /// The lowest first.
+    /// Each load with its store, lowest first. Never empty.
     stores: Vec<(i64, StoreId)>,
-    /// The highest, and its store.
     highest_load: i64,
     busiest_store: StoreId,
+    /// The largest difference between two loads that counts as balanced.
     tolerance: i64,
 }
 
 impl StoreLoads {
+    /// Measures each store with `load`. Returns `None` if there are no stores.
     fn new(stores: &[StoreId], load: impl Fn(StoreId) -> i64) -> Option<StoreLoads> {
         let mut stores: Vec<_> = stores.iter().map(|id| (load(*id), *id)).collect();
         stores.sort_unstable();
         let (highest_load, busiest_store) = *stores.last()?;
+
         let mean = stores.iter().map(|(load, _)| load).sum::<i64>() / stores.len() as i64;
         let tolerance = (mean * TOLERANCE_PERCENT / 100).max(HOT_RATE as i64);
         Some(StoreLoads { stores, highest_load, busiest_store, tolerance })
     }
 
-    fn is_balanced(&self) -> bool {
-        self.highest_load - self.stores[0].0 <= self.tolerance
+    /// The difference between the highest and the lowest load.
+    fn difference(&self) -> i64 {
+        let (lowest_load, _) = self.stores[0];
+        self.highest_load - lowest_load
     }
 
-    /// The stores that can take `rate` from the busiest store without overtaking it. For a lasting load, it is enough
-    /// that the maximum of the two falls by the tolerance.
-    fn targets(&self, rate: u64, lasts: bool) -> impl Iterator<Item = StoreId> {
+    fn is_balanced(&self) -> bool {
+        self.difference() <= self.tolerance
+    }
+
+    /// The stores that can take `rate` from the busiest store without overtaking it, idlest first. For a persistent
+    /// load, it is enough that the maximum of the two falls by the tolerance.
+    fn targets(&self, rate: u64, is_persistent: bool) -> impl Iterator<Item = StoreId> {
         let rate = i64::try_from(rate).unwrap_or(i64::MAX);
-        let limit = self.highest_load - if lasts { rate.min(self.tolerance) } else { rate };
-        let able =
-            self.stores.iter().take_while(move |(load, _)| load.saturating_add(rate) <= limit);
-        able.map(|(_, store)| *store)
+        let margin = if is_persistent { rate.min(self.tolerance) } else { rate };
+        let limit = self.highest_load - margin;
+        self.stores
+            .iter()
+            .take_while(move |(load, _)| load.saturating_add(rate) <= limit)
+            .map(|(_, store)| *store)
     }
 }
 
+/// Plans the cheapest leader transfer, replica move or split that evens out the load.
 pub(super) fn plan(
     view: &ClusterView<'_>,
     splits: &mut RecentSplits,
     report: &mut BalancerReport,
 ) -> Option<Plan> {
-    splits.retain(|id, (_, asked)| {
-        view.now.since(*asked) < SPLIT_RETENTION
-            || view.regions.get(*id).is_some_and(|it| view.is_persistently_hot(it))
+    splits.retain(|id, split| {
+        view.now.since(split.requested_at) < SPLIT_RETENTION
+            || view.regions.get(*id).is_some_and(|record| view.is_persistently_hot(record))
     });
+
     let mut stores = stores_up(view);
     stores.retain(|id| !view.evicted_stores.contains(id));
-    let Some(led) = StoreLoads::new(&stores, |id| view.load_score(id)) else {
+    let Some(leader_loads) = StoreLoads::new(&stores, |id| view.load_score(id)) else {
         report.summary = "no store may lead".to_string();
         return None;
     };
-    let busy = led.busiest_store;
-    let [most, difference, tolerance] =
-        [led.highest_load, led.highest_load - led.stores[0].0, led.tolerance]
-            .map(|it| format_size(it.unsigned_abs()));
-    if led.is_balanced() {
+
+    if leader_loads.is_balanced() {
+        let difference = format_size(leader_loads.difference().unsigned_abs());
+        let tolerance = format_size(leader_loads.tolerance.unsigned_abs());
         report.summary = format!(
             "nothing to move: recent loads differ by {difference}/s, and moves start above {tolerance}/s"
         );
         // Leaders can be balanced while the writes to followers are not.
         return balance_writes(view, &stores, report);
     }
+
+    // This summary remains only if none of the remedies below finds a plan.
+    let busiest = leader_loads.busiest_store;
+    let load = format_size(leader_loads.highest_load.unsigned_abs());
     report.summary =
-        format!("{busy} has a recent load of {most}/s, and none of it can go elsewhere");
-    let hot = || hottest_regions(view, &view.regions.store_totals(busy).hot_leaders);
-    let lasting = || hot().filter(|record| view.is_persistently_hot(record));
+        format!("{busiest} has a recent load of {load}/s, and none of it can go elsewhere");
+
+    let hot_regions = || hottest_regions(view, &view.regions.store_totals(busiest).hot_leaders);
+    let persistently_hot = || hot_regions().filter(|record| view.is_persistently_hot(record));
     // The cheapest remedy first: a transfer copies nothing.
-    hot()
-        .find_map(|record| transfer_leader(view, record, &led, report))
+    hot_regions()
+        .find_map(|record| transfer_leader(view, record, &leader_loads, report))
         .or_else(|| balance_writes(view, &stores, report))
-        .or_else(|| lasting().find_map(|record| move_leader(view, record, &led, report)))
-        .or_else(|| lasting().find_map(|record| split(view, record, &led, splits, report)))
+        .or_else(|| {
+            persistently_hot().find_map(|record| move_leader(view, record, &leader_loads, report))
+        })
+        .or_else(|| {
+            persistently_hot().find_map(|record| split(view, record, &leader_loads, splits, report))
+        })
 }
 
 /// Whether the move does not widen the gap in write load between the two stores.
@@ -146,27 +173,29 @@ fn hottest_regions<'a>(
     records.map(|record| &**record).filter(|record| is_schedulable(view, record))
 }
 
+/// Plans a leader transfer to the idlest store that has an eligible voter and can take the region's load.
 fn transfer_leader(
     view: &ClusterView<'_>,
     record: &RegionRecord,
-    led: &StoreLoads,
+    leader_loads: &StoreLoads,
     report: &mut BalancerReport,
 ) -> Option<Plan> {
     let id = record.id();
     let rate = record.rate();
-    for store in led.targets(rate, view.is_persistently_hot(record)) {
-        let Some(heir) = record.region.peer_on_store(store) else { continue };
+    for store in leader_loads.targets(rate, view.is_persistently_hot(record)) {
+        let Some(transferee) = record.region.peer_on_store(store) else { continue };
         if !is_stable(view, record) {
             report.add_reason(|| format!("{id} has a replica that is not keeping up"));
-        } else if let Err(reason) = check_leader_target(view, record, heir) {
+        } else if let Err(reason) = check_leader_target(view, record, transferee) {
             report.add_reason(|| format!("{id} cannot be led from {store}: it {reason}"));
         } else {
-            let [rate, load] = [rate, view.load_score(store).unsigned_abs()].map(format_size);
+            let rate = format_size(rate);
+            let load = format_size(view.load_score(store).unsigned_abs());
             report.summary =
                 format!("hands {id} with a load of {rate}/s to {store}, which has {load}/s");
             return Some(transfer_plan(
                 record,
-                heir,
+                transferee,
                 "balance-hot-region",
                 OperatorKind::HotRegion,
             ));
@@ -175,37 +204,53 @@ fn transfer_leader(
     None
 }
 
+/// Plans to move a persistently hot replica off the store with the most write load.
 fn balance_writes(
     view: &ClusterView<'_>,
     stores: &[StoreId],
     report: &mut BalancerReport,
 ) -> Option<Plan> {
-    let writes =
-        StoreLoads::new(stores, |id| view.write_score(id)).filter(|it| !it.is_balanced())?;
-    let hot =
-        hottest_regions(view, &view.regions.store_totals(writes.busiest_store).write_hot_replicas);
-    hot.filter(|record| view.is_persistently_hot(record)).find_map(|record| {
-        let takers: Vec<StoreId> = writes.targets(record.write_rate(), true).collect();
-        let (to, goal) = plan_move(view, record, writes.busiest_store, &takers, report)?;
-        report.summary = format!("moves {} from {} to {to}", record.id(), writes.busiest_store);
-        Some(hot_region_plan(record, "move-hot-replica", OperatorTask::Placement(goal)))
-    })
+    let write_loads = StoreLoads::new(stores, |id| view.write_score(id))?;
+    if write_loads.is_balanced() {
+        return None;
+    }
+
+    let source = write_loads.busiest_store;
+    for record in hottest_regions(view, &view.regions.store_totals(source).write_hot_replicas) {
+        if !view.is_persistently_hot(record) {
+            continue;
+        }
+
+        let targets: Vec<StoreId> = write_loads.targets(record.write_rate(), true).collect();
+        if let Some((target, goal)) = plan_move(view, record, source, &targets, report) {
+            report.summary = format!("moves {} from {source} to {target}", record.id());
+            return Some(hot_region_plan(
+                record,
+                "move-hot-replica",
+                OperatorTask::Placement(goal),
+            ));
+        }
+    }
+    None
 }
 
+/// Plans to move the leader's replica, together with leadership, from the busiest store to an idler one.
 fn move_leader(
     view: &ClusterView<'_>,
     record: &RegionRecord,
-    led: &StoreLoads,
+    leader_loads: &StoreLoads,
     report: &mut BalancerReport,
 ) -> Option<Plan> {
-    let is_able = |to: &StoreId| {
-        could_take_over(view, record, led.busiest_store, *to)
-            && keeps_writes_even(view, record, led.busiest_store, *to)
+    let is_eligible = |to: &StoreId| {
+        could_take_over(view, record, leader_loads.busiest_store, *to)
+            && keeps_writes_even(view, record, leader_loads.busiest_store, *to)
     };
-    let takers: Vec<StoreId> = led.targets(record.rate(), true).filter(is_able).collect();
-    let (to, goal) = plan_move(view, record, led.busiest_store, &takers, report)?;
+    let targets: Vec<StoreId> =
+        leader_loads.targets(record.rate(), true).filter(is_eligible).collect();
+    let (to, goal) = plan_move(view, record, leader_loads.busiest_store, &targets, report)?;
+
     report.summary =
-        format!("moves {} and its leader from {} to {to}", record.id(), led.busiest_store);
+        format!("moves {} and its leader from {} to {to}", record.id(), leader_loads.busiest_store);
     Some(hot_region_plan(record, "move-hot-leader", OperatorTask::Placement(goal.with_leader(to))))
 }
 
@@ -217,17 +262,18 @@ fn could_take_over(
     to: StoreId,
 ) -> bool {
     let Some(store) = view.stores.get(to) else { return false };
-    let has_claim = |fit: RegionFit<'_>| {
+    let rules_allow_leading = |fit: RegionFit<'_>| {
         fit.with_move(from, store).leader_preference(to) >= fit.leader_preference(from)
     };
     check_placement(view, record, store, Some(from)).is_ok()
-        && view.fit(record).is_none_or(has_claim)
+        && view.fit(record).is_none_or(rules_allow_leading)
 }
 
+/// Plans a split if another store could take half the region's load but not all of it, and records it in `splits`.
 fn split(
     view: &ClusterView<'_>,
     record: &RegionRecord,
-    led: &StoreLoads,
+    leader_loads: &StoreLoads,
     splits: &mut RecentSplits,
     report: &mut BalancerReport,
 ) -> Option<Plan> {
@@ -235,24 +281,27 @@ fn split(
     let rate = record.rate();
     let could_lead = |to: StoreId| match record.region.peer_on_store(to) {
         Some(peer) => check_leader_target(view, record, peer).is_ok(),
-        None => could_take_over(view, record, led.busiest_store, to),
+        None => could_take_over(view, record, leader_loads.busiest_store, to),
     };
-    let has_taker = |rate| led.targets(rate, true).any(could_lead);
+    let has_target = |rate| leader_loads.targets(rate, true).any(could_lead);
+
     // If a store could take the whole load, a move will do. If none could take half, a split gains nothing.
-    let helps = has_taker(rate / 2) && !has_taker(rate) && !record.is_etcd_tenant();
+    let helps = has_target(rate / 2) && !has_target(rate) && !record.is_etcd_tenant();
     if record.size_mib < SPLIT_MIB_MIN || !helps || !is_stable(view, record) {
         return None;
     }
+
     if view.is_indivisible(record) {
         report
             .add_reason(|| format!("{id} has no split key that transactional clients can decode"));
         return None;
     }
-    if splits.get(&id).is_some_and(|(size_mib, _)| record.size_mib >= *size_mib) {
+    if splits.get(&id).is_some_and(|split| record.size_mib >= split.size_mib) {
         report.add_reason(|| format!("{id} was to be split, and has not become smaller"));
         return None;
     }
-    splits.insert(id, (record.size_mib, view.now));
+
+    splits.insert(id, RequestedSplit { size_mib: record.size_mib, requested_at: view.now });
     report.summary = format!("splits {id}, which has a load of {}/s", format_size(rate));
     let step = Step::Split { policy: CheckPolicy::Approximate, keys: Vec::new() };
     Some(hot_region_plan(record, "split-hot-region", OperatorTask::Step(step)))

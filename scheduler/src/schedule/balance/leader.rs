@@ -31,6 +31,7 @@ const LEADERS_MIN: f64 = 2.0;
 /// Balancing stops at this fraction of the tolerance.
 const STOP_RATIO: f64 = 0.2;
 
+/// Plans one leader transfer that improves the balance. `granted` holds the stores of `grant-leader`.
 pub(super) fn plan(
     view: &ClusterView<'_>,
     granted: &BTreeSet<StoreId>,
@@ -41,53 +42,61 @@ pub(super) fn plan(
     let mut stores = stores_up(view);
     stores.retain(|id| !granted.contains(id) && !view.evicted_stores.contains(id));
     let scored = sort_by_score(&stores, |id| view.leader_score(id, 0));
-    let (Some(most), Some(fewest)) = (scored.first(), scored.last()) else {
+    let (Some(&(top_store, top_score)), Some(&(bottom_store, bottom_score))) =
+        (scored.first(), scored.last())
+    else {
         report.summary = "no store may lead".to_string();
         return None;
     };
+
     let tolerance = mean(&scored) * f64::from(view.settings.balance_tolerance_percent) / 100.0;
-    let begins_above = tolerance.max(LEADERS_MIN);
+    let start_threshold = tolerance.max(LEADERS_MIN);
     // At a difference of one leader, a transfer would only swap the two stores.
-    if !hysteresis.should_move(most.1 - fewest.1, begins_above, (tolerance * STOP_RATIO).max(1.0)) {
-        report.summary = balanced_summary(view, &scored, begins_above);
+    let stop_threshold = (tolerance * STOP_RATIO).max(1.0);
+    if !hysteresis.should_move(top_score - bottom_score, start_threshold, stop_threshold) {
+        report.summary = balanced_summary(view, &scored, start_threshold);
         return None;
     }
-    let led = view.regions.store_totals(most.0);
-    let follows = view.regions.store_totals(fewest.0);
+
+    let top_totals = view.regions.store_totals(top_store);
     for _ in 0..SAMPLES_PER_STORE {
-        let Some(record) = transferable_region(view, led.leaders.pick(rng.next_u64()), report)
-        else {
-            continue;
-        };
+        let sample = top_totals.leaders.pick(rng.next_u64());
+        let Some(record) = transferable_region(view, sample, report) else { continue };
         if let Some(plan) = plan_best_transfer(view, record, &stores, report) {
             return Some(plan);
         }
     }
+
     // The top store's regions may have no voter on a store with fewer leaders, so search from the other end.
+    let bottom_totals = view.regions.store_totals(bottom_store);
     for _ in 0..SAMPLES_PER_STORE {
-        let picked = follows.replicas.pick(rng.next_u64());
-        let Some(record) = transferable_region(view, picked, report) else { continue };
-        if let Some(plan) = plan_best_transfer(view, record, &[fewest.0], report) {
+        let sample = bottom_totals.replicas.pick(rng.next_u64());
+        let Some(record) = transferable_region(view, sample, report) else { continue };
+        if let Some(plan) = plan_best_transfer(view, record, &[bottom_store], report) {
             return Some(plan);
         }
     }
+
     // Rules may pin the leaders of both of these stores while others are still uneven.
-    let has_rules = !view.rules.has_only_default_rule(KeyBounds::ALL);
-    for (store, _) in scored.iter().skip(1).filter(|_| has_rules) {
-        let picked = view.regions.store_totals(*store).leaders.pick(rng.next_u64());
-        let Some(record) = transferable_region(view, picked, report) else { continue };
-        if let Some(plan) = plan_best_transfer(view, record, &stores, report) {
-            return Some(plan);
+    if !view.rules.has_only_default_rule(KeyBounds::ALL) {
+        for (store, _) in scored.iter().skip(1) {
+            let sample = view.regions.store_totals(*store).leaders.pick(rng.next_u64());
+            let Some(record) = transferable_region(view, sample, report) else { continue };
+            if let Some(plan) = plan_best_transfer(view, record, &stores, report) {
+                return Some(plan);
+            }
         }
     }
+
     report.summary = "no useful leader transfer is possible now".to_string();
     None
 }
 
+/// Describes a distribution of leaders that needs no further transfer.
 fn balanced_summary(
     view: &ClusterView<'_>,
     scored: &[(StoreId, f64)],
-    begins_above: f64,
+    start_threshold: f64,
 ) -> String {
     let count = |id| view.regions.store_totals(id).leaders.len();
     let leaders = describe_distribution(scored, "leader", count);
@@ -96,7 +105,10 @@ fn balanced_summary(
     } else if scored.iter().any(|(id, score)| *score != count(*id) as f64) {
         format!("balanced by weight: {leaders}")
     } else {
-        format!("balanced: {leaders}; moves start above a difference of {}", begins_above.floor())
+        format!(
+            "balanced: {leaders}; moves start above a difference of {}",
+            start_threshold.floor()
+        )
     }
 }
 
@@ -114,7 +126,7 @@ fn transferable_region<'a>(
     Some(record)
 }
 
-/// Plans a transfer to the voter with the lowest leader score among `evict_grant`, if that improves the balance.
+/// Plans a transfer to the voter with the lowest leader score among `stores`, if that improves the balance.
 fn plan_best_transfer(
     view: &ClusterView<'_>,
     record: &RegionRecord,
@@ -125,18 +137,22 @@ fn plan_best_transfer(
     if !view.is_up(source) {
         return None;
     }
+
     // Compare the scores after the transfer: if the target overtook the source, the leader would be moved back.
-    let after = view.leader_score(source, -1);
+    let source_score_after = view.leader_score(source, -1);
     let improves = |peer: &&Peer| {
         peer.store() != source
             && stores.contains(&peer.store())
-            && after >= view.leader_score(peer.store(), 1)
+            && source_score_after >= view.leader_score(peer.store(), 1)
             && keeps_load_even(view, record, source, peer.store())
     };
-    let mut heirs: Vec<&Peer> = record.voters().filter(improves).collect();
+    let mut transferees: Vec<&Peer> = record.voters().filter(improves).collect();
+
     let score = |peer: &Peer| view.leader_score(peer.store(), 0);
-    heirs.sort_by(|a, b| score(a).total_cmp(&score(b)).then(a.id.cmp(&b.id)));
-    heirs.into_iter().find_map(|heir| try_transfer(view, record, heir, "balance-leader", report))
+    transferees.sort_by(|a, b| score(a).total_cmp(&score(b)).then(a.id.cmp(&b.id)));
+    transferees
+        .into_iter()
+        .find_map(|transferee| try_transfer(view, record, transferee, "balance-leader", report))
 }
 
 /// Whether the transfer does not widen the gap in load between the two stores. Always true unless the region is busy.
@@ -150,31 +166,32 @@ fn keeps_load_even(
     record.rate() < BUSY_RATE || view.load_score(to).saturating_add(rate) <= view.load_score(from)
 }
 
-/// Plans a transfer to `heir` if it may lead; otherwise notes the reason in `report`.
+/// Plans a transfer to `transferee` if it may lead; otherwise notes the reason in `report`.
 pub(super) fn try_transfer(
     view: &ClusterView<'_>,
     record: &RegionRecord,
-    heir: &Peer,
+    transferee: &Peer,
     name: &'static str,
     report: &mut BalancerReport,
 ) -> Option<Plan> {
     let id = record.id();
-    let to = heir.store();
-    if let Err(reason) = check_leader_target(view, record, heir) {
+    let to = transferee.store();
+    if let Err(reason) = check_leader_target(view, record, transferee) {
         report.add_reason(|| format!("{id} cannot be led from {to}: it {reason}"));
         return None;
     }
+
     report.summary = format!("hands {id} from {} to {to}", record.leader?.store());
-    Some(transfer_plan(record, heir, name, OperatorKind::Leader))
+    Some(transfer_plan(record, transferee, name, OperatorKind::Leader))
 }
 
 /// A leadership transfer at balancing priority.
 pub(super) fn transfer_plan(
     record: &RegionRecord,
-    heir: &Peer,
+    transferee: &Peer,
     name: &'static str,
     kind: OperatorKind,
 ) -> Plan {
-    let task = OperatorTask::Step(Step::TransferLeader(*heir));
+    let task = OperatorTask::Step(Step::TransferLeader(*transferee));
     Plan { region: record.id(), name, kind, priority: Priority::Balance, task }
 }

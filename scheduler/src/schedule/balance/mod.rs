@@ -43,14 +43,14 @@ mod region;
 mod shuffle;
 mod slow;
 
-/// Regions sampled per store.
+/// How many random regions of a store a balancer tries for one plan.
 const SAMPLES_PER_STORE: usize = 10;
 
 /// Bytes per second at which a region counts as busy. Well below [`HOT_RATE`], so that a region whose rate hovers
 /// around that value is not moved back and forth.
 const BUSY_RATE: u64 = HOT_RATE / 2;
 
-/// The most reasons kept per decision.
+/// The maximum number of reasons in a [`BalancerReport`].
 const REASONS_MAX: usize = 16;
 
 /// The available balancers. See the table in the module docs.
@@ -95,11 +95,11 @@ impl BalancerName {
 
     /// Parses a name, with or without PD's `-scheduler` suffix.
     pub fn parse(text: &str) -> Result<BalancerName> {
-        let short = text.strip_suffix("-scheduler").unwrap_or(text);
-        let known = BalancerName::ALL.into_iter().find(|name| name.as_str() == short);
-        known.ok_or_else(|| {
-            let all = BalancerName::ALL.map(BalancerName::as_str).join(", ");
-            Error::InvalidValue(format!("no balancer is called {text:?}; there are {all}"))
+        let without_suffix = text.strip_suffix("-scheduler").unwrap_or(text);
+        let name = BalancerName::ALL.into_iter().find(|name| name.as_str() == without_suffix);
+        name.ok_or_else(|| {
+            let valid_names = BalancerName::ALL.map(BalancerName::as_str).join(", ");
+            Error::InvalidValue(format!("no balancer is called {text:?}; there are {valid_names}"))
         })
     }
 
@@ -108,6 +108,7 @@ impl BalancerName {
         matches!(self, BalancerName::EvictLeader | BalancerName::GrantLeader)
     }
 
+    /// The kind of the balancer's operators, which selects their concurrency limit.
     fn kind(self) -> OperatorKind {
         match self {
             BalancerName::BalanceRegion | BalancerName::ShuffleRegion => OperatorKind::Region,
@@ -117,11 +118,11 @@ impl BalancerName {
     }
 }
 
-/// An enabled balancer. Durable.
+/// The persisted configuration of an enabled balancer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BalancerSpec {
     pub name: BalancerName,
-    /// The stores it applies to, if it takes any.
+    /// The ids of the stores that the balancer applies to, if it takes any.
     #[serde(default)]
     pub stores: BTreeSet<u64>,
 }
@@ -129,7 +130,9 @@ pub struct BalancerSpec {
 /// A balancer's latest decision and its reasons.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BalancerReport {
+    /// When the decision was made.
     pub at: Moment,
+    /// One line that says what the balancer planned, or why it planned nothing.
     pub summary: String,
     /// The obstacles, one sentence per region and store.
     pub reasons: Vec<String>,
@@ -140,6 +143,7 @@ impl BalancerReport {
         BalancerReport { at: now, summary: summary.into(), reasons: Vec::new() }
     }
 
+    /// Adds a reason unless it is a duplicate. Once the report is full, reasons are not even formatted.
     fn add_reason(&mut self, reason: impl FnOnce() -> String) {
         if self.reasons.len() < REASONS_MAX {
             let reason = reason();
@@ -158,9 +162,9 @@ pub struct Hysteresis {
 }
 
 impl Hysteresis {
-    /// Whether a difference is worth moving something. `begins_above` is larger than `ends_at`.
-    fn should_move(&mut self, difference: f64, begins_above: f64, ends_at: f64) -> bool {
-        let threshold = if self.is_moving { ends_at } else { begins_above };
+    /// Whether the difference between two stores is worth a move. `start_threshold` is larger than `stop_threshold`.
+    fn should_move(&mut self, difference: f64, start_threshold: f64, stop_threshold: f64) -> bool {
+        let threshold = if self.is_moving { stop_threshold } else { start_threshold };
         self.is_moving = difference > threshold;
         self.is_moving
     }
@@ -204,13 +208,14 @@ pub struct Balancers {
 impl Balancers {
     /// Enables the default balancers.
     pub fn new(seed: u64) -> Balancers {
-        let on = [
+        let defaults = [
             BalancerName::BalanceLeader,
             BalancerName::BalanceRegion,
             BalancerName::BalanceHotRegion,
             BalancerName::EvictSlowStore,
         ];
-        let specs = on.map(|name| BalancerSpec { name, stores: BTreeSet::new() });
+        let specs = defaults.map(|name| BalancerSpec { name, stores: BTreeSet::new() });
+
         let mut balancers = Balancers {
             enabled: Vec::new(),
             rng: Rng::keyed(seed),
@@ -224,30 +229,32 @@ impl Balancers {
 
     /// Enables exactly these balancers. Those already enabled keep their state.
     pub fn install(&mut self, specs: Vec<BalancerSpec>) {
-        let mut before = std::mem::take(&mut self.enabled);
-        let balancer = |spec: BalancerSpec| {
-            let known = before.iter().position(|balancer| balancer.spec.name == spec.name);
-            match known {
-                Some(place) => Balancer { spec, ..before.swap_remove(place) },
+        let mut previous = std::mem::take(&mut self.enabled);
+        for spec in specs {
+            let position = previous.iter().position(|balancer| balancer.spec.name == spec.name);
+            let balancer = match position {
+                Some(index) => Balancer { spec, ..previous.swap_remove(index) },
                 None => Balancer {
                     spec,
                     paused_until: None,
                     hysteresis: Hysteresis::default(),
                     report: BalancerReport::default(),
                 },
-            }
-        };
-        self.enabled = specs.into_iter().map(balancer).collect();
+            };
+            self.enabled.push(balancer);
+        }
+
+        // Only `evict-slow-store` releases its store, so the eviction must end when that balancer is disabled.
         if self.specs_of(BalancerName::EvictSlowStore).next().is_none() {
             self.slow_store = slow::SlowStore::default();
         }
         self.update_evicted_stores();
     }
 
+    /// Recomputes the evicted stores from those of `evict-leader` and `evict-slow-store`.
     fn update_evicted_stores(&mut self) {
-        let wanted = self.specs_of(BalancerName::EvictLeader).flat_map(|spec| &spec.stores);
-        let wanted = wanted.copied().map(StoreId::new);
-        self.evicted_stores = wanted.chain(self.slow_store.store()).collect();
+        self.evicted_stores =
+            self.stores_of(BalancerName::EvictLeader).chain(self.slow_store.store()).collect();
     }
 
     pub fn specs(&self) -> Vec<BalancerSpec> {
@@ -261,20 +268,24 @@ impl Balancers {
 
     /// Pauses a balancer, or resumes it with `None`. Returns false if it is not enabled.
     pub fn pause(&mut self, name: BalancerName, until: Option<Moment>) -> bool {
-        let found = self.enabled.iter_mut().find(|balancer| balancer.spec.name == name);
-        found.map(|balancer| balancer.paused_until = until).is_some()
+        let Some(balancer) = self.enabled.iter_mut().find(|balancer| balancer.spec.name == name)
+        else {
+            return false;
+        };
+        balancer.paused_until = until;
+        true
     }
 
     pub fn statuses(&self, now: Moment) -> Vec<BalancerStatus> {
-        let standing = |balancer: &Balancer| BalancerStatus {
+        let status = |balancer: &Balancer| BalancerStatus {
             spec: balancer.spec.clone(),
             pause_remaining: balancer
                 .paused_until
                 .map(|until| until.since(now))
-                .filter(|left| !left.is_zero()),
+                .filter(|remaining| !remaining.is_zero()),
             report: balancer.report.clone(),
         };
-        self.enabled.iter().map(standing).collect()
+        self.enabled.iter().map(status).collect()
     }
 
     pub fn len(&self) -> usize {
@@ -285,21 +296,18 @@ impl Balancers {
         self.enabled.is_empty()
     }
 
-    /// Returns the next plan of the balancer at index `place`, if any.
-    pub fn next_plan(&mut self, place: usize, view: &ClusterView<'_>) -> Option<Plan> {
+    /// Returns the next plan of the enabled balancer at `index`, if any, and updates that balancer's report.
+    pub fn next_plan(&mut self, index: usize, view: &ClusterView<'_>) -> Option<Plan> {
         let now = view.now;
-        let granted: BTreeSet<StoreId> = self
-            .specs_of(BalancerName::GrantLeader)
-            .flat_map(|spec| &spec.stores)
-            .copied()
-            .map(StoreId::new)
-            .collect();
-        let balancer = self.enabled.get_mut(place)?;
+        let granted: BTreeSet<StoreId> = self.stores_of(BalancerName::GrantLeader).collect();
+        let balancer = self.enabled.get_mut(index)?;
+
         if balancer.paused_until.is_some_and(|until| !until.since(now).is_zero()) {
             balancer.report = BalancerReport::new(now, "paused");
             return None;
         }
         balancer.paused_until = None;
+
         let name = balancer.spec.name;
         let running = view.operators.count(name.kind());
         let limit = operator_limit(name.kind(), view);
@@ -310,6 +318,7 @@ impl Balancers {
             balancer.report = BalancerReport::new(now, summary);
             return None;
         }
+
         let mut report = BalancerReport::new(now, "");
         let hysteresis = &mut balancer.hysteresis;
         let rng = &mut self.rng;
@@ -331,10 +340,16 @@ impl Balancers {
             BalancerName::ShuffleRegion => shuffle::region(view, rng, &mut report),
         };
         balancer.report = report;
+
         if self.slow_store.store() != slow_before {
             self.update_evicted_stores();
         }
         plan.inspect(|plan| assert_may_balance(name, view, plan))
+    }
+
+    /// The stores that the named balancer is configured with.
+    fn stores_of(&self, name: BalancerName) -> impl Iterator<Item = StoreId> {
+        self.specs_of(name).flat_map(|spec| &spec.stores).copied().map(StoreId::new)
     }
 
     fn specs_of(&self, name: BalancerName) -> impl Iterator<Item = &BalancerSpec> {
@@ -342,15 +357,18 @@ impl Balancers {
     }
 }
 
-/// The balancer has checked these conditions on the same view, so no report can make them fail.
+/// Asserts that a plan's region has no operator and is healthy enough to balance. The balancer has checked both on the
+/// same view, so no heartbeat can make the assertions fail.
 fn assert_may_balance(name: BalancerName, view: &ClusterView<'_>, plan: &Plan) {
     let region = plan.region;
     assert!(has_no_operator(view, region), "{name:?} has chosen {region}, which has an operator");
+
     let is_healthy = view.regions.get(region).is_some_and(|record| match &plan.task {
         OperatorTask::Placement(goal) => {
             let mut stores = record.region.peers.iter().map(|peer| peer.store());
-            let leaves = stores.find(|it| !goal.voters.contains(it) && !goal.learners.contains(it));
-            is_fully_replicated(view, record, leaves)
+            let leaving_store =
+                stores.find(|store| !goal.voters.contains(store) && !goal.learners.contains(store));
+            is_fully_replicated(view, record, leaving_store)
         }
         _ => name.has_stores() || name == BalancerName::EvictSlowStore || is_stable(view, record),
     });
@@ -371,13 +389,13 @@ pub fn operator_limit(kind: OperatorKind, view: &ClusterView<'_>) -> usize {
     usize::try_from(limit).unwrap_or(usize::MAX)
 }
 
-/// The stores that are up and responding, by id. One that has just died leads nothing, and would look the idlest.
+/// The stores that are up and responding, by id. A store that has just died leads nothing, and would look the idlest.
 fn stores_up(view: &ClusterView<'_>) -> Vec<StoreId> {
     let ids = view.stores.iter().map(|record| record.id());
     ids.filter(|id| view.is_up(*id) && !view.is_silent(*id)).collect()
 }
 
-/// Describes what the stores have, as `ctl store list` counts it: `8 to 10 leaders on each of 3 stores`.
+/// Describes the stores' counts, as `ctl store list` shows them: `8 to 10 leaders on each of 3 stores`.
 fn describe_distribution(
     scored: &[(StoreId, f64)],
     noun: &str,
@@ -389,19 +407,22 @@ fn describe_distribution(
         (least, most) if least == most => format!("{most} {noun}s"),
         (least, most) => format!("{least} to {most} {noun}s"),
     };
+
     match scored {
         [(only, _)] => format!("{counts} on {only}"),
         _ => format!("{counts} on each of {} stores", scored.len()),
     }
 }
 
-/// Scores count running operators as done, so the stores do not look balanced yet.
+/// The summary while scores are even only because they count running operators as done.
 const BALANCED_SOON_MESSAGE: &str = "balanced once the running operators have finished";
 
-/// Stores by score, the highest first.
+/// Returns each store with its score, highest first. Ties are ordered by store id.
 fn sort_by_score(stores: &[StoreId], score: impl Fn(StoreId) -> f64) -> Vec<(StoreId, f64)> {
     let mut scored: Vec<(StoreId, f64)> = stores.iter().map(|id| (*id, score(*id))).collect();
-    scored.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
+    scored.sort_by(|(id_a, score_a), (id_b, score_b)| {
+        score_b.total_cmp(score_a).then(id_a.cmp(id_b))
+    });
     scored
 }
 

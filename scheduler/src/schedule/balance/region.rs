@@ -37,6 +37,7 @@ const REGIONS_MIN: f64 = 3.0;
 /// Balancing stops at this fraction of the tolerance.
 const STOP_RATIO: f64 = 0.2;
 
+/// Plans one replica move that improves the balance.
 pub(super) fn plan(
     view: &ClusterView<'_>,
     hysteresis: &mut Hysteresis,
@@ -46,65 +47,62 @@ pub(super) fn plan(
     let stores = stores_up(view);
     let scores = Scores { view, average_mib: average_mib(view, &stores) };
     let scored = sort_by_score(&stores, |id| scores.estimate(id, 0, 0.0));
-    let (Some(fullest), Some(emptiest)) = (scored.first(), scored.last()) else {
+    let (Some(&(fullest, highest_score)), Some(&(emptiest, lowest_score))) =
+        (scored.first(), scored.last())
+    else {
         report.summary = "no store is up".to_string();
         return None;
     };
+
     let tolerance = mean(&scored) * f64::from(view.settings.balance_tolerance_percent) / 100.0;
-    let usual = average_weight(view, &scored);
-    let begins_above = tolerance.max(REGIONS_MIN * usual);
-    let difference = scores.lower_bound(fullest.0, 0) - scores.upper_bound(emptiest.0, 0);
-    if !hysteresis.should_move(difference, begins_above, tolerance * STOP_RATIO) {
-        report.summary = if fullest.1 - emptiest.1 > begins_above {
+    let start_threshold = tolerance.max(REGIONS_MIN * average_weight(view, &scored));
+    let stop_threshold = tolerance * STOP_RATIO;
+    let difference_min = scores.lower_bound(fullest, 0) - scores.upper_bound(emptiest, 0);
+    if !hysteresis.should_move(difference_min, start_threshold, stop_threshold) {
+        let difference = highest_score - lowest_score;
+        report.summary = if difference > start_threshold {
             "waits until leaders have measured more regions".to_string()
         } else {
-            balanced_summary(view, &scored, fullest.1 - emptiest.1, begins_above)
+            balanced_summary(view, &scored, difference, start_threshold)
         };
         return None;
     }
-    let mut is_possible = false;
-    let average_mib = scores.average_mib;
-    for (place, (source, score)) in scored.iter().enumerate() {
+
+    let mut may_move_later = false;
+    for (index, (source, score)) in scored.iter().enumerate() {
         // The stores with a lower score, emptiest first.
         let targets: Vec<StoreId> =
-            scored[place + 1..].iter().rev().map(|(target, _)| *target).collect();
+            scored[index + 1..].iter().rev().map(|(target, _)| *target).collect();
         // The sources are sorted, so none of the remaining ones is worth a move either.
-        if score - emptiest.1 <= tolerance * STOP_RATIO {
+        if score - lowest_score <= stop_threshold {
             break;
         }
-        for id in candidates(view, *source, average_mib, rng) {
+
+        for id in candidates(view, *source, scores.average_mib, rng) {
             let Some(record) = view.regions.get(id) else { continue };
             if record.size_mib == 0 {
                 report.add_reason(|| format!("{id} has not been measured yet"));
-                is_possible = true;
+                may_move_later = true;
                 continue;
             }
-            let size = i64::try_from(record.weight().max(average_mib)).unwrap_or(i64::MAX);
-            // Compare the scores after the move: if the target overtook the source, the replica would be moved back.
-            let after = scores.lower_bound(*source, -size);
-            let improves = |target: &&StoreId| {
-                after > scores.upper_bound(**target, size)
-                    && preserves_hot_balance(view, record, *source, **target)
-            };
-            let better: Vec<StoreId> = targets.iter().filter(improves).copied().collect();
-            is_possible |= !better.is_empty();
-            if let Some((_, goal)) = plan_move(view, record, *source, &better, report) {
+
+            let useful_targets = improving_targets(&scores, record, *source, &targets);
+            may_move_later |= !useful_targets.is_empty();
+            if let Some((_, goal)) = plan_move(view, record, *source, &useful_targets, report) {
                 report.summary = format!("moves {id} off {source}");
-                let name = "balance-region";
-                let kind = OperatorKind::Region;
-                let priority = Priority::Balance;
                 return Some(Plan {
                     region: id,
-                    name,
-                    kind,
-                    priority,
+                    name: "balance-region",
+                    kind: OperatorKind::Region,
+                    priority: Priority::Balance,
                     task: OperatorTask::Placement(goal),
                 });
             }
         }
     }
+
     // If a useful move was only refused, keep the lower threshold, so that balancing resumes when it is allowed.
-    if is_possible {
+    if may_move_later {
         report.summary = "no useful move is possible now".to_string();
     } else {
         hysteresis.reset();
@@ -113,23 +111,43 @@ pub(super) fn plan(
     None
 }
 
-/// A score has no unit, so differences are given as shares of the highest.
+/// Returns the `targets` to which a move of the replica on `source` would improve the balance.
+fn improving_targets(
+    scores: &Scores<'_>,
+    record: &RegionRecord,
+    source: StoreId,
+    targets: &[StoreId],
+) -> Vec<StoreId> {
+    let size_mib = i64::try_from(record.weight().max(scores.average_mib)).unwrap_or(i64::MAX);
+
+    // Compare the scores after the move: if the target overtook the source, the replica would be moved back.
+    let source_score_after = scores.lower_bound(source, -size_mib);
+    let improves = |target: &StoreId| {
+        source_score_after > scores.upper_bound(*target, size_mib)
+            && preserves_hot_balance(scores.view, record, source, *target)
+    };
+    targets.iter().copied().filter(improves).collect()
+}
+
+/// Describes a distribution of replicas that needs no further move. A score has no unit, so differences are given as
+/// percentages of the highest score.
 fn balanced_summary(
     view: &ClusterView<'_>,
     scored: &[(StoreId, f64)],
     difference: f64,
-    begins_above: f64,
+    start_threshold: f64,
 ) -> String {
     let replicas = describe_distribution(scored, "replica", |id| view.regions.replica_count(id));
-    let highest = scored[0].1;
+    let (_, highest) = scored[0];
     if scored.iter().any(|(id, _)| view.operators.influence_on(*id).size_mib != 0) {
         BALANCED_SOON_MESSAGE.to_string()
-    } else if begins_above >= highest {
+    } else if start_threshold >= highest {
         format!("too few regions to balance: {replicas}")
     } else {
-        let [found, allowed] = [difference, begins_above].map(|it| 100.0 * it / highest);
+        let percent = 100.0 * difference / highest;
+        let threshold = 100.0 * start_threshold / highest;
         format!(
-            "balanced: {replicas}; weighted sizes differ by {found:.0} %, and moves start above {allowed:.0} %"
+            "balanced: {replicas}; weighted sizes differ by {percent:.0} %, and moves start above {threshold:.0} %"
         )
     }
 }
@@ -145,7 +163,7 @@ fn preserves_hot_balance(
         || (!record.has_leader_on(from) && keeps_writes_even(view, record, from, to))
 }
 
-/// The average weight of a replica, in terms of scores.
+/// The average contribution of one replica to a store's score.
 fn average_weight(view: &ClusterView<'_>, scored: &[(StoreId, f64)]) -> f64 {
     let count: usize = scored.iter().map(|(id, _)| view.regions.replica_count(*id)).sum();
     scored.iter().map(|(_, score)| score).sum::<f64>() / count.max(1) as f64
@@ -153,9 +171,14 @@ fn average_weight(view: &ClusterView<'_>, scored: &[(StoreId, f64)]) -> f64 {
 
 /// The average size of the replicas whose size is known.
 fn average_mib(view: &ClusterView<'_>, stores: &[StoreId]) -> u64 {
-    let tallies = || stores.iter().map(|id| view.regions.store_totals(*id));
-    let count: u64 = tallies().map(|it| it.replicas.len() as u64 - it.unmeasured_count()).sum();
-    (tallies().map(|it| it.reported_mib).sum::<u64>() / count.max(1)).max(1)
+    let mut measured_count: u64 = 0;
+    let mut measured_mib: u64 = 0;
+    for store in stores {
+        let totals = view.regions.store_totals(*store);
+        measured_count += totals.replicas.len() as u64 - totals.unmeasured_count();
+        measured_mib += totals.reported_mib;
+    }
+    (measured_mib / measured_count.max(1)).max(1)
 }
 
 /// Region scores in which a replica of unknown size counts as an average one.
@@ -165,20 +188,23 @@ struct Scores<'a> {
 }
 
 impl Scores<'_> {
+    /// The lowest plausible score of a store after adding `more_mib`.
     fn lower_bound(&self, id: StoreId, more_mib: i64) -> f64 {
         self.estimate(id, more_mib, -1.0)
     }
 
+    /// The highest plausible score of a store after adding `more_mib`.
     fn upper_bound(&self, id: StoreId, more_mib: i64) -> f64 {
         self.estimate(id, more_mib, 1.0)
     }
 
-    /// Each guess errs by about its own size, and the errors of n guesses add up to √n times that.
-    fn estimate(&self, id: StoreId, more_mib: i64, errors: f64) -> f64 {
-        let unknown = self.view.regions.store_totals(id).unmeasured_count() as f64;
-        let guess = (unknown + errors * unknown.sqrt()) * self.average_mib as f64;
-        // The region score already has 1 MiB for each.
-        self.view.region_score(id, more_mib.saturating_add((guess - unknown) as i64))
+    /// The store's score after adding `more_mib`, shifted by `deviations` times the expected error. Each guessed size
+    /// errs by about the average size, and the errors of n guesses add up to √n times that.
+    fn estimate(&self, id: StoreId, more_mib: i64, deviations: f64) -> f64 {
+        let unmeasured = self.view.regions.store_totals(id).unmeasured_count() as f64;
+        let guessed_mib = (unmeasured + deviations * unmeasured.sqrt()) * self.average_mib as f64;
+        // The region score already counts 1 MiB for each unmeasured replica.
+        self.view.region_score(id, more_mib.saturating_add((guessed_mib - unmeasured) as i64))
     }
 }
 
@@ -189,17 +215,23 @@ fn candidates(
     average_mib: u64,
     rng: &mut Rng,
 ) -> Vec<RegionId> {
-    let tally = view.regions.store_totals(source);
-    let pending = tally.pending.iter().copied().take(SAMPLES_PER_STORE);
-    let picks: Vec<RegionId> =
-        (0..SAMPLES_PER_STORE).filter_map(|_| tally.replicas.pick(rng.next_u64())).collect();
+    let totals = view.regions.store_totals(source);
+    let pending = totals.pending.iter().copied().take(SAMPLES_PER_STORE);
+    let samples: Vec<RegionId> =
+        (0..SAMPLES_PER_STORE).filter_map(|_| totals.replicas.pick(rng.next_u64())).collect();
+
     let is_led_here =
         |id: &RegionId| view.regions.get(*id).is_some_and(|record| record.has_leader_on(source));
-    let (led, following): (Vec<RegionId>, Vec<RegionId>) = picks.into_iter().partition(is_led_here);
-    let all = pending.chain(following).chain(led);
-    let mut free: Vec<RegionId> = all.filter(|id| has_no_operator(view, *id)).collect();
-    free.sort_by_key(|id| view.regions.get(*id).is_some_and(|it| it.weight() < average_mib / 4));
-    free
+    let (leaders, followers): (Vec<RegionId>, Vec<RegionId>) =
+        samples.into_iter().partition(is_led_here);
+    let by_cost = pending.chain(followers).chain(leaders);
+    let mut regions: Vec<RegionId> = by_cost.filter(|id| has_no_operator(view, *id)).collect();
+
+    // The sort is stable, so it only moves the small regions to the end.
+    let small_mib = average_mib / 4;
+    regions
+        .sort_by_key(|id| view.regions.get(*id).is_some_and(|record| record.weight() < small_mib));
+    regions
 }
 
 /// Plans a move of the replica on `source` to the first eligible store of `targets`. Returns that store and the goal.
@@ -215,37 +247,42 @@ pub(super) fn plan_move(
         report.add_reason(|| format!("{id} is not whole"));
         return None;
     }
+
     let leader = record.leader?.store();
     // The leader sends the snapshot, whichever replica moves.
-    let checks =
-        [check_replica_source(view, record, source), check_snapshot_sender(view, record, leader)];
-    for (store, check) in [source, leader].into_iter().zip(checks) {
+    let checks = [
+        (source, check_replica_source(view, record, source)),
+        (leader, check_snapshot_sender(view, record, leader)),
+    ];
+    for (store, check) in checks {
         if let Err(reason) = check {
             report.add_reason(|| format!("{id} cannot move: {store} {reason}"));
             return None;
         }
     }
-    let own = view.stores.get(source)?;
-    let heirs = transferee_candidates(view, record);
+
+    let source_store = view.stores.get(source)?;
+    let transferees = transferee_candidates(view, record);
     // Under a rule for the leader, the new replica may be the only one to take over.
-    let must_lead = !view.has_only_default_rule(record) && heirs == [source] && leader == source;
-    let target = targets.iter().copied().find(|target| {
-        let Some(store) = view.stores.get(*target) else { return false };
-        if let Err(reason) = check_replica_target(view, record, store, Some(source)) {
+    let must_lead =
+        !view.has_only_default_rule(record) && transferees == [source] && leader == source;
+
+    for &target in targets {
+        let Some(target_store) = view.stores.get(target) else { continue };
+        if let Err(reason) = check_replica_target(view, record, target_store, Some(source)) {
             report.add_reason(|| format!("{id} cannot move to {target}: it {reason}"));
-            return false;
+            continue;
         }
-        if must_lead && view.evicted_stores.contains(target) {
-            return false;
+        if must_lead && view.evicted_stores.contains(&target) {
+            continue;
         }
-        let is_worse = reduces_isolation(view, record, own, store);
-        if is_worse {
+        if reduces_isolation(view, record, source_store, target_store) {
             report.add_reason(|| format!("{id} would be less isolated on {target}"));
+            continue;
         }
-        !is_worse
-    })?;
-    Some((
-        target,
-        TargetPlacement::from_region(record).with_move(source, target).with_transferees(heirs),
-    ))
+
+        let goal = TargetPlacement::from_region(record).with_move(source, target);
+        return Some((target, goal.with_transferees(transferees)));
+    }
+    None
 }

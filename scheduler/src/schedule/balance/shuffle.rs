@@ -14,24 +14,27 @@ use crate::schedule::filter::{
 use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, TargetPlacement};
 use crate::state::region_tree::RegionRecord;
 
-/// More than a few at once only get into each other's way.
+/// Shuffling pauses while this many operators of its kind run: more would only get in each other's way.
 const RUNNING_MAX: usize = 4;
 
+/// Plans to transfer the leadership of a random region to a random eligible voter.
 pub(super) fn leader(
     view: &ClusterView<'_>,
     rng: &mut Rng,
     report: &mut BalancerReport,
 ) -> Option<Plan> {
     let record = pick_region(view, OperatorKind::Leader, rng, report)?;
-    let leader = record.leader?.id;
+    let leader_id = record.leader?.id;
     let may_lead =
-        |peer: &&Peer| peer.id != leader && check_leader_target(view, record, peer).is_ok();
+        |peer: &&Peer| peer.id != leader_id && check_leader_target(view, record, peer).is_ok();
     let candidates: Vec<&Peer> = record.voters().filter(may_lead).collect();
-    let heir = choose_random(&candidates, rng)?;
-    report.summary = format!("hands {} to {}", record.id(), heir.store());
-    Some(transfer_plan(record, heir, "shuffle-leader", OperatorKind::Leader))
+    let transferee = choose_random(&candidates, rng)?;
+
+    report.summary = format!("hands {} to {}", record.id(), transferee.store());
+    Some(transfer_plan(record, transferee, "shuffle-leader", OperatorKind::Leader))
 }
 
+/// Plans to move a random replica to a random eligible store.
 pub(super) fn region(
     view: &ClusterView<'_>,
     rng: &mut Rng,
@@ -39,23 +42,29 @@ pub(super) fn region(
 ) -> Option<Plan> {
     let record = pick_region(view, OperatorKind::Region, rng, report)?;
     check_snapshot_sender(view, record, record.leader?.store()).ok()?;
+
     let source = choose_random(&record.region.peers, rng)?.store();
-    let own = view.stores.get(source)?;
-    let fits = |id: &StoreId| {
+    let source_store = view.stores.get(source)?;
+    let is_eligible = |id: &StoreId| {
         let store = view.stores.get(*id);
         store.is_some_and(|store| {
             check_replica_target(view, record, store, Some(source)).is_ok()
-                && !reduces_isolation(view, record, own, store)
+                && !reduces_isolation(view, record, source_store, store)
         })
     };
-    let targets: Vec<StoreId> = stores_up(view).into_iter().filter(fits).collect();
+    let targets: Vec<StoreId> = stores_up(view).into_iter().filter(is_eligible).collect();
     let target = choose_random(&targets, rng)?;
+
     report.summary = format!("moves {} from {source} to {target}", record.id());
     let goal = TargetPlacement::from_region(record).with_move(source, target);
     let task = OperatorTask::Placement(goal.with_transferees(transferee_candidates(view, record)));
-    let kind = OperatorKind::Region;
-    let priority = Priority::Balance;
-    Some(Plan { region: record.id(), name: "shuffle-region", kind, priority, task })
+    Some(Plan {
+        region: record.id(),
+        name: "shuffle-region",
+        kind: OperatorKind::Region,
+        priority: Priority::Balance,
+        task,
+    })
 }
 
 /// Picks a random healthy region without an operator.
@@ -69,20 +78,24 @@ fn pick_region<'a>(
     if view.operators.count(kind) >= RUNNING_MAX {
         return None;
     }
+
     let stores = stores_up(view);
     for _ in 0..SAMPLES_PER_STORE {
         let store = choose_random(&stores, rng)?;
-        let id = view.regions.store_totals(store).leaders.pick(rng.next_u64());
-        let record = id.filter(|id| has_no_operator(view, *id)).and_then(|id| view.regions.get(id));
-        if let Some(record) = record.filter(|record| is_fully_replicated(view, record, None)) {
+        if let Some(id) = view.regions.store_totals(store).leaders.pick(rng.next_u64())
+            && has_no_operator(view, id)
+            && let Some(record) = view.regions.get(id)
+            && is_fully_replicated(view, record, None)
+        {
             return Some(record);
         }
     }
     None
 }
 
+/// Returns a random item, or `None` if there are none.
 fn choose_random<T: Copy>(items: &[T], rng: &mut Rng) -> Option<T> {
-    let count = u64::try_from(items.len()).expect("a count fits");
-    let place = rng.next_u64().checked_rem(count)?;
-    items.get(usize::try_from(place).expect("below a count")).copied()
+    let count = u64::try_from(items.len()).expect("a length fits in u64");
+    let index = rng.next_u64().checked_rem(count)?;
+    items.get(usize::try_from(index).expect("the index is below the length")).copied()
 }

@@ -32,7 +32,7 @@ const RECOVERY_PERIOD: Duration = Duration::from_secs(600);
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SlowStore {
     store: Option<StoreId>,
-    /// When it became healthy again.
+    /// Since when the store has been healthy without interruption.
     healthy_since: Option<Moment>,
 }
 
@@ -48,32 +48,38 @@ impl SlowStore {
             self.healthy_since = None;
             return;
         };
+
         let score = view.slow_score(store);
-        let is_there = matches!(view.liveness(store), Liveness::Up | Liveness::Disconnected);
+        let is_in_service = matches!(view.liveness(store), Liveness::Up | Liveness::Disconnected);
         // One bad score restarts the wait. A store that is not up has only a stale score.
         self.healthy_since = if score <= HEALTHY_SCORE_MAX && view.is_up(store) {
             self.healthy_since.or(Some(view.now))
         } else {
             None
         };
+
         let has_recovered =
             self.healthy_since.is_some_and(|since| view.now.since(since) >= RECOVERY_PERIOD);
         // A store that is down or leaving must not keep another slow one from being evicted.
-        if has_recovered || !is_there {
+        if has_recovered || !is_in_service {
             *self = SlowStore::default();
         }
     }
 }
 
-/// The slowest slow store, unless most stores are slow.
+/// Returns the store to evict: the slowest of the slow stores, unless most stores are slow.
 fn slowest(view: &ClusterView<'_>) -> Option<StoreId> {
-    let all = stores_up(view);
-    let slow: Vec<StoreId> =
-        all.iter().copied().filter(|id| view.slow_score(*id) >= SLOW_SCORE_MIN).collect();
-    let worst = slow.iter().copied().max_by_key(|id| (view.slow_score(*id), *id));
-    worst.filter(|_| slow.len() * 2 <= all.len() && all.len() > 1)
+    let stores = stores_up(view);
+    let slow_stores: Vec<StoreId> =
+        stores.iter().copied().filter(|id| view.slow_score(*id) >= SLOW_SCORE_MIN).collect();
+    if stores.len() <= 1 || slow_stores.len() * 2 > stores.len() {
+        return None;
+    }
+
+    slow_stores.into_iter().max_by_key(|id| (view.slow_score(*id), *id))
 }
 
+/// Updates which store is being evicted, and plans one leader transfer away from it.
 pub(super) fn plan(
     view: &ClusterView<'_>,
     slow_store: &mut SlowStore,
@@ -82,27 +88,29 @@ pub(super) fn plan(
 ) -> Option<Plan> {
     slow_store.update(view);
     let Some(store) = slow_store.store else {
-        let all = stores_up(view);
-        report.summary =
-            match all.iter().filter(|id| view.slow_score(**id) >= SLOW_SCORE_MIN).count() {
-                0 => "no store is slow".to_string(),
-                slow => format!("{slow} of {} stores are slow; none is being evicted", all.len()),
-            };
+        let stores = stores_up(view);
+        let slow_count = stores.iter().filter(|id| view.slow_score(**id) >= SLOW_SCORE_MIN).count();
+        report.summary = if slow_count == 0 {
+            "no store is slow".to_string()
+        } else {
+            format!("{slow_count} of {} stores are slow; none is being evicted", stores.len())
+        };
         return None;
     };
+
     let plan = evict_grant::evict(view, &[store], "evict-slow-store", rng, report);
     if plan.is_none() {
         let score = view.slow_score(store);
-        let left = view.regions.store_totals(store).leaders.len();
+        let leaders = view.regions.store_totals(store).leaders.len();
         report.summary = match slow_store.healthy_since {
             Some(since) => {
-                let well = view.now.since(since).as_secs();
-                let wanted = RECOVERY_PERIOD.as_secs();
+                let seconds = view.now.since(since).as_secs();
+                let period = RECOVERY_PERIOD.as_secs();
                 format!(
-                    "{store} has been healthy for {well} s of {wanted} and leads {left} regions"
+                    "{store} has been healthy for {seconds} s of {period} and leads {leaders} regions"
                 )
             }
-            None => format!("{store} is slow (score {score}) and leads {left} regions"),
+            None => format!("{store} is slow (score {score}) and leads {leaders} regions"),
         };
     }
     plan
