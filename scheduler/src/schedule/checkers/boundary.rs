@@ -16,7 +16,7 @@ use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::operator::{OperatorKind, Plan, Priority};
 use crate::state::region_tree::RegionRecord;
 
-/// Two regions with fewer bytes together do not come from the split of a hot region.
+/// Two regions that together are smaller than this cannot have come from the split of a hot region.
 const TINY_BYTES: u64 = 1 << 20;
 
 /// Whether a boundary harms transactional clients, and `policy` does not accept that.
@@ -24,6 +24,7 @@ pub(crate) fn violates_policy(key: &[u8], policy: RawBoundaries) -> bool {
     boundary::check(key, KeyBounds::ALL, policy).is_err()
 }
 
+/// Plans to merge the region into a larger neighbour across an undecodable boundary. Only the patrol does this.
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     if view.is_heartbeat {
         return CheckResult::Healthy;
@@ -31,16 +32,21 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
 
     // The source's replicas may have to move, so the smaller region is the source.
     let rank = |region: &RegionRecord| (region.size_mib, region.id());
-    let targets = merge_candidates(view, record).filter(|target| rank(record) < rank(target));
-    let mut plans = targets.filter_map(|target| plan(view, record, target).ok());
-    plans.next().map_or(CheckResult::Healthy, CheckResult::Schedule)
+    for target in merge_candidates(view, record) {
+        if rank(record) < rank(target)
+            && let Ok(merge) = plan(view, record, target)
+        {
+            return CheckResult::Schedule(merge);
+        }
+    }
+    CheckResult::Healthy
 }
 
 /// Returns the reason why an unwanted boundary of a region is not being removed.
 pub(crate) fn explain(view: &ClusterView<'_>, record: &RegionRecord) -> Option<String> {
-    let obstacle =
+    let reason =
         merge_candidates(view, record).find_map(|target| plan(view, record, target).err())?;
-    Some(format!("transactional clients cannot decode a boundary, which stays for now: {obstacle}"))
+    Some(format!("transactional clients cannot decode a boundary, which stays for now: {reason}"))
 }
 
 /// Returns the neighbours that lie across an unwanted boundary.
@@ -48,7 +54,7 @@ fn merge_candidates<'a>(
     view: &ClusterView<'a>,
     record: &RegionRecord,
 ) -> impl Iterator<Item = &'a RegionRecord> {
-    let should_go = |key: &[u8]| {
+    let should_remove = |key: &[u8]| {
         // Nearly every boundary is encoded, and the policy costs a pass over all stores.
         if BoundaryForm::classify(key) == BoundaryForm::Encoded {
             return false;
@@ -59,11 +65,12 @@ fn merge_candidates<'a>(
     };
 
     let KeyBounds { start, end } = record.region.bounds();
-    let left = if should_go(start) { view.regions.previous(start) } else { None };
-    let right = if should_go(end) { view.regions.by_key(end) } else { None };
+    let left = if should_remove(start) { view.regions.previous(start) } else { None };
+    let right = if should_remove(end) { view.regions.by_key(end) } else { None };
     left.into_iter().chain(right).map(|neighbour| &**neighbour)
 }
 
+/// Plans the merge of `source` into `target`, or returns why it cannot start now.
 fn plan(
     view: &ClusterView<'_>,
     source: &RegionRecord,
@@ -106,14 +113,16 @@ fn check_sizes(
     ranges.sort_by_key(|range| range.start);
     let [left, right] = ranges;
 
-    let fits =
-        if boundary::is_adjacent_to_raw_boundary(left.end, KeyBounds::new(left.start, right.end)) {
-            bytes < TINY_BYTES && merge::check_merged_size(view, source, target).is_ok()
-        } else {
-            let mut stores =
-                target.region.peers.iter().filter_map(|peer| merge::store_stats(view, peer));
-            stores.all(|stats| bytes / 2 <= stats.region_size_max)
-        };
+    let merged = KeyBounds::new(left.start, right.end);
+    let fits = if boundary::is_adjacent_to_raw_boundary(left.end, merged) {
+        bytes < TINY_BYTES && merge::check_merged_size(view, source, target).is_ok()
+    } else {
+        let mut stores =
+            target.region.peers.iter().filter_map(|peer| merge::store_stats(view, peer));
+        stores.all(|stats| bytes / 2 <= stats.region_size_max)
+    };
+
+    // A merge with an empty region makes nothing larger.
     if fits || source_bytes == 0 || target_bytes == 0 {
         return Ok(());
     }

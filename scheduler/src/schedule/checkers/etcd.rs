@@ -1,4 +1,4 @@
-//! Gives each of etcd's tenants a region of its own, and says which boundaries must stay for that.
+//! Gives each etcd tenant a region of its own, and protects the boundaries of those regions from merges.
 
 use bytes::Bytes;
 use skerry_proto::etcd::{TenantId, is_reserved};
@@ -11,20 +11,26 @@ use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, Step};
 use crate::state::region_tree::RegionRecord;
 
-/// Tenants of one split; the last part is split again if there are more.
+/// The maximum number of tenants split off at once. If there are more, the last region is split again.
 const TENANTS_MAX: usize = 64;
 
+/// Plans a split at the tenant boundaries that lie inside the region.
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     let region = &record.region;
     let tenants = view.etcd_tenants.ids_from(TenantId::first_from(&region.start_key));
-    let bounds = tenants.take(TENANTS_MAX).flat_map(|id| [id.start_key(), id.end_key()]);
-    let inside =
-        bounds.take_while(|key| region.contains_key(key)).filter(|key| region.start_key != key[..]);
-    let mut keys: Vec<_> = inside.map(|key| Bytes::copy_from_slice(&key)).into_iter().collect();
+    let mut keys: Vec<Bytes> = tenants
+        .take(TENANTS_MAX)
+        .flat_map(|id| [id.start_key(), id.end_key()])
+        .take_while(|key| region.contains_key(key))
+        .filter(|key| region.start_key != key[..])
+        .map(|key| Bytes::copy_from_slice(&key))
+        .collect();
+    // Adjacent tenants share a boundary.
     keys.dedup();
     if keys.is_empty() || is_joint(region) {
         return CheckResult::Healthy;
     }
+
     CheckResult::Schedule(Plan {
         region: record.id(),
         name: "split-for-etcd",
@@ -34,14 +40,17 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
     })
 }
 
-/// Whether no merge may remove the start of `right`.
+/// Whether the start key of `right` is a tenant boundary that no merge may remove.
 pub(super) fn is_start_key_pinned(view: &ClusterView<'_>, right: &Region) -> bool {
+    if !is_reserved(&right.start_key) {
+        return false;
+    }
+
     let tenants = view.etcd_tenants;
-    let next = TenantId::first_from(&right.start_key);
-    let mut neighbours = [next.0 - 1, next.0].into_iter();
-    is_reserved(&right.start_key)
-        && (!tenants.is_complete
-            || neighbours.any(|id| tenants.get(TenantId(id)).is_some())
-            // The last boundary shows a rebuilt scheduler which ids are used.
-            || right.contains_key(&TenantId::END.start_key()))
+    let TenantId(next_id) = TenantId::first_from(&right.start_key);
+    let borders_tenant =
+        [next_id - 1, next_id].into_iter().any(|id| tenants.get(TenantId(id)).is_some());
+    // The last boundary shows a rebuilt scheduler which ids are used.
+    let is_last_boundary = right.contains_key(&TenantId::END.start_key());
+    !tenants.is_complete || borders_tenant || is_last_boundary
 }

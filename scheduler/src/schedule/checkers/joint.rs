@@ -14,6 +14,7 @@ pub(crate) fn check(_: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     if !is_joint(&record.region) {
         return CheckResult::Healthy;
     }
+
     CheckResult::Schedule(Plan {
         region: record.id(),
         name: "leave-joint",

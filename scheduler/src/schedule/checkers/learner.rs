@@ -20,37 +20,49 @@ use crate::schedule::operator::{
 };
 use crate::state::region_tree::RegionRecord;
 
-/// The name of the operator that abandons a learner.
+/// The name of the operator that removes a learner whose snapshot is overdue.
 pub(crate) const REMOVE_STARVED_LEARNER: &str = "remove-starved-learner";
 
+/// Plans to promote or remove one of the region's learners.
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     let learners = || record.region.peers.iter().filter(|peer| peer.is_learner());
     let plan = |name, task| {
-        let kind = OperatorKind::Replica;
-        let priority = Priority::Repair;
-        CheckResult::Schedule(Plan { region: record.id(), name, kind, priority, task })
+        CheckResult::Schedule(Plan {
+            region: record.id(),
+            name,
+            kind: OperatorKind::Replica,
+            priority: Priority::Repair,
+            task,
+        })
     };
-    let ready = learners().find(|peer| record.is_peer_healthy(peer) && view.is_up(peer.store()));
-    planted!(LearnerPromotedUnseen, let ready = learners().find(|peer| view.is_up(peer.store())));
+
+    let caught_up =
+        learners().find(|peer| record.is_peer_healthy(peer) && view.is_up(peer.store()));
+    planted!(LearnerPromotedUnseen, let caught_up = learners().find(|peer| view.is_up(peer.store())));
     let lacks_voters =
         record.voters().count() < view.replicas_max && view.has_only_default_rule(record);
-    if let Some(ready) = ready.filter(|peer| lacks_voters && has_best_location(view, record, peer))
+    if let Some(learner) = caught_up
+        && lacks_voters
+        && has_best_location(view, record, learner)
     {
-        return plan("promote-learner", OperatorTask::Step(Step::PromoteLearner(*ready)));
+        return plan("promote-learner", OperatorTask::Step(Step::PromoteLearner(*learner)));
     }
+
     // For a learner the leader's report alone is enough: no quorum depends on it.
-    let is_hopeless = |peer: &&Peer| {
+    let is_lost = |peer: &&Peer| {
         view.must_leave(record, peer) || record.down_time(peer) > view.store_timeouts.down
     };
-    if let Some(hopeless) = learners().find(is_hopeless) {
-        let goal = TargetPlacement::from_region(record).without(hopeless.store());
+    if let Some(learner) = learners().find(is_lost) {
+        let goal = TargetPlacement::from_region(record).without(learner.store());
         return plan("remove-lost-learner", OperatorTask::Placement(goal));
     }
+
     let is_starved =
         |peer: &&Peer| view.is_starved(record, peer) && !view.is_manual_learner(record, peer);
-    if let Some(starved) = learners().find(is_starved) {
-        let goal = TargetPlacement::from_region(record).without(starved.store());
+    if let Some(learner) = learners().find(is_starved) {
+        let goal = TargetPlacement::from_region(record).without(learner.store());
         return plan(REMOVE_STARVED_LEARNER, OperatorTask::Placement(goal));
     }
+
     CheckResult::Healthy
 }

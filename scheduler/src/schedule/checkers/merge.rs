@@ -1,15 +1,16 @@
 //! Merges a small region into a neighbour, so that deleted data does not leave thousands of empty regions.
 //!
 //! 1. A region is a *source* if its leader has measured it, it is small, and it is neither hot nor recently split.
-//! 2. Its *target* is the smaller neighbour that is likewise at rest, if a store would not split the result again.
-//! 3. The operator moves the source's replicas to the target's stores, then tells its leader to merge
+//! 2. Its *target* is the smaller of the neighbours that are also measured and neither hot nor recently split,
+//!    provided that no store would split the result again.
+//! 3. The operator moves the source's replicas to the target's stores, then instructs its leader to merge
 //!    (`raftstore/src/peer/merge.rs`). Balancers leave the target alone meanwhile.
 //!
 //! **Invariants.**
 //!
 //! 1. No merge removes a boundary of the API version or of a keyspace.
 //!    Checked by `no_merge_crosses_a_boundary_of_the_api_version_or_a_keyspace`.
-//! 2. Nor that of a placement rule. Checked by `checker_merge_boundaries`.
+//! 2. No merge removes a boundary of a placement rule. Checked by `checker_merge_boundaries`.
 //! 3. No automatic merge gives transactional keys a boundary that their clients cannot decode.
 //!    Checked by `checker_merge_raw`.
 
@@ -36,6 +37,8 @@ use crate::schedule::operator::{
 use crate::schedule::spread::crowding;
 use crate::state::keyspace::VERSION_LABEL;
 use crate::state::region_tree::RegionRecord;
+
+const MIB: u64 = 1 << 20;
 
 /// Why a merge does not start.
 #[derive(Debug, thiserror::Error)]
@@ -112,36 +115,39 @@ fn join_reasons(reasons: &[BlockReason]) -> String {
     messages.join("; ")
 }
 
+/// Plans to merge a small region into a neighbour. Only the patrol does this. A merge that has to wait is harmless, so
+/// it is never reported as blocked.
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
-    // A merge that has to wait is no problem, so it never counts as stuck.
     let has_slot =
         view.operators.count(OperatorKind::Merge) < operator_limit(OperatorKind::Merge, view);
-    let is_wanted = has_slot && !view.is_heartbeat && is_small(view, record);
-    match is_wanted.then(|| choose_target(view, record)) {
-        Some(Ok(task)) => {
-            let name = "merge-region";
-            let kind = OperatorKind::Merge;
-            let priority = Priority::Balance;
-            CheckResult::Schedule(Plan { region: record.id(), name, kind, priority, task })
-        }
-        _ => CheckResult::Healthy,
+    if !has_slot || view.is_heartbeat || !is_small(view, record) {
+        return CheckResult::Healthy;
     }
+
+    let Ok(task) = choose_target(view, record) else { return CheckResult::Healthy };
+    CheckResult::Schedule(Plan {
+        region: record.id(),
+        name: "merge-region",
+        kind: OperatorKind::Merge,
+        priority: Priority::Balance,
+        task,
+    })
 }
 
-/// Says why a small region is not being merged.
+/// Returns the reason why a small region is not being merged.
 pub(crate) fn explain(view: &ClusterView<'_>, record: &RegionRecord) -> Option<String> {
     if !is_small(view, record) || view.operators.is_busy(record.id()) {
         return None;
     }
-    choose_target(view, record).err().map(|obstacle| format!("small, but not merged: {obstacle}"))
+    choose_target(view, record).err().map(|reason| format!("small, but not merged: {reason}"))
 }
 
+/// Whether the region has been measured, and is within the size and key limits for the source of a merge.
 fn is_small(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
-    let settings = view.settings;
-    record
-        .size_bound
-        .is_some_and(|bytes| bytes.div_ceil(1 << 20).max(1) <= settings.max_merge_region_size)
-        && record.keys <= settings.max_merge_region_keys
+    let Some(bytes) = record.size_bound else { return false };
+    let size_mib = bytes.div_ceil(MIB).max(1);
+    size_mib <= view.settings.max_merge_region_size
+        && record.keys <= view.settings.max_merge_region_keys
 }
 
 /// Returns the merge into the smaller of the neighbours that qualify.
@@ -150,52 +156,80 @@ fn choose_target(
     source: &RegionRecord,
 ) -> Result<OperatorTask, BlockReason> {
     check_mergeable(view, source)?;
+
     let Region { start_key, end_key, .. } = &source.region;
     // An empty end key is unbounded. As a key it would find the first region.
-    let right = view.regions.by_key(end_key).filter(|_| !end_key.is_empty());
+    let right = if end_key.is_empty() { None } else { view.regions.by_key(end_key) };
     let mut neighbours: Vec<_> =
         view.regions.previous(start_key).into_iter().chain(right).collect();
     neighbours.sort_by_key(|record| record.size_bound.unwrap_or(u64::MAX));
-    let mut obstacles = Vec::new();
+
+    let mut reasons = Vec::new();
     for target in neighbours {
-        let fits = check_mergeable(view, target)
-            .and_then(|()| check_raw_boundaries(&source.region, &target.region))
-            .and_then(|()| check_merged_size(view, source, target));
-        match fits.and_then(|()| build_task(view, source, target)) {
-            Ok(task) if may_move_now(view, source, target) => return Ok(task),
-            Ok(_) => obstacles.push(BlockReason::StoresBusy(target.id())),
-            Err(obstacle) => obstacles.push(obstacle),
+        match check_target(view, source, target) {
+            Ok(task) => return Ok(task),
+            Err(reason) => reasons.push(reason),
         }
     }
-    Err(if obstacles.is_empty() {
+
+    Err(if reasons.is_empty() {
         BlockReason::NoNeighbour
     } else {
-        BlockReason::NeighboursBlocked(obstacles)
+        BlockReason::NeighboursBlocked(reasons)
     })
 }
 
+/// Returns the merge of `source` into `target` if it is useful, safe and within the limits on moves.
+fn check_target(
+    view: &ClusterView<'_>,
+    source: &RegionRecord,
+    target: &RegionRecord,
+) -> Result<OperatorTask, BlockReason> {
+    check_mergeable(view, target)?;
+    check_raw_boundaries(&source.region, &target.region)?;
+    check_merged_size(view, source, target)?;
+
+    let task = build_task(view, source, target)?;
+    if !may_move_now(view, source, target) {
+        return Err(BlockReason::StoresBusy(target.id()));
+    }
+    Ok(task)
+}
+
+/// Checks the conditions that both the source and the target of an automatic merge must meet.
 fn check_mergeable(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), BlockReason> {
     let id = record.id();
     let interval = Duration::from_millis(view.settings.split_merge_interval_ms);
-    let reason = match record.size_bound {
-        _ if view.now.since(record.split_at) < interval => BlockReason::RecentlySplit(id),
-        _ if view.operators.is_busy(id) => BlockReason::HasOperator(id),
-        _ if view.operators.has_recent_merge_failure(id) => BlockReason::RecentFailure(id),
-        _ if !record.hot_duration().is_zero() => BlockReason::Hot(id),
-        None => BlockReason::Unmeasured(id),
-        Some(_) => return Ok(()),
-    };
-    Err(reason)
+
+    if view.now.since(record.split_at) < interval {
+        return Err(BlockReason::RecentlySplit(id));
+    }
+    if view.operators.is_busy(id) {
+        return Err(BlockReason::HasOperator(id));
+    }
+    if view.operators.has_recent_merge_failure(id) {
+        return Err(BlockReason::RecentFailure(id));
+    }
+    if !record.hot_duration().is_zero() {
+        return Err(BlockReason::Hot(id));
+    }
+    if record.size_bound.is_none() {
+        return Err(BlockReason::Unmeasured(id));
+    }
+    Ok(())
 }
 
-/// Stores split on both sides of raw keys before they split at them (`raftstore/src/background/split_check/mod.rs`). Those
-/// boundaries go only after the raw ones between them.
+/// Checks that the merge does not remove an encoded boundary next to a raw one.
+///
+/// Stores split on both sides of raw keys before they split at them (`raftstore/src/background/split_check/mod.rs`).
+/// Those encoded boundaries may be removed only after the raw ones between them.
 fn check_raw_boundaries(source: &Region, target: &Region) -> Result<(), BlockReason> {
     let (left, right) = if precedes(source, target) { (source, target) } else { (target, source) };
-    match [&left.start_key, &left.end_key, &right.end_key].map(|it| is_decodable(it)) {
-        [false, true, _] | [_, true, false] => Err(BlockReason::RawBoundary(target.region_id())),
-        _ => Ok(()),
+    let has_raw_outer_boundary = !is_decodable(&left.start_key) || !is_decodable(&right.end_key);
+    if is_decodable(&left.end_key) && has_raw_outer_boundary {
+        return Err(BlockReason::RawBoundary(target.region_id()));
     }
+    Ok(())
 }
 
 /// Checks that neither the stores nor the scheduler would split the merged region.
@@ -204,13 +238,16 @@ pub(super) fn check_merged_size(
     source: &RegionRecord,
     target: &RegionRecord,
 ) -> Result<(), BlockReason> {
-    let bytes = [source, target].iter().filter_map(|it| it.size_bound).fold(0, u64::saturating_add);
+    let bytes =
+        [source, target].iter().filter_map(|record| record.size_bound).fold(0, u64::saturating_add);
     let keys = source.keys.saturating_add(target.keys);
+
+    // A limit of zero means that there is no limit.
     let exceeds = |amount: u64, limit: u64| limit > 0 && amount >= limit;
     let would_split =
-        |it: &StoreStats| exceeds(bytes, it.split_size) || exceeds(keys, it.split_keys);
+        |stats: &StoreStats| exceeds(bytes, stats.split_size) || exceeds(keys, stats.split_keys);
     let mut stores = target.region.peers.iter().filter_map(|peer| store_stats(view, peer));
-    if stores.any(would_split) || exceeds(bytes >> 20, view.settings.split_size_mib) {
+    if stores.any(would_split) || exceeds(bytes / MIB, view.settings.split_size_mib) {
         Err(BlockReason::WouldSplit(target.id()))
     } else {
         Ok(())
@@ -223,14 +260,24 @@ pub(super) fn may_move_now(
     source: &RegionRecord,
     target: &RegionRecord,
 ) -> bool {
-    let sends = |leader: Peer| check_snapshot_sender(view, source, leader.store()).is_ok();
-    let mut missing =
-        target.region.peers.iter().filter(|it| source.region.peer_on_store(it.store()).is_none());
-    missing.all(|peer| {
+    let can_send = |leader: Peer| check_snapshot_sender(view, source, leader.store()).is_ok();
+    unmatched_peers(source, target).all(|peer| {
         let store = view.stores.get(peer.store());
-        source.leader.is_some_and(sends)
-            && store.is_some_and(|it| check_target_load(view, source, it).is_ok())
+        source.leader.is_some_and(can_send)
+            && store.is_some_and(|store| check_target_load(view, source, store).is_ok())
     })
+}
+
+/// The replicas of `target` on stores where `source` has none.
+fn unmatched_peers<'a>(
+    source: &'a RegionRecord,
+    target: &'a RegionRecord,
+) -> impl Iterator<Item = &'a Peer> {
+    target
+        .region
+        .peers
+        .iter()
+        .filter(move |peer| source.region.peer_on_store(peer.store()).is_none())
 }
 
 /// Returns the merge of `source` into `target`, if that is safe. Sizes and ages do not matter here.
@@ -246,31 +293,34 @@ pub(crate) fn build_task(
     if view.operators.is_busy(target.id()) {
         return Err(BlockReason::HasOperator(target.id()));
     }
-    let spread_of = |record: &RegionRecord| {
+
+    let crowding_of = |record: &RegionRecord| {
         let by_rules = view.fit(record).map(|fit| fit.crowding());
         (by_rules, crowding(view, record, record.voters().map(Peer::store)))
     };
-    if spread_of(target) > spread_of(source) {
+    if crowding_of(target) > crowding_of(source) {
         return Err(BlockReason::WorseIsolation(target.id()));
     }
+
     // The source takes the target's placement, so it would lose a voter while the target waits for its repair.
     if target.voters().count() < source.voters().count() {
         return Err(BlockReason::FewerVoters(target.id()));
     }
+
     // Each replica merges locally, so the source needs one on every store of the target.
-    for peer in
-        target.region.peers.iter().filter(|it| source.region.peer_on_store(it.store()).is_none())
-    {
-        let store = view.stores.get(peer.store()).expect("it is up");
+    for peer in unmatched_peers(source, target) {
+        let store = view.stores.get(peer.store()).expect("the health check found the store up");
         let others = || view.peer_stores(target, Some(peer.store()));
-        let placed = check_placement_among(view, source, store, None, others);
-        placed.map_err(|reason| BlockReason::StoreFiltered { store: peer.store(), reason })?;
+        check_placement_among(view, source, store, None, others)
+            .map_err(|reason| BlockReason::StoreFiltered { store: peer.store(), reason })?;
     }
+
     let goal =
         TargetPlacement::from_region(target).with_transferees(transferee_candidates(view, source));
     Ok(OperatorTask::Merge(goal, target.region.clone()))
 }
 
+/// Checks that the regions are adjacent, and that the boundary between them may be removed.
 fn check_boundary(
     view: &ClusterView<'_>,
     source: &Region,
@@ -278,18 +328,20 @@ fn check_boundary(
 ) -> Result<(), BlockReason> {
     let (left, right) = if precedes(source, target) { (source, target) } else { (target, source) };
     let rules = |region: &Region| view.rules.for_key(&region.start_key).collect::<Vec<_>>();
-    let reason = match () {
-        () if !precedes(left, right) => BlockReason::NotAdjacent(target.region_id()),
-        () if is_fixed_boundary(view, &left.end_key) => {
-            BlockReason::FixedBoundary(target.region_id())
-        }
-        () if super::etcd::is_start_key_pinned(view, right) => {
-            BlockReason::TenantBoundary(target.region_id())
-        }
-        () if rules(left) != rules(right) => BlockReason::DifferentRules(target.region_id()),
-        () => return Ok(()),
-    };
-    Err(reason)
+
+    if !precedes(left, right) {
+        return Err(BlockReason::NotAdjacent(target.region_id()));
+    }
+    if is_fixed_boundary(view, &left.end_key) {
+        return Err(BlockReason::FixedBoundary(target.region_id()));
+    }
+    if super::etcd::is_start_key_pinned(view, right) {
+        return Err(BlockReason::TenantBoundary(target.region_id()));
+    }
+    if rules(left) != rules(right) {
+        return Err(BlockReason::DifferentRules(target.region_id()));
+    }
+    Ok(())
 }
 
 /// Whether a boundary belongs to the API version or to a keyspace.
@@ -302,6 +354,7 @@ fn is_fixed_boundary(view: &ClusterView<'_>, boundary: &[u8]) -> bool {
     }
 }
 
+/// Checks that the region has a leader, is not in a joint configuration, and has only healthy replicas.
 fn check_health(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), BlockReason> {
     let is_healthy = |peer: &Peer| view.is_up(peer.store()) && record.is_peer_healthy(peer);
     let region = &record.region;
@@ -311,6 +364,7 @@ fn check_health(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), Blo
     Ok(())
 }
 
+/// The statistics from the latest heartbeat of the peer's store.
 pub(super) fn store_stats<'a>(view: &ClusterView<'a>, peer: &Peer) -> Option<&'a StoreStats> {
     Some(&view.stores.get(peer.store())?.heartbeat.as_ref()?.stats)
 }
@@ -322,7 +376,10 @@ pub(crate) fn cancel_reason(
     source: &RegionRecord,
 ) -> Option<String> {
     let target = operator.merge_target()?;
-    let is_unchanged = view.regions.get(target.region_id()).is_some_and(|it| it.region == *target);
+    let is_unchanged =
+        view.regions.get(target.region_id()).is_some_and(|record| record.region == *target);
+
+    // The source's version rises by one when it freezes for the merge, and again if the merge is rolled back.
     match (operator.version_delta(source), operator.current_step()) {
         (0, _) if is_unchanged => None,
         (0, _) => Some(format!("{} has changed", target.region_id())),

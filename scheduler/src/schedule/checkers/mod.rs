@@ -17,6 +17,8 @@
 
 use std::fmt;
 
+use skerry_proto::types::StoreId;
+
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{FilterReason, StoreRefusal};
 use crate::schedule::operator::{OperatorKind, Plan};
@@ -34,7 +36,7 @@ pub(crate) mod split;
 
 /// A checker's result.
 #[derive(Clone, Debug, PartialEq)]
-#[allow(clippy::large_enum_variant, reason = "a verdict is returned and matched, never stored")]
+#[allow(clippy::large_enum_variant, reason = "a result is returned and matched, never stored")]
 pub(crate) enum CheckResult {
     /// Nothing is wrong.
     Healthy,
@@ -51,54 +53,59 @@ pub struct BlockedRepair {
     pub action: String,
     /// The stores that were rejected.
     pub refusals: Vec<StoreRefusal>,
-    /// Whether the limit on concurrent repairs blocks it.
+    /// Whether the limit on concurrent repairs blocks the action.
     pub is_at_repair_limit: bool,
 }
 
 impl BlockedRepair {
     /// An action for which no store is eligible.
-    pub fn new(wish: impl Into<String>, refusals: Vec<StoreRefusal>) -> BlockedRepair {
-        BlockedRepair { action: wish.into(), refusals, is_at_repair_limit: false }
+    pub fn new(action: impl Into<String>, refusals: Vec<StoreRefusal>) -> BlockedRepair {
+        BlockedRepair { action: action.into(), refusals, is_at_repair_limit: false }
     }
 
     /// A plan blocked by the limit on concurrent operators.
     pub fn by_operator_limit(plan: &Plan, running: usize) -> BlockedRepair {
-        let action = format!("{}, when fewer than {running} operators run", plan.name);
-        let is_at_repair_limit = plan.kind == OperatorKind::Replica;
-        BlockedRepair { action, refusals: Vec::new(), is_at_repair_limit }
+        BlockedRepair {
+            action: format!("{}, when fewer than {running} operators run", plan.name),
+            refusals: Vec::new(),
+            is_at_repair_limit: plan.kind == OperatorKind::Replica,
+        }
     }
 
     /// An action blocked by one store.
     pub fn by_store(
-        wish: impl Into<String>,
-        store: skerry_proto::types::StoreId,
+        action: impl Into<String>,
+        store: StoreId,
         reason: FilterReason,
     ) -> BlockedRepair {
-        BlockedRepair::new(wish, vec![StoreRefusal { store, reason }])
+        BlockedRepair::new(action, vec![StoreRefusal { store, reason }])
     }
-}
 
-impl BlockedRepair {
     /// Returns a summary if every candidate store lacks disk space.
     fn disk_shortage(&self) -> Option<String> {
-        let could_serve = |refusal: &&StoreRefusal| {
-            let never = [
-                FilterReason::HasReplica,
-                FilterReason::LabelMismatch,
-                FilterReason::Offline,
-                FilterReason::Down,
-                FilterReason::Removed,
-                FilterReason::WorseLocation,
-            ];
-            !never.contains(&refusal.reason)
-        };
-        let mut others = self.refusals.iter().filter(could_serve).peekable();
-        others.peek()?;
-        let percent = others.try_fold(0, |most, refusal| match refusal.reason {
-            FilterReason::LowSpace(percent) => Some(most.max(percent)),
-            FilterReason::DiskFull => Some(most),
-            _ => None,
-        })?;
+        let mut is_any_short = false;
+        let mut percent = 0;
+        for refusal in &self.refusals {
+            match refusal.reason {
+                // These stores would be refused however much space they had.
+                FilterReason::HasReplica
+                | FilterReason::LabelMismatch
+                | FilterReason::Offline
+                | FilterReason::Down
+                | FilterReason::Removed
+                | FilterReason::WorseLocation => {}
+                FilterReason::LowSpace(limit) => {
+                    is_any_short = true;
+                    percent = limit.max(percent);
+                }
+                FilterReason::DiskFull => is_any_short = true,
+                _ => return None,
+            }
+        }
+        if !is_any_short {
+            return None;
+        }
+
         Some(match percent {
             0 => "every store that is left has a disk that is nearly full".to_string(),
             _ => format!(
@@ -116,27 +123,29 @@ impl BlockedRepair {
                 Slot::Receiver(refusal.store)
             }
         };
-        let turns = self.refusals.iter().filter(|refusal| refusal.reason.is_throttled());
+
+        let throttled = self.refusals.iter().filter(|refusal| refusal.reason.is_throttled());
         let repair = self.is_at_repair_limit.then_some(Slot::Repair);
-        turns.map(slot).chain(repair).collect()
+        throttled.map(slot).chain(repair).collect()
     }
 
-    /// Why it cannot be done.
+    /// Explains to a user why the repair cannot start.
     pub fn reason(&self) -> String {
         if self.is_at_repair_limit {
             return "other regions go first".to_string();
         }
+
         let refusals =
             self.refusals.iter().map(StoreRefusal::to_string).collect::<Vec<_>>().join(", ");
         match self.disk_shortage() {
-            Some(lack) => format!("{lack} ({refusals})"),
+            Some(shortage) => format!("{shortage} ({refusals})"),
             None if refusals.is_empty() => "no store is left for it".to_string(),
             None => refusals,
         }
     }
 }
 
-/// `replace peer 3 on store 1 (its store is down): store 2 has a replica already, store 4 is down`.
+/// Formats as `replace peer 3 on store 1 (its store is down): store 2 has a replica already, store 4 is down`.
 impl fmt::Display for BlockedRepair {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}: {}", self.action, self.reason())
@@ -145,17 +154,21 @@ impl fmt::Display for BlockedRepair {
 
 /// Runs the checkers on a region.
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
-    let at_any_time = [joint::check, learner::check];
+    let always = [joint::check, learner::check];
+    if !view.is_prepared {
+        return first_actionable(always.iter().map(|checker| checker(view, record)));
+    }
+
     let placement = if view.has_only_default_rule(record) { replica::check } else { rule::check };
     let when_prepared = [placement, etcd::check, split::check];
-    let later = when_prepared.iter().filter(|_| view.is_prepared);
-    match first_actionable(at_any_time.iter().chain(later).map(|checker| checker(view, record))) {
-        CheckResult::Healthy if view.is_prepared => check_merges(view, record),
-        // A cluster with fewer stores than `max-replicas` may stay so for good, and still needs merges.
-        stuck @ CheckResult::Blocked(_) if view.is_prepared && lacks_only_stores(view, record) => {
-            first_actionable([stuck, check_merges(view, record)].into_iter())
+    let checkers = always.iter().chain(&when_prepared);
+    match first_actionable(checkers.map(|checker| checker(view, record))) {
+        CheckResult::Healthy => check_merges(view, record),
+        // A cluster may permanently have fewer stores than `max-replicas`, and still needs merges.
+        blocked @ CheckResult::Blocked(_) if lacks_only_stores(view, record) => {
+            first_actionable([blocked, check_merges(view, record)].into_iter())
         }
-        verdict => verdict,
+        result => result,
     }
 }
 
@@ -170,17 +183,17 @@ fn check_merges(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     first_actionable([boundary::check, merge::check].iter().map(|checker| checker(view, record)))
 }
 
-/// The first verdict with a plan, or else the first that is stuck.
-fn first_actionable(verdicts: impl Iterator<Item = CheckResult>) -> CheckResult {
-    let mut stuck = CheckResult::Healthy;
-    for verdict in verdicts {
-        match verdict {
+/// Returns the first result with a plan, or else the first that is blocked, or else `Healthy`.
+fn first_actionable(results: impl Iterator<Item = CheckResult>) -> CheckResult {
+    let mut blocked = CheckResult::Healthy;
+    for result in results {
+        match result {
             CheckResult::Healthy => {}
-            verdict @ CheckResult::Schedule(_) => return verdict,
-            // Keep looking: a repair that is stuck must not hold up one that is possible.
-            verdict @ CheckResult::Blocked(_) if stuck == CheckResult::Healthy => stuck = verdict,
+            CheckResult::Schedule(_) => return result,
+            // Keep looking: a blocked repair must not hold up one that is possible.
+            CheckResult::Blocked(_) if blocked == CheckResult::Healthy => blocked = result,
             CheckResult::Blocked(_) => {}
         }
     }
-    stuck
+    blocked
 }

@@ -1,11 +1,12 @@
 //! Checks a region against its placement rules ([`crate::schedule::rules`]). Replicas that are dead, or on a store that
-//! is being emptied, serve no rule. The first possible action wins:
+//! is being emptied, serve no rule. A rule has one *slot* for each replica that it requires. The first possible action
+//! wins:
 //!
 //! 1. *Split* a region that spans different rules. Nothing else is done until then.
 //! 2. *Fill* a free slot, voters first, with an existing learner or on the best store. If that makes a voter redundant,
 //!    the new one replaces it. It waits for the stores of the best location ([`crate::schedule::spread`]).
 //! 3. *Change roles*, if the only stores for a slot have replicas of the other kind.
-//! 4. *Transfer leadership* to the replica with the best claim.
+//! 4. *Transfer leadership* to the replica that the rules prefer as leader.
 //! 5. *Remove* a replica that no rule needs.
 //! 6. *Spread* the replicas of a rule by its location labels. Only the patrol checks this.
 //!
@@ -39,32 +40,38 @@ use crate::schedule::spread::{Candidate, choose_store, crowding_after};
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::StoreRecord;
 
-/// Keys of one split; the last part is split again if there are more.
+/// The maximum number of keys in one split. If there are more, the last region is split again.
 const SPLIT_KEYS_MAX: usize = 64;
 
+/// Plans the most urgent change that brings the region closer to its placement rules.
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     let (Some(fit), Some(leader)) = (view.fit(record), record.leader) else {
         return CheckResult::Healthy;
     };
+
     let boundaries = view.rules.boundaries(record.region.bounds());
     let keys: Vec<_> =
         boundaries.filter(|key| !is_reserved(key)).take(SPLIT_KEYS_MAX).cloned().collect();
-    // The fit is that of the start key's rules, which are wrong for the rest of such a region.
+    // Split first: the fit uses the rules at the start key, which are wrong beyond the first boundary.
     if !keys.is_empty() {
         let task = OperatorTask::Step(Step::Split { policy: CheckPolicy::Usekey, keys });
-        let name = "split-by-rule";
-        let kind = OperatorKind::Split;
-        let priority = Priority::Repair;
-        return CheckResult::Schedule(Plan { region: record.id(), name, kind, priority, task });
+        return CheckResult::Schedule(Plan {
+            region: record.id(),
+            name: "split-by-rule",
+            kind: OperatorKind::Split,
+            priority: Priority::Repair,
+            task,
+        });
     }
-    let case = RuleChecker { view, record, leader: leader.store(), fit };
+
+    let checker = RuleChecker { view, record, leader: leader.store(), fit };
     let steps = [
         RuleChecker::fill_or_change_roles,
         RuleChecker::fix_leader,
         RuleChecker::remove_orphan,
         RuleChecker::improve_location,
     ];
-    first_actionable(steps.iter().map(|step| step(&case)))
+    first_actionable(steps.iter().map(|step| step(&checker)))
 }
 
 /// Whether a repair has found a store that is worth waiting for.
@@ -74,34 +81,52 @@ fn should_wait(refusals: &[StoreRefusal]) -> bool {
     })
 }
 
-/// One region under its rules.
+/// The inputs for checking one region against its placement rules.
 struct RuleChecker<'a> {
     view: &'a ClusterView<'a>,
     record: &'a RegionRecord,
+    /// The store of the region's leader.
     leader: StoreId,
+    /// The current assignment of replicas to rules.
     fit: RegionFit<'a>,
 }
 
+/// A sequence of role changes that [`RuleChecker::change_roles`] may extend.
+struct RoleChain<'a> {
+    /// The fit after the changes.
+    fit: RegionFit<'a>,
+    /// The placement after the changes.
+    goal: TargetPlacement,
+    /// Whether the last change was a demotion. `None` if the chain is empty.
+    ends_in_demotion: Option<bool>,
+}
+
 impl<'a> RuleChecker<'a> {
+    /// Fills a free slot, and falls back to changing roles if no store can be expected to take the replica.
     fn fill_or_change_roles(&self) -> CheckResult {
-        let filled = self.fill_slots();
-        let CheckResult::Blocked(blocked) = &filled else { return filled };
+        let fill_result = self.fill_slots();
+        let CheckResult::Blocked(blocked) = &fill_result else { return fill_result };
 
-        // A change of roles may put two voters into one zone, so it is no way around a wait for a store.
+        // A change of roles may put two voters into one zone, so waiting for a store is better.
         if should_wait(&blocked.refusals) {
-            return filled;
+            return fill_result;
         }
-        first_actionable([filled, self.change_roles()].into_iter())
+        first_actionable([fill_result, self.change_roles()].into_iter())
     }
 
+    /// Fills a free voter slot or, failing that, a free learner slot.
     fn fill_slots(&self) -> CheckResult {
-        let lacking = |votes| self.fit.unsatisfied_rules().find(|rule| rule.is_voting() == votes);
-        first_actionable([true, false].into_iter().filter_map(lacking).map(|it| self.fill_slot(it)))
+        let voter_rule = self.fit.unsatisfied_rules().find(|rule| rule.is_voting());
+        let learner_rule = self.fit.unsatisfied_rules().find(|rule| !rule.is_voting());
+        first_actionable(
+            voter_rule.into_iter().chain(learner_rule).map(|rule| self.fill_slot(rule)),
+        )
     }
 
+    /// Plans to add a replica for an unsatisfied rule, and to remove a voter that this makes redundant.
     fn fill_slot(&self, rule: &Rule) -> CheckResult {
-        let new = match self.choose_replica(&self.fit, rule.is_voting()) {
-            Ok(new) => new,
+        let replica = match self.choose_replica(&self.fit, rule.is_voting()) {
+            Ok(replica) => replica,
             Err(refusals) => {
                 return CheckResult::Blocked(BlockedRepair::new(
                     format!("add a replica for {rule}"),
@@ -109,80 +134,88 @@ impl<'a> RuleChecker<'a> {
                 ));
             }
         };
-        let goal =
-            TargetPlacement::from_region(self.record).with_replica(new.store.id(), new.is_voter);
-        let after = self.fit.with_replica(new);
+
+        let goal = TargetPlacement::from_region(self.record)
+            .with_replica(replica.store.id(), replica.is_voter);
+        let new_fit = self.fit.with_replica(replica);
+
         // With the redundant voter in the same goal the two are swapped, and the number of voters stays constant.
         let is_redundant =
-            |peer: &Peer| new.is_voter && !peer.is_learner() && !self.is_needed_copy(peer);
-        let Some(old) = self.redundant_peer(&after, is_redundant) else {
+            |peer: &Peer| replica.is_voter && !peer.is_learner() && !self.is_needed_copy(peer);
+        let Some(redundant) = self.redundant_peer(&new_fit, is_redundant) else {
             return CheckResult::Schedule(self.plan("add-by-rule", goal));
         };
-        let name = match self.view.must_leave(self.record, old) {
-            true if self.view.is_dead(self.record, old) => REPLACE_DOWN,
-            true if self.view.must_leave_full_disk(self.record, old) => REPLACE_FULL,
-            true => REPLACE_OFFLINE,
-            false => "move-by-rule",
+
+        let name = if !self.view.must_leave(self.record, redundant) {
+            "move-by-rule"
+        } else if self.view.is_dead(self.record, redundant) {
+            REPLACE_DOWN
+        } else if self.view.must_leave_full_disk(self.record, redundant) {
+            REPLACE_FULL
+        } else {
+            REPLACE_OFFLINE
         };
-        CheckResult::Schedule(self.plan(name, goal.without(old.store())))
+        CheckResult::Schedule(self.plan(name, goal.without(redundant.store())))
     }
 
-    /// Whether `peer` is a working voter of a region with too few. It is replaced after the others are added.
+    /// Whether `peer` is a working voter of a region with too few voters. Such a voter is replaced only after the
+    /// missing ones have been added.
     fn is_needed_copy(&self, peer: &Peer) -> bool {
-        let rules = self.view.rules.for_key(&self.record.region.start_key);
-        let wanted: usize =
-            rules.filter(|rule| rule.is_voting()).map(|rule| rule.count as usize).sum();
-        self.record.voters().count() < wanted && self.view.is_working(self.record, peer)
+        let required_count = self.view.rules.voters_at(&self.record.region.start_key);
+        self.record.voters().count() < required_count && self.view.is_working(self.record, peer)
     }
 
-    /// The best voter or learner for a free slot of `fit`, or why no store will do.
+    /// Returns the best voter or learner for a free slot of `fit`, or why each store was refused.
     fn choose_replica(
         &self,
         fit: &RegionFit<'a>,
         is_voter: bool,
     ) -> Result<FitReplica<'a>, Vec<StoreRefusal>> {
         let RuleChecker { view, record, leader, .. } = *self;
+
         // The rules decide the location. Where they do not care, the voters of all rules are kept apart.
         let replaced = self.redundant_peer(fit, |peer| {
             is_voter && !peer.is_learner() && !self.is_needed_copy(peer)
         });
-        let location = |after: RegionFit<'_>, store: StoreId| {
+        let location = |new_fit: RegionFit<'_>, store: StoreId| {
             let voters =
                 crowding_after(view, record, replaced.map(Peer::store), is_voter.then_some(store));
-            (after.crowding(), voters)
+            (new_fit.crowding(), voters)
         };
 
-        let open = fit.fillable_rules();
+        let fillable = fit.fillable_rules();
         let mut candidates = Vec::new();
         for store in view.stores.iter().filter(|store| !store.is_tombstone()) {
-            let new = FitReplica { store, is_voter };
+            let replica = FitReplica { store, is_voter };
             let store = store.id();
-            candidates.push(match self.fit_with(fit, &open, new) {
-                Ok(after) => {
-                    let blocked_by = self.check_available(new).err();
-                    Candidate { store, location: Some(location(after, store)), blocked_by }
+            candidates.push(match self.fit_with(fit, &fillable, replica) {
+                Ok(new_fit) => {
+                    let blocked_by = self.check_available(replica).err();
+                    Candidate { store, location: Some(location(new_fit, store)), blocked_by }
                 }
                 Err(reason) => Candidate { store, location: None, blocked_by: Some(reason) },
             });
         }
 
         let working = replaced.filter(|peer| view.is_working(record, peer));
-        let present = working
+        let current_location = working
             .and_then(|peer| view.stores.get(peer.store()))
             .map(|store| location(fit.with_replica(FitReplica { store, is_voter }), store.id()));
-        let best = choose_store(view, record, &candidates, present.as_ref())?;
+        let best = choose_store(view, record, &candidates, current_location.as_ref())?;
 
+        // Promoting an existing learner needs no snapshot.
         if fit.replica_on(best).is_none() {
             check_snapshot_sender(view, record, leader)
                 .map_err(|reason| vec![StoreRefusal { store: leader, reason }])?;
         }
-        Ok(FitReplica { store: view.stores.get(best).expect("it was a candidate"), is_voter })
+        let store = view.stores.get(best).expect("every candidate is a known store");
+        Ok(FitReplica { store, is_voter })
     }
 
-    /// Checks that the store of `new` can take a replica now, or has a learner to promote.
-    fn check_available(&self, new: FitReplica<'a>) -> Result<(), FilterReason> {
-        let Some(learner) = self.record.region.peer_on_store(new.store.id()) else {
-            return check_replica_target(self.view, self.record, new.store, None);
+    /// Checks that the store of `replica` can take a replica now, or has a learner to promote.
+    fn check_available(&self, replica: FitReplica<'a>) -> Result<(), FilterReason> {
+        let Some(learner) = self.record.region.peer_on_store(replica.store.id()) else {
+            return check_replica_target(self.view, self.record, replica.store, None);
         };
 
         check_store_up(self.view, learner.store())?;
@@ -190,65 +223,86 @@ impl<'a> RuleChecker<'a> {
         if self.record.is_peer_down(learner) { Err(FilterReason::Unhealthy) } else { Ok(()) }
     }
 
-    /// Returns the fit with `new` added, if it fills a slot of the `fillable_rules` rules. Its store need not be ready.
+    /// Returns the fit with `replica` added, if it fills a slot through one of the `fillable` rules. Its store need not
+    /// be available now.
     fn fit_with(
         &self,
         fit: &RegionFit<'a>,
-        open: &[&Rule],
-        new: FitReplica<'a>,
+        fillable: &[&Rule],
+        replica: FitReplica<'a>,
     ) -> Result<RegionFit<'a>, FilterReason> {
-        if !open.iter().any(|rule| new.matches(rule)) {
+        if !fillable.iter().any(|rule| replica.matches(rule)) {
             return Err(FilterReason::LabelMismatch);
         }
-        let existing = self.record.region.peer_on_store(new.store.id());
-        if existing.is_some_and(|peer| !(new.is_voter && peer.is_learner())) {
+
+        let existing = self.record.region.peer_on_store(replica.store.id());
+        if existing.is_some_and(|peer| !(replica.is_voter && peer.is_learner())) {
             // If the store is down or being emptied, that explains better why its replica does not count.
-            let state = check_store_up(self.view, new.store.id()).err();
-            return Err(state
-                .filter(|reason| !reason.is_temporary())
-                .unwrap_or(FilterReason::HasReplica));
+            return match check_store_up(self.view, replica.store.id()) {
+                Err(reason) if !reason.is_temporary() => Err(reason),
+                _ => Err(FilterReason::HasReplica),
+            };
         }
 
-        let after = fit.with_replica(new);
+        let new_fit = fit.with_replica(replica);
         // Filling a voter slot is worth vacating a learner slot.
-        let gains = after.assigned_count() > fit.assigned_count()
-            || after.assigned_voter_count() > self.fit.assigned_voter_count();
-        match after.new_violation(fit, new.store) {
-            _ if !gains => Err(FilterReason::HasReplica),
-            Some(place) => Err(FilterReason::Isolation(place)),
-            None => Ok(after),
+        let fills_slot = new_fit.assigned_count() > fit.assigned_count()
+            || new_fit.assigned_voter_count() > self.fit.assigned_voter_count();
+        if !fills_slot {
+            return Err(FilterReason::HasReplica);
+        }
+
+        match new_fit.new_violation(fit, replica.store) {
+            Some(location) => Err(FilterReason::Isolation(location)),
+            None => Ok(new_fit),
         }
     }
 
-    /// Finds the shortest chain of role changes that fills a slot. Each replica takes the slot that the one before it
-    /// has left, and a recruit takes the last. One operator does it all, because a part of a chain gains nothing.
+    /// Finds the shortest chain of role changes that fills a slot, by breadth-first search. Each replica takes the slot
+    /// that the one before it has left, and a new replica takes the last. One operator runs the whole chain, because a
+    /// part of it gains nothing.
     fn change_roles(&self) -> CheckResult {
-        let start = |goal| CheckResult::Schedule(self.plan("change-role-by-rule", goal));
-        let mut chains =
-            VecDeque::from([(self.fit.clone(), TargetPlacement::from_region(self.record), None)]);
-        let mut tried = BTreeSet::new();
-        while let Some((fit, goal, vacated)) = chains.pop_front() {
-            let open = fit.fillable_rules();
-            // Demotions and promotions alternate, so that no vote is lost.
-            for replica in self.fit.replicas().iter().filter(|it| Some(it.is_voter) != vacated) {
-                let store = replica.store.id();
-                let changed = FitReplica { is_voter: !replica.is_voter, ..*replica };
-                if tried.contains(&store) || !open.iter().any(|rule| changed.matches(rule)) {
+        let schedule = |goal| CheckResult::Schedule(self.plan("change-role-by-rule", goal));
+        let mut chains = VecDeque::from([RoleChain {
+            fit: self.fit.clone(),
+            goal: TargetPlacement::from_region(self.record),
+            ends_in_demotion: None,
+        }]);
+        let mut visited = BTreeSet::new();
+
+        while let Some(RoleChain { fit, goal, ends_in_demotion }) = chains.pop_front() {
+            let fillable = fit.fillable_rules();
+            for replica in self.fit.replicas() {
+                // Demotions and promotions alternate, so that no vote is lost.
+                if ends_in_demotion == Some(replica.is_voter) {
                     continue;
                 }
-                let Some((peer, after)) = self.with_role(&fit, changed) else { continue };
-                tried.insert(store);
-                if after.assigned_count() > self.fit.assigned_count() {
+
+                let store = replica.store.id();
+                let changed = FitReplica { is_voter: !replica.is_voter, ..*replica };
+                if visited.contains(&store) || !fillable.iter().any(|rule| changed.matches(rule)) {
+                    continue;
+                }
+                let Some((peer, new_fit)) = self.with_role(&fit, changed) else { continue };
+                visited.insert(store);
+
+                if new_fit.assigned_count() > self.fit.assigned_count() {
                     // There is no standalone demotion step: remove the voter now, and add a learner later.
-                    if vacated.is_none() && !changed.is_voter && self.can_remove(peer) {
-                        return start(goal.without(store));
+                    if ends_in_demotion.is_none() && !changed.is_voter && self.can_remove(peer) {
+                        return schedule(goal.without(store));
                     }
                     continue;
                 }
+
+                // The change has only moved the free slot. Fill that with a new replica, or else extend the chain.
                 let goal = goal.clone().with_replica(store, changed.is_voter);
-                match self.choose_replica(&after, replica.is_voter) {
-                    Ok(last) => return start(goal.with_replica(last.store.id(), last.is_voter)),
-                    Err(_) => chains.push_back((after, goal, Some(replica.is_voter))),
+                match self.choose_replica(&new_fit, replica.is_voter) {
+                    Ok(last) => return schedule(goal.with_replica(last.store.id(), last.is_voter)),
+                    Err(_) => chains.push_back(RoleChain {
+                        fit: new_fit,
+                        goal,
+                        ends_in_demotion: Some(replica.is_voter),
+                    }),
                 }
             }
         }
@@ -262,34 +316,43 @@ impl<'a> RuleChecker<'a> {
         changed: FitReplica<'a>,
     ) -> Option<(&'a Peer, RegionFit<'a>)> {
         let store = changed.store.id();
-        let after = fit.with_replica(changed);
+        let new_fit = fit.with_replica(changed);
         let peer = self.record.region.peer_on_store(store)?;
         let is_ready = self.record.is_peer_healthy(peer) && self.view.is_up(store);
-        (is_ready && after.new_violation(fit, changed.store).is_none()).then_some((peer, after))
+        if !is_ready || new_fit.new_violation(fit, changed.store).is_some() {
+            return None;
+        }
+        Some((peer, new_fit))
     }
 
+    /// Plans a leader transfer if the rules prefer another voter to the current leader.
     fn fix_leader(&self) -> CheckResult {
-        let own = self.fit.leader_preference(self.leader);
+        let current_preference = self.fit.leader_preference(self.leader);
         let mut refusals = Vec::new();
-        let mut able = Vec::new();
+        let mut eligible = Vec::new();
         for peer in self.record.voters().filter(|peer| peer.store() != self.leader) {
             let store = peer.store();
-            let claim = self.fit.leader_preference(peer.store());
-            if claim <= own {
+            let preference = self.fit.leader_preference(peer.store());
+            if preference <= current_preference {
                 continue;
             }
             match check_leader_target(self.view, self.record, peer) {
-                Ok(()) => able.push((claim, self.view.leader_score(store, 0), store)),
+                Ok(()) => eligible.push((preference, self.view.leader_score(store, 0), store)),
                 Err(reason) => refusals.push(StoreRefusal { store, reason }),
             }
         }
-        match able.into_iter().min_by(|a, b| b.0.cmp(&a.0).then(a.1.total_cmp(&b.1))) {
-            Some((_, _, heir)) => {
-                CheckResult::Schedule(self.plan(
-                    "lead-by-rule",
-                    TargetPlacement::from_region(self.record).with_leader(heir),
-                ))
-            }
+
+        // The strongest preference wins, and then the lowest leader score.
+        let best = eligible.into_iter().min_by(
+            |(preference_a, score_a, _), (preference_b, score_b, _)| {
+                preference_b.cmp(preference_a).then(score_a.total_cmp(score_b))
+            },
+        );
+        match best {
+            Some((_, _, transferee)) => CheckResult::Schedule(self.plan(
+                "lead-by-rule",
+                TargetPlacement::from_region(self.record).with_leader(transferee),
+            )),
             None if refusals.is_empty() => CheckResult::Healthy,
             None => CheckResult::Blocked(BlockedRepair::new(
                 "move the leader to where the rules require",
@@ -298,6 +361,7 @@ impl<'a> RuleChecker<'a> {
         }
     }
 
+    /// Plans to remove a replica that no rule needs.
     fn remove_orphan(&self) -> CheckResult {
         if self.record.region.peers.len() == self.fit.assigned_count() {
             return CheckResult::Healthy;
@@ -305,8 +369,9 @@ impl<'a> RuleChecker<'a> {
         let Some(peer) = self.redundant_peer(&self.fit, |peer| self.can_remove(peer)) else {
             return CheckResult::Healthy;
         };
-        if let Some(verdict) = self.removal_alternative(peer) {
-            return verdict;
+
+        if let Some(result) = self.removal_alternative(peer) {
+            return result;
         }
         if self.is_worth_waiting_for(peer) {
             return CheckResult::Blocked(BlockedRepair::by_store(
@@ -315,6 +380,7 @@ impl<'a> RuleChecker<'a> {
                 FilterReason::Unhealthy,
             ));
         }
+
         CheckResult::Schedule(self.plan(
             "remove-by-rule",
             TargetPlacement::from_region(self.record).without(peer.store()),
@@ -329,23 +395,25 @@ impl<'a> RuleChecker<'a> {
             return None;
         }
 
-        let without = |voter: &Peer| crowding_after(view, record, Some(voter.store()), None);
+        let crowding_without =
+            |voter: &Peer| crowding_after(view, record, Some(voter.store()), None);
         let crowded = record
             .voters()
-            .filter(|other| without(other) < without(peer))
-            .min_by_key(|other| without(other))?;
+            .filter(|other| crowding_without(other) < crowding_without(peer))
+            .min_by_key(|other| crowding_without(other))?;
         let moved_to = |store| crowding_after(view, record, Some(peer.store()), Some(store));
         let keeps_location = |store| moved_to(store) <= moved_to(peer.store());
 
         match self.choose_replica(&fit.without(crowded.store()), true) {
-            Ok(new) => keeps_location(new.store.id()).then(|| {
-                let goal =
-                    TargetPlacement::from_region(record).with_move(peer.store(), new.store.id());
-                CheckResult::Schedule(self.plan(REPLACE_OFFLINE, goal))
-            }),
-            Err(refusals) => should_wait(&refusals).then(|| {
-                CheckResult::Blocked(BlockedRepair::new(format!("replace {peer}"), refusals))
-            }),
+            Ok(replica) if keeps_location(replica.store.id()) => {
+                let goal = TargetPlacement::from_region(record)
+                    .with_move(peer.store(), replica.store.id());
+                Some(CheckResult::Schedule(self.plan(REPLACE_OFFLINE, goal)))
+            }
+            Err(refusals) if should_wait(&refusals) => {
+                Some(CheckResult::Blocked(BlockedRepair::new(format!("replace {peer}"), refusals)))
+            }
+            _ => None,
         }
     }
 
@@ -356,15 +424,15 @@ impl<'a> RuleChecker<'a> {
             return false;
         }
 
-        let without = |voter: &Peer| {
-            let rest = fit.without(voter.store());
+        let removal_cost = |voter: &Peer| {
+            let remaining = fit.without(voter.store());
             (
-                Reverse(rest.assigned_count()),
-                rest.crowding(),
+                Reverse(remaining.assigned_count()),
+                remaining.crowding(),
                 crowding_after(view, record, Some(voter.store()), None),
             )
         };
-        record.voters().any(|other| without(other) < without(peer))
+        record.voters().any(|other| removal_cost(other) < removal_cost(peer))
     }
 
     /// Whether a replica may be removed without replacement. See the module's invariant.
@@ -377,52 +445,70 @@ impl<'a> RuleChecker<'a> {
         if peer.is_learner() {
             return !view.is_manual_learner(record, peer);
         }
-        let has_heir = || transferee_candidates(view, record).iter().any(|heir| heir != leader);
+
+        let has_transferee =
+            || transferee_candidates(view, record).iter().any(|store| store != leader);
         // Removing a healthy voter beside an unhealthy one could cost the quorum.
-        let keeps_majority =
-            !record.is_peer_healthy(peer) || record.voters().all(|it| record.is_peer_healthy(it));
-        keeps_majority && (peer.store() != *leader || has_heir())
+        let keeps_majority = !record.is_peer_healthy(peer)
+            || record.voters().all(|voter| record.is_peer_healthy(voter));
+        keeps_majority && (peer.store() != *leader || has_transferee())
     }
 
-    /// The least valuable of the replicas that `fit` can do without.
+    /// Returns the least valuable of the removable replicas that `fit` can lose without vacating a slot.
     fn redundant_peer(
         &self,
         fit: &RegionFit<'a>,
-        may_go: impl Fn(&Peer) -> bool,
+        is_removable: impl Fn(&Peer) -> bool,
     ) -> Option<&'a Peer> {
         let RuleChecker { view, record, leader, .. } = self;
-        let ranked = record.region.peers.iter().filter(|peer| may_go(peer)).filter_map(|peer| {
-            let rest = fit.without(peer.store());
-            let stays = !view.must_leave(record, peer);
-            let spread = (rest.crowding(), crowding_after(view, record, Some(peer.store()), None));
-            let worth = (stays, record.is_peer_healthy(peer), spread, peer.store() == *leader);
-            let score = view.region_score(peer.store(), 0);
-            (rest.assigned_count() == fit.assigned_count()).then_some((worth, score, peer))
-        });
-        ranked.min_by(|a, b| a.0.cmp(&b.0).then(b.1.total_cmp(&a.1))).map(|(_, _, peer)| peer)
+        let ranked =
+            record.region.peers.iter().filter(|peer| is_removable(peer)).filter_map(|peer| {
+                let remaining = fit.without(peer.store());
+                if remaining.assigned_count() != fit.assigned_count() {
+                    return None;
+                }
+
+                let stays = !view.must_leave(record, peer);
+                let crowding =
+                    (remaining.crowding(), crowding_after(view, record, Some(peer.store()), None));
+                let value =
+                    (stays, record.is_peer_healthy(peer), crowding, peer.store() == *leader);
+                let score = view.region_score(peer.store(), 0);
+                Some((value, score, peer))
+            });
+
+        // Among replicas of equal value, choose the one on the fullest store.
+        let (_, _, peer) = ranked.min_by(|(value_a, score_a, _), (value_b, score_b, _)| {
+            value_a.cmp(value_b).then(score_b.total_cmp(score_a))
+        })?;
+        Some(peer)
     }
 
+    /// Plans the replica move that reduces crowding the most.
     fn improve_location(&self) -> CheckResult {
+        // This move is optional, so it counts as balancing and leaves reserved slots to repairs.
         let view = &ClusterView { is_balancing: true, ..*self.view };
         if view.is_heartbeat || !is_fully_replicated(view, self.record, None) {
             return CheckResult::Healthy;
         }
+
         let is_possible = |(from, to): &(StoreId, &StoreRecord)| {
             check_snapshot_sender(view, self.record, self.leader).is_ok()
                 && check_replica_target(view, self.record, to, Some(*from)).is_ok()
         };
-        let judged =
-            self.better_location_moves().into_iter().filter(is_possible).map(|(from, to)| {
-                (
-                    self.fit.with_move(from, to).crowding(),
-                    view.region_score(to.id(), 0),
-                    from,
-                    to.id(),
-                )
-            });
-        let best = judged.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
+        let moves = self.better_location_moves().into_iter().filter(is_possible);
+        let ranked = moves.map(|(from, to)| {
+            let crowding = self.fit.with_move(from, to).crowding();
+            (crowding, view.region_score(to.id(), 0), from, to.id())
+        });
+        let best = ranked.min_by(|(crowding_a, score_a, ..), (crowding_b, score_b, ..)| {
+            crowding_a.cmp(crowding_b).then(score_a.total_cmp(score_b))
+        });
+
         // Only a strict gain counts, so that these moves end.
-        if let Some((_, _, from, to)) = best.filter(|best| best.0 < self.fit.crowding()) {
+        if let Some((crowding, _, from, to)) = best
+            && crowding < self.fit.crowding()
+        {
             let plan = self.plan(
                 "move-to-better-place",
                 TargetPlacement::from_region(self.record).with_move(from, to),
@@ -433,31 +519,37 @@ impl<'a> RuleChecker<'a> {
                 ..plan
             });
         }
-        self.fit.violations().pop().map_or(CheckResult::Healthy, |(store, place)| {
-            let wish = format!("move the replica on {store} out of {place}");
-            CheckResult::Blocked(BlockedRepair::new(wish, Vec::new()))
-        })
+
+        // Crowding alone is acceptable. Only a violated isolation level is reported as blocked.
+        let Some((store, location)) = self.fit.violations().pop() else {
+            return CheckResult::Healthy;
+        };
+        let action = format!("move the replica on {store} out of {location}");
+        CheckResult::Blocked(BlockedRepair::new(action, Vec::new()))
     }
 
-    /// Moves after which a replica would have fewer others of its rule close to it.
+    /// Returns the moves, as source and target, after which a replica would have fewer others of its rule nearby.
     fn better_location_moves(&self) -> Vec<(StoreId, &'a StoreRecord)> {
         let mut moves = Vec::new();
         for (rule, stores) in self.fit.assignments() {
             for from in &stores {
-                let now = Crowding::new(from, &stores, rule.into());
-                if now.is_zero() {
+                let crowding = Crowding::new(from, &stores, rule.into());
+                if crowding.is_zero() {
                     continue;
                 }
-                let rest: Vec<_> =
-                    stores.iter().copied().filter(|it| it.id() != from.id()).collect();
-                let admitted = self.view.stores.iter().filter(|to| rule.matches_store(to));
-                let better = admitted.filter(|to| Crowding::new(to, &rest, rule.into()) < now);
-                moves.extend(better.map(|to| (from.id(), to)));
+
+                let others: Vec<_> =
+                    stores.iter().copied().filter(|store| store.id() != from.id()).collect();
+                let matching = self.view.stores.iter().filter(|to| rule.matches_store(to));
+                let targets =
+                    matching.filter(|to| Crowding::new(to, &others, rule.into()) < crowding);
+                moves.extend(targets.map(|to| (from.id(), to)));
             }
         }
         moves
     }
 
+    /// Builds the plan of a repair that reaches `goal`.
     fn plan(&self, name: &'static str, goal: TargetPlacement) -> Plan {
         let task = OperatorTask::Placement(
             goal.with_transferees(transferee_candidates(self.view, self.record)),

@@ -17,6 +17,7 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
     {
         return CheckResult::Healthy;
     }
+
     CheckResult::Schedule(Plan {
         region: record.id(),
         name: "split-by-size",

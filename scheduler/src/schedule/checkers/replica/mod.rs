@@ -1,4 +1,5 @@
-//! Checks the number and placement of the replicas of a plain region ([`crate::schedule::rules`]).
+//! Checks the number and placement of the replicas of a region to which only the default rule applies
+//! ([`crate::schedule::rules`]).
 //!
 //! The first case that applies wins:
 //!
@@ -9,7 +10,7 @@
 //!    every write to a single-replica region would wait for an empty replica.
 //! 3. *Dead*: replace a voter that neither the scheduler nor its leader hears from ([`ClusterView::is_dead`]), keeping
 //!    the number of voters constant. If its store returns before the new replica has its data, the old one stays.
-//! 4. *Leaving*: the same for a store that is being emptied, or is full ([`ClusterView::must_leave_full_disk`]); a
+//! 4. *Leaving*: replace a voter whose store is being emptied, or is full ([`ClusterView::must_leave_full_disk`]). A
 //!    leader there transfers leadership first.
 //! 5. *Not needed*: remove the remaining learners, except manually added ones.
 //! 6. *Misplaced*: move a voter if another store is farther from the other replicas, by the location labels. Only the
@@ -45,88 +46,96 @@ pub(crate) const REPLACE_FULL: &str = "replace-full-replica";
 /// The name of the operator that replaces a replica on a store that is being emptied.
 pub(crate) const REPLACE_OFFLINE: &str = "replace-offline-replica";
 
+/// Plans the most urgent change to the region's replicas, in the order that the module docs give.
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
-    let voters = record.voters().count();
-    let wanted = view.replicas_max;
-    if voters > wanted {
+    let voter_count = record.voters().count();
+    let required_count = view.replicas_max;
+    if voter_count > required_count {
         return remove_voter(view, record);
     }
-    let leaving = || record.voters().find(|peer| view.must_leave(record, peer));
+
+    let leaving_voter = || record.voters().find(|peer| view.must_leave(record, peer));
     let is_catching_up = |peer: &Peer| {
         peer.is_learner() && !record.is_peer_healthy(peer) && !view.is_starved(record, peer)
     };
-    let is_needed = voters < wanted || leaving().is_some();
-    if is_needed && record.region.peers.iter().any(is_catching_up) {
+    let needs_voter = voter_count < required_count || leaving_voter().is_some();
+    if needs_voter && record.region.peers.iter().any(is_catching_up) {
         // A learner is catching up, and will become the missing voter.
         return CheckResult::Healthy;
     }
-    if voters < wanted {
+    if voter_count < required_count {
         return add_voter(view, record);
     }
+
     // Dead voters go before those on a store that is being emptied, which still count for the quorum.
     let dead = record.voters().find(|peer| view.is_dead(record, peer));
     if let Some(peer) = dead {
         planted!(DeadReplicaDropped, return planted::drop_replica(record, peer));
         return replace(view, record, peer, REPLACE_DOWN);
     }
-    if let Some(peer) = leaving() {
+    if let Some(peer) = leaving_voter() {
         let is_full = view.must_leave_full_disk(record, peer);
         let name = if is_full { REPLACE_FULL } else { REPLACE_OFFLINE };
         return replace(view, record, peer, name);
     }
-    // Only now, because the cases above may have a use for a learner.
+
+    // Learners are removed this late because the cases above may promote one.
     let is_unwanted = |peer: &&Peer| peer.is_learner() && !view.is_manual_learner(record, peer);
     if let Some(learner) = record.region.peers.iter().find(is_unwanted) {
         let goal = TargetPlacement::from_region(record).without(learner.store());
         return repair_plan(record, "remove-extra-learner", goal);
     }
+
     improve_location(view, record)
 }
 
 fn repair_plan(record: &RegionRecord, name: &'static str, goal: TargetPlacement) -> CheckResult {
-    let kind = OperatorKind::Replica;
-    let priority = Priority::Repair;
     CheckResult::Schedule(Plan {
         region: record.id(),
         name,
-        kind,
-        priority,
+        kind: OperatorKind::Replica,
+        priority: Priority::Repair,
         task: OperatorTask::Placement(goal),
     })
 }
 
+/// Plans to remove the least valuable voter of a region that has too many.
 fn remove_voter(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
-    let leader = record.leader.map(|leader| leader.id);
-    let heirs = transferee_candidates(view, record);
+    let leader_id = record.leader.map(|leader| leader.id);
+    let transferees = transferee_candidates(view, record);
+
+    // The voter that ranks highest is removed. Among equals, it is the one on the fullest store.
     let rank = |peer: &&Peer| {
-        let store = peer.store();
-        let crowding = view.stores.get(store).map(|it| {
-            Crowding::new(it, &view.voter_stores(record, Some(store)), view.settings.into())
+        let store_id = peer.store();
+        let crowding = view.stores.get(store_id).map(|store| {
+            Crowding::new(store, &view.voter_stores(record, Some(store_id)), view.settings.into())
         });
         (view.must_leave(record, peer), !record.is_peer_healthy(peer), crowding)
     };
-    let heavier = |a: &&Peer, b: &&Peer| {
+    let removal_order = |a: &&Peer, b: &&Peer| {
         let score = |peer: &Peer| view.region_score(peer.store(), 0);
         rank(a).cmp(&rank(b)).then(score(a).total_cmp(&score(b))).then(a.id.cmp(&b.id))
     };
-    let others = || record.voters().filter(|peer| Some(peer.id) != leader);
-    let leaves = |peer: &Peer| view.must_leave(record, peer);
+
+    let followers = || record.voters().filter(|peer| Some(peer.id) != leader_id);
+    let must_leave = |peer: &Peer| view.must_leave(record, peer);
     // Remove the leader if only it must leave. Otherwise a good replica is dropped and the leader's is copied anyway.
-    let leader_leaves = record.leader.filter(|leader| {
-        leaves(leader) && !others().any(leaves) && heirs.iter().any(|it| *it != leader.store())
+    let leaving_leader = record.leader.filter(|leader| {
+        must_leave(leader)
+            && !followers().any(must_leave)
+            && transferees.iter().any(|store| *store != leader.store())
     });
-    match leader_leaves.as_ref().or_else(|| others().max_by(heavier)) {
-        Some(peer) => {
-            if let Some(verdict) = removal_alternative(view, record, peer) {
-                return verdict;
-            }
-            let goal =
-                TargetPlacement::from_region(record).without(peer.store()).with_transferees(heirs);
-            planted!(TwoRemovals, let goal = planted::remove_another(goal, record, peer.id, leader));
-            repair_plan(record, "remove-extra-replica", goal)
-        }
-        None => CheckResult::Healthy,
+    let Some(peer) = leaving_leader.as_ref().or_else(|| followers().max_by(removal_order)) else {
+        return CheckResult::Healthy;
+    };
+    if let Some(alternative) = removal_alternative(view, record, peer) {
+        return alternative;
     }
+
+    let goal =
+        TargetPlacement::from_region(record).without(peer.store()).with_transferees(transferees);
+    planted!(TwoRemovals, let goal = planted::remove_another(goal, record, peer.id, leader_id));
+    repair_plan(record, "remove-extra-replica", goal)
 }
 
 /// Returns what to do if removing `peer` would leave the voters closer together than removing another voter.
@@ -135,35 +144,42 @@ fn removal_alternative(
     record: &RegionRecord,
     peer: &Peer,
 ) -> Option<CheckResult> {
-    let without = |voter: &Peer| crowding_after(view, record, Some(voter.store()), None);
-    let is_needed = record.voters().any(|other| without(other) < without(peer));
+    let crowding_without = |voter: &Peer| crowding_after(view, record, Some(voter.store()), None);
+    let is_needed = record.voters().any(|other| crowding_without(other) < crowding_without(peer));
     if !is_needed || !view.is_working(record, peer) {
         return None;
     }
 
     if !view.must_leave(record, peer) {
-        // Only its health has singled it out. It will either recover or be given up.
+        // The voter was chosen only because it is unhealthy. Wait until it either recovers or counts as dead.
         let blocked =
             BlockedRepair::by_store("remove a replica", peer.store(), FilterReason::Unhealthy);
         return Some(CheckResult::Blocked(blocked));
     }
 
     // If another store can keep its location, move it there. The next check then removes a crowded voter.
-    let present = peer_crowding(view, record, peer)?;
+    let current_location = peer_crowding(view, record, peer)?;
     let candidates = candidates(view, record, Some(peer.store()));
-    let keeps_location = *worst_acceptable_location(&candidates, Some(&present))? <= present;
-    keeps_location.then(|| replace(view, record, peer, REPLACE_OFFLINE))
+    let keeps_location =
+        *worst_acceptable_location(&candidates, Some(&current_location))? <= current_location;
+    if !keeps_location {
+        return None;
+    }
+    Some(replace(view, record, peer, REPLACE_OFFLINE))
 }
 
+/// Plans to add one voter on the best store.
 fn add_voter(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
-    let wish = || format!("add a replica to {}", record.voters().count());
     match best_target(view, record, None) {
         Ok(store) => repair_plan(
             record,
             "make-up-replica",
             TargetPlacement::from_region(record).with_voter(store),
         ),
-        Err(refusals) => CheckResult::Blocked(BlockedRepair::new(wish(), refusals)),
+        Err(refusals) => {
+            let action = format!("add a replica to {}", record.voters().count());
+            CheckResult::Blocked(BlockedRepair::new(action, refusals))
+        }
     }
 }
 
@@ -186,53 +202,65 @@ fn replace(
             } else {
                 view.liveness(leaving.store()).to_string().to_lowercase()
             };
-            let wish = format!("replace {leaving} (its store is {state})");
-            CheckResult::Blocked(BlockedRepair::new(wish, refusals))
+            let action = format!("replace {leaving} (its store is {state})");
+            CheckResult::Blocked(BlockedRepair::new(action, refusals))
         }
     }
 }
 
+/// Plans to move the most crowded voter to a store that is farther from the other voters.
 fn improve_location(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     if view.settings.location_labels.is_empty() || view.is_heartbeat {
         return CheckResult::Healthy;
     }
-    // As an optional move, it leaves reserved slots to repairs.
+
+    // This move is optional, so it counts as balancing and leaves reserved slots to repairs.
     let view = &ClusterView { is_balancing: true, ..*view };
-    let crowding = |store: &StoreRecord, leaves| {
-        Crowding::new(store, &view.voter_stores(record, leaves), view.settings.into())
+    let crowding = |store: &StoreRecord, leaving_store| {
+        Crowding::new(store, &view.voter_stores(record, leaving_store), view.settings.into())
     };
-    let placed = record.voters().filter_map(|peer| view.stores.get(peer.store()));
-    let worst = placed.map(|store| (crowding(store, Some(store.id())), store)).max_by(|a, b| {
-        let score = |store: &StoreRecord| view.region_score(store.id(), 0);
-        a.0.cmp(&b.0).then(score(a.1).total_cmp(&score(b.1)))
-    });
-    let Some((now, worst)) = worst.filter(|(now, _)| !now.is_zero()) else {
+
+    let score = |store: &StoreRecord| view.region_score(store.id(), 0);
+    let most_crowded = record
+        .voters()
+        .filter_map(|peer| view.stores.get(peer.store()))
+        .map(|store| (crowding(store, Some(store.id())), store))
+        .max_by(|(crowding_a, store_a), (crowding_b, store_b)| {
+            crowding_a.cmp(crowding_b).then(score(store_a).total_cmp(&score(store_b)))
+        });
+    let Some((old_crowding, source)) = most_crowded else { return CheckResult::Healthy };
+    if old_crowding.is_zero() {
         return CheckResult::Healthy;
-    };
-    let leaves = Some(worst.id());
-    match best_target(view, record, leaves) {
-        Ok(better) => {
-            let then = view.stores.get(better).map(|store| crowding(store, leaves));
+    }
+
+    let leaving_store = Some(source.id());
+    match best_target(view, record, leaving_store) {
+        Ok(target) => {
+            let new_crowding = view.stores.get(target).map(|store| crowding(store, leaving_store));
             // Only a strict gain counts, or a replica would move between equal stores for ever.
-            if then.is_none_or(|then| then >= now) {
+            if new_crowding.is_none_or(|new_crowding| new_crowding >= old_crowding) {
                 return CheckResult::Healthy;
             }
-            let goal = TargetPlacement::from_region(record).without(worst.id()).with_voter(better);
+
+            let goal = TargetPlacement::from_region(record).without(source.id()).with_voter(target);
             let task =
                 OperatorTask::Placement(goal.with_transferees(transferee_candidates(view, record)));
-            // This is an optimisation, so it must not use a repair slot.
-            let kind = OperatorKind::Region;
-            let priority = Priority::Balance;
-            let name = "move-to-better-place";
-            CheckResult::Schedule(Plan { region: record.id(), name, kind, priority, task })
+            CheckResult::Schedule(Plan {
+                region: record.id(),
+                name: "move-to-better-place",
+                // This is an optimisation, so it must not use a repair slot.
+                kind: OperatorKind::Region,
+                priority: Priority::Balance,
+                task,
+            })
         }
         Err(refusals) => {
-            let peer_stores = view.peer_stores(record, leaves);
-            // Crowding alone is no fault. Only a violated isolation level is reported as stuck.
-            match isolation_violation(worst, &peer_stores, view.settings.into()) {
-                Some(place) => {
-                    let wish = format!("move the replica on {} out of {place}", worst.id());
-                    CheckResult::Blocked(BlockedRepair::new(wish, refusals))
+            let peer_stores = view.peer_stores(record, leaving_store);
+            // Crowding alone is acceptable. Only a violated isolation level is reported as blocked.
+            match isolation_violation(source, &peer_stores, view.settings.into()) {
+                Some(location) => {
+                    let action = format!("move the replica on {} out of {location}", source.id());
+                    CheckResult::Blocked(BlockedRepair::new(action, refusals))
                 }
                 None => CheckResult::Healthy,
             }
@@ -240,26 +268,33 @@ fn improve_location(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
     }
 }
 
-/// The best store for a new voter, which may have a learner already, or why no store will do.
+/// Returns the best store for a new voter, which may have a learner already, or why each store was refused. The new
+/// voter replaces the one on `leaving_store`, if any.
 fn best_target(
     view: &ClusterView<'_>,
     record: &RegionRecord,
-    leaves: Option<StoreId>,
+    leaving_store: Option<StoreId>,
 ) -> Result<StoreId, Vec<StoreRefusal>> {
     let Some(leader) = record.leader else { return Err(Vec::new()) };
     let check_sender = || {
         check_snapshot_sender(view, record, leader.store())
             .map_err(|reason| vec![StoreRefusal { store: leader.store(), reason }])
     };
-    // Without a learner every store needs a snapshot, so a busy sender spares comparing them.
+
+    // Without a learner, any target needs a snapshot. If the leader cannot send one, skip comparing the stores.
     if !record.region.peers.iter().any(Peer::is_learner) {
         check_sender()?;
     }
 
-    let leaving = leaves.and_then(|store| record.region.peer_on_store(store));
+    let leaving = leaving_store.and_then(|store| record.region.peer_on_store(store));
     let working = leaving.filter(|peer| view.is_working(record, peer));
-    let present = working.and_then(|peer| peer_crowding(view, record, peer));
-    let store = choose_store(view, record, &candidates(view, record, leaves), present.as_ref())?;
+    let current_location = working.and_then(|peer| peer_crowding(view, record, peer));
+    let store = choose_store(
+        view,
+        record,
+        &candidates(view, record, leaving_store),
+        current_location.as_ref(),
+    )?;
 
     if record.region.peer_on_store(store).is_none() {
         check_sender()?;
@@ -267,7 +302,7 @@ fn best_target(
     Ok(store)
 }
 
-/// Whether no store that is worth waiting for is a better place for a new voter than that of `learner`.
+/// Whether the location of `learner` is as good for a new voter as that of any store worth waiting for.
 pub(super) fn has_best_location(
     view: &ClusterView<'_>,
     record: &RegionRecord,
@@ -283,26 +318,26 @@ fn peer_crowding(view: &ClusterView<'_>, record: &RegionRecord, peer: &Peer) -> 
     Some(Crowding::new(store, &view.voter_stores(record, None), view.settings.into()))
 }
 
-/// Judges every store as the place of a new voter. The voter on `leaves` is ignored.
+/// Evaluates every store as the target for a new voter. The voter on `leaving_store` is ignored.
 fn candidates(
     view: &ClusterView<'_>,
     record: &RegionRecord,
-    leaves: Option<StoreId>,
+    leaving_store: Option<StoreId>,
 ) -> Vec<Candidate<Crowding>> {
     // Learners are not counted: a zone that has only a learner adds nothing to the quorum.
-    let voters = view.voter_stores(record, leaves);
-    let judge = |store: &StoreRecord| {
+    let voters = view.voter_stores(record, leaving_store);
+    let evaluate = |store: &StoreRecord| {
         let replica = record.region.peer_on_store(store.id());
         // Only a repair may take a learner that was added manually.
         let learner = replica.filter(|peer| {
             peer.is_learner() && !view.is_balancing && !view.is_starved(record, peer)
         });
-        let breach = isolation_violation(store, &voters, view.settings.into());
-        let is_possible = breach.is_none() && (replica.is_none() || learner.is_some());
+        let violation = isolation_violation(store, &voters, view.settings.into());
+        let is_possible = violation.is_none() && (replica.is_none() || learner.is_some());
 
-        let blocked_by = match (learner, breach) {
-            (None, _) => check_replica_target(view, record, store, leaves).err(),
-            (Some(_), Some(place)) => Some(FilterReason::Isolation(place)),
+        let blocked_by = match (learner, violation) {
+            (None, _) => check_replica_target(view, record, store, leaving_store).err(),
+            (Some(_), Some(location)) => Some(FilterReason::Isolation(location)),
             (Some(learner), None) if !record.is_peer_healthy(learner) => {
                 Some(FilterReason::Unhealthy)
             }
@@ -311,50 +346,53 @@ fn candidates(
         let location = is_possible.then(|| Crowding::new(store, &voters, view.settings.into()));
         Candidate { store: store.id(), location, blocked_by }
     };
-    view.stores.iter().filter(|store| !store.is_tombstone()).map(judge).collect()
+
+    view.stores.iter().filter(|store| !store.is_tombstone()).map(evaluate).collect()
 }
 
 /// Stores that may take over leadership when the leader's replica moves, fewest leaders first.
 pub(crate) fn transferee_candidates(view: &ClusterView<'_>, record: &RegionRecord) -> Vec<StoreId> {
     let may_lead = |peer: &&Peer| check_leader_target(view, record, peer).is_ok();
-    let mut heirs: Vec<StoreId> = record.voters().filter(may_lead).map(Peer::store).collect();
+    let mut transferees: Vec<StoreId> = record.voters().filter(may_lead).map(Peer::store).collect();
     let score = |store: &StoreId| view.leader_score(*store, 0);
-    heirs.sort_by(|a, b| score(a).total_cmp(&score(b)).then(a.cmp(b)));
-    heirs
+    transferees.sort_by(|a, b| score(a).total_cmp(&score(b)).then(a.cmp(b)));
+    transferees
 }
 
 /// Whether a balancer may transfer the region's leadership: every replica is either settled and healthy, or dead.
 /// Missing replicas do not matter, as there may never be stores for them.
 pub(crate) fn is_stable(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
-    let is_well = |peer: &Peer| {
+    let is_acceptable = |peer: &Peer| {
         view.is_dead(record, peer)
             || (has_stable_role(view, record, peer) && record.is_peer_healthy(peer))
     };
-    let is_led = record.leader.is_some_and(|leader| view.is_reachable(leader.store()));
-    is_led && record.region.peers.iter().all(is_well)
+    let has_leader = record.leader.is_some_and(|leader| view.is_reachable(leader.store()));
+    has_leader && record.region.peers.iter().all(is_acceptable)
 }
 
 /// Whether the region has exactly the required replicas, all healthy, so that a balancer may move one. The replica on
-/// `leaves` may be unhealthy.
+/// `leaving_store` may be unhealthy.
 pub(crate) fn is_fully_replicated(
     view: &ClusterView<'_>,
     record: &RegionRecord,
-    leaves: Option<StoreId>,
+    leaving_store: Option<StoreId>,
 ) -> bool {
     let peers = &record.region.peers;
-    let is_well = |peer: &Peer| {
+    let is_acceptable = |peer: &Peer| {
         has_stable_role(view, record, peer)
-            && (Some(peer.store()) == leaves || record.is_peer_healthy(peer))
+            && (Some(peer.store()) == leaving_store || record.is_peer_healthy(peer))
     };
-    let is_led = record.leader.is_some_and(|leader| view.is_reachable(leader.store()));
+    let has_leader = record.leader.is_some_and(|leader| view.is_reachable(leader.store()));
     let is_complete = view.fit(record).map_or(peers.len() == view.replicas_max, |fit| {
-        let is_split = view.rules.boundaries(record.region.bounds()).next().is_none();
-        is_split && fit.unsatisfied_rules().next().is_none() && fit.assigned_count() == peers.len()
+        let has_uniform_rules = view.rules.boundaries(record.region.bounds()).next().is_none();
+        has_uniform_rules
+            && fit.unsatisfied_rules().next().is_none()
+            && fit.assigned_count() == peers.len()
     });
-    is_led && is_complete && peers.iter().all(is_well)
+    has_leader && is_complete && peers.iter().all(is_acceptable)
 }
 
-/// Whether a replica is in a permanent role: a voter, or a learner where the rules ask for learners.
+/// Whether a replica is in a permanent role: a voter, or a learner where the rules require learners.
 fn has_stable_role(view: &ClusterView<'_>, record: &RegionRecord, peer: &Peer) -> bool {
     let wants_learners =
         || view.rules.for_key(&record.region.start_key).any(|rule| !rule.is_voting());
