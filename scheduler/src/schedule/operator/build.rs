@@ -1,4 +1,4 @@
-//! Turns a goal into a safe sequence of steps.
+//! Turns a [`TargetPlacement`], the *goal* of an operator, into a safe sequence of steps.
 //!
 //! 1. A store that needs a voter first gets a learner, unless it has one.
 //! 2. If another voter is to leave, the two are swapped through a joint configuration, which keeps the number of voters
@@ -60,22 +60,23 @@ impl TargetPlacement {
     }
 
     /// Sets the store's replica to a voter or a learner.
-    pub fn with_replica(self, store: StoreId, votes: bool) -> TargetPlacement {
+    pub fn with_replica(self, store: StoreId, is_voter: bool) -> TargetPlacement {
         let mut goal = self.without(store);
-        if votes {
-            goal.voters.push(store)
+        if is_voter {
+            goal.voters.push(store);
         } else {
-            goal.learners.push(store)
+            goal.learners.push(store);
         }
         goal
     }
 
     /// Moves a replica, keeping its role.
     pub fn with_move(self, from: StoreId, to: StoreId) -> TargetPlacement {
-        let votes = !self.learners.contains(&from);
-        self.without(from).with_replica(to, votes)
+        let is_voter = !self.learners.contains(&from);
+        self.without(from).with_replica(to, is_voter)
     }
 
+    /// Removes the store's replica, if it has one.
     pub fn without(mut self, store: StoreId) -> TargetPlacement {
         self.voters.retain(|voter| *voter != store);
         self.learners.retain(|learner| *learner != store);
@@ -90,7 +91,7 @@ impl TargetPlacement {
         TargetPlacement { leader: Some(store), ..self }
     }
 
-    /// How many new replicas it needs.
+    /// How many replicas must be created to bring the region to this placement.
     pub fn new_replica_count(&self, record: &RegionRecord) -> usize {
         let is_new = |store: &&StoreId| record.region.peer_on_store(**store).is_none();
         self.voters.iter().chain(&self.learners).filter(is_new).count()
@@ -104,24 +105,31 @@ pub(crate) fn build_steps(
     goal: &TargetPlacement,
     ids: impl Iterator<Item = u64>,
 ) -> Option<Vec<Step>> {
-    let leader = record.leader?;
-    let peers = record.region.peers.clone();
-    let mut builder = Builder { goal, peers, leader, steps: Vec::new() };
+    let mut builder = Builder {
+        goal,
+        leader: record.leader?,
+        peers: record.region.peers.clone(),
+        steps: Vec::new(),
+    };
     builder.build(ids)?;
     Some(builder.steps)
 }
 
+/// Collects steps, and simulates their effect on the region.
 struct Builder<'a> {
     goal: &'a TargetPlacement,
-    /// After the steps so far.
+    /// The region's peers after the steps so far.
     peers: Vec<Peer>,
+    /// The region's leader after the steps so far.
     leader: Peer,
     steps: Vec<Step>,
 }
 
 impl Builder<'_> {
+    /// Appends all steps. Returns `None` if `ids` runs out, or no voter can take over from a leader that must leave.
     fn build(&mut self, mut ids: impl Iterator<Item = u64>) -> Option<()> {
         let goal = self.goal;
+
         // Additions come before removals, so that the number of voters does not dip on the way.
         for store in goal.swaps.iter().map(|swap| &swap.to).chain(&goal.voters) {
             match self.peer_on_store(*store) {
@@ -138,25 +146,30 @@ impl Builder<'_> {
                 self.add_learner(*store, ids.next()?);
             }
         }
+
         // These voters had no new one to be swapped with.
         while let Some(leaving) = self.next_voter_to_remove() {
             if leaving.id == self.leader.id {
-                let heir = self.transferee()?;
-                self.transfer_leader(heir);
+                let transferee = self.transferee()?;
+                self.transfer_leader(transferee);
             }
             self.push(Step::RemovePeer(leaving));
         }
-        let unwanted = |peer: &&Peer| {
+
+        let is_surplus_learner = |peer: &&Peer| {
             peer.is_learner()
                 && !goal.learners.contains(&peer.store())
                 && !goal.voters.contains(&peer.store())
         };
-        while let Some(learner) = self.peers.iter().find(unwanted).copied() {
+        while let Some(learner) = self.peers.iter().find(is_surplus_learner).copied() {
             self.push(Step::RemovePeer(learner));
         }
-        // Last, because the wanted leader may be one of the new voters.
-        let wanted = goal.leader.and_then(|store| self.peer_on_store(store));
-        if let Some(leader) = wanted.filter(|wanted| wanted.id != self.leader.id) {
+
+        // Leadership moves last, because the requested leader may be one of the new voters.
+        if let Some(store) = goal.leader
+            && let Some(leader) = self.peer_on_store(store)
+            && leader.id != self.leader.id
+        {
             self.transfer_leader(leader);
         }
         Some(())
@@ -173,17 +186,22 @@ impl Builder<'_> {
         let swap = self.goal.swaps.iter().find(|swap| swap.to == learner.store());
         let paired = swap.and_then(|swap| self.peer_on_store(swap.from));
         let Some(leaving) = paired.or_else(|| self.next_voter_to_remove()) else {
-            return self.push(Step::PromoteLearner(learner));
+            self.push(Step::PromoteLearner(learner));
+            return;
         };
+
         if leaving.id == self.leader.id {
-            // No other voter can lead. Promote now, and remove the leader later, once the new voter can take over.
-            let Some(heir) = self.transferee() else {
-                return self.push(Step::PromoteLearner(learner));
+            let Some(transferee) = self.transferee() else {
+                // No other voter can lead. Promote now, and remove the leader once the new voter can take over.
+                self.push(Step::PromoteLearner(learner));
+                return;
             };
-            self.transfer_leader(heir);
+            self.transfer_leader(transferee);
         }
+
         self.push(Step::EnterJoint { promote: learner, demote: leaving });
         self.push(Step::LeaveJoint);
+
         let demoted = Peer { role: PeerRole::Learner.into(), ..leaving };
         if !self.goal.learners.contains(&demoted.store()) {
             self.push(Step::RemovePeer(demoted));
@@ -197,34 +215,37 @@ impl Builder<'_> {
         leaving.min_by_key(|peer| peer.id == self.leader.id).copied()
     }
 
-    /// A voter that stays and may lead.
+    /// Returns the best voter to take over leadership, among those that stay.
     fn transferee(&self) -> Option<Peer> {
-        let stays = |store: &&StoreId| {
-            self.goal.voters.contains(store)
-                && self.peer_on_store(**store).is_some_and(|it| !it.is_learner())
-        };
-        let wanted = self.goal.leader.as_slice().iter().chain(&self.goal.transferees);
-        let known = wanted.filter(stays).find_map(|store| self.peer_on_store(*store));
+        for store in self.goal.leader.iter().chain(&self.goal.transferees) {
+            if self.goal.voters.contains(store)
+                && let Some(peer) = self.peer_on_store(*store)
+                && !peer.is_learner()
+            {
+                return Some(peer);
+            }
+        }
+
         // Fall back to a voter promoted by these steps, which is known to have the data.
-        let new = || {
-            let is_new = |peer: &&Peer| {
-                self.steps.iter().any(|step| match step {
-                    Step::PromoteLearner(new) | Step::EnterJoint { promote: new, .. } => {
-                        new.id == peer.id
-                    }
-                    _ => false,
-                })
-            };
-            self.peers.iter().find(is_new).copied()
-        };
-        known.or_else(new)
+        self.peers.iter().find(|peer| self.has_promoted(peer)).copied()
     }
 
-    fn transfer_leader(&mut self, heir: Peer) {
-        self.leader = heir;
-        self.push(Step::TransferLeader(heir));
+    /// Whether one of the steps so far makes `peer` a voter.
+    fn has_promoted(&self, peer: &Peer) -> bool {
+        self.steps.iter().any(|step| match step {
+            Step::PromoteLearner(learner) | Step::EnterJoint { promote: learner, .. } => {
+                learner.id == peer.id
+            }
+            _ => false,
+        })
     }
 
+    fn transfer_leader(&mut self, transferee: Peer) {
+        self.leader = transferee;
+        self.push(Step::TransferLeader(transferee));
+    }
+
+    /// Appends a step and applies it to the simulated peers.
     fn push(&mut self, step: Step) {
         self.peers = step.apply_to(&self.peers);
         self.steps.push(step);

@@ -19,6 +19,8 @@ const CHARGED_MIB_MIN: u64 = 2;
 /// Fixed-point units per token.
 const UNITS_PER_TOKEN: u64 = 1_000;
 
+const MS_PER_MINUTE: u64 = 60_000;
+
 /// Whether a limit applies to adding or to removing replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StoreLimitKind {
@@ -26,13 +28,14 @@ pub enum StoreLimitKind {
     Remove,
 }
 
+/// The content of a token bucket when it was last charged.
 #[derive(Clone, Copy, Debug)]
 struct Bucket {
     units: u64,
     updated_at: Moment,
 }
 
-/// All buckets. A missing bucket counts as full.
+/// The token buckets of all stores. A missing bucket counts as full.
 #[derive(Debug, Default)]
 pub struct StoreLimits {
     buckets: BTreeMap<(StoreId, StoreLimitKind), Bucket>,
@@ -43,40 +46,43 @@ impl StoreLimits {
     pub fn allows(
         &self,
         store: StoreId,
-        way: StoreLimitKind,
+        kind: StoreLimitKind,
         size_mib: u64,
         rate: u32,
         now: Moment,
     ) -> bool {
-        self.available_units(store, way, rate, now) >= cost(size_mib).min(capacity(rate))
+        self.available_units(store, kind, rate, now) >= cost(size_mib).min(capacity(rate))
     }
 
     /// Charges for a replica. The bucket never goes below zero.
     pub fn take(
         &mut self,
         store: StoreId,
-        way: StoreLimitKind,
+        kind: StoreLimitKind,
         size_mib: u64,
         rate: u32,
         now: Moment,
     ) {
-        let units = self.available_units(store, way, rate, now).saturating_sub(cost(size_mib));
-        self.buckets.insert((store, way), Bucket { units, updated_at: now });
+        let units = self.available_units(store, kind, rate, now).saturating_sub(cost(size_mib));
+        self.buckets.insert((store, kind), Bucket { units, updated_at: now });
     }
 
-    fn available_units(&self, store: StoreId, way: StoreLimitKind, rate: u32, now: Moment) -> u64 {
-        let Some(bucket) = self.buckets.get(&(store, way)) else { return capacity(rate) };
+    /// The current content of a bucket, including the refill since it was last charged.
+    fn available_units(&self, store: StoreId, kind: StoreLimitKind, rate: u32, now: Moment) -> u64 {
+        let Some(bucket) = self.buckets.get(&(store, kind)) else { return capacity(rate) };
         let elapsed_ms =
             u64::try_from(now.since(bucket.updated_at).as_millis()).unwrap_or(u64::MAX);
-        let gained = elapsed_ms.saturating_mul(u64::from(rate) * UNITS_PER_TOKEN) / 60_000;
-        bucket.units.saturating_add(gained).min(capacity(rate))
+        let refill = elapsed_ms.saturating_mul(u64::from(rate) * UNITS_PER_TOKEN) / MS_PER_MINUTE;
+        bucket.units.saturating_add(refill).min(capacity(rate))
     }
 }
 
+/// The units charged for a replica of this size.
 fn cost(size_mib: u64) -> u64 {
     UNITS_PER_TOKEN * size_mib.clamp(CHARGED_MIB_MIN, FULL_COST_MIB) / FULL_COST_MIB
 }
 
+/// The units in a full bucket: half a minute's tokens, but at least one token.
 fn capacity(rate: u32) -> u64 {
     (u64::from(rate) * UNITS_PER_TOKEN / 2).max(UNITS_PER_TOKEN)
 }
@@ -94,7 +100,7 @@ mod tests {
     }
 
     /// Adds replicas until the limit is reached, and returns their number.
-    fn begun(limits: &mut StoreLimits, size_mib: u64, now: Moment) -> usize {
+    fn add_until_limit(limits: &mut StoreLimits, size_mib: u64, now: Moment) -> usize {
         let mut count = 0;
         while limits.allows(STORE, StoreLimitKind::Add, size_mib, 10, now) {
             limits.take(STORE, StoreLimitKind::Add, size_mib, 10, now);
@@ -106,14 +112,14 @@ mod tests {
     #[test]
     fn a_store_takes_as_many_replicas_as_its_rate_allows() {
         let mut limits = StoreLimits::default();
-        assert_eq!(begun(&mut limits, 96, at(0)), 5, "half a minute's worth at once");
-        assert_eq!(begun(&mut limits, 96, at(5)), 0);
-        assert_eq!(begun(&mut limits, 96, at(6)), 1);
-        assert_eq!(begun(&mut limits, 96, at(18)), 2);
-        assert_eq!(begun(&mut limits, 96, at(500)), 5, "rest does not add up for ever");
+        assert_eq!(add_until_limit(&mut limits, 96, at(0)), 5, "half a minute's worth at once");
+        assert_eq!(add_until_limit(&mut limits, 96, at(5)), 0);
+        assert_eq!(add_until_limit(&mut limits, 96, at(6)), 1);
+        assert_eq!(add_until_limit(&mut limits, 96, at(18)), 2);
+        assert_eq!(add_until_limit(&mut limits, 96, at(500)), 5, "the refill is capped");
         assert!(
             limits.allows(STORE, StoreLimitKind::Remove, 96, 10, at(500)),
-            "each way has its own"
+            "removals have their own bucket"
         );
         assert!(limits.allows(StoreId::new(5), StoreLimitKind::Add, 96, 10, at(500)));
     }
@@ -121,7 +127,7 @@ mod tests {
     #[test]
     fn small_replicas_cost_little() {
         let mut limits = StoreLimits::default();
-        assert_eq!(begun(&mut limits, 1, at(0)), 50);
-        assert_eq!(begun(&mut limits, 10, at(60)), 10);
+        assert_eq!(add_until_limit(&mut limits, 1, at(0)), 50);
+        assert_eq!(add_until_limit(&mut limits, 10, at(60)), 10);
     }
 }

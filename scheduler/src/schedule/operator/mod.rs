@@ -2,8 +2,8 @@
 //!
 //! # The life of an operator
 //!
-//! 1. A checker, a balancer or a user makes a [`Plan`] from the region's current state. [`OperatorController::start`] turns it
-//!    into an operator, unless the region has one of at least equal priority.
+//! 1. A checker, a balancer or a user makes a [`Plan`] from the region's current state. [`OperatorController::start`]
+//!    turns it into an operator, unless the region has one of at least equal priority.
 //! 2. The current step is sent to the leader immediately, and again with every heartbeat: stores do not remember
 //!    instructions, and messages may be lost.
 //! 3. Only heartbeats show progress (`Operator::advance`). A step is done when the region has exactly the expected
@@ -11,8 +11,8 @@
 //!    again is not promoted until it catches up.
 //! 4. The operator ends as done, timed out, cancelled with a reason, or replaced, and moves to the history.
 //!
-//! Store scores count a running operator as if it had finished ([`StoreInfluence`]). Otherwise concurrent decisions would all
-//! choose the same store.
+//! Store scores count a running operator as if it had finished ([`StoreInfluence`]). Otherwise concurrent decisions
+//! would all choose the same store.
 //!
 //! **Invariants.**
 //!
@@ -20,7 +20,7 @@
 //! 2. Operators are in memory only: a scheduler restart drops them, and half-finished work is detected from the
 //!    regions' state. Checked by `replicas_restart`.
 //! 3. A peer id is added once. Otherwise the replica would apply its earlier removal and be destroyed, while its leader
-//!    takes it for caught up. Checked by `operator_learner_removed`.
+//!    considers it caught up. Checked by `operator_learner_removed`.
 
 use std::fmt;
 use std::time::Duration;
@@ -57,7 +57,7 @@ pub fn catch_up_timeout(size_mib: u64) -> Duration {
     CATCH_UP_TIMEOUT.saturating_add(CATCH_UP_PER_MIB.saturating_mul(size))
 }
 
-/// What an operator is for. Each kind has a limit of its own.
+/// The purpose of an operator, which selects its concurrency limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OperatorKind {
     /// Requested manually.
@@ -96,7 +96,7 @@ impl OperatorKind {
 pub enum Priority {
     /// An optimisation.
     Balance,
-    /// For safety of the data.
+    /// A repair that keeps the data safe.
     Repair,
     /// Requested manually.
     Admin,
@@ -114,14 +114,14 @@ pub struct Plan {
     pub task: OperatorTask,
 }
 
-/// The content of a plan.
+/// The change that a plan makes to its region.
 #[derive(Clone, Debug, PartialEq)]
 pub enum OperatorTask {
     /// Reach this placement.
     Placement(TargetPlacement),
     /// Run one step that needs no new replica.
     Step(Step),
-    /// Reach this placement, which is that of a neighbour, and then merge into that.
+    /// Reach the placement of this neighbouring region, and then merge into it.
     Merge(TargetPlacement, Region),
 }
 
@@ -130,9 +130,9 @@ pub enum OperatorTask {
 pub enum EndStatus {
     /// All steps are done.
     Done,
-    /// A step took too long.
+    /// The step described here took too long.
     TimedOut(String),
-    /// It became obsolete, or was cancelled manually.
+    /// The operator became obsolete or was cancelled manually, for this reason.
     Cancelled(String),
     /// An operator of higher priority took over.
     Replaced,
@@ -152,18 +152,19 @@ impl fmt::Display for EndStatus {
 /// The changes that operators will make to a store, beyond those that heartbeats already show.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreInfluence {
-    /// Replicas.
+    /// The change in the number of replicas.
     pub regions: i64,
-    /// MiB of replicas.
+    /// The change in the total size of replicas.
     pub size_mib: i64,
     /// MiB of incoming replicas only, since removals free disk space with a delay.
     pub incoming_mib: i64,
+    /// The change in the number of leaders.
     pub leaders: i64,
-    /// Bytes a second of the regions led.
+    /// The change in the load of the regions that the store leads, in bytes per second.
     pub rate: i64,
-    /// Bytes a second that are written to hot replicas.
+    /// The change in the bytes per second that are written to hot replicas.
     pub write_rate: i64,
-    /// Replicas that are on their way here and have no data yet.
+    /// Replicas that are being added to the store and have no data yet.
     pub incoming_replicas: i64,
     /// New replicas that get their snapshot from this store.
     pub sending_snapshots: i64,
@@ -173,7 +174,7 @@ pub struct StoreInfluence {
 #[derive(Clone, Debug)]
 pub struct Operator {
     pub region: RegionId,
-    /// See [`Plan::name`].
+    /// Identifies the origin and purpose, such as `balance-leader`.
     pub name: &'static str,
     pub kind: OperatorKind,
     pub priority: Priority,
@@ -181,17 +182,17 @@ pub struct Operator {
     /// The number of completed steps.
     pub steps_done: usize,
     pub created_at: Moment,
-    /// When its current step began, or was seen to be accepted.
+    /// When the current step began, or started to wait for a replica to catch up. Timeouts count from here.
     step_started_at: Moment,
     /// Whether the current step is only waiting for a replica to catch up.
     is_waiting: bool,
     /// When an instruction was last sent.
     pub sent_at: Option<Moment>,
-    /// Peers before the current step, by id.
+    /// The region's peers before the current step, sorted by id.
     peers: Vec<Peer>,
     /// The region's `conf_ver` before the current step.
     conf_ver: u64,
-    /// Peers at the end.
+    /// The region's peers after the last step.
     final_peers: Vec<Peer>,
     /// The region's epoch version when the operator began.
     version: u64,
@@ -210,6 +211,7 @@ impl Operator {
     fn new(plan: Plan, steps: Vec<Step>, record: &RegionRecord, now: Moment) -> Operator {
         let peers = sorted_peers(&record.region.peers);
         let final_peers = steps.iter().fold(peers.clone(), |peers, step| step.apply_to(&peers));
+
         let Plan { region, name, kind, priority, .. } = plan;
         let mut operator = Operator {
             region,
@@ -239,7 +241,8 @@ impl Operator {
 
     /// The replicas that the operator has yet to remove.
     pub fn peers_to_remove(&self) -> impl Iterator<Item = &Peer> {
-        let stays = |peer: &Peer| self.final_peers.iter().any(|it| it.id == peer.id);
+        let stays =
+            |peer: &Peer| self.final_peers.iter().any(|final_peer| final_peer.id == peer.id);
         self.peers.iter().filter(move |peer| !stays(peer))
     }
 
@@ -248,13 +251,20 @@ impl Operator {
         self.influence.iter().copied()
     }
 
-    /// The order for the leader, unless the current step is only waiting.
+    /// Returns the command for the leader, or `None` if the current step needs none now.
     pub fn command(&self, record: &RegionRecord) -> Option<StepCommand> {
-        let step = self.current_step().filter(|step| !self.is_waiting_for(step, record))?;
-        // The source has accepted the merge, and the stores finish it without further orders.
+        let step = self.current_step()?;
+        if self.is_waiting_for(step, record) {
+            return None;
+        }
+
+        // A frozen source has accepted the merge, and the stores finish it without further commands.
         let is_frozen = matches!(step, Step::Merge(_)) && self.version_delta(record) > 0;
-        // A report of a split may show a foreign change before a heartbeat cancels the operator.
-        (!is_frozen && !self.has_external_change(step, record)).then(|| step.command())
+        // A report of a split may show an external change before a heartbeat cancels the operator.
+        if is_frozen || self.has_external_change(step, record) {
+            return None;
+        }
+        Some(step.command())
     }
 
     /// Whether the region's peers are neither those from before `step` nor those from after it.
@@ -264,7 +274,9 @@ impl Operator {
         // Equal peers are not enough: a deposed scheduler may have removed the learner that the step added.
         let is_untouched = record.region.epoch().conf_ver == self.conf_ver;
         planted!(LearnerAddedTwice, let is_untouched = true);
-        !(is_untouched && current == self.peers) && current != step.apply_to(&self.peers)
+
+        let is_before_step = is_untouched && current == self.peers;
+        !is_before_step && current != step.apply_to(&self.peers)
     }
 
     /// The neighbour that the operator merges its region into.
@@ -272,7 +284,8 @@ impl Operator {
         if let Some(Step::Merge(target)) = self.steps.last() { Some(target) } else { None }
     }
 
-    /// By how much the region's version has risen since the operator began. A freeze adds one, and a thaw another.
+    /// By how much the region's version has risen since the operator began. Freezing for a merge adds one, and rolling
+    /// the merge back adds another.
     pub fn version_delta(&self, record: &RegionRecord) -> u64 {
         record.region.epoch().version.saturating_sub(self.version)
     }
@@ -293,40 +306,46 @@ impl Operator {
             if !is_done {
                 break;
             }
+
             self.peers = step.apply_to(&self.peers);
             self.conf_ver = record.region.epoch().conf_ver;
             self.steps_done += 1;
             self.step_started_at = now;
             self.is_waiting = false;
         }
+
         self.influence = self.remaining_influence(record);
         let Some(step) = self.steps.get(self.steps_done) else {
             planted!(DoneStays, return Progress::Running);
             return Progress::Finished(EndStatus::Done);
         };
+
         // The leader has done its part. From here the longer timeout for the snapshot counts.
         if !self.is_waiting && self.is_waiting_for(step, record) {
             self.is_waiting = true;
             self.step_started_at = now;
         }
+
         if self.has_external_change(step, record) {
             let reason = format!("the peers were changed outside this operator: {}", record.region);
             return Progress::Finished(EndStatus::Cancelled(reason));
         }
+
         // The steps assume another leader, and a leader is never demoted or removed.
-        let leads = |peer: &Peer| record.leader.is_some_and(|leader| leader.id == peer.id);
-        if step.outgoing_voter().is_some_and(leads) {
+        let is_leader = |peer: &Peer| record.leader.is_some_and(|leader| leader.id == peer.id);
+        if step.outgoing_voter().is_some_and(is_leader) {
             let reason = format!("the replica being removed has become leader: {}", record.region);
             return Progress::Finished(EndStatus::Cancelled(reason));
         }
+
         self.check_timeout(record.size_mib, now)
     }
 
-    /// Whether the current step has taken too long.
+    /// Returns a timeout if the current step has taken too long, and otherwise `Running`.
     fn check_timeout(&self, size_mib: u64, now: Moment) -> Progress {
         let Some(step) = self.current_step() else { return Progress::Running };
-        let patience = if self.is_waiting { catch_up_timeout(size_mib) } else { STEP_TIMEOUT };
-        if now.since(self.step_started_at) <= patience {
+        let timeout = if self.is_waiting { catch_up_timeout(size_mib) } else { STEP_TIMEOUT };
+        if now.since(self.step_started_at) <= timeout {
             return Progress::Running;
         }
         Progress::Finished(EndStatus::TimedOut(step.to_string()))
@@ -335,50 +354,50 @@ impl Operator {
     /// Computes each store's difference between `record` and the operator's final state.
     fn remaining_influence(&self, record: &RegionRecord) -> Vec<(StoreId, StoreInfluence)> {
         let mut effects: Vec<(StoreId, StoreInfluence)> = Vec::new();
-        let mut add = |store: StoreId, change: &dyn Fn(&mut StoreInfluence)| {
-            let known = effects.iter().position(|(known, _)| *known == store);
-            let place = known.unwrap_or(effects.len());
-            if known.is_none() {
-                effects.push((store, StoreInfluence::default()));
-            }
-            change(&mut effects[place].1);
-        };
-        let size = i64::try_from(record.weight()).unwrap_or(i64::MAX);
+        let size_mib = i64::try_from(record.weight()).unwrap_or(i64::MAX);
         let rate = i64::try_from(record.rate()).unwrap_or(i64::MAX);
         let write_rate = i64::try_from(record.write_rate()).unwrap_or(i64::MAX);
-        let is_in = |peers: &[Peer], store| peers.iter().any(|peer| peer.store() == store);
+        let has_store = |peers: &[Peer], store| peers.iter().any(|peer| peer.store() == store);
+
         // Stores that gain or lose a replica.
-        for peer in self.final_peers.iter().filter(|it| !is_in(&record.region.peers, it.store())) {
-            add(peer.store(), &|effect| {
-                (effect.regions, effect.size_mib, effect.incoming_mib) = (1, size, size);
+        for peer in &self.final_peers {
+            if !has_store(&record.region.peers, peer.store()) {
+                let effect = influence_entry(&mut effects, peer.store());
+                effect.regions = 1;
+                effect.size_mib = size_mib;
+                effect.incoming_mib = size_mib;
                 effect.write_rate = write_rate;
-            });
-        }
-        for peer in record.region.peers.iter().filter(|it| !is_in(&self.final_peers, it.store())) {
-            add(peer.store(), &|effect| {
-                (effect.regions, effect.size_mib, effect.write_rate) = (-1, -size, -write_rate);
-            });
-        }
-        // Only the last remaining transfer decides which store ends up leading.
-        let left = &self.steps[self.steps_done..];
-        let heir = left.iter().rev().find_map(|step| match step {
-            Step::TransferLeader(heir) => Some(heir.store()),
-            _ => None,
-        });
-        if let (Some(heir), Some(leader)) = (heir, record.leader) {
-            for (store, one) in [(heir, 1), (leader.store(), -1)] {
-                add(store, &|effect| {
-                    effect.leaders += one;
-                    effect.rate += one * rate;
-                });
             }
         }
+        for peer in &record.region.peers {
+            if !has_store(&self.final_peers, peer.store()) {
+                let effect = influence_entry(&mut effects, peer.store());
+                effect.regions = -1;
+                effect.size_mib = -size_mib;
+                effect.write_rate = -write_rate;
+            }
+        }
+
+        // Only the last remaining transfer decides which store ends up leading.
+        let remaining_steps = &self.steps[self.steps_done..];
+        let final_leader = remaining_steps.iter().rev().find_map(|step| match step {
+            Step::TransferLeader(transferee) => Some(transferee.store()),
+            _ => None,
+        });
+        if let (Some(final_leader), Some(leader)) = (final_leader, record.leader) {
+            for (store, sign) in [(final_leader, 1), (leader.store(), -1)] {
+                let effect = influence_entry(&mut effects, store);
+                effect.leaders += sign;
+                effect.rate += sign * rate;
+            }
+        }
+
         // Snapshots that have yet to be sent.
-        for step in left {
+        for step in remaining_steps {
             if let Step::AddLearner(learner) = step {
-                add(learner.store(), &|effect| effect.incoming_replicas += 1);
+                influence_entry(&mut effects, learner.store()).incoming_replicas += 1;
                 if let Some(leader) = record.leader {
-                    add(leader.store(), &|effect| effect.sending_snapshots += 1);
+                    influence_entry(&mut effects, leader.store()).sending_snapshots += 1;
                 }
             }
         }
@@ -386,18 +405,32 @@ impl Operator {
     }
 }
 
-/// `balance-region of region 4: add learner peer 9 on store 3, promote peer 9 on store 3 (1 of 2 done)`.
+/// Returns the entry of `store`, appending an empty one if there is none.
+fn influence_entry(
+    effects: &mut Vec<(StoreId, StoreInfluence)>,
+    store: StoreId,
+) -> &mut StoreInfluence {
+    let position = effects.iter().position(|(id, _)| *id == store);
+    let index = position.unwrap_or_else(|| {
+        effects.push((store, StoreInfluence::default()));
+        effects.len() - 1
+    });
+    let (_, effect) = &mut effects[index];
+    effect
+}
+
+/// Formats as `balance-region of region 4: add learner peer 9 on store 3, promote peer 9 on store 3 (1 of 2 done)`.
 impl fmt::Display for Operator {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let steps: Vec<String> = self.steps.iter().map(Step::to_string).collect();
-        let name = self.name;
-        let region = self.region;
-        let all = self.steps.len();
         write!(
             formatter,
-            "{name} of {region}: {} ({} of {all} done)",
+            "{} of {}: {} ({} of {} done)",
+            self.name,
+            self.region,
             steps.join(", "),
-            self.steps_done
+            self.steps_done,
+            self.steps.len()
         )
     }
 }

@@ -1,4 +1,4 @@
-//! One step of an operator: the order sent to the leader, and how a heartbeat shows that it is done.
+//! One step of an operator: the command sent to the leader, and how a heartbeat shows that it is done.
 //!
 //! A step computes the region's resulting peers ([`Step::apply_to`]). The whole list is compared, so that a change from
 //! elsewhere is never mistaken for this step.
@@ -13,16 +13,18 @@ use skerry_proto::pdpb::{ChangePeer, CheckPolicy};
 
 use crate::state::region_tree::RegionRecord;
 
+/// A change that a region's leader makes in response to one command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
     /// Add a learner, and wait until it has the data.
     AddLearner(Peer),
     /// Promote a learner to voter.
     PromoteLearner(Peer),
+    /// Remove a voter or a learner.
     RemovePeer(Peer),
     /// Transfer leadership to this peer.
     TransferLeader(Peer),
-    /// Exchange one voter for another in one go, through a joint configuration.
+    /// Exchange one voter for another atomically, through a joint configuration.
     EnterJoint {
         /// The learner that gets a vote.
         promote: Peer,
@@ -31,7 +33,7 @@ pub enum Step {
     },
     /// Leave the joint configuration.
     LeaveJoint,
-    /// Give the region's range to this neighbour. Done when the neighbour reports with that range.
+    /// Merge the region into this neighbour. The step is done when the neighbour reports the merged range.
     Merge(Region),
     /// Split the region.
     Split {
@@ -45,13 +47,13 @@ pub enum Step {
 /// A step in the terms of the wire protocol.
 #[derive(Clone, Debug, PartialEq)]
 pub enum StepCommand {
-    /// One change of the peers.
+    /// Add, promote or remove one peer.
     ChangePeer(ChangePeer),
     /// Enter a joint configuration with these changes, or leave it if there are none.
     ChangePeerV2(Vec<ChangePeer>),
-    /// Hand leadership to this peer.
+    /// Transfer leadership to this peer.
     TransferLeader(Peer),
-    /// Give the region's range to this neighbour.
+    /// Merge the region into this neighbour.
     Merge(Region),
     /// Split the region.
     Split {
@@ -65,29 +67,33 @@ pub enum StepCommand {
 impl Step {
     /// Applies the step to `peers`. The result is sorted by id, like [`sorted_peers`].
     pub fn apply_to(&self, peers: &[Peer]) -> Vec<Peer> {
-        let mut after = peers.to_vec();
-        let set = |after: &mut Vec<Peer>, changed: &Peer, role: PeerRole| {
-            let found = after.iter_mut().filter(|peer| peer.id == changed.id);
-            for peer in found {
+        let mut peers = peers.to_vec();
+        let set_role = |peers: &mut Vec<Peer>, changed: &Peer, role: PeerRole| {
+            for peer in peers.iter_mut().filter(|peer| peer.id == changed.id) {
                 peer.set_role(role);
             }
         };
+
         match self {
-            Step::AddLearner(learner) => after.push(*learner),
-            Step::PromoteLearner(learner) => set(&mut after, learner, PeerRole::Voter),
-            Step::RemovePeer(leaving) => after.retain(|peer| peer.id != leaving.id),
+            Step::AddLearner(learner) => peers.push(*learner),
+            Step::PromoteLearner(learner) => set_role(&mut peers, learner, PeerRole::Voter),
+            Step::RemovePeer(leaving) => peers.retain(|peer| peer.id != leaving.id),
             Step::EnterJoint { promote, demote } => {
-                set(&mut after, promote, PeerRole::IncomingVoter);
-                set(&mut after, demote, PeerRole::DemotingVoter);
+                set_role(&mut peers, promote, PeerRole::IncomingVoter);
+                set_role(&mut peers, demote, PeerRole::DemotingVoter);
             }
-            Step::LeaveJoint => after.iter_mut().for_each(|peer| match peer.role() {
-                PeerRole::IncomingVoter => peer.set_role(PeerRole::Voter),
-                PeerRole::DemotingVoter => peer.set_role(PeerRole::Learner),
-                PeerRole::Voter | PeerRole::Learner => {}
-            }),
+            Step::LeaveJoint => {
+                for peer in &mut peers {
+                    match peer.role() {
+                        PeerRole::IncomingVoter => peer.set_role(PeerRole::Voter),
+                        PeerRole::DemotingVoter => peer.set_role(PeerRole::Learner),
+                        PeerRole::Voter | PeerRole::Learner => {}
+                    }
+                }
+            }
             Step::TransferLeader(_) | Step::Split { .. } | Step::Merge(_) => {}
         }
-        sorted_peers(&after)
+        sorted_peers(&peers)
     }
 
     /// Whether `record` shows the step as done, given the `peers` and epoch `version` before it.
@@ -95,11 +101,15 @@ impl Step {
         if sorted_peers(&record.region.peers) != self.apply_to(peers) {
             return false;
         }
+
         match self {
             // Promoting a replica without data could block writes for a long time.
             Step::AddLearner(learner) => record.is_peer_healthy(learner),
-            Step::TransferLeader(heir) => record.leader.is_some_and(|leader| leader.id == heir.id),
+            Step::TransferLeader(transferee) => {
+                record.leader.is_some_and(|leader| leader.id == transferee.id)
+            }
             Step::Split { .. } => record.region.epoch().version > version,
+            // A merged region sends no more heartbeats. `OperatorController::on_region_replaced` ends this step.
             Step::Merge(_) => false,
             _ => true,
         }
@@ -125,11 +135,12 @@ impl Step {
         }
     }
 
-    /// The order to send to the leader.
+    /// The command to send to the leader.
     pub fn command(&self) -> StepCommand {
-        let add = ConfChangeType::AddLearnerNode;
         match self {
-            Step::AddLearner(peer) => StepCommand::ChangePeer(change_peer(add, *peer)),
+            Step::AddLearner(peer) => {
+                StepCommand::ChangePeer(change_peer(ConfChangeType::AddLearnerNode, *peer))
+            }
             Step::PromoteLearner(peer) => {
                 StepCommand::ChangePeer(change_peer(ConfChangeType::AddNode, *peer))
             }
@@ -138,10 +149,10 @@ impl Step {
             }
             Step::EnterJoint { promote, demote } => StepCommand::ChangePeerV2(vec![
                 change_peer(ConfChangeType::AddNode, *promote),
-                change_peer(add, *demote),
+                change_peer(ConfChangeType::AddLearnerNode, *demote),
             ]),
             Step::LeaveJoint => StepCommand::ChangePeerV2(Vec::new()),
-            Step::TransferLeader(heir) => StepCommand::TransferLeader(*heir),
+            Step::TransferLeader(transferee) => StepCommand::TransferLeader(*transferee),
             Step::Merge(target) => StepCommand::Merge(target.clone()),
             Step::Split { policy, keys } => {
                 StepCommand::Split { policy: *policy, keys: keys.clone() }
@@ -161,7 +172,7 @@ fn change_peer(kind: ConfChangeType, peer: Peer) -> ChangePeer {
     ChangePeer { peer: Some(peer), change_type: kind.into() }
 }
 
-/// Peers by id: reports may list the same peers in any order.
+/// Returns the peers sorted by id, for comparison: heartbeats may list the same peers in any order.
 pub fn sorted_peers(peers: &[Peer]) -> Vec<Peer> {
     let mut peers = peers.to_vec();
     peers.sort_by_key(|peer| peer.id);
@@ -195,21 +206,22 @@ impl fmt::Display for Step {
 
 impl fmt::Display for StepCommand {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let one = |change: &ChangePeer| {
+        let describe_change = |change: &ChangePeer| {
             let peer = change.peer.unwrap_or_default();
             format!("{} {peer}", change.change_type().as_str_name())
         };
+
         match self {
-            StepCommand::ChangePeer(change) => formatter.write_str(&one(change)),
+            StepCommand::ChangePeer(change) => formatter.write_str(&describe_change(change)),
             StepCommand::ChangePeerV2(changes) if changes.is_empty() => {
                 formatter.write_str("leave joint")
             }
             StepCommand::ChangePeerV2(changes) => {
-                let changes: Vec<String> = changes.iter().map(one).collect();
+                let changes: Vec<String> = changes.iter().map(describe_change).collect();
                 write!(formatter, "enter joint {}", changes.join(", "))
             }
-            StepCommand::TransferLeader(heir) => {
-                write!(formatter, "transfer leader to {}", heir.store())
+            StepCommand::TransferLeader(transferee) => {
+                write!(formatter, "transfer leader to {}", transferee.store())
             }
             StepCommand::Split { policy: CheckPolicy::Usekey, keys } => {
                 let keys: Vec<String> =
@@ -222,7 +234,7 @@ impl fmt::Display for StepCommand {
     }
 }
 
-/// A peer without its role, which the step changes.
+/// Describes a peer without its role, since the step changes that role.
 fn describe_peer(peer: &Peer) -> String {
     format!("{} on {}", peer.peer_id(), peer.store())
 }

@@ -59,24 +59,25 @@ proptest! {
         record in records(),
         goal in goals(),
     ) {
-        let made = build_steps(&record, &goal, 100..).expect("there is always a voter to hand over to");
-        let least = voters(&record.region.peers).min(goal.voters.len());
-        let (mut peers, mut leader) = (sorted_peers(&record.region.peers), record.leader.expect("led"));
+        let steps = build_steps(&record, &goal, 100..).expect("there is always a transferee");
+        let voters_min = voters(&record.region.peers).min(goal.voters.len());
+        let mut peers = sorted_peers(&record.region.peers);
+        let mut leader = record.leader.expect("the region has a leader");
         let mut is_joint = false;
-        for step in &made {
+        for step in &steps {
             if let Some(leaving) = step.outgoing_voter() {
-                prop_assert_ne!(leaving.id, leader.id, "{:?}", made);
+                prop_assert_ne!(leaving.id, leader.id, "{:?}", steps);
             }
-            if let Step::TransferLeader(heir) = step {
-                let heir = peers.iter().find(|peer| peer.id == heir.id).expect("a peer");
-                prop_assert_eq!(heir.role(), PeerRole::Voter);
-                leader = *heir;
+            if let Step::TransferLeader(transferee) = step {
+                let transferee = peers.iter().find(|peer| peer.id == transferee.id).expect("a peer");
+                prop_assert_eq!(transferee.role(), PeerRole::Voter);
+                leader = *transferee;
             }
             // A joint configuration is left before anything else.
             prop_assert!(!is_joint || *step == Step::LeaveJoint);
             is_joint = matches!(step, Step::EnterJoint { .. });
             let after = step.apply_to(&peers);
-            prop_assert!(voters(&after) >= least, "{:?}", made);
+            prop_assert!(voters(&after) >= voters_min, "{:?}", steps);
             peers = after;
         }
         let mut reached: Vec<StoreId> = peers.iter().map(Peer::store).collect();
@@ -90,8 +91,8 @@ proptest! {
         record in records(),
         goal in goals(),
     ) {
-        let made = build_steps(&record, &goal, 100..).expect("there is always a voter to hand over to");
-        prop_assume!(!made.is_empty());
+        let steps = build_steps(&record, &goal, 100..).expect("there is always a transferee");
+        prop_assume!(!steps.is_empty());
         let plan = Plan {
             region: record.id(),
             name: "test",
@@ -103,19 +104,19 @@ proptest! {
         let mut operators = OperatorController::default();
         operators.start(plan, 100.., &record, now).expect("there are steps");
         let mut record = record;
-        for (place, step) in made.iter().enumerate() {
-            let running = operators.get(record.id()).expect("it is not over");
-            prop_assert_eq!((running.steps_done, running.current_step()), (place, Some(step)));
+        for (index, step) in steps.iter().enumerate() {
+            let running = operators.get(record.id()).expect("the operator is running");
+            prop_assert_eq!((running.steps_done, running.current_step()), (index, Some(step)));
             // Nothing has changed, so the same step is sent again.
             operators.on_heartbeat(&record, now);
-            prop_assert_eq!(operators.get(record.id()).expect("it goes on").steps_done, place);
+            prop_assert_eq!(operators.get(record.id()).expect("the operator is running").steps_done, index);
             record.region.peers = step.apply_to(&record.region.peers);
-            if let Step::TransferLeader(heir) = step {
-                record.leader = Some(*heir);
+            if let Step::TransferLeader(transferee) = step {
+                record.leader = Some(*transferee);
             }
             operators.on_heartbeat(&record, now);
         }
-        let ended = operators.history().next().expect("it is over");
+        let ended = operators.history().next().expect("the operator has finished");
         prop_assert_eq!(&ended.status, &EndStatus::Done);
         // Nothing is counted any more.
         for store in (1..=6).map(StoreId::new) {

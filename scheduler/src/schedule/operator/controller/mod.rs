@@ -38,19 +38,23 @@ pub struct FinishedOperator {
 /// All running and recently finished operators.
 #[derive(Debug, Default)]
 pub struct OperatorController {
+    /// The running operators.
     by_region: BTreeMap<RegionId, Operator>,
+    /// The number of running operators of each kind.
     counts: BTreeMap<OperatorKind, usize>,
+    /// The summed influence of the running operators. Stores without any have no entry.
     influence: BTreeMap<StoreId, StoreInfluence>,
-    /// The newest last.
+    /// The most recently finished operators, newest last.
     history: VecDeque<FinishedOperator>,
     /// The number of finished operators, by kind and success.
     totals: BTreeMap<(OperatorKind, bool), u64>,
-    /// Leadership moves by balancers in the last minute: counted per region, and queued oldest first.
+    /// The number of entries that each region has in `recent_moves`.
     recent_move_counts: BTreeMap<RegionId, usize>,
+    /// The leadership moves by balancers within the last [`COOLDOWN`], oldest first.
     recent_moves: VecDeque<(Moment, RegionId)>,
     /// The regions that others are being merged into.
     merge_targets: BTreeSet<RegionId>,
-    /// When the merge of a region has failed, for the last minute.
+    /// The regions whose merge failed within the last [`COOLDOWN`], with the time of the failure.
     failed_merges: BTreeMap<RegionId, Moment>,
     /// Per store, the regions whose leader should get an instruction without waiting for a heartbeat.
     queued_steps: BTreeMap<StoreId, BTreeSet<RegionId>>,
@@ -81,12 +85,12 @@ impl OperatorController {
         self.history.iter().rev()
     }
 
-    /// The number of operators of a kind that succeeded (`steps_done`) or failed.
-    pub fn finished_count(&self, kind: OperatorKind, done: bool) -> u64 {
-        self.totals.get(&(kind, done)).copied().unwrap_or(0)
+    /// The number of finished operators of a kind that succeeded or, if `is_success` is false, did not.
+    pub fn finished_count(&self, kind: OperatorKind, is_success: bool) -> u64 {
+        self.totals.get(&(kind, is_success)).copied().unwrap_or(0)
     }
 
-    /// Whether the leadership of a region was moved for balance a moment ago.
+    /// Whether a balancer moved the region's leadership within the cooldown.
     pub fn has_recently_moved(&self, region: RegionId) -> bool {
         self.recent_move_counts.contains_key(&region)
     }
@@ -96,6 +100,7 @@ impl OperatorController {
         self.by_region.contains_key(&region) || self.merge_targets.contains(&region)
     }
 
+    /// Whether a merge of the region failed within the cooldown.
     pub fn has_recent_merge_failure(&self, region: RegionId) -> bool {
         self.failed_merges.contains_key(&region)
     }
@@ -118,23 +123,29 @@ impl OperatorController {
         if !self.can_start(region, plan.priority) {
             return None;
         }
+
         let steps = match &plan.task {
             OperatorTask::Step(step) => vec![step.clone()],
             OperatorTask::Placement(goal) => build_steps(record, goal, ids)?,
             OperatorTask::Merge(goal, target) => {
-                [build_steps(record, goal, ids)?, vec![Step::Merge(target.clone())]].concat()
+                let mut steps = build_steps(record, goal, ids)?;
+                steps.push(Step::Merge(target.clone()));
+                steps
             }
         };
         if steps.is_empty() {
             return None;
         }
-        // Only now, so that a plan without steps does not end the running operator.
+
+        // The running operator is replaced only now, so that a plan without steps does not end it.
         self.finish(region, EndStatus::Replaced, now);
         assert!(!self.by_region.contains_key(&region), "{region} would have two operators");
+
         let operator = Operator::new(plan, steps, record, now);
         *self.counts.entry(operator.kind).or_default() += 1;
         self.merge_targets.extend(operator.merge_target().map(Region::region_id));
         self.add_influence(&operator.influence, 1);
+
         // Push the first step: the next heartbeat of an idle region may be a minute away.
         if let Some(leader) = record.leader {
             self.queue_step(region, leader.store());
@@ -145,51 +156,59 @@ impl OperatorController {
     /// Advances or ends the region's operator after a heartbeat.
     pub fn on_heartbeat(&mut self, record: &RegionRecord, now: Moment) {
         let Some(mut operator) = self.by_region.remove(&record.id()) else { return };
-        // The report may show a part of the effect, which would then count twice in the stores' scores.
+
+        // Replace the operator's influence. The heartbeat may show a part of its effect, which would otherwise count
+        // twice in the stores' scores.
         self.add_influence(&operator.influence, -1);
         let progress = operator.advance(record, now);
         self.add_influence(&operator.influence, 1);
+
         let region = operator.region;
         self.by_region.insert(region, operator);
-        if let Progress::Finished(ending) = progress {
-            self.finish(region, ending, now);
+        if let Progress::Finished(status) = progress {
+            self.finish(region, status, now);
         }
     }
 
     /// Ends operators that have timed out or lost their region, and queues resends of ineffective instructions.
     pub fn tick(&mut self, regions: &RegionTree, now: Moment) {
         self.expire_moves(now);
-        self.failed_merges.retain(|_, at| now.since(*at) < COOLDOWN);
-        let mut over = Vec::new();
+        self.failed_merges.retain(|_, time| now.since(*time) < COOLDOWN);
+
+        let mut finished = Vec::new();
         for (id, operator) in &self.by_region {
             let Some(record) = regions.get(*id) else {
-                over.push((*id, EndStatus::Cancelled("the region is gone".to_string())));
+                finished.push((*id, EndStatus::Cancelled("the region is gone".to_string())));
                 continue;
             };
-            if let Progress::Finished(ending) = operator.check_timeout(record.size_mib, now) {
-                over.push((*id, ending));
+            if let Progress::Finished(status) = operator.check_timeout(record.size_mib, now) {
+                finished.push((*id, status));
                 continue;
             }
+
             let is_stale =
                 operator.sent_at.is_none_or(|sent_at| now.since(sent_at) >= RESEND_AFTER);
-            let wants = is_stale && operator.command(record).is_some();
-            if let Some(leader) = record.leader.filter(|_| wants) {
+            let should_resend = is_stale && operator.command(record).is_some();
+            if should_resend && let Some(leader) = record.leader {
                 self.queued_steps.entry(leader.store()).or_default().insert(*id);
             }
         }
-        for (region, ending) in over {
-            self.finish(region, ending, now);
+
+        for (region, status) in finished {
+            self.finish(region, status, now);
         }
     }
 
+    /// Forgets the leadership moves whose cooldown has passed.
     fn expire_moves(&mut self, now: Moment) {
-        while let Some((at, region)) = self.recent_moves.front().copied() {
-            if now.since(at) < COOLDOWN {
+        while let Some((time, region)) = self.recent_moves.front().copied() {
+            if now.since(time) < COOLDOWN {
                 return;
             }
+
             self.recent_moves.pop_front();
             let count =
-                self.recent_move_counts.get_mut(&region).expect("it was counted when it moved");
+                self.recent_move_counts.get_mut(&region).expect("every recent move is counted");
             *count -= 1;
             if *count == 0 {
                 self.recent_move_counts.remove(&region);
@@ -197,54 +216,59 @@ impl OperatorController {
         }
     }
 
-    /// Handles another region taking over this one's keys. A split looks like that if the new part reports first.
-    pub fn on_region_replaced(&mut self, region: RegionId, by: RegionId, now: Moment) {
+    /// Ends the operator of a region whose keys `successor` has taken over. This completes a merge into `successor`,
+    /// and also a split whose new region reports first.
+    pub fn on_region_replaced(&mut self, region: RegionId, successor: RegionId, now: Moment) {
         let Some(operator) = self.by_region.get_mut(&region) else { return };
-        let ending = match operator.steps[..] {
+        let status = match operator.steps[..] {
             [Step::Split { .. }] => {
                 operator.steps_done = 1;
                 EndStatus::Done
             }
-            [.., Step::Merge(ref target)] if target.region_id() == by => {
+            [.., Step::Merge(ref target)] if target.region_id() == successor => {
                 operator.steps_done = operator.steps.len();
                 EndStatus::Done
             }
-            _ => EndStatus::Cancelled(format!("the region is gone: {by} has its range")),
+            _ => EndStatus::Cancelled(format!("the region is gone: {successor} has its range")),
         };
-        self.finish(region, ending, now);
+        self.finish(region, status, now);
     }
 
-    /// Ends the operator of a region, if it has one.
+    /// Ends the region's operator and moves it to the history. Returns false if the region has none.
     pub fn finish(&mut self, region: RegionId, status: EndStatus, now: Moment) -> bool {
         let Some(operator) = self.by_region.remove(&region) else { return false };
         self.add_influence(&operator.influence, -1);
-        *self.counts.get_mut(&operator.kind).expect("it was counted when it started") -= 1;
+        *self.counts.get_mut(&operator.kind).expect("every running operator is counted") -= 1;
         *self.totals.entry((operator.kind, status == EndStatus::Done)).or_default() += 1;
+
         if status == EndStatus::Done
             && matches!(operator.kind, OperatorKind::Leader | OperatorKind::HotRegion)
         {
             *self.recent_move_counts.entry(region).or_default() += 1;
             self.recent_moves.push_back((now, region));
         }
+
         if let Some(target) = operator.merge_target() {
             self.merge_targets.remove(&target.region_id());
-            // Only the last step may have stalled the region's clients.
+            // Only a failure of the last step, which may have stalled the region's clients, starts a cooldown.
             if status != EndStatus::Done && operator.steps_done + 1 == operator.steps.len() {
                 self.failed_merges.insert(region, now);
             }
         }
+
         if self.history.len() == HISTORY_MAX {
             self.history.pop_front();
         }
-        let mut ended = FinishedOperator { operator, status, finished_at: now };
-        planted!(CancelledGoesOn, planted::resume_if_cancelled(self, region, &ended));
+        let mut finished = FinishedOperator { operator, status, finished_at: now };
+        planted!(CancelledGoesOn, planted::resume_if_cancelled(self, region, &finished));
+
         // The history shows only the number of split keys, which can take a megabyte in each operator.
-        for step in &mut ended.operator.steps {
+        for step in &mut finished.operator.steps {
             if let Step::Split { keys, .. } = step {
                 keys.fill(bytes::Bytes::new());
             }
         }
-        self.history.push_back(ended);
+        self.history.push_back(finished);
         true
     }
 
@@ -255,7 +279,7 @@ impl OperatorController {
         }
     }
 
-    /// Queues a push to the region's leader on `store`.
+    /// Queues the region's current step to be pushed to its leader on `store`, without waiting for a heartbeat.
     pub fn queue_step(&mut self, region: RegionId, store: StoreId) {
         self.queued_steps.entry(store).or_default().insert(region);
     }
@@ -267,28 +291,31 @@ impl OperatorController {
 
     /// Takes up to `limit` regions from the push queue of `store`.
     pub fn take_queued(&mut self, store: StoreId, limit: usize) -> Vec<RegionId> {
-        let Some(waiting) = self.queued_steps.get_mut(&store) else { return Vec::new() };
-        let taken: Vec<RegionId> = waiting.iter().copied().take(limit).collect();
-        for id in taken.iter() {
-            waiting.remove(id);
+        let Some(queue) = self.queued_steps.get_mut(&store) else { return Vec::new() };
+        let regions: Vec<RegionId> = queue.iter().copied().take(limit).collect();
+        for id in &regions {
+            queue.remove(id);
         }
-        if waiting.is_empty() {
+
+        if queue.is_empty() {
             self.queued_steps.remove(&store);
         }
-        taken
+        regions
     }
 
-    fn add_influence(&mut self, effects: &[(StoreId, StoreInfluence)], one: i64) {
+    /// Adds an operator's influence to the stores' totals if `sign` is 1, and subtracts it if `sign` is -1.
+    fn add_influence(&mut self, effects: &[(StoreId, StoreInfluence)], sign: i64) {
         for (store, effect) in effects {
             let sum = self.influence.entry(*store).or_default();
-            sum.regions += one * effect.regions;
-            sum.size_mib += one * effect.size_mib;
-            sum.incoming_mib += one * effect.incoming_mib;
-            sum.leaders += one * effect.leaders;
-            sum.rate += one * effect.rate;
-            sum.write_rate += one * effect.write_rate;
-            sum.incoming_replicas += one * effect.incoming_replicas;
-            sum.sending_snapshots += one * effect.sending_snapshots;
+            sum.regions += sign * effect.regions;
+            sum.size_mib += sign * effect.size_mib;
+            sum.incoming_mib += sign * effect.incoming_mib;
+            sum.leaders += sign * effect.leaders;
+            sum.rate += sign * effect.rate;
+            sum.write_rate += sign * effect.write_rate;
+            sum.incoming_replicas += sign * effect.incoming_replicas;
+            sum.sending_snapshots += sign * effect.sending_snapshots;
+
             if *sum == StoreInfluence::default() {
                 self.influence.remove(store);
             }

@@ -2,14 +2,15 @@
 
 use super::{EndStatus, FinishedOperator, OperatorController, RegionId};
 
+/// Keeps a cancelled operator running.
 pub(super) fn resume_if_cancelled(
     operators: &mut OperatorController,
     region: RegionId,
-    ended: &FinishedOperator,
+    finished: &FinishedOperator,
 ) {
-    if matches!(ended.status, EndStatus::Cancelled(_)) {
-        *operators.counts.entry(ended.operator.kind).or_default() += 1;
-        operators.add_influence(&ended.operator.influence, 1);
-        operators.by_region.insert(region, ended.operator.clone());
+    if matches!(finished.status, EndStatus::Cancelled(_)) {
+        *operators.counts.entry(finished.operator.kind).or_default() += 1;
+        operators.add_influence(&finished.operator.influence, 1);
+        operators.by_region.insert(region, finished.operator.clone());
     }
 }
