@@ -1,8 +1,9 @@
-//! Which replica of a region serves which rule.
+//! Assigns the replicas of a region to its placement rules.
 //!
-//! A rule has as many *slots* as its count says. A replica can take one if its store has the labels, and if it votes
-//! exactly when the rule wants that. As many slots as possible are taken: a maximum bipartite matching, found by
-//! augmenting paths. Checkers and filters judge a change by comparing the fits before and after it.
+//! A rule has one *slot* for each replica that it requires. A replica can take a slot if its store has the labels, and
+//! if it is a voter exactly when the rule requires voters. As many slots as possible are filled: the *fit* is a maximum
+//! bipartite matching, found by augmenting paths. Checkers and filters judge a change by comparing the fits before and
+//! after it.
 //!
 //! **Invariant.** A fit depends on the rules and on the set of replicas alone, not on the leader or on any history. So
 //! a series of improvements cannot cycle. Checked by `a_fit_does_not_depend_on_the_order_of_its_replicas`.
@@ -13,32 +14,32 @@
 use skerry_proto::types::StoreId;
 
 use super::{Role, Rule};
-use crate::schedule::location::{Crowding, Topology, isolation_violation};
+use crate::schedule::location::{Crowding, isolation_violation};
 use crate::state::stores::StoreRecord;
 
 /// An existing or hypothetical replica.
 #[derive(Clone, Copy, Debug)]
 pub struct FitReplica<'a> {
     pub store: &'a StoreRecord,
-    /// Whether it is a voter.
+    /// True for a voter, and false for a learner.
     pub is_voter: bool,
 }
 
 impl FitReplica<'_> {
-    /// Whether it can take a slot of this rule.
+    /// Whether the replica can take a slot of this rule.
     pub fn matches(&self, rule: &Rule) -> bool {
         self.is_voter == rule.is_voting() && rule.matches_store(self.store)
     }
 }
 
-/// How much the rules want a replica to lead.
+/// How strongly the rules prefer a replica as the leader, weakest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LeaderPreference {
-    /// It should not.
+    /// The replica should not lead.
     None,
-    /// It may.
+    /// The replica may lead.
     Voter,
-    /// It should.
+    /// The replica should lead.
     Leader,
 }
 
@@ -46,14 +47,14 @@ pub enum LeaderPreference {
 #[derive(Clone, Debug)]
 pub struct RegionFit<'a> {
     rules: Vec<&'a Rule>,
-    /// By store id.
+    /// The replicas, sorted by store id.
     replicas: Vec<FitReplica<'a>>,
-    /// For each replica, the position of the rule that it serves.
+    /// For each replica, the index in `rules` of the rule that it serves, if any.
     slots: Vec<Option<usize>>,
 }
 
 impl<'a> RegionFit<'a> {
-    /// Assigns the replicas.
+    /// Assigns as many of the replicas as possible to the rules.
     pub fn new(rules: Vec<&'a Rule>, mut replicas: Vec<FitReplica<'a>>) -> RegionFit<'a> {
         // The matching depends on the order, which must not be the accidental one of the region's peers.
         replicas.sort_by_key(|replica| replica.store.id());
@@ -77,8 +78,8 @@ impl<'a> RegionFit<'a> {
 
     /// The fit after a replica has moved to a store that has none.
     pub fn with_move(&self, from: StoreId, to: &'a StoreRecord) -> RegionFit<'a> {
-        let replica =
-            FitReplica { store: to, is_voter: self.replica_on(from).is_none_or(|it| it.is_voter) };
+        let is_voter = self.replica_on(from).is_none_or(|replica| replica.is_voter);
+        let replica = FitReplica { store: to, is_voter };
         RegionFit::new(self.rules.clone(), self.replicas_except(from).chain([replica]).collect())
     }
 
@@ -94,7 +95,8 @@ impl<'a> RegionFit<'a> {
 
     /// Each rule with the stores that serve it.
     pub fn assignments(&self) -> impl Iterator<Item = (&'a Rule, Vec<&'a StoreRecord>)> {
-        let stores = |rule| self.assigned_to(rule).map(|it| self.replicas[it].store).collect();
+        let stores =
+            |rule| self.assigned_to(rule).map(|replica| self.replicas[replica].store).collect();
         self.rules.iter().enumerate().map(move |(position, rule)| (*rule, stores(position)))
     }
 
@@ -116,73 +118,92 @@ impl<'a> RegionFit<'a> {
     /// The rules through which a new replica would fill a free slot: those with a free slot, and those with a replica
     /// that could switch to such a rule.
     pub fn fillable_rules(&self) -> Vec<&'a Rule> {
-        let mut open: Vec<&Rule> = self.unsatisfied_rules().collect();
+        let mut fillable: Vec<&Rule> = self.unsatisfied_rules().collect();
+
+        // This is a breadth-first search, with `fillable` as its queue.
         let mut next = 0;
-        while let Some(wanting) = open.get(next).copied() {
+        while let Some(target_rule) = fillable.get(next).copied() {
             for (replica, slot) in self.replicas.iter().zip(&self.slots) {
-                let own = slot.map(|rule| self.rules[rule]);
-                open.extend(own.filter(|own| replica.matches(wanting) && !open.contains(own)));
+                let Some(index) = *slot else { continue };
+                let current_rule = self.rules[index];
+                if replica.matches(target_rule) && !fillable.contains(&current_rule) {
+                    fillable.push(current_rule);
+                }
             }
             next += 1;
         }
-        open
+        fillable
     }
 
     /// The replicas that violate their rule's isolation level, each with the shared location.
     pub fn violations(&self) -> Vec<(StoreId, String)> {
-        let mut breaches = Vec::new();
+        let mut violations = Vec::new();
         for (rule, stores) in self.assignments() {
             for (position, store) in stores.iter().enumerate() {
-                let place = isolation_violation(store, &stores[..position], Topology::from(rule));
-                breaches.extend(place.map(|place| (store.id(), place)));
+                // Compare only with earlier replicas, so that a conflicting pair counts once.
+                if let Some(location) = isolation_violation(store, &stores[..position], rule.into())
+                {
+                    violations.push((store.id(), location));
+                }
             }
         }
-        breaches
+        violations
     }
 
-    /// Returns the shared location if the replica on `new` has added a violation compared with `before`.
-    pub fn new_violation(&self, before: &RegionFit<'_>, new: &StoreRecord) -> Option<String> {
-        let (_, any) = self.violations().into_iter().nth(before.violations().len())?;
-        let own =
-            self.assignments().find(|(_, stores)| stores.iter().any(|it| it.id() == new.id()));
-        own.and_then(|(rule, stores)| isolation_violation(new, &stores, rule.into())).or(Some(any))
+    /// Returns the shared location if the replica on `new_store` has added a violation compared with `before`.
+    pub fn new_violation(&self, before: &RegionFit<'_>, new_store: &StoreRecord) -> Option<String> {
+        // There is a violation at this index only if their number has grown.
+        let (_, fallback) = self.violations().into_iter().nth(before.violations().len())?;
+
+        // Prefer the new replica's own conflict. It may have none, if it only displaced a replica to another rule.
+        let assignment = self
+            .assignments()
+            .find(|(_, stores)| stores.iter().any(|store| store.id() == new_store.id()));
+        let conflict = assignment
+            .and_then(|(rule, stores)| isolation_violation(new_store, &stores, rule.into()));
+        Some(conflict.unwrap_or(fallback))
     }
 
-    /// How close together the replicas stand: breaches, then the crowding rule by rule. Less is better.
+    /// How close together the replicas are: the number of isolation violations, then the crowding of each rule. Lower
+    /// is better.
     pub fn crowding(&self) -> (usize, Vec<Crowding>) {
-        let each = self.assignments().map(|(rule, stores)| Crowding::total(&stores, rule.into()));
-        (self.violations().len(), each.collect())
+        let per_rule =
+            self.assignments().map(|(rule, stores)| Crowding::total(&stores, rule.into()));
+        (self.violations().len(), per_rule.collect())
     }
 
-    /// Whether it is no worse than `other`, in slots and in closeness.
+    /// Whether this fit fills at least as many slots as `other`, and is no more crowded.
     pub fn is_as_good_as(&self, other: &RegionFit<'_>) -> bool {
         self.assigned_count() >= other.assigned_count() && self.crowding() <= other.crowding()
     }
 
     /// The best role that the replica on a store can have without leaving another slot free.
     pub fn leader_preference(&self, store: StoreId) -> LeaderPreference {
-        let Some(replica) = self.replicas.iter().position(|it| it.store.id() == store) else {
+        let Some(replica) = self.replicas.iter().position(|replica| replica.store.id() == store)
+        else {
             return LeaderPreference::None;
         };
+
         // The present matching is one of several. Pin the replica to the rule, and see whether as many slots are
         // filled.
         let can_take = |rule: &usize| {
-            let mut other = RegionFit { slots: vec![None; self.slots.len()], ..self.clone() };
-            other.slots[replica] = Some(*rule);
-            other.assign_others(Some(replica));
-            other.assigned_count() == self.assigned_count()
+            let mut pinned_fit = RegionFit { slots: vec![None; self.slots.len()], ..self.clone() };
+            pinned_fit.slots[replica] = Some(*rule);
+            pinned_fit.assign_others(Some(replica));
+            pinned_fit.assigned_count() == self.assigned_count()
         };
-        let suited =
-            (0..self.rules.len()).filter(|it| self.replicas[replica].matches(self.rules[*it]));
-        let claims = suited.filter(can_take).map(|rule| match self.rules[rule].role {
+
+        let matching_rules =
+            (0..self.rules.len()).filter(|rule| self.replicas[replica].matches(self.rules[*rule]));
+        let preferences = matching_rules.filter(can_take).map(|rule| match self.rules[rule].role {
             Role::Leader => LeaderPreference::Leader,
             Role::Voter => LeaderPreference::Voter,
             Role::Follower | Role::Learner => LeaderPreference::None,
         });
-        claims.max().unwrap_or(LeaderPreference::None)
+        preferences.max().unwrap_or(LeaderPreference::None)
     }
 
-    /// Assigns all replicas but the one that is `fixed` in its slot.
+    /// Assigns all replicas except the one at index `fixed`, which keeps its slot.
     fn assign_others(&mut self, fixed: Option<usize>) {
         for replica in (0..self.replicas.len()).filter(|replica| Some(*replica) != fixed) {
             self.find_slot(replica, fixed, &mut vec![false; self.rules.len()]);
@@ -190,16 +211,19 @@ impl<'a> RegionFit<'a> {
     }
 
     /// Finds a slot for a replica, if necessary by moving another replica to a rule not yet `tried` (an augmenting
-    /// path).
+    /// path). Replicas and rules are given by index, and the replica `fixed` never moves. Returns whether it succeeded.
     fn find_slot(&mut self, replica: usize, fixed: Option<usize>, tried: &mut [bool]) -> bool {
         for rule in 0..self.rules.len() {
             if tried[rule] || !self.replicas[replica].matches(self.rules[rule]) {
                 continue;
             }
             tried[rule] = true;
+
             let mut others = (0..self.slots.len()).filter(|other| Some(*other) != fixed);
             if self.has_capacity(rule)
-                || others.any(|it| self.slots[it] == Some(rule) && self.find_slot(it, fixed, tried))
+                || others.any(|other| {
+                    self.slots[other] == Some(rule) && self.find_slot(other, fixed, tried)
+                })
             {
                 self.slots[replica] = Some(rule);
                 return true;
@@ -208,15 +232,17 @@ impl<'a> RegionFit<'a> {
         false
     }
 
+    /// Whether the rule at this index has a free slot.
     fn has_capacity(&self, rule: usize) -> bool {
         self.assigned_to(rule).count() < self.rules[rule].count as usize
     }
 
+    /// The indexes of the replicas that serve the rule at this index.
     fn assigned_to(&self, rule: usize) -> impl Iterator<Item = usize> {
         (0..self.slots.len()).filter(move |replica| self.slots[*replica] == Some(rule))
     }
 
-    fn replicas_except(&self, but: StoreId) -> impl Iterator<Item = FitReplica<'a>> {
-        self.replicas.iter().filter(move |replica| replica.store.id() != but).copied()
+    fn replicas_except(&self, store: StoreId) -> impl Iterator<Item = FitReplica<'a>> {
+        self.replicas.iter().filter(move |replica| replica.store.id() != store).copied()
     }
 }

@@ -1,13 +1,13 @@
 //! Placement rules set the number and roles of a key range's replicas, and the labels that their stores must have.
 //! Format and precedence follow PD.
 //!
-//! 1. A [`Rule`] belongs to a group; a group with its rules is a [`GroupBundle`]. All bundles form the [`RuleConfig`], which is
-//!    edited by users and persisted.
-//! 2. [`Rules`] is the book prepared for look-ups: the keys are divided into spans in which the same rules apply. Rules
-//!    are ordered by index and id of their group, then by their own. They add up, unless one overrides those before it
+//! 1. A [`Rule`] belongs to a group; a group with its rules is a [`GroupBundle`]. All bundles form the [`RuleConfig`],
+//!    which is edited by users and persisted.
+//! 2. [`Rules`] indexes that configuration: the keys are divided into spans in which the same rules apply. Rules are
+//!    ordered by the index and id of their group, then by their own. They add up, unless one overrides those before it
 //!    in its group, or a group overrides the groups before it.
-//! 3. A [`RegionFit`] says which replica of a region serves which rule. [`crate::schedule::checkers::rule`] repairs a bad
-//!    fit, and [`crate::schedule::filter`] keeps balancers from making a fit worse.
+//! 3. A [`RegionFit`] says which replica of a region serves which rule. [`crate::schedule::checkers::rule`] repairs a
+//!    bad fit, and [`crate::schedule::filter`] keeps balancers from making a fit worse.
 //!
 //! The rule `pd/default` is there from the start. Its count, location labels and isolation level *are* the settings
 //! `max-replicas`, `location-labels` and `isolation-level`. Where it applies alone and without constraints, a region is
@@ -39,7 +39,7 @@ pub(crate) use self::rule::{Role, Rule};
 /// Limits the number of rules, since all are written as one row and indexed under the cluster's mutex.
 const RULES_MAX: usize = 4_096;
 
-/// Rules that may cover one key, overridden ones included: a fit is computed with every heartbeat.
+/// Limits the rules that cover one key, overridden ones included, since a fit is computed with every heartbeat.
 const OVERLAP_MAX: usize = 32;
 
 /// The keys from `start` to the start of the next span.
@@ -54,8 +54,9 @@ struct Span {
 #[derive(Clone, Debug)]
 pub struct Rules {
     config: RuleConfig,
+    /// A copy of all rules, in order of application.
     ordered: Vec<Rule>,
-    /// The first one starts at the empty key.
+    /// The spans, sorted by start key. They cover all keys, so the first starts at the empty key.
     spans: Vec<Span>,
 }
 
@@ -66,12 +67,14 @@ impl Default for Rules {
 }
 
 impl Rules {
-    /// Indexes a book. Fails if it breaks the invariant or a limit.
+    /// Indexes a configuration. Fails if it breaks the module's invariant or exceeds a limit.
     pub fn new(config: RuleConfig) -> Result<Rules> {
         let ordered: Vec<Rule> = config.rules().cloned().collect();
         if ordered.len().max(config.bundles().len()) > RULES_MAX {
             return Err(Error::InvalidValue(format!("more than {RULES_MAX} rules or groups")));
         }
+
+        // An edge is a key at which rules start or end, with the positions of those rules.
         // The empty key is always an edge, so that keys before the first rule are checked too.
         let mut edges: BTreeMap<Bytes, Vec<usize>> = [(Bytes::new(), Vec::new())].into();
         for (position, rule) in ordered.iter().enumerate() {
@@ -80,22 +83,32 @@ impl Rules {
                 edges.entry(rule.end_key.clone()).or_default().push(position);
             }
         }
-        let overriding = config.bundles().iter().filter(|bundle| bundle.group_override);
-        let overriding: BTreeSet<&str> = overriding.map(|bundle| &bundle.group_id[..]).collect();
+
+        let overriding_groups: BTreeSet<&str> = config
+            .bundles()
+            .iter()
+            .filter(|bundle| bundle.group_override)
+            .map(|bundle| bundle.group_id.as_str())
+            .collect();
+
         let mut covering = BTreeSet::new();
         let mut spans = Vec::<Span>::new();
         for (start, positions) in edges {
             // A rule appears at its start and at its end, so toggling it tracks the rules that cover this key.
-            covering = &covering ^ &positions.into_iter().collect::<BTreeSet<_>>();
+            let toggled: BTreeSet<usize> = positions.into_iter().collect();
+            covering = &covering ^ &toggled;
             let applied =
-                resolve_overrides(&ordered, &covering, &overriding).map_err(|problem| {
-                    Error::InvalidValue(format!("keys from {:?} on {problem}", to_hex(&start)))
+                resolve_overrides(&ordered, &covering, &overriding_groups).map_err(|conflict| {
+                    Error::InvalidValue(format!("keys from {:?} on {conflict}", to_hex(&start)))
                 })?;
+
             // Regions are split where a span begins, so neighbours with the same rules must be one span.
             if spans.last().is_none_or(|last| last.applied != applied) {
                 spans.push(Span { start, applied });
             }
         }
+
+        assert!(spans[0].start.is_empty(), "the first span starts at the empty key");
         Ok(Rules { config, ordered, spans })
     }
 
@@ -121,14 +134,16 @@ impl Rules {
 
     /// The rules that apply to at least one key.
     pub fn effective(&self) -> impl Iterator<Item = &Rule> {
-        let positions: BTreeSet<&usize> = self.spans.iter().flat_map(|it| &it.applied).collect();
+        let positions: BTreeSet<&usize> =
+            self.spans.iter().flat_map(|span| &span.applied).collect();
         positions.into_iter().map(|position| &self.ordered[*position])
     }
 
     /// The keys inside a range at which other rules start to apply.
     pub fn boundaries(&self, range: KeyBounds<'_>) -> impl Iterator<Item = &Bytes> {
-        let later = self.spans[self.span_of(range.start) + 1..].iter().map(|span| &span.start);
-        later.take_while(move |start| is_before_end(start, range.end))
+        let later_starts =
+            self.spans[self.span_of(range.start) + 1..].iter().map(|span| &span.start);
+        later_starts.take_while(move |start| is_before_end(start, range.end))
     }
 
     /// Whether only the default rule, without constraints, applies to a range.
@@ -142,11 +157,12 @@ impl Rules {
         self.for_key(key).map(|rule| rule.count as usize).sum()
     }
 
-    /// How many of them vote.
+    /// How many voters the region that starts at a key should have.
     pub fn voters_at(&self, key: &[u8]) -> usize {
         self.for_key(key).filter(|rule| rule.is_voting()).map(|rule| rule.count as usize).sum()
     }
 
+    /// The index of the span that contains `key`.
     fn span_of(&self, key: &[u8]) -> usize {
         self.spans.partition_point(|span| span.start <= key) - 1
     }
@@ -174,6 +190,7 @@ fn resolve_overrides(
     if covering.len() > OVERLAP_MAX {
         return Err(RuleConflict::TooManyRules);
     }
+
     let mut applied: Vec<usize> = Vec::new();
     for position in covering {
         let rule = &ordered[*position];
@@ -186,6 +203,7 @@ fn resolve_overrides(
         });
         applied.push(*position);
     }
+
     let count = |role| applied.iter().filter(|position| ordered[**position].role == role).count();
     match (count(Role::Leader), count(Role::Voter)) {
         (0, 0) => Err(RuleConflict::NoVoter),

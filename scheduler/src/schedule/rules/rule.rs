@@ -18,14 +18,14 @@ pub(super) const DEFAULT_RULE_ID: (&str, &str) = ("pd", "default");
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// They vote and may lead.
+    /// The replicas vote and may lead.
     #[default]
     Voter,
-    /// It leads.
+    /// The rule's only replica should be the leader.
     Leader,
-    /// They vote, and hand leadership over if they are elected.
+    /// The replicas vote, but transfer leadership away if they are elected.
     Follower,
-    /// They have the data and serve reads, without a vote.
+    /// The replicas have the data and serve reads, but do not vote.
     Learner,
 }
 
@@ -72,7 +72,7 @@ pub struct Rule {
     /// The sort order within the group.
     #[serde(skip_serializing_if = "is_unset")]
     pub index: i64,
-    /// Whether it replaces the earlier rules of its group, in its range.
+    /// Whether the rule replaces the earlier rules of its group, in its range.
     #[serde(rename = "override", skip_serializing_if = "is_unset")]
     pub overrides: bool,
     /// The first key, as a region boundary.
@@ -82,16 +82,16 @@ pub struct Rule {
     #[serde(with = "skerry_base::hex")]
     pub end_key: Bytes,
     pub role: Role,
-    /// Parsed only to be rejected.
+    /// Witnesses are not supported. The field is parsed only so that such a rule can be rejected.
     pub is_witness: bool,
     pub count: u32,
     /// Conditions that the replicas' stores must meet.
     #[serde(deserialize_with = "null_as_empty", skip_serializing_if = "is_unset")]
     pub label_constraints: Vec<LabelConstraint>,
-    /// Labels by which its replicas are kept apart, from the largest unit to the smallest.
+    /// The labels by which the replicas are kept apart, from the top level down, such as `zone` and then `host`.
     #[serde(deserialize_with = "null_as_empty", skip_serializing_if = "is_unset")]
     pub location_labels: Vec<String>,
-    /// The label whose value no two of its replicas may share.
+    /// The label whose value no two of the rule's replicas may share, or empty.
     #[serde(skip_serializing_if = "is_unset")]
     pub isolation_level: String,
 }
@@ -102,7 +102,7 @@ impl Rule {
         (&self.group_id[..], &self.id[..]) == DEFAULT_RULE_ID
     }
 
-    /// Whether its replicas vote.
+    /// Whether the rule's replicas vote.
     pub fn is_voting(&self) -> bool {
         self.role != Role::Learner
     }
@@ -111,7 +111,7 @@ impl Rule {
         KeyBounds::new(&self.start_key, &self.end_key)
     }
 
-    /// Whether a store has the labels for one of its replicas.
+    /// Whether a store meets all of the rule's label constraints.
     pub fn matches_store(&self, store: &StoreRecord) -> bool {
         self.label_constraints.iter().all(|constraint| constraint.matches(store))
     }
@@ -119,21 +119,26 @@ impl Rule {
     /// Returns the reason if the rule is invalid, worded to follow its name.
     pub(super) fn problem(&self) -> Option<String> {
         let level = &self.isolation_level;
-        let is_level = level.is_empty() || self.location_labels.contains(level);
+        let is_valid_level = level.is_empty() || self.location_labels.contains(level);
         let problems = [
             (self.group_id.is_empty() || self.id.is_empty(), "needs a group_id and an id"),
             (self.count == 0, "needs a count of at least 1"),
             (self.role == Role::Leader && self.count > 1, "wants more than one leader"),
             (self.is_witness, "wants witnesses: every replica has the data here"),
             (self.bounds().is_empty(), "has an end_key that is not after its start_key"),
-            (!is_level, "has an isolation_level that is not one of its location_labels"),
+            (!is_valid_level, "has an isolation_level that is not one of its location_labels"),
             (
                 self.is_default() && self.role != Role::Voter,
                 "represents max-replicas and must have the role voter: give other roles another id",
             ),
         ];
-        let found = problems.into_iter().find_map(|(is_so, words)| is_so.then(|| words.into()));
-        found.or_else(|| key_problem(&self.start_key)).or_else(|| key_problem(&self.end_key))
+        for (is_invalid, message) in problems {
+            if is_invalid {
+                return Some(message.to_string());
+            }
+        }
+
+        key_problem(&self.start_key).or_else(|| key_problem(&self.end_key))
     }
 }
 
@@ -143,31 +148,35 @@ impl<'a> From<&'a Rule> for Topology<'a> {
     }
 }
 
-/// `rule pd/default`.
+/// Formats as `rule pd/default`.
 impl fmt::Display for Rule {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "rule {}/{}", self.group_id, self.id)
     }
 }
 
+/// Returns the reason if `key` cannot be the start or end of a rule.
+///
 /// Regions are split at the keys of rules. Transactional clients fail on a boundary that they cannot decode, and one
 /// with bytes after the encoded key would separate the versions of that key.
 fn key_problem(key: &[u8]) -> Option<String> {
     let is_boundary = key.is_empty() || decode_bytes(key).is_ok_and(|(_, rest)| rest.is_empty());
-    (!is_boundary).then(|| {
-        let plain = to_hex(key);
-        let encoded = to_hex(&encode_bytes(key));
-        format!("has the key {plain}, which is not encoded: as a region boundary it is {encoded}")
-    })
+    if is_boundary {
+        return None;
+    }
+
+    let plain = to_hex(key);
+    let encoded = to_hex(&encode_bytes(key));
+    Some(format!("has the key {plain}, which is not encoded: as a region boundary it is {encoded}"))
 }
 
 fn is_unset<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Programs in Go write null for an empty list.
+/// Deserializes a list, accepting the `null` that Go programs write for an empty one.
 pub(super) fn null_as_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    from: D,
+    deserializer: D,
 ) -> Result<Vec<T>, D::Error> {
-    Ok(Option::deserialize(from)?.unwrap_or_default())
+    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
