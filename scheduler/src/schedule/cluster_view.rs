@@ -29,7 +29,7 @@ use crate::state::stores::{Liveness, SLOW_SCORE_MIN, StoreRecord, StoreTimeouts,
 /// Multiplies the down timeout for a replica that only its leader reports as down.
 const PEER_DOWN_TIMEOUT_FACTOR: u32 = 6;
 
-/// A disk, in bytes.
+/// The expected state of a store's disk once the replicas in flight have arrived. All sizes are in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskEstimate {
     pub capacity: u64,
@@ -39,7 +39,7 @@ pub struct DiskEstimate {
 }
 
 impl DiskEstimate {
-    /// The fraction in use.
+    /// The fraction of the capacity that is in use.
     pub fn used_ratio(&self) -> f64 {
         1.0 - self.available as f64 / self.capacity.max(1) as f64
     }
@@ -57,7 +57,7 @@ pub struct ClusterView<'a> {
     pub is_balancing: bool,
     /// Whether a heartbeat is being handled. Optimisations compare all stores, so they are then left to the patrol.
     pub is_heartbeat: bool,
-    /// How fast replicas may come and go.
+    /// The rate limits on adding replicas to each store and removing them.
     pub store_limits: &'a StoreLimits,
     pub settings: &'a ScheduleSettings,
     /// Stores whose leaders are being evicted.
@@ -89,6 +89,7 @@ impl<'a> ClusterView<'a> {
                 reported
             })
         };
+
         let stores = self.stores.iter().filter(|store| self.is_up(store.id()));
         stores.filter_map(setting).min().unwrap_or_default()
     }
@@ -100,8 +101,8 @@ impl<'a> ClusterView<'a> {
 
     /// Whether this learner was added manually.
     pub fn is_manual_learner(&self, record: &RegionRecord, learner: &Peer) -> bool {
-        let kept = self.manual_learners.get(&record.id());
-        kept.is_some_and(|stores| stores.contains(&learner.store()))
+        let manual_stores = self.manual_learners.get(&record.id());
+        manual_stores.is_some_and(|stores| stores.contains(&learner.store()))
     }
 
     /// Whether only the default rule, which mirrors the settings, applies to the region.
@@ -109,9 +110,12 @@ impl<'a> ClusterView<'a> {
         self.rules.has_only_default_rule(record.region.bounds())
     }
 
-    /// How a region fits its placement rules, unless it is plain.
+    /// Returns how the region fits its placement rules, or `None` if only the default rule applies.
     pub fn fit(&self, record: &RegionRecord) -> Option<RegionFit<'a>> {
-        (!self.has_only_default_rule(record)).then(|| self.match_rules(record))
+        if self.has_only_default_rule(record) {
+            return None;
+        }
+        Some(self.match_rules(record))
     }
 
     /// Matches the replicas that may stay to the rules at the region's start key.
@@ -123,7 +127,7 @@ impl<'a> ClusterView<'a> {
         RegionFit::new(self.rules.for_key(&record.region.start_key).collect(), replicas.collect())
     }
 
-    /// An unknown store counts as a tombstone.
+    /// The liveness of a store. An unknown store counts as a tombstone.
     pub fn liveness(&self, id: StoreId) -> Liveness {
         let record = self.stores.get(id);
         record.map_or(Liveness::Tombstone, |record| record.liveness(self.now, self.store_timeouts))
@@ -133,9 +137,9 @@ impl<'a> ClusterView<'a> {
         self.liveness(id) == Liveness::Up
     }
 
-    /// See [`StoreRecord::is_silent`].
+    /// Whether the store is unknown or has stopped responding ([`StoreRecord::is_silent`]).
     pub fn is_silent(&self, id: StoreId) -> bool {
-        self.stores.get(id).is_none_or(|it| it.is_silent(self.now, self.store_timeouts))
+        self.stores.get(id).is_none_or(|store| store.is_silent(self.now, self.store_timeouts))
     }
 
     /// The store's self-reported slow score; see [`SLOW_SCORE_MIN`].
@@ -145,8 +149,8 @@ impl<'a> ClusterView<'a> {
 
     /// Whether the store has been heard from recently, even if it is being emptied.
     pub fn is_reachable(&self, id: StoreId) -> bool {
-        let silence = self.stores.get(id).map(|record| record.heartbeat_age(self.now));
-        silence.is_some_and(|silence| silence <= self.store_timeouts.disconnected)
+        let age = self.stores.get(id).map(|record| record.heartbeat_age(self.now));
+        age.is_some_and(|age| age <= self.store_timeouts.disconnected)
     }
 
     /// Whether a replica should be given up. The scheduler must see the store as down *and* the leader must report the
@@ -172,24 +176,24 @@ impl<'a> ClusterView<'a> {
 
     /// The urgency of work on this region; lower is more urgent.
     pub fn repair_rank(&self, record: &RegionRecord) -> RepairRank {
-        let lives = |peer: &&Peer| self.is_reachable(peer.store()) && !record.is_peer_down(peer);
-        if self.is_balancing { NOT_URGENT } else { record.voters().filter(lives).count() }
+        let is_alive = |peer: &&Peer| self.is_reachable(peer.store()) && !record.is_peer_down(peer);
+        if self.is_balancing { NOT_URGENT } else { record.voters().filter(is_alive).count() }
     }
 
     /// Whether a learner has waited too long for its snapshot.
     pub fn is_starved(&self, record: &RegionRecord, learner: &Peer) -> bool {
-        let since = record.pending_since(learner).filter(|_| learner.is_learner());
-        since.is_some_and(|since| self.now.since(since) > catch_up_timeout(record.size_mib))
+        let is_overdue = |since| self.now.since(since) > catch_up_timeout(record.size_mib);
+        learner.is_learner() && record.pending_since(learner).is_some_and(is_overdue)
     }
 
-    /// Whether a replica has to go elsewhere.
+    /// Whether a replica must be replaced: it is dead, its store is being emptied, or its disk is full.
     pub fn must_leave(&self, record: &RegionRecord, peer: &Peer) -> bool {
         self.is_dead(record, peer)
             || self.liveness(peer.store()) == Liveness::Offline
             || self.must_leave_full_disk(record, peer)
     }
 
-    /// See [`StoreRecord::has_full_disk`].
+    /// Whether the store reports a full disk ([`StoreRecord::has_full_disk`]).
     pub fn has_full_disk(&self, id: StoreId) -> bool {
         self.stores.get(id).is_some_and(StoreRecord::has_full_disk)
     }
@@ -200,11 +204,13 @@ impl<'a> ClusterView<'a> {
         if !self.has_full_disk(peer.store()) {
             return false;
         }
+
         let full_voters = record.voters().filter(|voter| self.has_full_disk(voter.store())).count();
         let stops_writes = !peer.is_learner() && 2 * full_voters >= record.voters().count();
         let has_lagged_long = record
             .pending_since(peer)
             .is_some_and(|since| self.now.since(since) > self.store_timeouts.down);
+
         let is_spare = |store: &StoreRecord| {
             self.is_up(store.id())
                 && !store.has_full_disk()
@@ -213,49 +219,55 @@ impl<'a> ClusterView<'a> {
         (stops_writes || has_lagged_long) && self.stores.iter().any(is_spare)
     }
 
-    /// Whether a replica is given up neither as dead nor for a full disk, and its store is not down.
-    /// The store may be being emptied.
+    /// Whether a replica still serves its region: its store is not down, and it is neither dead nor being replaced
+    /// because of a full disk. A replica on a store that is being emptied still works.
     pub fn is_working(&self, record: &RegionRecord, peer: &Peer) -> bool {
-        let silence = self.stores.get(peer.store()).map(|store| store.heartbeat_age(self.now));
-        silence.is_some_and(|silence| silence <= self.store_timeouts.down)
+        let age = self.stores.get(peer.store()).map(|store| store.heartbeat_age(self.now));
+        age.is_some_and(|age| age <= self.store_timeouts.down)
             && !self.is_dead(record, peer)
             && !self.must_leave_full_disk(record, peer)
     }
 
-    /// The stores of a region's voters, except `but`.
+    /// The stores of a region's voters, leaving out `except`.
     pub fn voter_stores(
         &self,
         record: &RegionRecord,
-        but: Option<StoreId>,
+        except: Option<StoreId>,
     ) -> Vec<&'a StoreRecord> {
         let stores = record.voters().map(Peer::store);
-        stores.filter(|id| Some(*id) != but).filter_map(|id| self.stores.get(id)).collect()
+        stores.filter(|id| Some(*id) != except).filter_map(|id| self.stores.get(id)).collect()
     }
 
-    /// The stores of a region's voters and learners, except `but`.
-    pub fn peer_stores(&self, record: &RegionRecord, but: Option<StoreId>) -> Vec<&'a StoreRecord> {
+    /// The stores of a region's voters and learners, leaving out `except`.
+    pub fn peer_stores(
+        &self,
+        record: &RegionRecord,
+        except: Option<StoreId>,
+    ) -> Vec<&'a StoreRecord> {
         let stores = record.region.peers.iter().map(Peer::store);
-        stores.filter(|id| Some(*id) != but).filter_map(|id| self.stores.get(id)).collect()
+        stores.filter(|id| Some(*id) != except).filter_map(|id| self.stores.get(id)).collect()
     }
 
-    /// How many replicas may come to a store, or leave it, in a minute.
-    pub fn store_limit(&self, id: StoreId, way: StoreLimitKind) -> u32 {
+    /// How many replicas may be added to a store, or removed from it, per minute.
+    pub fn store_limit(&self, id: StoreId, kind: StoreLimitKind) -> u32 {
         let tuning = self.stores.get(id).map(|record| record.tuning).unwrap_or_default();
-        let own = match way {
+        let store_override = match kind {
             StoreLimitKind::Add => tuning.add_limit,
             StoreLimitKind::Remove => tuning.remove_limit,
         };
-        own.unwrap_or(self.settings.store_limit)
+        store_override.unwrap_or(self.settings.store_limit)
     }
 
     /// The store's region score after adding `more_mib`.
     pub fn region_score(&self, id: StoreId, more_mib: i64) -> f64 {
         let Some(record) = self.stores.get(id) else { return 0.0 };
-        let size = i64::try_from(self.regions.store_totals(id).size_mib).unwrap_or(i64::MAX);
-        let size =
-            size.saturating_add(self.operators.influence_on(id).size_mib).saturating_add(more_mib);
-        let pressure = record.heartbeat.as_ref().map_or(1.0, |it| self.disk_pressure(&it.stats));
-        size.max(0) as f64 * pressure / record.tuning.region_weight
+        let size_mib = i64::try_from(self.regions.store_totals(id).size_mib).unwrap_or(i64::MAX);
+        let size_mib = size_mib
+            .saturating_add(self.operators.influence_on(id).size_mib)
+            .saturating_add(more_mib);
+        let pressure =
+            record.heartbeat.as_ref().map_or(1.0, |heartbeat| self.disk_pressure(&heartbeat.stats));
+        size_mib.max(0) as f64 * pressure / record.tuning.region_weight
     }
 
     /// The store's leader score after adding `more` leaders.
@@ -285,20 +297,24 @@ impl<'a> ClusterView<'a> {
         seconds > 0 && record.hot_duration().as_secs() >= seconds
     }
 
-    /// The store's disk once all replicas in flight, and `more_mib`, have arrived.
+    /// Estimates the store's disk once all replicas in flight, and `more_mib`, have arrived. Returns `None` if the
+    /// store has not reported its capacity.
     pub fn disk(&self, store: &StoreRecord, more_mib: u64) -> Option<DiskEstimate> {
         let stats = &store.heartbeat.as_ref()?.stats;
+        if stats.capacity == 0 {
+            return None;
+        }
+
         let id = store.id();
-        let tally = self.regions.store_totals(store.id());
-        let begun = u64::try_from(self.operators.influence_on(id).incoming_mib).unwrap_or(0);
+        let totals = self.regions.store_totals(id);
+        let incoming_mib = u64::try_from(self.operators.influence_on(id).incoming_mib).unwrap_or(0);
         // The store's last heartbeat shows none of these bytes yet.
-        let coming = [begun, tally.pending_mib, store.arrivals.arrived_mib, more_mib]
-            .into_iter()
-            .sum::<u64>();
-        (stats.capacity > 0).then(|| DiskEstimate {
+        let unreported_mib =
+            incoming_mib + totals.pending_mib + store.arrivals.arrived_mib + more_mib;
+        Some(DiskEstimate {
             capacity: stats.capacity,
-            available: stats.available.saturating_sub(coming << 20),
-            replica_bytes: tally.size_mib << 20,
+            available: stats.available.saturating_sub(unreported_mib << 20),
+            replica_bytes: totals.size_mib << 20,
         })
     }
 
@@ -307,22 +323,26 @@ impl<'a> ClusterView<'a> {
         if stats.capacity == 0 {
             return 1.0;
         }
-        let used = 1.0 - stats.available as f64 / stats.capacity as f64;
-        let high = self.settings.high_space_ratio;
-        let low = self.settings.low_space_ratio;
-        1.0 + ((used - high) / (low - high).max(0.01)).max(0.0)
+
+        // The factor is 1 up to `high-space-ratio`, and from there rises linearly through 2 at `low-space-ratio`.
+        let used_ratio = 1.0 - stats.available as f64 / stats.capacity as f64;
+        let ramp_start = self.settings.high_space_ratio;
+        let ramp_width = (self.settings.low_space_ratio - ramp_start).max(0.01);
+        1.0 + ((used_ratio - ramp_start) / ramp_width).max(0.0)
     }
 
     /// The dead replica that the operator is replacing, if it has come back.
     fn recovered_peer(&self, operator: &Operator, record: &RegionRecord) -> Option<Peer> {
         // Once the new replica has its data, it is as good as the old one.
-        let is_early = matches!(operator.current_step(), Some(Step::AddLearner(_)));
-        let is_back = |peer: &Peer| {
+        let is_adding_learner = matches!(operator.current_step(), Some(Step::AddLearner(_)));
+        if !is_adding_learner || operator.name != REPLACE_DOWN {
+            return None;
+        }
+
+        let has_recovered = |peer: &Peer| {
             self.liveness(peer.store()) != Liveness::Down && !self.is_dead(record, peer)
         };
-        let mut leaving =
-            operator.peers_to_remove().filter(|_| is_early && operator.name == REPLACE_DOWN);
-        leaving.find(|peer| is_back(peer)).copied()
+        operator.peers_to_remove().find(|peer| has_recovered(peer)).copied()
     }
 
     /// Returns the reason if the operator can no longer finish, or is no longer needed.
@@ -333,6 +353,8 @@ impl<'a> ClusterView<'a> {
         if let Some(reason) = merge::cancel_reason(self, operator, record) {
             return Some(reason);
         }
+
+        // The remaining reasons concern the peer that the current step depends on.
         let step = operator.current_step()?;
         let peer = match step {
             Step::AddLearner(peer) | Step::PromoteLearner(peer) | Step::TransferLeader(peer) => {
@@ -344,6 +366,7 @@ impl<'a> ClusterView<'a> {
                 return None;
             }
         };
+
         let store = peer.store();
         let has_begun = step.is_waiting(record);
         match self.liveness(store) {
@@ -356,7 +379,10 @@ impl<'a> ClusterView<'a> {
             Liveness::Disconnected => return Some(format!("{store} is not responding")),
             state => return Some(format!("{store} is {}", state.to_string().to_lowercase())),
         }
-        let is_missed = record.down_time(peer) > self.store_timeouts.down;
-        is_missed.then(|| format!("{} on {store} is not responding to its leader", peer.peer_id()))
+
+        if record.down_time(peer) > self.store_timeouts.down {
+            return Some(format!("{} on {store} is not responding to its leader", peer.peer_id()));
+        }
+        None
     }
 }

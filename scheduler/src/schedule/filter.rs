@@ -24,58 +24,59 @@ use crate::schedule::spread::crowding;
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::{Liveness, SLOW_SCORE_MIN, StoreRecord};
 
-/// Replicas are negligible if they use less than one part in this many of the disk, and less than [`NEGLIGIBLE_BYTES_MAX`].
+/// A store's replicas are a negligible part of its disk usage if they take less than the capacity divided by this
+/// number, and less than [`NEGLIGIBLE_BYTES_MAX`].
 const NEGLIGIBLE_DISK_DIVISOR: u64 = 10;
 
-/// See [`NEGLIGIBLE_DISK_DIVISOR`]. Dozens of regions of usual size.
+/// The total size from which replicas are not negligible on any disk. It equals dozens of regions of the usual size.
 const NEGLIGIBLE_BYTES_MAX: u64 = 8 << 30;
 
 /// Why a store is not chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FilterReason {
-    /// It is unknown or a tombstone.
+    /// The store is unknown or a tombstone.
     Removed,
-    /// It is being emptied.
+    /// The store is being emptied.
     Offline,
-    /// It has been silent for longer than the down timeout.
+    /// The store has been silent for longer than the down timeout.
     Down,
-    /// It has missed several heartbeats, or closed its connection.
+    /// The store has missed several heartbeats, or closed its connection.
     Disconnected,
-    /// It reports being overloaded.
+    /// The store reports being overloaded.
     Busy,
-    /// It reports being slow, with this score.
+    /// The store reports being slow, with this score.
     Slow(u64),
-    /// It is about to stop.
+    /// The store is about to stop.
     Stopping,
-    /// Its disk has no space.
+    /// The store's disk has no space.
     DiskFull,
-    /// Its disk usage would exceed this percentage.
+    /// The store's disk usage would exceed this percentage.
     LowSpace(u32),
-    /// It has a replica of the region.
+    /// The store already has a replica of the region.
     HasReplica,
-    /// It lacks the labels that a placement rule requires for this replica.
+    /// The store lacks the labels that a placement rule requires for this replica.
     LabelMismatch,
     /// The placement rules prefer the present leader.
     RoleMismatch,
-    /// It shares a location with another replica, which the isolation level forbids.
+    /// The store shares this location with another replica, which the isolation level forbids.
     Isolation(String),
     /// Another store is farther from the region's other replicas, and is worth waiting for.
     WorseLocation,
-    /// It has many replicas without data.
+    /// The store has this many replicas without data, which reaches the limit.
     PendingPeers(u64),
-    /// This many consecutive replicas failed to receive their data there.
+    /// This many consecutive replicas on the store failed to receive their data.
     SnapshotFailures(u32),
-    /// Its next slot is reserved for a region with fewer replicas.
+    /// The store's next slot is reserved for a region with fewer replicas.
     SlotReserved,
-    /// It is sending or receiving too many snapshots.
+    /// The store is sending or receiving this many snapshots, which reaches the limit.
     SnapshotLimit(u64),
-    /// It has reached its limit of replicas added or removed per minute.
+    /// The store has reached its limit of replicas added or removed per minute.
     StoreLimit(StoreLimitKind, u32),
-    /// Leaders are being evicted from it.
+    /// Leaders are being evicted from the store.
     EvictsLeaders,
-    /// Its replica has no vote.
+    /// The store's replica is a learner.
     NotVoter,
-    /// Its replica needs a snapshot or is silent.
+    /// The store's replica needs a snapshot or is not responding.
     Unhealthy,
 }
 
@@ -105,6 +106,7 @@ impl FilterReason {
     }
 }
 
+/// Formats the reason so that it can follow the name of a store.
 impl fmt::Display for FilterReason {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -126,7 +128,7 @@ impl fmt::Display for FilterReason {
             FilterReason::RoleMismatch => {
                 formatter.write_str("is not where the rules want the leader")
             }
-            FilterReason::Isolation(place) => write!(formatter, "is in {place}"),
+            FilterReason::Isolation(location) => write!(formatter, "is in {location}"),
             FilterReason::WorseLocation => formatter.write_str("is too close to another replica"),
             FilterReason::PendingPeers(count) => {
                 write!(formatter, "waits for the data of {count} replicas")
@@ -166,18 +168,18 @@ impl fmt::Display for StoreRefusal {
     }
 }
 
-/// Checks that `store` may take a new replica of the region now. The replica on `leaves` is ignored.
+/// Checks that `store` may take a new replica of the region now. The replica on `leaving_store` is ignored.
 pub(crate) fn check_replica_target(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     store: &StoreRecord,
-    leaves: Option<StoreId>,
+    leaving_store: Option<StoreId>,
 ) -> Result<(), FilterReason> {
-    check_placement(view, record, store, leaves)?;
+    check_placement(view, record, store, leaving_store)?;
     check_target_load(view, record, store)
 }
 
-/// The part of [`check_replica_target`] that is about the store's current load.
+/// Checks that `store` is responsive, and that no reservation or limit keeps it from receiving a replica now.
 pub(crate) fn check_target_load(
     view: &ClusterView<'_>,
     record: &RegionRecord,
@@ -189,14 +191,17 @@ pub(crate) fn check_target_load(
     check_store_limit(view, store.id(), StoreLimitKind::Add, record)
 }
 
-/// Like [`check_replica_target`], but ignores the store's current load.
+/// Checks that `store` is up, and has the disk space, labels and location for a new replica of the region. Its current
+/// load and the replica on `leaving_store` are ignored.
 pub(crate) fn check_placement(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     store: &StoreRecord,
-    leaves: Option<StoreId>,
+    leaving_store: Option<StoreId>,
 ) -> Result<(), FilterReason> {
-    check_placement_among(view, record, store, leaves, || view.peer_stores(record, leaves))
+    check_placement_among(view, record, store, leaving_store, || {
+        view.peer_stores(record, leaving_store)
+    })
 }
 
 /// Like [`check_placement`], but checks the isolation level against `others` instead of the present replicas.
@@ -204,7 +209,7 @@ pub(crate) fn check_placement_among<'a>(
     view: &ClusterView<'a>,
     record: &RegionRecord,
     store: &StoreRecord,
-    leaves: Option<StoreId>,
+    leaving_store: Option<StoreId>,
     others: impl FnOnce() -> Vec<&'a StoreRecord>,
 ) -> Result<(), FilterReason> {
     check_store_up(view, store.id())?;
@@ -212,29 +217,36 @@ pub(crate) fn check_placement_among<'a>(
         return Err(FilterReason::HasReplica);
     }
     check_space(view, store, record.weight())?;
+
     if let Some(fit) = view.fit(record) {
-        return check_rules(&fit, store, leaves);
+        return check_rules(&fit, store, leaving_store);
     }
     match isolation_violation(store, &others(), view.settings.into()) {
-        Some(place) => Err(FilterReason::Isolation(place)),
+        Some(location) => Err(FilterReason::Isolation(location)),
         None => Ok(()),
     }
 }
 
-/// Checks that some rule admits `store`, and that a replica there satisfies the rules as well as the one on `leaves`.
+/// Checks that some rule admits `store`, and that a replica there satisfies the rules as well as the one on
+/// `leaving_store` does.
 fn check_rules(
     fit: &RegionFit<'_>,
     store: &StoreRecord,
-    leaves: Option<StoreId>,
+    leaving_store: Option<StoreId>,
 ) -> Result<(), FilterReason> {
     if !fit.assignments().any(|(rule, _)| rule.matches_store(store)) {
         return Err(FilterReason::LabelMismatch);
     }
-    let Some(after) = leaves.map(|from| fit.with_move(from, store)) else { return Ok(()) };
-    if after.assigned_count() < fit.assigned_count() {
+
+    let Some(source) = leaving_store else { return Ok(()) };
+    let new_fit = fit.with_move(source, store);
+    if new_fit.assigned_count() < fit.assigned_count() {
         return Err(FilterReason::LabelMismatch);
     }
-    after.new_violation(fit, store).map_or(Ok(()), |place| Err(FilterReason::Isolation(place)))
+    match new_fit.new_violation(fit, store) {
+        Some(location) => Err(FilterReason::Isolation(location)),
+        None => Ok(()),
+    }
 }
 
 /// Whether moving a replica would put the region's replicas closer together.
@@ -247,9 +259,10 @@ pub(crate) fn reduces_isolation(
     if let Some(fit) = view.fit(record) {
         return is_worse_fit(view, record, &fit, &fit.with_move(from.id(), to));
     }
+
     let peer_stores = view.peer_stores(record, Some(from.id()));
-    let places = view.settings.into();
-    Crowding::new(to, &peer_stores, places) > Crowding::new(from, &peer_stores, places)
+    let topology = view.settings.into();
+    Crowding::new(to, &peer_stores, topology) > Crowding::new(from, &peer_stores, topology)
 }
 
 /// Whether `after` satisfies the rules less well than `before`, or equally well with the voters closer together.
@@ -259,14 +272,15 @@ pub(crate) fn is_worse_fit(
     before: &RegionFit<'_>,
     after: &RegionFit<'_>,
 ) -> bool {
-    let of_voters = |fit: &RegionFit<'_>| {
+    let voter_crowding = |fit: &RegionFit<'_>| {
         // A fit omits the voters that must leave, which vote until they are replaced.
         let leaving = record.voters().filter(|peer| view.must_leave(record, peer)).map(Peer::store);
         let voters = fit.replicas().iter().filter(|replica| replica.is_voter);
         crowding(view, record, voters.map(|replica| replica.store.id()).chain(leaving))
     };
+
     !after.is_as_good_as(before)
-        || (before.is_as_good_as(after) && of_voters(after) > of_voters(before))
+        || (before.is_as_good_as(after) && voter_crowding(after) > voter_crowding(before))
 }
 
 /// Checks that the leader on `store` may send a snapshot to a new replica.
@@ -276,10 +290,11 @@ pub(crate) fn check_snapshot_sender(
     store: StoreId,
 ) -> Result<(), FilterReason> {
     check_reservation(view, record, Slot::Sender(store))?;
-    let sending = view.stores.get(store).and_then(|record| record.heartbeat.as_ref());
-    let sending = sending.map_or(0, |heartbeat| u64::from(heartbeat.stats.sending_snap_count));
+
+    let heartbeat = view.stores.get(store).and_then(|sender| sender.heartbeat.as_ref());
+    let reported = heartbeat.map_or(0, |heartbeat| u64::from(heartbeat.stats.sending_snap_count));
     // Heartbeats miss the operators that have just started, and operators miss the snapshots that raft sends by itself.
-    let count = sending.max(non_negative(view.operators.influence_on(store).sending_snapshots));
+    let count = reported.max(non_negative(view.operators.influence_on(store).sending_snapshots));
     if count >= u64::from(view.settings.max_snapshot_count) {
         return Err(FilterReason::SnapshotLimit(count));
     }
@@ -295,7 +310,7 @@ pub(crate) fn check_replica_source(
     check_store_limit(view, store, StoreLimitKind::Remove, record)
 }
 
-/// Whether the replica `peer` may lead its region.
+/// Checks that `peer` may take over the leadership of its region now.
 pub(crate) fn check_leader_target(
     view: &ClusterView<'_>,
     record: &RegionRecord,
@@ -310,11 +325,13 @@ pub(crate) fn check_leader_target(
     if peer.is_learner() {
         return Err(FilterReason::NotVoter);
     }
-    // The store would give the leadership back at once.
+
+    // A store with a full disk would give the leadership back at once.
     let is_leader_full = record.leader.is_some_and(|leader| view.has_full_disk(leader.store()));
     if view.has_full_disk(store) && !is_leader_full {
         return Err(FilterReason::DiskFull);
     }
+
     check_leader_preference(view, record, store)?;
     if !record.is_peer_healthy(peer) {
         return Err(FilterReason::Unhealthy);
@@ -330,16 +347,14 @@ fn check_leader_preference(
     store: StoreId,
 ) -> Result<(), FilterReason> {
     let (Some(fit), Some(leader)) = (view.fit(record), record.leader) else { return Ok(()) };
-    let enough = if view.evicted_stores.contains(&leader.store()) {
+    let sufficient = if view.evicted_stores.contains(&leader.store()) {
         LeaderPreference::Voter
     } else {
         LeaderPreference::Leader
     };
-    if fit.leader_preference(store) >= fit.leader_preference(leader.store()).min(enough) {
-        Ok(())
-    } else {
-        Err(FilterReason::RoleMismatch)
-    }
+
+    let required = fit.leader_preference(leader.store()).min(sufficient);
+    if fit.leader_preference(store) >= required { Ok(()) } else { Err(FilterReason::RoleMismatch) }
 }
 
 /// Checks that the store responds, and does not report being stopping, busy or slow.
@@ -347,23 +362,30 @@ fn check_responsive(view: &ClusterView<'_>, store: &StoreRecord) -> Result<(), F
     let Some(stats) = store.heartbeat.as_ref().map(|heartbeat| &heartbeat.stats) else {
         return Ok(());
     };
-    match stats.slow_score {
-        _ if stats.is_stopping => Err(FilterReason::Stopping),
-        _ if view.is_silent(store.id()) => Err(FilterReason::Disconnected),
-        _ if stats.is_busy => Err(FilterReason::Busy),
-        score if score >= SLOW_SCORE_MIN => Err(FilterReason::Slow(score)),
-        _ => Ok(()),
+
+    if stats.is_stopping {
+        return Err(FilterReason::Stopping);
     }
+    if view.is_silent(store.id()) {
+        return Err(FilterReason::Disconnected);
+    }
+    if stats.is_busy {
+        return Err(FilterReason::Busy);
+    }
+    if stats.slow_score >= SLOW_SCORE_MIN {
+        return Err(FilterReason::Slow(stats.slow_score));
+    }
+    Ok(())
 }
 
 /// Checks that the slot is not reserved for a more urgent region.
 fn check_reservation(
     view: &ClusterView<'_>,
     record: &RegionRecord,
-    place: Slot,
+    slot: Slot,
 ) -> Result<(), FilterReason> {
-    match view.repair_queue.reserved_for(place) {
-        Some(need) if need < view.repair_rank(record) => Err(FilterReason::SlotReserved),
+    match view.repair_queue.reserved_for(slot) {
+        Some(rank) if rank < view.repair_rank(record) => Err(FilterReason::SlotReserved),
         _ => Ok(()),
     }
 }
@@ -386,18 +408,22 @@ fn check_space(
     more_mib: u64,
 ) -> Result<(), FilterReason> {
     let Some(disk) = view.disk(store, more_mib) else { return Ok(()) };
+
     // A disk that is short of space may still take the empty regions of a new cluster.
-    let too_little = if more_mib > 1 { DiskUsage::Short } else { DiskUsage::Full };
-    let reports_too_little =
-        store.heartbeat.as_ref().is_some_and(|it| it.stats.disk_usage() >= too_little);
-    if reports_too_little || disk.available == 0 {
+    let refused_usage = if more_mib > 1 { DiskUsage::Short } else { DiskUsage::Full };
+    let reports_low_space = store
+        .heartbeat
+        .as_ref()
+        .is_some_and(|heartbeat| heartbeat.stats.disk_usage() >= refused_usage);
+    if reports_low_space || disk.available == 0 {
         return Err(FilterReason::DiskFull);
     }
-    let is_its_own =
+
+    let has_significant_data =
         disk.replica_bytes >= NEGLIGIBLE_BYTES_MAX.min(disk.capacity / NEGLIGIBLE_DISK_DIVISOR);
-    let allowed = view.settings.low_space_ratio;
-    if is_its_own && disk.used_ratio() > allowed {
-        Err(FilterReason::LowSpace((allowed * 100.0).round() as u32))
+    let used_ratio_max = view.settings.low_space_ratio;
+    if has_significant_data && disk.used_ratio() > used_ratio_max {
+        Err(FilterReason::LowSpace((used_ratio_max * 100.0).round() as u32))
     } else {
         Ok(())
     }
@@ -414,11 +440,13 @@ fn check_snapshot_receiver(
     if store.arrivals.is_backing_off(view.now, arriving) {
         return Err(FilterReason::SnapshotFailures(store.arrivals.failures));
     }
+
     // The maximum, not the sum: a new learner is in both counts once its leader has reported it.
     let pending = arriving.max(reported);
     if pending >= u64::from(view.settings.max_pending_peer_count) {
         return Err(FilterReason::PendingPeers(pending));
     }
+
     let stats = store.heartbeat.as_ref().map(|heartbeat| &heartbeat.stats);
     let snapshots = stats.map_or(0, |stats| {
         u64::from(stats.receiving_snap_count) + u64::from(stats.applying_snap_count)
@@ -430,17 +458,18 @@ fn check_snapshot_receiver(
     Ok(())
 }
 
+/// Checks that the store's rate limit allows adding or removing a replica of the region now.
 fn check_store_limit(
     view: &ClusterView<'_>,
     store: StoreId,
-    way: StoreLimitKind,
+    kind: StoreLimitKind,
     record: &RegionRecord,
 ) -> Result<(), FilterReason> {
-    let rate = view.store_limit(store, way);
-    if view.store_limits.allows(store, way, record.weight(), rate, view.now) {
+    let rate = view.store_limit(store, kind);
+    if view.store_limits.allows(store, kind, record.weight(), rate, view.now) {
         Ok(())
     } else {
-        Err(FilterReason::StoreLimit(way, rate))
+        Err(FilterReason::StoreLimit(kind, rate))
     }
 }
 

@@ -1,8 +1,9 @@
 //! Store topology, from labels, and how close together a region's replicas are.
 //!
-//! With the location labels zone and host, two stores of one host share both, two hosts of one zone share the
-//! zone. A missing label counts as an empty value. [`Crowding`] counts the other replicas that share each level. Counts
-//! are compared from the top level down, and lower is better.
+//! Each location label is one *level* of the topology. With the labels `zone` and `host`, two stores on one host share
+//! both levels, and stores on two hosts of one zone share only the first. A missing label counts as an empty value.
+//! [`Crowding`] counts the other replicas that share each level. Counts are compared from the top level down, and lower
+//! is better.
 //!
 //! **Invariant.** Without location labels all stores are equivalent.
 //! Checked by `without_location_labels_no_store_is_closer_than_another`.
@@ -12,8 +13,8 @@ use crate::state::stores::StoreRecord;
 
 /// The location labels of the settings or of a placement rule.
 #[derive(Clone, Copy, Debug)]
-pub struct Topology<'a> {
-    /// From the largest unit to the smallest.
+pub(crate) struct Topology<'a> {
+    /// The label keys from the top level down, such as `zone` and then `host`.
     pub labels: &'a [String],
     /// The label whose value no two replicas may share, or empty.
     pub isolation_level: &'a str,
@@ -25,29 +26,35 @@ impl<'a> From<&'a ScheduleSettings> for Topology<'a> {
     }
 }
 
-/// How many of the other replicas share each unit with a store, from the largest unit down.
+/// How many of the other replicas share each level of the topology with a store, from the top level down.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Crowding(Vec<usize>);
+pub(crate) struct Crowding(Vec<usize>);
 
 impl Crowding {
     /// The crowding of a replica on `store`, given replicas on `others`.
-    pub fn new(store: &StoreRecord, others: &[&StoreRecord], places: Topology<'_>) -> Crowding {
-        let labels = places.labels;
+    pub(crate) fn new(
+        store: &StoreRecord,
+        others: &[&StoreRecord],
+        topology: Topology<'_>,
+    ) -> Crowding {
+        let labels = topology.labels;
         let mut counts = vec![0; labels.len()];
         for other in others.iter().filter(|other| other.id() != store.id()) {
-            let shared = labels.iter().take_while(|key| other.label(key) == store.label(key));
-            for (count, _) in counts.iter_mut().zip(shared) {
+            // Stop at the first difference: hosts with the same name in different zones are different hosts.
+            let shared_levels =
+                labels.iter().take_while(|key| other.label(key) == store.label(key)).count();
+            for count in &mut counts[..shared_levels] {
                 *count += 1;
             }
         }
         Crowding(counts)
     }
 
-    /// The sum over replicas on all these stores.
-    pub fn total(stores: &[&StoreRecord], places: Topology<'_>) -> Crowding {
-        let mut sums = vec![0; places.labels.len()];
+    /// The crowding of a whole placement: the sum, level by level, over a replica on each of `stores`.
+    pub(crate) fn total(stores: &[&StoreRecord], topology: Topology<'_>) -> Crowding {
+        let mut sums = vec![0; topology.labels.len()];
         for store in stores {
-            let Crowding(counts) = Crowding::new(store, stores, places);
+            let Crowding(counts) = Crowding::new(store, stores, topology);
             for (sum, count) in sums.iter_mut().zip(counts) {
                 *sum += count;
             }
@@ -55,8 +62,8 @@ impl Crowding {
         Crowding(sums)
     }
 
-    /// Whether no unit is shared.
-    pub fn is_zero(&self) -> bool {
+    /// Whether no level is shared with another replica.
+    pub(crate) fn is_zero(&self) -> bool {
         self.0.iter().all(|count| *count == 0)
     }
 }
@@ -65,15 +72,15 @@ impl Crowding {
 pub(crate) fn isolation_violation(
     store: &StoreRecord,
     others: &[&StoreRecord],
-    places: Topology<'_>,
+    topology: Topology<'_>,
 ) -> Option<String> {
-    let labels = places.labels;
-    let level = labels.iter().position(|label| *label == places.isolation_level)?;
-    let shares = |other: &&&StoreRecord| {
+    let labels = topology.labels;
+    let level = labels.iter().position(|label| *label == topology.isolation_level)?;
+    let conflicting = others.iter().find(|other| {
         other.id() != store.id()
             && labels[..=level].iter().all(|key| other.label(key) == store.label(key))
-    };
-    let other = others.iter().find(shares)?;
+    })?;
+
     let value = store.label(&labels[level]).unwrap_or("(none)");
-    Some(format!("{} {value}, where {} is", labels[level], other.id()))
+    Some(format!("{} {value}, where {} is", labels[level], conflicting.id()))
 }

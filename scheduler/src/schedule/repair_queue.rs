@@ -4,8 +4,8 @@
 //! each free slot went to whichever region was checked next, a region down to one replica could wait behind all others.
 //!
 //! 1. The patrol queues a region if only such a limit blocks its repair.
-//! 2. Each tick first walks the front of the queue ([`RepairQueue::begin_round`]) and starts the repairs it can. A region
-//!    that is still blocked reserves the store's next slot: until the next tick, no less urgent region gets it
+//! 2. Each tick first walks the front of the queue ([`RepairQueue::begin_round`]) and starts the repairs it can. A
+//!    region that is still blocked reserves the store's next slot: until the next tick, no less urgent region gets it
 //!    ([`RepairQueue::reserved_for`]).
 //! 3. A region leaves the queue when it is healthy again, or when waiting cannot help and it would only block others.
 //!
@@ -22,7 +22,7 @@ pub(crate) type RepairRank = usize;
 /// The urgency of optional moves, such as balancing.
 pub(crate) const NOT_URGENT: RepairRank = RepairRank::MAX;
 
-/// Queued regions checked per tick.
+/// The maximum number of queued regions that one tick checks.
 const REGIONS_PER_TICK_MAX: usize = 256;
 
 /// A limited resource that can be reserved.
@@ -36,10 +36,12 @@ pub enum Slot {
     Sender(StoreId),
 }
 
-/// See the module docs.
+/// The regions whose repair waits for a limit, and the slots that they have reserved.
 #[derive(Debug, Default)]
 pub struct RepairQueue {
+    /// The queued regions, most urgent first.
     order: BTreeSet<(RepairRank, RegionId)>,
+    /// The rank of each queued region, by which it is found in `order`.
     ranks: BTreeMap<RegionId, RepairRank>,
     /// The most urgent reservation of each slot.
     reservations: BTreeMap<Slot, RepairRank>,
@@ -47,15 +49,16 @@ pub struct RepairQueue {
 
 impl RepairQueue {
     /// Queues a region, or updates its urgency.
-    pub fn put(&mut self, region: RegionId, need: RepairRank) {
+    pub fn put(&mut self, region: RegionId, rank: RepairRank) {
         self.remove(region);
-        self.ranks.insert(region, need);
-        self.order.insert((need, region));
+        self.ranks.insert(region, rank);
+        self.order.insert((rank, region));
+        assert_eq!(self.order.len(), self.ranks.len(), "each region is queued exactly once");
     }
 
     pub fn remove(&mut self, region: RegionId) {
-        if let Some(need) = self.ranks.remove(&region) {
-            self.order.remove(&(need, region));
+        if let Some(rank) = self.ranks.remove(&region) {
+            self.order.remove(&(rank, region));
         }
     }
 
@@ -66,9 +69,9 @@ impl RepairQueue {
     }
 
     /// Reserves the slot for regions at least this urgent.
-    pub fn reserve(&mut self, slot: Slot, need: RepairRank) {
-        let kept = self.reservations.entry(slot).or_insert(need);
-        *kept = need.min(*kept);
+    pub fn reserve(&mut self, slot: Slot, rank: RepairRank) {
+        let reserved_rank = self.reservations.entry(slot).or_insert(rank);
+        *reserved_rank = rank.min(*reserved_rank);
     }
 
     /// The urgency for which the slot is reserved, if any.
@@ -83,21 +86,21 @@ mod tests {
 
     #[test]
     fn the_region_with_the_fewest_replicas_is_first_and_its_place_is_kept() {
-        let mut waiting = RepairQueue::default();
+        let mut queue = RepairQueue::default();
         let [calm, worse, worst] = [7, 8, 9].map(RegionId::new);
-        waiting.put(calm, 3);
-        waiting.put(worst, 2);
-        waiting.put(worse, 2);
-        waiting.put(worst, 1);
-        assert_eq!(waiting.begin_round(), [worst, worse, calm]);
+        queue.put(calm, 3);
+        queue.put(worst, 2);
+        queue.put(worse, 2);
+        queue.put(worst, 1);
+        assert_eq!(queue.begin_round(), [worst, worse, calm]);
         let slot = Slot::Receiver(StoreId::new(4));
-        waiting.reserve(slot, 2);
-        waiting.reserve(slot, 1);
-        waiting.reserve(slot, 3);
-        assert_eq!(waiting.reserved_for(slot), Some(1));
-        assert_eq!(waiting.reserved_for(Slot::Sender(StoreId::new(4))), None);
-        waiting.remove(worst);
-        assert_eq!(waiting.begin_round(), [worse, calm]);
-        assert_eq!(waiting.reserved_for(slot), None, "only until the next round");
+        queue.reserve(slot, 2);
+        queue.reserve(slot, 1);
+        queue.reserve(slot, 3);
+        assert_eq!(queue.reserved_for(slot), Some(1));
+        assert_eq!(queue.reserved_for(Slot::Sender(StoreId::new(4))), None);
+        queue.remove(worst);
+        assert_eq!(queue.begin_round(), [worse, calm]);
+        assert_eq!(queue.reserved_for(slot), None, "only until the next round");
     }
 }

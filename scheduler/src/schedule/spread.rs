@@ -23,7 +23,7 @@ use crate::state::region_tree::RegionRecord;
 /// A store that a repair considers. `L` ranks locations; less is better.
 pub(crate) struct Candidate<L> {
     pub(crate) store: StoreId,
-    /// `None` if the labels or the region's other replicas rule the store out.
+    /// The rank of the store's location. `None` if the labels or the region's other replicas rule the store out.
     pub(crate) location: Option<L>,
     /// Why the store cannot take the replica now.
     pub(crate) blocked_by: Option<FilterReason>,
@@ -31,16 +31,16 @@ pub(crate) struct Candidate<L> {
 
 /// Returns the store for a new replica, or why each store was refused.
 ///
-/// `present` is the location of the replica to replace, if that replica still works. Such a move is not urgent, so it
+/// `current` is the location of the replica to replace, if that replica still works. Such a move is not urgent, so it
 /// also waits for a store that is full or down rather than go to a worse location. A missing replica does not wait for
 /// those stores, because a badly placed copy is better than none.
 pub(crate) fn choose_store<L: Ord>(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     candidates: &[Candidate<L>],
-    present: Option<&L>,
+    current: Option<&L>,
 ) -> Result<StoreId, Vec<StoreRefusal>> {
-    let worst_accepted = worst_acceptable_location(candidates, present);
+    let worst_accepted = worst_acceptable_location(candidates, current);
     planted!(ThrottledZoneSkipped, let worst_accepted = best_location(candidates, |_| false));
 
     let mut refusals = Vec::new();
@@ -69,18 +69,20 @@ pub(crate) fn choose_store<L: Ord>(
 /// Returns the worst location that [`choose_store`] accepts, or `None` if no store is worth waiting for.
 pub(crate) fn worst_acceptable_location<'a, L: Ord>(
     candidates: &'a [Candidate<L>],
-    present: Option<&'a L>,
+    current: Option<&'a L>,
 ) -> Option<&'a L> {
     let available_soon = best_location(candidates, FilterReason::is_temporary)?;
-    let Some(present) = present else { return Some(available_soon) };
+    let Some(current) = current else { return Some(available_soon) };
 
-    let remains =
+    // A working replica can wait for any store that stays in the cluster. It accepts a worse location than its current
+    // one only if all of those stores are in a worse one.
+    let stays_in_cluster =
         |reason: &FilterReason| !matches!(reason, FilterReason::Offline | FilterReason::Removed);
-    let allowed_by_labels = best_location(candidates, remains)?;
-    Some(available_soon.min(allowed_by_labels.max(present)))
+    let allowed_by_labels = best_location(candidates, stays_in_cluster)?;
+    Some(available_soon.min(allowed_by_labels.max(current)))
 }
 
-/// Returns the best location among the stores that have no obstacle, or one that `is_disabled`.
+/// Returns the best location among the stores that are not blocked, or only for a reason that `is_ignored`.
 fn best_location<L: Ord>(
     candidates: &[Candidate<L>],
     is_ignored: impl Fn(&FilterReason) -> bool,
@@ -115,8 +117,8 @@ pub(crate) fn crowding_after(
 
 /// Returns the location labels of the region's first rule for voters that has any, or else those of the settings.
 fn topology<'a>(view: &ClusterView<'a>, record: &RegionRecord) -> Topology<'a> {
-    let of_voters = view.rules.for_key(&record.region.start_key).filter(|rule| rule.is_voting());
-    let labelled = of_voters.map(Topology::from).find(|topology| !topology.labels.is_empty());
+    let voter_rules = view.rules.for_key(&record.region.start_key).filter(|rule| rule.is_voting());
+    let labelled = voter_rules.map(Topology::from).find(|topology| !topology.labels.is_empty());
     labelled.unwrap_or(view.settings.into())
 }
 
@@ -130,16 +132,18 @@ pub(crate) fn order_swaps(
     let mut voters: Vec<StoreId> = record.voters().map(Peer::store).collect();
     let mut swaps = Vec::new();
     loop {
-        let before = crowding(view, record, voters.iter().copied());
+        let old_crowding = crowding(view, record, voters.iter().copied());
         let arriving = goal.voters.iter().filter(|store| !voters.contains(store));
         let leaving = || voters.iter().filter(|store| !goal.voters.contains(store));
-        let possible = arriving.flat_map(|&to| leaving().map(move |&from| VoterSwap { from, to }));
+        let candidates =
+            arriving.flat_map(|&to| leaving().map(move |&from| VoterSwap { from, to }));
 
-        // The leader goes as late as it can, so that a new voter is there to take over.
-        let best = possible.min_by_key(|swap| {
+        // Prefer swaps that do not add crowding. Swap the leader as late as possible, so that a new voter is there to
+        // take over.
+        let best = candidates.min_by_key(|swap| {
             let staying = voters.iter().copied().filter(|store| *store != swap.from);
-            let after = crowding(view, record, staying.chain([swap.to]));
-            (after > before, record.has_leader_on(swap.from), after)
+            let new_crowding = crowding(view, record, staying.chain([swap.to]));
+            (new_crowding > old_crowding, record.has_leader_on(swap.from), new_crowding)
         });
         let Some(swap) = best else { return swaps };
 
