@@ -14,10 +14,9 @@ use skerry_proto::pdpb::StoreStats;
 use skerry_proto::types::{RegionId, StoreId};
 
 use crate::config::settings::ScheduleSettings;
-use crate::schedule::checkers::merge;
-use crate::schedule::checkers::replica::REPLACE_DOWN;
+use crate::schedule::location::{Crowding, Topology};
 use crate::schedule::operator::limits::{StoreLimitKind, StoreLimits};
-use crate::schedule::operator::{Operator, OperatorController, Step, catch_up_timeout};
+use crate::schedule::operator::{OperatorController, OperatorKind, catch_up_timeout};
 use crate::schedule::repair_queue::{NOT_URGENT, RepairQueue, RepairRank};
 use crate::schedule::rules::{FitReplica, RegionFit, Rules};
 use crate::state::etcd_tenants::EtcdTenants;
@@ -330,59 +329,46 @@ impl<'a> ClusterView<'a> {
         let ramp_width = (self.settings.low_space_ratio - ramp_start).max(0.01);
         1.0 + ((used_ratio - ramp_start) / ramp_width).max(0.0)
     }
+}
 
-    /// The dead replica that the operator is replacing, if it has come back.
-    fn recovered_peer(&self, operator: &Operator, record: &RegionRecord) -> Option<Peer> {
-        // Once the new replica has its data, it is as good as the old one.
-        let is_adding_learner = matches!(operator.current_step(), Some(Step::AddLearner(_)));
-        if !is_adding_learner || operator.name != REPLACE_DOWN {
-            return None;
-        }
+/// How many operators of a kind may run.
+pub(crate) fn operator_limit(kind: OperatorKind, view: &ClusterView<'_>) -> usize {
+    let settings = view.settings;
+    let limit = match kind {
+        OperatorKind::Leader => settings.leader_schedule_limit,
+        OperatorKind::Region => settings.region_schedule_limit,
+        OperatorKind::Replica | OperatorKind::Split => settings.replica_schedule_limit,
+        OperatorKind::HotRegion => settings.hot_region_schedule_limit,
+        OperatorKind::Merge => settings.merge_schedule_limit,
+        OperatorKind::Admin => u32::MAX,
+    };
+    usize::try_from(limit).unwrap_or(usize::MAX)
+}
 
-        let has_recovered = |peer: &Peer| {
-            self.liveness(peer.store()) != Liveness::Down && !self.is_dead(record, peer)
-        };
-        operator.peers_to_remove().find(|peer| has_recovered(peer)).copied()
-    }
+/// Returns how close together the region's voters would be on these stores, whichever rules they serve.
+pub(crate) fn crowding(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    voters: impl IntoIterator<Item = StoreId>,
+) -> Crowding {
+    let stores: Vec<_> = voters.into_iter().filter_map(|id| view.stores.get(id)).collect();
+    Crowding::total(&stores, topology(view, record))
+}
 
-    /// Returns the reason if the operator can no longer finish, or is no longer needed.
-    pub fn cancel_reason(&self, operator: &Operator, record: &RegionRecord) -> Option<String> {
-        if let Some(peer) = self.recovered_peer(operator, record) {
-            return Some(format!("{} is responding again", peer.store()));
-        }
-        if let Some(reason) = merge::cancel_reason(self, operator, record) {
-            return Some(reason);
-        }
+/// Returns the [`crowding`] after the region has lost the voter on `from` and gained one on `to`.
+pub(crate) fn crowding_after(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    from: Option<StoreId>,
+    to: Option<StoreId>,
+) -> Crowding {
+    let staying = record.voters().map(Peer::store).filter(|store| Some(*store) != from);
+    crowding(view, record, staying.chain(to))
+}
 
-        // The remaining reasons concern the peer that the current step depends on.
-        let step = operator.current_step()?;
-        let peer = match step {
-            Step::AddLearner(peer) | Step::PromoteLearner(peer) | Step::TransferLeader(peer) => {
-                peer
-            }
-            Step::EnterJoint { promote, .. } => promote,
-            // These steps wait for no particular store.
-            Step::RemovePeer(_) | Step::LeaveJoint | Step::Split { .. } | Step::Merge(_) => {
-                return None;
-            }
-        };
-
-        let store = peer.store();
-        let has_begun = step.is_waiting(record);
-        match self.liveness(store) {
-            Liveness::Up if matches!(step, Step::TransferLeader(_)) && self.is_silent(store) => {
-                return Some(format!("{store} is not responding"));
-            }
-            Liveness::Up => {}
-            // The store may come back, and keeps the data it has received.
-            Liveness::Disconnected if has_begun => {}
-            Liveness::Disconnected => return Some(format!("{store} is not responding")),
-            state => return Some(format!("{store} is {}", state.to_string().to_lowercase())),
-        }
-
-        if record.down_time(peer) > self.store_timeouts.down {
-            return Some(format!("{} on {store} is not responding to its leader", peer.peer_id()));
-        }
-        None
-    }
+/// Returns the location labels of the region's first rule for voters that has any, or else those of the settings.
+fn topology<'a>(view: &ClusterView<'a>, record: &RegionRecord) -> Topology<'a> {
+    let voter_rules = view.rules.for_key(&record.region.start_key).filter(|rule| rule.is_voting());
+    let labelled = voter_rules.map(Topology::from).find(|topology| !topology.labels.is_empty());
+    labelled.unwrap_or(view.settings.into())
 }

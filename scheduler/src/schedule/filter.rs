@@ -15,12 +15,11 @@ use std::fmt;
 use skerry_proto::metapb::{DiskUsage, Peer};
 use skerry_proto::types::StoreId;
 
-use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::cluster_view::{ClusterView, crowding};
 use crate::schedule::location::{Crowding, isolation_violation};
 use crate::schedule::operator::limits::StoreLimitKind;
 use crate::schedule::repair_queue::Slot;
 use crate::schedule::rules::{LeaderPreference, RegionFit};
-use crate::schedule::spread::crowding;
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::{Liveness, SLOW_SCORE_MIN, StoreRecord};
 

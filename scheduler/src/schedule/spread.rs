@@ -14,9 +14,8 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::types::StoreId;
 
 use crate::planted::planted;
-use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::cluster_view::{ClusterView, crowding};
 use crate::schedule::filter::{FilterReason, StoreRefusal};
-use crate::schedule::location::{Crowding, Topology};
 use crate::schedule::operator::{TargetPlacement, VoterSwap};
 use crate::state::region_tree::RegionRecord;
 
@@ -92,34 +91,6 @@ fn best_location<L: Ord>(
         .filter(|candidate| candidate.blocked_by.as_ref().is_none_or(&is_ignored))
         .filter_map(|candidate| candidate.location.as_ref())
         .min()
-}
-
-/// Returns how close together the region's voters would be on these stores, whichever rules they serve.
-pub(crate) fn crowding(
-    view: &ClusterView<'_>,
-    record: &RegionRecord,
-    voters: impl IntoIterator<Item = StoreId>,
-) -> Crowding {
-    let stores: Vec<_> = voters.into_iter().filter_map(|id| view.stores.get(id)).collect();
-    Crowding::total(&stores, topology(view, record))
-}
-
-/// Returns the [`crowding`] after the region has lost the voter on `from` and gained one on `to`.
-pub(crate) fn crowding_after(
-    view: &ClusterView<'_>,
-    record: &RegionRecord,
-    from: Option<StoreId>,
-    to: Option<StoreId>,
-) -> Crowding {
-    let staying = record.voters().map(Peer::store).filter(|store| Some(*store) != from);
-    crowding(view, record, staying.chain(to))
-}
-
-/// Returns the location labels of the region's first rule for voters that has any, or else those of the settings.
-fn topology<'a>(view: &ClusterView<'a>, record: &RegionRecord) -> Topology<'a> {
-    let voter_rules = view.rules.for_key(&record.region.start_key).filter(|rule| rule.is_voting());
-    let labelled = voter_rules.map(Topology::from).find(|topology| !topology.labels.is_empty());
-    labelled.unwrap_or(view.settings.into())
 }
 
 /// Pairs the goal's new voters with those that leave. Each swap takes a snapshot, so a new voter that replaced one of

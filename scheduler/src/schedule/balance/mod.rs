@@ -43,6 +43,8 @@ mod region;
 mod shuffle;
 mod slow;
 
+pub(crate) use crate::schedule::cluster_view::operator_limit;
+
 /// How many random regions of a store a balancer tries for one plan.
 const SAMPLES_PER_STORE: usize = 10;
 
@@ -373,20 +375,6 @@ fn assert_may_balance(name: BalancerName, view: &ClusterView<'_>, plan: &Plan) {
         _ => name.has_stores() || name == BalancerName::EvictSlowStore || is_stable(view, record),
     });
     assert!(is_healthy, "{name:?} has chosen {region}, which is unhealthy");
-}
-
-/// How many operators of a kind may run.
-pub fn operator_limit(kind: OperatorKind, view: &ClusterView<'_>) -> usize {
-    let settings = view.settings;
-    let limit = match kind {
-        OperatorKind::Leader => settings.leader_schedule_limit,
-        OperatorKind::Region => settings.region_schedule_limit,
-        OperatorKind::Replica | OperatorKind::Split => settings.replica_schedule_limit,
-        OperatorKind::HotRegion => settings.hot_region_schedule_limit,
-        OperatorKind::Merge => settings.merge_schedule_limit,
-        OperatorKind::Admin => u32::MAX,
-    };
-    usize::try_from(limit).unwrap_or(usize::MAX)
 }
 
 /// The stores that are up and responding, by id. A store that has just died leads nothing, and would look the idlest.

@@ -11,8 +11,7 @@ use skerry_proto::region::KeyBounds;
 
 use super::CheckResult;
 use super::merge::{self, BlockReason};
-use crate::schedule::balance::operator_limit;
-use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::cluster_view::{ClusterView, operator_limit};
 use crate::schedule::operator::{OperatorKind, Plan, Priority};
 use crate::state::region_tree::RegionRecord;
 

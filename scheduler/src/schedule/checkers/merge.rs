@@ -26,15 +26,13 @@ use skerry_raftstore::region::{is_joint, precedes};
 
 use super::CheckResult;
 use super::replica::transferee_candidates;
-use crate::schedule::balance::operator_limit;
-use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::cluster_view::{ClusterView, crowding, operator_limit};
 use crate::schedule::filter::{
     FilterReason, check_placement_among, check_snapshot_sender, check_target_load,
 };
 use crate::schedule::operator::{
     Operator, OperatorKind, OperatorTask, Plan, Priority, Step, TargetPlacement,
 };
-use crate::schedule::spread::crowding;
 use crate::state::keyspace::VERSION_LABEL;
 use crate::state::region_tree::RegionRecord;
 

@@ -2,12 +2,12 @@
 //!
 //! They run in this order, and the first plan wins:
 //!
-//! 1. [`joint`]: leaves a joint configuration, which blocks all other changes.
+//! 1. [`check_joint`]: leaves a joint configuration, which blocks all other changes.
 //! 2. [`learner`]: promotes a caught-up learner if a voter is missing; removes learners that are dead or get no data.
 //! 3. [`replica`]: fixes the number of voters, replaces those on down or offline stores, improves placement, and
 //!    removes surplus learners. Where placement rules apply, [`rule`] runs instead.
 //! 4. [`etcd`]: splits off the regions of new etcd tenants.
-//! 5. [`split`]: splits a region that exceeds the configured size.
+//! 5. [`check_split`]: splits a region that exceeds the configured size.
 //! 6. [`boundary`]: merges regions across a boundary that transactional clients cannot decode.
 //! 7. [`merge`]: merges a small region into a neighbour, if nothing else is wrong with it.
 //!
@@ -17,22 +17,24 @@
 
 use std::fmt;
 
+use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::types::StoreId;
+use skerry_raftstore::region::is_joint;
 
+use crate::planted::planted;
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{FilterReason, StoreRefusal};
-use crate::schedule::operator::{OperatorKind, Plan};
+use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, Step};
 use crate::schedule::repair_queue::Slot;
 use crate::state::region_tree::RegionRecord;
 
 pub(crate) mod boundary;
+mod cancel;
 pub(crate) mod etcd;
-pub(crate) mod joint;
 pub(crate) mod learner;
 pub(crate) mod merge;
 pub(crate) mod replica;
 pub(crate) mod rule;
-pub(crate) mod split;
 
 /// A checker's result.
 #[derive(Clone, Debug, PartialEq)]
@@ -154,13 +156,13 @@ impl fmt::Display for BlockedRepair {
 
 /// Runs the checkers on a region.
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
-    let always = [joint::check, learner::check];
+    let always = [check_joint, learner::check];
     if !view.is_prepared {
         return first_actionable(always.iter().map(|checker| checker(view, record)));
     }
 
     let placement = if view.has_only_default_rule(record) { replica::check } else { rule::check };
-    let when_prepared = [placement, etcd::check, split::check];
+    let when_prepared = [placement, etcd::check, check_split];
     let checkers = always.iter().chain(&when_prepared);
     match first_actionable(checkers.map(|checker| checker(view, record))) {
         CheckResult::Healthy => check_merges(view, record),
@@ -170,6 +172,47 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
         }
         result => result,
     }
+}
+
+/// Leaves joint configurations left behind by a scheduler restart or a cancelled operator. Members of the new
+/// configuration may be waiting for this, and no other change is possible until then.
+fn check_joint(_: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
+    planted!(JointNeverLeft, return CheckResult::Healthy);
+    if !is_joint(&record.region) {
+        return CheckResult::Healthy;
+    }
+
+    CheckResult::Schedule(Plan {
+        region: record.id(),
+        name: "leave-joint",
+        kind: OperatorKind::Replica,
+        priority: Priority::Repair,
+        task: OperatorTask::Step(Step::LeaveJoint),
+    })
+}
+
+/// Requests a split of regions that have reached `split-size-mib`. Stores split at their own threshold; this setting
+/// makes regions smaller across the cluster at once. The store picks the split key.
+fn check_split(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
+    let limit = view.settings.split_size_mib;
+    if limit == 0
+        || record.size_mib < limit
+        || record.is_etcd_tenant()
+        || view.is_indivisible(record)
+    {
+        return CheckResult::Healthy;
+    }
+
+    CheckResult::Schedule(Plan {
+        region: record.id(),
+        name: "split-by-size",
+        kind: OperatorKind::Split,
+        priority: Priority::Repair,
+        task: OperatorTask::Step(Step::Split {
+            policy: CheckPolicy::Approximate,
+            keys: Vec::new(),
+        }),
+    })
 }
 
 /// Whether the region has too few replicas although it has one on every store.

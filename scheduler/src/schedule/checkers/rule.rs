@@ -26,7 +26,7 @@ use super::replica::{
     REPLACE_DOWN, REPLACE_FULL, REPLACE_OFFLINE, is_fully_replicated, transferee_candidates,
 };
 use super::{BlockedRepair, CheckResult, first_actionable};
-use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::cluster_view::{ClusterView, crowding_after};
 use crate::schedule::filter::{
     FilterReason, StoreRefusal, check_leader_target, check_replica_target, check_snapshot_sender,
     check_store_up,
@@ -36,7 +36,7 @@ use crate::schedule::operator::{
     OperatorKind, OperatorTask, Plan, Priority, Step, TargetPlacement,
 };
 use crate::schedule::rules::{FitReplica, RegionFit, Rule};
-use crate::schedule::spread::{Candidate, choose_store, crowding_after};
+use crate::schedule::spread::{Candidate, choose_store};
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::StoreRecord;
 

@@ -26,14 +26,14 @@ use skerry_proto::types::StoreId;
 
 use super::{BlockedRepair, CheckResult};
 use crate::planted::planted;
-use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::cluster_view::{ClusterView, crowding_after};
 use crate::schedule::filter::{
     FilterReason, StoreRefusal, check_leader_target, check_replica_target, check_snapshot_sender,
     check_store_up,
 };
 use crate::schedule::location::{Crowding, isolation_violation};
 use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, TargetPlacement};
-use crate::schedule::spread::{Candidate, choose_store, crowding_after, worst_acceptable_location};
+use crate::schedule::spread::{Candidate, choose_store, worst_acceptable_location};
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::StoreRecord;
 
