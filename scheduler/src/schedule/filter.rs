@@ -133,17 +133,17 @@ impl fmt::Display for FilterReason {
                 write!(formatter, "waits for the data of {count} replicas")
             }
             FilterReason::SnapshotFailures(count) => {
-                write!(formatter, "did not take the data of its last {count} replicas")
+                write!(formatter, "failed to receive the data of its last {count} replicas")
             }
             FilterReason::SlotReserved => {
                 formatter.write_str("reserves its next slot for a region that needs it more")
             }
             FilterReason::SnapshotLimit(count) => write!(formatter, "is at {count} snapshots"),
             FilterReason::StoreLimit(StoreLimitKind::Add, rate) => {
-                write!(formatter, "takes no more than {rate} replicas a minute")
+                write!(formatter, "is limited to adding {rate} replicas a minute")
             }
             FilterReason::StoreLimit(StoreLimitKind::Remove, rate) => {
-                write!(formatter, "gives no more than {rate} replicas a minute")
+                write!(formatter, "is limited to removing {rate} replicas a minute")
             }
             FilterReason::EvictsLeaders => formatter.write_str("must not lead"),
             FilterReason::NotVoter => formatter.write_str("has a replica without a vote"),

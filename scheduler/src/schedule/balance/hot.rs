@@ -192,7 +192,7 @@ fn transfer_leader(
             let rate = format_size(rate);
             let load = format_size(view.load_score(store).unsigned_abs());
             report.summary =
-                format!("hands {id} with a load of {rate}/s to {store}, which has {load}/s");
+                format!("transfers the leader of {id} ({rate}/s) to {store}, which has {load}/s");
             return Some(transfer_plan(
                 record,
                 transferee,
@@ -297,7 +297,7 @@ fn split(
         return None;
     }
     if splits.get(&id).is_some_and(|split| record.size_mib >= split.size_mib) {
-        report.add_reason(|| format!("{id} was to be split, and has not become smaller"));
+        report.add_reason(|| format!("{id} has not shrunk since its last split request"));
         return None;
     }
 

@@ -181,7 +181,8 @@ pub(super) fn try_transfer(
         return None;
     }
 
-    report.summary = format!("hands {id} from {} to {to}", record.leader?.store());
+    report.summary =
+        format!("transfers the leader of {id} from {} to {to}", record.leader?.store());
     Some(transfer_plan(record, transferee, name, OperatorKind::Leader))
 }
 

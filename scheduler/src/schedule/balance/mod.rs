@@ -101,7 +101,7 @@ impl BalancerName {
         let name = BalancerName::ALL.into_iter().find(|name| name.as_str() == without_suffix);
         name.ok_or_else(|| {
             let valid_names = BalancerName::ALL.map(BalancerName::as_str).join(", ");
-            Error::InvalidValue(format!("no balancer is called {text:?}; there are {valid_names}"))
+            Error::InvalidValue(format!("unknown balancer {text:?}; expected one of {valid_names}"))
         })
     }
 

@@ -244,7 +244,7 @@ pub(super) fn plan_move(
 ) -> Option<(StoreId, TargetPlacement)> {
     let id = record.id();
     if !is_fully_replicated(view, record, Some(source)) {
-        report.add_reason(|| format!("{id} is not whole"));
+        report.add_reason(|| format!("{id} is not fully replicated"));
         return None;
     }
 

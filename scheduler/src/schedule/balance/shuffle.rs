@@ -30,7 +30,7 @@ pub(super) fn leader(
     let candidates: Vec<&Peer> = record.voters().filter(may_lead).collect();
     let transferee = choose_random(&candidates, rng)?;
 
-    report.summary = format!("hands {} to {}", record.id(), transferee.store());
+    report.summary = format!("transfers the leader of {} to {}", record.id(), transferee.store());
     Some(transfer_plan(record, transferee, "shuffle-leader", OperatorKind::Leader))
 }
 

@@ -5,7 +5,7 @@
 //! 2. A learner is removed if its store is down or being emptied, or its leader has not heard from it for the down
 //!    timeout. Otherwise the region would wait for it for ever.
 //! 3. A learner is also removed if its data is overdue for its size, unless it was added manually. The failure counts
-//!    against its store ([`crate::state::stores::Intake`]), and the region gets its replica elsewhere.
+//!    against its store ([`crate::state::stores::ReplicaArrivals`]), and the region gets its replica elsewhere.
 //!
 //! What it does not do: it leaves a learner alone while it catches up. [`super::replica`] removes surplus learners.
 

@@ -98,7 +98,7 @@ pub(crate) enum BlockReason {
     #[error("{0} is part of an operator, or has just failed to merge")]
     BusyOrRecentFailure(RegionId),
 
-    #[error("the stores of {0} take no replica just now")]
+    #[error("the stores of {0} cannot accept a replica now")]
     StoresBusy(RegionId),
 
     #[error("the regions have not been measured yet")]

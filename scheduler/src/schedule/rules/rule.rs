@@ -123,8 +123,8 @@ impl Rule {
         let problems = [
             (self.group_id.is_empty() || self.id.is_empty(), "needs a group_id and an id"),
             (self.count == 0, "needs a count of at least 1"),
-            (self.role == Role::Leader && self.count > 1, "wants more than one leader"),
-            (self.is_witness, "wants witnesses: every replica has the data here"),
+            (self.role == Role::Leader && self.count > 1, "requires more than one leader"),
+            (self.is_witness, "requires witnesses, which are not supported"),
             (self.bounds().is_empty(), "has an end_key that is not after its start_key"),
             (!is_valid_level, "has an isolation_level that is not one of its location_labels"),
             (

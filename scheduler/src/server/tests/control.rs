@@ -273,7 +273,7 @@ async fn balancers_are_turned_on_and_off_and_rest() {
     let refusals = [
         ("POST", "/schedulers", r#"{"name": "evict-leader-scheduler"}"#, 400, "needs a store"),
         ("POST", "/schedulers", r#"{"name": "evict-leader", "store_id": 9}"#, 404, "invalid store"),
-        ("POST", "/schedulers", r#"{"name": "balance-moon"}"#, 400, "no balancer is called"),
+        ("POST", "/schedulers", r#"{"name": "balance-moon"}"#, 400, "unknown balancer"),
         ("POST", "/schedulers", r#"{"store_id": 1}"#, 400, "missing field"),
         ("DELETE", "/schedulers/shuffle-leader", "", 400, "is not enabled"),
         ("POST", "/schedulers/balance-leader", r#"{"delay": 90000}"#, 400, "must be at most"),

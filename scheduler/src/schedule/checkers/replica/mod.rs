@@ -177,7 +177,7 @@ fn add_voter(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
             TargetPlacement::from_region(record).with_voter(store),
         ),
         Err(refusals) => {
-            let action = format!("add a replica to {}", record.voters().count());
+            let action = format!("add a replica to the existing {}", record.voters().count());
             CheckResult::Blocked(BlockedRepair::new(action, refusals))
         }
     }
