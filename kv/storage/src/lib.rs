@@ -7,8 +7,9 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `error`, `planted` | the errors of requests and their wire forms; bugs that a test plants |
-//! | `storage` | the interface between requests and regions |
+//! | `account` | the resource group and the memory of the request that is being served |
 //! | `mvcc` | versions of keys: locks, write records, values, and how they are read |
+//! | `storage` | the interface between requests and regions |
 //! | `txn` | the commands of transactions, and their executor |
 //! | `raw`, `gc` | keys without transactions; garbage collection |
 //! | `watch` | the changes of a range, from raft logs and stored data |
@@ -16,6 +17,7 @@
 //! **Invariant.** Nothing here uses tokio, tonic or axum, so all of it runs in the simulator. Checked by
 //! `only_the_edge_knows_the_wire`.
 
+pub mod account;
 pub mod error;
 #[cfg(test)]
 mod fixtures;

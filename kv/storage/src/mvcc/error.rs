@@ -18,7 +18,7 @@ use skerry_proto::{error_text, kvrpcpb};
 pub use kvrpcpb::write_conflict::Reason;
 
 use super::{Key, Lock, LockKind, TxnKeyState, WriteRecord};
-use crate::storage::account;
+use crate::account;
 
 /// The result of everything in [`crate::txn`] that can fail.
 pub type Result<T> = std::result::Result<T, Error>;

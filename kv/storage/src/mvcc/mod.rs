@@ -391,7 +391,7 @@ impl<'view> Mvcc<'view> {
             short => lock.short_value = short,
         }
         // The request names the primary key once, and every lock repeats it.
-        crate::storage::account::charge(lock.primary.len())?;
+        crate::account::charge(lock.primary.len())?;
         self.changes.put_lock(key, &lock);
         Ok(())
     }

@@ -15,7 +15,7 @@ use super::cursor::{STEPS_BEFORE_SEEK, Statistics, SteppingCursor};
 use super::key::split_version;
 use super::{Key, Lock, LockKind, RecordKind, RecordRef, WriteRecord};
 use crate::error::Result;
-use crate::storage::account;
+use crate::account;
 
 /// Locks up to this size take no more than the request has reserved for their keys.
 const UNCHARGED_BYTES_MAX: usize = 512;

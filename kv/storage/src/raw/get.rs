@@ -7,7 +7,7 @@ use skerry_raftstore::engine::ColumnFamily;
 use super::value::StoredValue;
 use super::{INLINE_KEYS_MAX, RawStore};
 use crate::error::Result;
-use crate::storage::account::{self, ResponseSize};
+use crate::account::{self, ResponseSize};
 use crate::storage::read_pool::{ReadJob, SLICE_BYTES, SLICE_KEYS, try_read_cached};
 use crate::storage::{RegionView, RequestContext, check_key, read_key};
 

@@ -16,7 +16,7 @@ use super::get::BoundedPairs;
 use super::key::RawKeyCodec;
 use super::range_scanner::RangeScanner;
 use crate::error::Result;
-use crate::storage::account::ResponseSize;
+use crate::account::ResponseSize;
 use crate::storage::read_pool::ReadJob;
 use crate::storage::{RegionView, RequestContext};
 

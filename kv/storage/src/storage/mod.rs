@@ -45,7 +45,7 @@ use skerry_raftstore::shared::local_reader::UnconfirmedView;
 
 use crate::error::{Error, Refusal, Result};
 
-pub mod account;
+pub use crate::account;
 mod api_version;
 pub mod destroyed_ranges;
 pub mod etcd;

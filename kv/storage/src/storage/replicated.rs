@@ -24,7 +24,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use skerry_proto::metapb::{self, DiskUsage};
 use skerry_proto::types::{StoreId, Ts};
-use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
+use skerry_raftstore::engine::{ColumnFamily, Operation, WriteBatch};
 use skerry_raftstore::message::reply::{Outcome, ReplyTracker};
 use skerry_raftstore::message::{Command, CommandKind, Consistency};
 use skerry_raftstore::shared::changes::ChangeLog;
@@ -34,7 +34,7 @@ use skerry_raftstore::store::threads::StoreHandle;
 use super::permits::{Permit, Permits};
 use super::{DiskSpace, RegionView, RequestContext, Storage, StorageFuture, check_store};
 use crate::error::{Error, Refusal, Result};
-use crate::txn::commands::delete_range::step::is_deletion_step;
+use crate::mvcc::{RecordKind, RecordRef};
 
 /// The storage of a replicated store.
 pub struct ReplicatedStorage {
@@ -200,6 +200,25 @@ pub fn outcome_to_result<T>(outcome: Outcome<T>) -> Result<T> {
         Outcome::Refused(refusal) => Err(Error::from(refusal)),
         Outcome::Unknown(reason) => Err(Error::Unknown(reason.to_string())),
     }
+}
+
+/// Whether `batch` is a step of a transactional range deletion: it deletes a range of values, or only removes the data
+/// of versions.
+pub(crate) fn is_deletion_step(batch: &WriteBatch) -> bool {
+    let deletes_range = |operation: &Operation| {
+        matches!(operation, Operation::DeleteRange(ColumnFamily::Default, _))
+    };
+    let removes_data = |operation: &Operation| match operation {
+        Operation::Delete(ColumnFamily::Default, _) => true,
+        Operation::Put(ColumnFamily::Write, _, record) => {
+            RecordRef::decode(record).is_ok_and(|record| record.kind == RecordKind::Lock)
+        }
+        _ => false,
+    };
+
+    let operations = batch.operations();
+    operations.iter().any(deletes_range)
+        || (!operations.is_empty() && operations.iter().all(removes_data))
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::{ColumnFamily, KeyRange, Operation, View, WriteBatch};
+use skerry_raftstore::engine::{ColumnFamily, KeyRange, View, WriteBatch};
 
 use crate::mvcc::key::split_version;
 use crate::mvcc::{Key, Lock, LockKind, RecordKind, RecordRef};
@@ -202,25 +202,6 @@ impl DeletionPlanner<'_> {
     }
 }
 
-/// Whether `batch` has the form of a [`DeletionStep`]: it deletes a range of values, or only removes the data of
-/// versions.
-pub(crate) fn is_deletion_step(batch: &WriteBatch) -> bool {
-    let deletes_range = |operation: &Operation| {
-        matches!(operation, Operation::DeleteRange(ColumnFamily::Default, _))
-    };
-    let removes_data = |operation: &Operation| match operation {
-        Operation::Delete(ColumnFamily::Default, _) => true,
-        Operation::Put(ColumnFamily::Write, _, record) => {
-            RecordRef::decode(record).is_ok_and(|record| record.kind == RecordKind::Lock)
-        }
-        _ => false,
-    };
-
-    let operations = batch.operations();
-    operations.iter().any(deletes_range)
-        || (!operations.is_empty() && operations.iter().all(removes_data))
-}
-
 /// Replaces the record of a put or delete by one that only proves the commit.
 fn put_without_data(batch: &mut WriteBatch, version: &[u8], record: RecordRef<'_>) {
     let outcome = RecordRef { kind: RecordKind::Lock, short_value: None, ..record };
@@ -242,6 +223,7 @@ mod tests {
     use skerry_raftstore::engine::{Durability, Engine};
 
     use super::*;
+    use crate::storage::replicated::is_deletion_step;
     use crate::mvcc::{Mvcc, MvccReader, RollbackRetention, TxnKeyState};
     use crate::txn::encode_range;
 
