@@ -1,10 +1,10 @@
 //! A command's changes to locks, records and values, as one engine batch. They go into three column families:
 //!
-//! | family    | indexed by            | holds                                                                  |
-//! | --------- | --------------------- | ---------------------------------------------------------------------- |
-//! | `lock`    | key                   | a [`Lock`]: start timestamp, primary key, put or delete, a short value |
-//! | `write`   | key, commit timestamp | a [`WriteRecord`]: start timestamp, put, delete or rollback, a short value  |
-//! | `default` | key, start timestamp  | a value that is too long for its lock and record                       |
+//! | family | indexed by | holds |
+//! | --- | --- | --- |
+//! | `lock` | key | a [`Lock`]: start timestamp, primary key, put or delete, a short value |
+//! | `write` | key, commit timestamp | a [`WriteRecord`]: start timestamp, put, delete or rollback, a short value |
+//! | `default` | key, start timestamp | a value that is too long for its lock and record |
 //!
 //! The shared locks of a key are one entry, so changes to them are merged with the stored entry at the end.
 //!
@@ -51,33 +51,33 @@ impl Changes {
         Changes::default()
     }
 
-    /// Returns changes that involve no shared lock.
+    /// Returns the batch. Panics if a shared lock was changed: such changes need [`Changes::finish`].
     pub fn into_batch(self) -> WriteBatch {
         assert!(self.shared_locks.is_empty(), "shared locks must be merged with the stored ones");
         self.batch
     }
 
-    /// Returns the batch and the locks that it removes. `stored` supplies the other holders of shared locks.
+    /// Returns the batch and the locks that it removes. `reader` supplies the other holders of shared locks.
     pub(super) fn finish(
         mut self,
-        stored: &MvccReader<'_>,
+        reader: &MvccReader<'_>,
     ) -> Result<(WriteBatch, Vec<ReleasedLock>)> {
-        for (key, mut changed) in self.shared_locks {
-            for lock in stored.locks(&key)? {
-                changed.entry(lock.start_ts).or_insert(Some(lock));
+        for (key, mut locks_by_txn) in self.shared_locks {
+            // Holders that the command has not touched keep their stored locks.
+            for lock in reader.locks(&key)? {
+                locks_by_txn.entry(lock.start_ts).or_insert(Some(lock));
             }
-            let holders: Vec<Lock> = changed.into_values().flatten().collect();
+
+            let holders: Vec<Lock> = locks_by_txn.into_values().flatten().collect();
             match holders.split_first() {
                 Some((first, others)) => {
-                    self.batch.put(
-                        ColumnFamily::Lock,
-                        key.to_bytes(),
-                        first.encode_with_holders(others),
-                    );
+                    let entry = first.encode_with_holders(others);
+                    self.batch.put(ColumnFamily::Lock, key.to_bytes(), entry);
                 }
                 None => self.batch.delete(ColumnFamily::Lock, key.to_bytes()),
             }
         }
+
         Ok((self.batch, self.released))
     }
 
@@ -94,10 +94,8 @@ impl Changes {
     /// Sets or replaces one transaction's lock on `key`.
     pub fn put_lock(&mut self, key: &Key, lock: &Lock) {
         if lock.is_shared {
-            self.shared_locks
-                .entry(key.clone())
-                .or_default()
-                .insert(lock.start_ts, Some(lock.clone()));
+            let locks_by_txn = self.shared_locks.entry(key.clone()).or_default();
+            locks_by_txn.insert(lock.start_ts, Some(lock.clone()));
         } else {
             self.batch.put(ColumnFamily::Lock, key.to_bytes(), lock.encode());
         }
@@ -112,6 +110,7 @@ impl Changes {
     pub fn delete_committed_lock(&mut self, key: &Key, lock: &Lock, commit_ts: Ts) {
         let Lock { start_ts, is_shared, .. } = *lock;
         planted!(SharersForgotten, let is_shared = false);
+
         self.released.push(ReleasedLock { key: key.clone(), start_ts, commit_ts });
         if is_shared {
             self.shared_locks.entry(key.clone()).or_default().insert(start_ts, None);

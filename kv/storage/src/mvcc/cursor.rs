@@ -45,11 +45,12 @@ impl Statistics {
     }
 }
 
-/// An engine cursor that tries a few steps before it seeks.
+/// An engine cursor that tries a few steps before it seeks. Every move returns whether it has ended on a key.
 pub(crate) struct SteppingCursor<'view, C = Box<dyn Cursor + 'view>> {
     pub(super) inner: C,
     view: PhantomData<&'view ()>,
-    valid: bool,
+    /// Whether `inner` is positioned on a key.
+    is_valid: bool,
     /// The cost so far. The cursor does not count `processed_*`.
     pub statistics: Statistics,
 }
@@ -57,82 +58,89 @@ pub(crate) struct SteppingCursor<'view, C = Box<dyn Cursor + 'view>> {
 impl<C: DerefMut<Target: Cursor>> SteppingCursor<'_, C> {
     /// Creates an unpositioned cursor.
     pub(crate) fn new(inner: C) -> Self {
-        SteppingCursor { inner, view: PhantomData, valid: false, statistics: Statistics::default() }
+        SteppingCursor {
+            inner,
+            view: PhantomData,
+            is_valid: false,
+            statistics: Statistics::default(),
+        }
     }
 
     /// Returns the current key and value.
     pub(crate) fn pair(&self) -> Option<(&[u8], &[u8])> {
-        self.valid.then(|| (self.inner.key(), self.inner.value()))
+        self.is_valid.then(|| (self.inner.key(), self.inner.value()))
     }
 
     pub(crate) fn key(&self) -> Option<&[u8]> {
-        self.valid.then(|| self.inner.key())
+        self.is_valid.then(|| self.inner.key())
     }
 
     /// Moves to the first key at or after `target`.
     pub(crate) fn seek(&mut self, target: &[u8]) -> Result<bool> {
-        let ahead = self.key().is_some_and(|key| key <= target);
-        for _ in 0..if ahead { STEPS_BEFORE_SEEK } else { 0 } {
-            match self.key() {
-                Some(key) if key < target => self.step_forward()?,
-                _ => return Ok(self.valid),
-            };
+        if self.key().is_some_and(|key| key <= target) {
+            for steps in 0..=STEPS_BEFORE_SEEK {
+                if self.key().is_none_or(|key| key >= target) {
+                    return Ok(self.is_valid);
+                }
+                if steps < STEPS_BEFORE_SEEK {
+                    self.step_forward()?;
+                }
+            }
         }
-        if ahead && self.key().is_none_or(|key| key >= target) {
-            return Ok(self.valid);
-        }
+
         self.statistics.seeks += 1;
-        self.valid = self.inner.seek(target)?;
-        Ok(self.valid)
+        self.is_valid = self.inner.seek(target)?;
+        Ok(self.is_valid)
     }
 
     /// Moves to the last key at or before `target`.
     pub(crate) fn seek_for_previous(&mut self, target: &[u8]) -> Result<bool> {
-        let behind = self.key().is_some_and(|key| key >= target);
-        for _ in 0..if behind { STEPS_BEFORE_SEEK } else { 0 } {
-            match self.key() {
-                Some(key) if key > target => self.step_back()?,
-                _ => return Ok(self.valid),
-            };
+        if self.key().is_some_and(|key| key >= target) {
+            for steps in 0..=STEPS_BEFORE_SEEK {
+                if self.key().is_none_or(|key| key <= target) {
+                    return Ok(self.is_valid);
+                }
+                if steps < STEPS_BEFORE_SEEK {
+                    self.step_back()?;
+                }
+            }
         }
-        if behind && self.key().is_none_or(|key| key <= target) {
-            return Ok(self.valid);
-        }
+
         self.statistics.seeks += 1;
-        self.valid = self.inner.seek_for_previous(target)?;
-        Ok(self.valid)
+        self.is_valid = self.inner.seek_for_previous(target)?;
+        Ok(self.is_valid)
     }
 
     /// Moves to the first key of its range.
     pub(crate) fn seek_to_first(&mut self) -> Result<bool> {
         self.statistics.seeks += 1;
-        self.valid = self.inner.seek_to_first()?;
-        Ok(self.valid)
+        self.is_valid = self.inner.seek_to_first()?;
+        Ok(self.is_valid)
     }
 
     /// Moves to the last key of its range.
     pub(crate) fn seek_to_last(&mut self) -> Result<bool> {
         self.statistics.seeks += 1;
-        self.valid = self.inner.seek_to_last()?;
-        Ok(self.valid)
+        self.is_valid = self.inner.seek_to_last()?;
+        Ok(self.is_valid)
     }
 
     /// Moves to the next key. Does nothing if unpositioned.
     pub(crate) fn step_forward(&mut self) -> Result<bool> {
-        if self.valid {
+        if self.is_valid {
             self.statistics.steps += 1;
-            self.valid = self.inner.next()?;
+            self.is_valid = self.inner.next()?;
         }
-        Ok(self.valid)
+        Ok(self.is_valid)
     }
 
     /// Moves to the previous key. Does nothing if unpositioned.
     pub(crate) fn step_back(&mut self) -> Result<bool> {
-        if self.valid {
+        if self.is_valid {
             self.statistics.steps += 1;
-            self.valid = self.inner.previous()?;
+            self.is_valid = self.inner.previous()?;
         }
-        Ok(self.valid)
+        Ok(self.is_valid)
     }
 }
 

@@ -31,13 +31,13 @@ pub enum Error {
     Locked {
         key: Bytes,
         lock: Box<Lock>,
-        /// If the lock is shared, those of all holders that are in the way.
+        /// If the lock is shared, the locks of all holders that block the request.
         shared: Vec<Lock>,
     },
 
     /// Another transaction wrote the key first.
     #[error(
-        "write conflict ({:?}) on key \"{}\": the transaction that began at {} met a record of {}, committed at {}",
+        "write conflict ({:?}) on key \"{}\": transaction {} found a record of transaction {}, committed at {}",
         .0.reason, Redacted(&.0.key), .0.start_ts, .0.conflict_start_ts, .0.conflict_commit_ts
     )]
     WriteConflict(Box<WriteConflict>),
@@ -48,17 +48,17 @@ pub enum Error {
 
     /// The commit timestamp is below the lock's `min_commit_ts`, which readers may have relied on.
     #[error(
-        "commit at {commit_ts} on key \"{}\" is refused: the lock promises not to commit before {min_commit_ts}",
+        "cannot commit key \"{}\" at {commit_ts}: the lock's minimum commit timestamp is {min_commit_ts}",
         Redacted(.key)
     )]
     CommitTsExpired { key: Bytes, start_ts: Ts, commit_ts: Ts, min_commit_ts: Ts },
 
     /// The primary key has neither a lock nor a record of the transaction.
-    #[error("nothing is known of the transaction that began at {start_ts} at \"{}\"", Redacted(.primary))]
+    #[error("transaction {start_ts} was not found at its primary key \"{}\"", Redacted(.primary))]
     TxnNotFound { start_ts: Ts, primary: Bytes },
 
     /// A commit found neither its lock nor its record.
-    #[error("key \"{}\" has no lock of the transaction that began at {start_ts}", Redacted(.key))]
+    #[error("key \"{}\" is not locked by the transaction that began at {start_ts}", Redacted(.key))]
     TxnLockNotFound { key: Bytes, start_ts: Ts },
 
     /// A rollback came after the commit.
@@ -116,7 +116,7 @@ pub enum Error {
     #[error("assertion {:?} on key \"{}\" failed", .0.assertion, Redacted(&.0.key))]
     AssertionFailed(Box<AssertionFailed>),
 
-    /// The key asked about is not the primary key of the transaction that locks it.
+    /// The key in the request is not the primary key of the transaction that locks it.
     #[error("key \"{}\" is not the primary key of its lock, \"{}\" is", Redacted(.key), Redacted(&.lock.primary))]
     PrimaryMismatch { key: Bytes, lock: Box<Lock> },
 
@@ -124,18 +124,18 @@ pub enum Error {
     #[error("{0}")]
     Invalid(String),
 
-    /// Not about a key.
+    /// An error that concerns the region or the store, and not a particular key.
     #[error(transparent)]
     Other(Box<crate::Error>),
 }
 
-/// See [`Error::WriteConflict`].
+/// The details of an [`Error::WriteConflict`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteConflict {
     pub key: Bytes,
     /// The transaction that fails.
     pub start_ts: Ts,
-    /// Its primary key.
+    /// The primary key of the transaction that fails.
     pub primary: Bytes,
     /// The transaction that wrote first.
     pub conflict_start_ts: Ts,
@@ -156,7 +156,7 @@ pub struct WaitEdge {
     pub waited_ms: u64,
 }
 
-/// See [`Error::AssertionFailed`].
+/// The details of an [`Error::AssertionFailed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AssertionFailed {
     pub key: Bytes,
@@ -191,14 +191,15 @@ impl Error {
         Error::with_user_key(key, |key| Error::Locked { key, lock, shared })
     }
 
-    /// Charges the request for keeping this error in a list. Returns the size of the keys that its locks name.
+    /// Charges the request's account for keeping this error in a list. Returns the size of the primary and secondary
+    /// keys in the error's lock, or 0 if it has no lock.
     pub(crate) fn charge_memory(&self) -> Result<usize> {
         let Error::Locked { lock, shared, .. } = self else { return Ok(0) };
         account::charge(account::LOCK_BYTES + shared.len() * 2 * size_of::<Lock>())?;
         Ok(lock.key_bytes())
     }
 
-    /// Returns the error for a transaction that wants `lock`, and has met the `newest` record of `key`, at `ts`.
+    /// Returns the error for a transaction that cannot take `lock` because of the `newest` record of `key`, at `ts`.
     pub fn conflict(key: &Key, lock: &Lock, ts: Ts, newest: &WriteRecord, reason: Reason) -> Error {
         Error::with_user_key(key, |key| {
             Error::WriteConflict(Box::new(WriteConflict {
@@ -228,7 +229,8 @@ impl Error {
         Error::conflict(key, lock, ts, newest, reason)
     }
 
-    /// Returns the error for a lock that comes after its transaction's record. For a prewrite, that is a conflict.
+    /// Returns the error for a lock request that arrives after its transaction has ended. For a prewrite, this is
+    /// reported as a write conflict.
     pub(super) fn txn_already_ended(key: &Key, lock: &Lock, ts: Ts, newest: &WriteRecord) -> Error {
         if lock.is_pessimistic() {
             Error::with_user_key(key, |key| Error::TxnAlreadyEnded { key, start_ts: lock.start_ts })
@@ -242,9 +244,9 @@ impl Error {
     }
 
     pub(super) fn commit_ts_collision(key: &Key, commit_ts: Ts, other: &WriteRecord) -> Error {
-        let other = other.start_ts;
+        let other_start_ts = other.start_ts;
         Error::Invalid(format!(
-            "{key:?} was committed at {commit_ts} by the transaction that began at {other}"
+            "{key:?} was committed at {commit_ts} by the transaction that began at {other_start_ts}"
         ))
     }
 
@@ -267,10 +269,13 @@ impl Error {
     pub fn to_wire(&self) -> std::result::Result<kvrpcpb::KeyError, &crate::Error> {
         let text = self.to_string();
         let mut wire = kvrpcpb::KeyError::default();
+
         match self {
-            // A client that does not know the list finds one holder in the usual fields, and resolves them one by one.
+            // A client that ignores `shared_lock_infos` finds one holder in the usual fields, and so resolves the
+            // holders one at a time.
             Error::Locked { key, lock, shared } => {
-                let shared_lock_infos = shared.iter().map(|it| lock_info(key, it)).collect();
+                let shared_lock_infos =
+                    shared.iter().map(|holder| lock_info(key, holder)).collect();
                 wire.locked = Some(kvrpcpb::LockInfo { shared_lock_infos, ..lock_info(key, lock) });
             }
             Error::WriteConflict(conflict) => {
@@ -319,6 +324,7 @@ impl Error {
             | Error::Invalid(_) => wire.abort = text,
             Error::Other(error) => return Err(error),
         }
+
         Ok(wire)
     }
 }
@@ -351,14 +357,14 @@ impl WaitEdge {
 
 /// Converts a cycle to the order that clients expect, with the rejected edge last.
 fn deadlock_to_wire(cycle: &[WaitEdge]) -> kvrpcpb::Deadlock {
-    let (refused, others) = cycle.split_first().expect("a cycle has an edge");
-    let closing = others.last().unwrap_or(refused);
+    let (rejected, others) = cycle.split_first().expect("a cycle has an edge");
+    let closing = others.last().unwrap_or(rejected);
     kvrpcpb::Deadlock {
-        lock_ts: refused.holder.get(),
-        lock_key: refused.key.clone(),
+        lock_ts: rejected.holder.get(),
+        lock_key: rejected.key.clone(),
         deadlock_key_hash: key_hash(&closing.key),
         deadlock_key: closing.key.clone(),
-        wait_chain: others.iter().chain([refused]).map(WaitEdge::to_wire).collect(),
+        wait_chain: others.iter().chain([rejected]).map(WaitEdge::to_wire).collect(),
     }
 }
 
@@ -369,12 +375,13 @@ pub fn key_hash(key: &[u8]) -> u64 {
 
 impl AssertionFailed {
     fn to_wire(&self) -> kvrpcpb::AssertionFailed {
+        let (existing_start_ts, existing_commit_ts) = self.existing;
         kvrpcpb::AssertionFailed {
             start_ts: self.start_ts.get(),
             key: self.key.clone(),
             assertion: self.assertion.into(),
-            existing_start_ts: self.existing.0.get(),
-            existing_commit_ts: self.existing.1.get(),
+            existing_start_ts: existing_start_ts.get(),
+            existing_commit_ts: existing_commit_ts.get(),
         }
     }
 }
@@ -397,7 +404,7 @@ pub fn lock_info(key: &Bytes, lock: &Lock) -> kvrpcpb::LockInfo {
     }
 }
 
-/// Like [`lock_info`], for many locks.
+/// Converts locks to their wire form, decoding the user key of each.
 pub fn lock_infos(locks: &[(Key, Lock)]) -> Result<Vec<kvrpcpb::LockInfo>> {
     locks.iter().map(|(key, lock)| Ok(lock_info(&key.user_key()?, lock))).collect()
 }

@@ -10,7 +10,7 @@
 //! Numbers are 8 bytes, big-endian. Byte strings have a 4-byte length prefix. An unknown format or tag is an error: a
 //! newer version wrote it, and ignoring it could undo a transaction.
 
-#![deny(clippy::indexing_slicing, reason = "input is whatever a disk has kept")]
+#![deny(clippy::indexing_slicing, reason = "the input comes from disk and may be corrupted")]
 
 use bytes::{BufMut, Bytes};
 use skerry_proto::types::Ts;
@@ -23,17 +23,18 @@ pub(super) const FORMAT_VERSION: u8 = 1;
 
 /// Decodes the fields of a lock or record in order.
 pub(super) struct FieldDecoder<'a> {
-    what: &'static str,
+    /// Names the input in errors, for example "a lock".
+    subject: &'static str,
     remaining: &'a [u8],
 }
 
 impl<'a> FieldDecoder<'a> {
-    /// Checks the format byte and starts decoding. `what` names the input in errors.
-    pub(super) fn new(what: &'static str, bytes: &'a [u8]) -> Result<FieldDecoder<'a>> {
-        let mut fields = FieldDecoder { what, remaining: bytes };
+    /// Checks the format byte and starts decoding. `subject` names the input in errors.
+    pub(super) fn new(subject: &'static str, bytes: &'a [u8]) -> Result<FieldDecoder<'a>> {
+        let mut fields = FieldDecoder { subject, remaining: bytes };
         match fields.read_u8()? {
             FORMAT_VERSION => Ok(fields),
-            other => Err(fields.corrupted(&format!("format {other} is not known"))),
+            version => Err(fields.corrupted(&format!("unknown format version {version}"))),
         }
     }
 
@@ -43,17 +44,14 @@ impl<'a> FieldDecoder<'a> {
     }
 
     pub(super) fn read_u8(&mut self) -> Result<u8> {
-        let (first, rest) =
-            self.remaining.split_first().ok_or_else(|| self.corrupted("it is cut off"))?;
+        let (first, rest) = self.remaining.split_first().ok_or_else(|| self.truncated())?;
         self.remaining = rest;
         Ok(*first)
     }
 
     pub(super) fn read_u64(&mut self) -> Result<u64> {
-        let (first, rest) = self
-            .remaining
-            .split_first_chunk::<8>()
-            .ok_or_else(|| self.corrupted("it is cut off"))?;
+        let (first, rest) =
+            self.remaining.split_first_chunk::<8>().ok_or_else(|| self.truncated())?;
         self.remaining = rest;
         Ok(u64::from_be_bytes(*first))
     }
@@ -64,13 +62,11 @@ impl<'a> FieldDecoder<'a> {
 
     /// Reads a length-prefixed byte string.
     pub(super) fn read_bytes(&mut self) -> Result<&'a [u8]> {
-        let (length, rest) = self
-            .remaining
-            .split_first_chunk::<4>()
-            .ok_or_else(|| self.corrupted("it is cut off"))?;
+        let (length, rest) =
+            self.remaining.split_first_chunk::<4>().ok_or_else(|| self.truncated())?;
         let length = u32::from_be_bytes(*length) as usize;
-        let (bytes, rest) =
-            rest.split_at_checked(length).ok_or_else(|| self.corrupted("it is cut off"))?;
+
+        let (bytes, rest) = rest.split_at_checked(length).ok_or_else(|| self.truncated())?;
         self.remaining = rest;
         Ok(bytes)
     }
@@ -80,13 +76,17 @@ impl<'a> FieldDecoder<'a> {
         self.read_bytes().map(Bytes::copy_from_slice)
     }
 
-    /// Returns the error for an unknown kind or tag.
-    pub(super) fn unknown_tag_error(&self, of: &str, letter: u8) -> crate::Error {
-        self.corrupted(&format!("{of} '{}' is not known", letter.escape_ascii()))
+    /// Returns the error for an unknown `tag`. `category` is "kind" or "field".
+    pub(super) fn unknown_tag_error(&self, category: &str, tag: u8) -> crate::Error {
+        self.corrupted(&format!("unknown {category} '{}'", tag.escape_ascii()))
+    }
+
+    fn truncated(&self) -> crate::Error {
+        self.corrupted("unexpected end of data")
     }
 
     fn corrupted(&self, reason: &str) -> crate::Error {
-        skerry_raftstore::Error::corrupted(CorruptionKind::Record, self.what, reason).into()
+        skerry_raftstore::Error::corrupted(CorruptionKind::Record, self.subject, reason).into()
     }
 }
 

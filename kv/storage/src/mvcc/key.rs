@@ -27,8 +27,8 @@ pub struct Key(Bytes);
 
 impl Key {
     /// Encodes a user key.
-    pub fn from_user_key(user: &[u8]) -> Key {
-        Key(keys::data_key(&codec::encode_bytes(user)))
+    pub fn from_user_key(user_key: &[u8]) -> Key {
+        Key(keys::data_key(&codec::encode_bytes(user_key)))
     }
 
     /// Wraps a key of the `lock` family, or a version's key without its timestamp.
@@ -50,7 +50,7 @@ impl Key {
     pub fn user_key(&self) -> Result<Bytes> {
         let encoded = keys::region_key(&self.0).ok_or_else(|| corrupted("no data prefix"))?;
         match codec::decode_bytes(encoded) {
-            Ok((user, [])) => Ok(user.into()),
+            Ok((user_key, [])) => Ok(user_key.into()),
             Ok(_) => Err(corrupted("it has trailing bytes")),
             Err(error) => Err(corrupted(&error.to_string())),
         }
@@ -73,6 +73,7 @@ impl Key {
     pub fn versions_end(&self) -> Bytes {
         let mut bytes = Vec::with_capacity(self.0.len() + TS_BYTES + 1);
         bytes.extend_from_slice(&self.0);
+        // Timestamp 0 is the last possible version, and a further zero byte gives its successor.
         bytes.extend_from_slice(&[0xFF; TS_BYTES]);
         bytes.push(0);
         bytes.into()
@@ -98,7 +99,7 @@ pub fn split_version(version: &[u8]) -> Result<(&[u8], Ts)> {
 impl std::fmt::Debug for Key {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.user_key() {
-            Ok(user) => write!(formatter, "\"{}\"", Redacted(&user)),
+            Ok(user_key) => write!(formatter, "\"{}\"", Redacted(&user_key)),
             Err(_) => write!(formatter, "corrupted key \"{}\"", Redacted(&self.0)),
         }
     }
@@ -130,8 +131,10 @@ mod tests {
         fn versions_of_a_key_stand_together_newest_first(
             a in vec(0..3_u8, 0..12), b in vec(0..3_u8, 0..12), x in any::<u64>(), y in any::<u64>(),
         ) {
-            let (one, other) = (Key::from_user_key(&a), Key::from_user_key(&b));
-            let (x, y) = (Ts::from(x), Ts::from(y));
+            let one = Key::from_user_key(&a);
+            let other = Key::from_user_key(&b);
+            let x = Ts::from(x);
+            let y = Ts::from(y);
             prop_assert_eq!(one.with_ts(x).cmp(&other.with_ts(y)), a.cmp(&b).then(y.cmp(&x)));
             prop_assert_eq!(one.versions_range().contains(&other.with_ts(y)), a == b);
             prop_assert_eq!(one.version_ts(&other.with_ts(y)), (a == b).then_some(y));

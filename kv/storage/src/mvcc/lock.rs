@@ -7,7 +7,7 @@
 //! | --- | --- | --- |
 //! | start timestamp, time to live, size of the transaction | 8 each | always |
 //! | primary key | string | always |
-//! | `a` use async commit: number of secondaries (8), each a string | | asked for |
+//! | `a` use async commit: number of secondaries (8), each a string | | async commit |
 //! | `c` lower bound of the commit timestamp | 8 | not 0 |
 //! | `f` for-update timestamp | 8 | pessimistic transaction |
 //! | `g` generation | 8 | pipelined transaction |
@@ -31,9 +31,9 @@ impl LockKind {
         }
     }
 
-    fn from_tag(letter: u8) -> Option<LockKind> {
-        let all = [LockKind::Put, LockKind::Delete, LockKind::Lock, LockKind::Pessimistic];
-        all.into_iter().find(|kind| kind.to_tag() == letter)
+    fn from_tag(tag: u8) -> Option<LockKind> {
+        let kinds = [LockKind::Put, LockKind::Delete, LockKind::Lock, LockKind::Pessimistic];
+        kinds.into_iter().find(|kind| kind.to_tag() == tag)
     }
 }
 
@@ -57,12 +57,12 @@ impl Lock {
         }
     }
 
-    /// The most that the holders of a shared lock may take, and the secondary keys of an [abridged](Lock::abridged)
-    /// one. Scans and garbage collection have hundreds of locks in memory.
+    /// The size limit for all holders of a shared lock together, and for the secondary keys that
+    /// [`Lock::without_large_secondaries`] keeps. Scans and garbage collection have hundreds of locks in memory.
     pub const BYTES_MAX: usize = 256 << 10;
 
-    /// The most that the secondary keys of a stored lock may take. The Rust client names all keys of a transaction,
-    /// however many. They come back in one response, and gRPC's clients accept 4 MiB by default.
+    /// The size limit for the secondary keys of a stored lock. The Rust client lists all keys of a transaction, however
+    /// many there are. They are returned in one response, and gRPC clients accept 4 MiB by default.
     pub const SECONDARIES_BYTES_MAX: usize = 4_000_000;
 
     /// Drops a long list of secondary keys, for a lock that is reported but not written back. Clients take the list
@@ -80,7 +80,7 @@ impl Lock {
         keys.iter().map(|key| size_of::<Bytes>() + key.len()).sum()
     }
 
-    /// Returns the memory of the keys that it names.
+    /// Returns the memory that the primary and secondary keys take.
     pub fn key_bytes(&self) -> usize {
         self.primary.len() + Lock::secondaries_bytes(&self.secondaries)
     }
@@ -100,12 +100,14 @@ impl Lock {
     pub(super) fn encode_with_holders(&self, others: &[Lock]) -> Bytes {
         assert!(self.is_shared || others.is_empty(), "only a shared lock has other holders");
         assert!(!self.one_phase, "a lock of a one-phase commit is never written");
+
         let mut bytes = Vec::with_capacity(64 + self.primary.len());
         bytes.extend_from_slice(&[fields::FORMAT_VERSION, self.kind.to_tag()]);
         fields::put_ts(&mut bytes, self.start_ts);
         fields::put_u64(&mut bytes, self.ttl_ms);
         fields::put_u64(&mut bytes, self.txn_size);
         fields::put_bytes(&mut bytes, &self.primary);
+
         if self.use_async_commit {
             bytes.push(b'a');
             fields::put_u64(&mut bytes, self.secondaries.len() as u64);
@@ -129,7 +131,7 @@ impl Lock {
             bytes.push(b's');
             fields::put_u64(&mut bytes, others.len() as u64);
             for other in others {
-                // The one tag marks them all as shared.
+                // The outer lock's tag marks all holders as shared.
                 let other = Lock { is_shared: false, ..other.clone() };
                 fields::put_bytes(&mut bytes, &other.encode());
             }
@@ -138,11 +140,12 @@ impl Lock {
             bytes.push(b'v');
             fields::put_bytes(&mut bytes, value);
         }
+
         bytes.into()
     }
 
-    /// Decodes an entry's only lock, [abridged](Lock::abridged), or one of its shared locks. That is enough for a read,
-    /// which shared locks never block.
+    /// Decodes an entry's only lock, or one of its shared locks. That is enough for a read, which shared locks never
+    /// block. Omits the secondary keys if they exceed [`Lock::BYTES_MAX`].
     pub fn decode(bytes: &[u8]) -> Result<Lock> {
         Lock::decode_with(bytes, Lock::BYTES_MAX, Some(&mut Vec::new()))
     }
@@ -152,44 +155,48 @@ impl Lock {
         Lock::decode_entry(bytes, usize::MAX)
     }
 
-    /// Like [`Lock::decode_all`], but [abridged](Lock::abridged).
+    /// Like [`Lock::decode_all`], but omits the secondary keys if they exceed [`Lock::BYTES_MAX`].
     pub fn decode_all_without_large_secondaries(bytes: &[u8]) -> Result<Vec<Lock>> {
         Lock::decode_entry(bytes, Lock::BYTES_MAX)
     }
 
-    fn decode_entry(bytes: &[u8], list_bytes_max: usize) -> Result<Vec<Lock>> {
+    fn decode_entry(bytes: &[u8], secondaries_bytes_max: usize) -> Result<Vec<Lock>> {
         let mut locks = Vec::with_capacity(1);
-        let first = Lock::decode_with(bytes, list_bytes_max, Some(&mut locks))?;
+        let first = Lock::decode_with(bytes, secondaries_bytes_max, Some(&mut locks))?;
         locks.push(first);
         locks.sort_by_key(|lock| lock.start_ts);
         Ok(locks)
     }
 
-    /// Only the outer lock has `others`, so corrupted bytes cannot exhaust the stack.
+    /// Decodes one lock, and appends the other holders of a shared lock to `others`.
+    ///
+    /// Those holders are decoded with `None`, which rejects further nesting, so corrupted bytes cannot exhaust the
+    /// stack.
     fn decode_with(
         bytes: &[u8],
-        list_bytes_max: usize,
+        secondaries_bytes_max: usize,
         mut others: Option<&mut Vec<Lock>>,
     ) -> Result<Lock> {
         let mut fields = FieldDecoder::new("a lock", bytes)?;
-        let letter = fields.read_u8()?;
-        let kind =
-            LockKind::from_tag(letter).ok_or_else(|| fields.unknown_tag_error("kind", letter))?;
+        let tag = fields.read_u8()?;
+        let kind = LockKind::from_tag(tag).ok_or_else(|| fields.unknown_tag_error("kind", tag))?;
         let start_ts = fields.read_ts()?;
         let ttl_ms = fields.read_u64()?;
         let txn_size = fields.read_u64()?;
         let mut lock = Lock::new(kind, fields.read_owned_bytes()?, start_ts, ttl_ms);
         lock.txn_size = txn_size;
+
         while !fields.is_empty() {
             match fields.read_u8()? {
                 b'a' => {
                     lock.use_async_commit = true;
-                    let mut list_bytes = 0;
+                    let mut secondaries_bytes = 0;
+                    // An oversized list is dropped, but must still be read to reach the next field.
                     for _ in 0..fields.read_u64()? {
                         let key = fields.read_bytes()?;
-                        list_bytes += size_of::<Bytes>() + key.len();
-                        if list_bytes <= list_bytes_max {
-                            lock.secondaries.push(Bytes::copy_from_slice(key))
+                        secondaries_bytes += size_of::<Bytes>() + key.len();
+                        if secondaries_bytes <= secondaries_bytes_max {
+                            lock.secondaries.push(Bytes::copy_from_slice(key));
                         } else {
                             lock.secondaries = Vec::new();
                         }
@@ -201,19 +208,19 @@ impl Lock {
                 b's' => {
                     lock.is_shared = true;
                     for _ in 0..fields.read_u64()? {
-                        let others = others
-                            .as_mut()
-                            .ok_or_else(|| fields.unknown_tag_error("field", b's'))?;
-                        others.push(Lock {
-                            is_shared: true,
-                            ..Lock::decode_with(fields.read_bytes()?, list_bytes_max, None)?
-                        });
+                        let Some(others) = &mut others else {
+                            return Err(fields.unknown_tag_error("field", b's'));
+                        };
+                        let holder =
+                            Lock::decode_with(fields.read_bytes()?, secondaries_bytes_max, None)?;
+                        others.push(Lock { is_shared: true, ..holder });
                     }
                 }
                 b'v' => lock.short_value = Some(fields.read_owned_bytes()?),
                 other => return Err(fields.unknown_tag_error("field", other)),
             }
         }
+
         Ok(lock)
     }
 }

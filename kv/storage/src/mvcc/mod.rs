@@ -13,13 +13,14 @@
 //! 2. *Commit* then takes a *commit timestamp*, and replaces each lock with a [`WriteRecord`] at that timestamp.
 //!
 //! ```
-//! # use skerry_storage::mvcc::{Key, Lock, LockKind, Mvcc, Reader, error::Error};
+//! # use skerry_storage::mvcc::{Key, Lock, LockKind, Mvcc, MvccReader, error::Error};
 //! # use skerry_raftstore::engine::{Durability, Engine, memory::MemoryEngine};
-//! let (engine, key) = (MemoryEngine::new(), Key::of(b"a"));
+//! let engine = MemoryEngine::new();
+//! let key = Key::from_user_key(b"a");
 //!
 //! // T8 prewrites. Each request reads one view of the engine, and writes one atomic batch.
 //! let view = engine.view();
-//! let mut mvcc = Mvcc::new(Reader::new(&*view));
+//! let mut mvcc = Mvcc::new(MvccReader::new(&*view));
 //! let lock = Lock::new(LockKind::Put, "a".into(), 8.into(), 3_000);
 //! mvcc.check_lock(&key, &lock)?;
 //! mvcc.lock(&key, lock, Some("a1".into()))?;
@@ -27,13 +28,13 @@
 //!
 //! // A read at 12 cannot know yet whether T8 will commit below it. Then T8 commits, at 10.
 //! let view = engine.view();
-//! let mut mvcc = Mvcc::new(Reader::new(&*view));
+//! let mut mvcc = Mvcc::new(MvccReader::new(&*view));
 //! assert!(matches!(mvcc.get(&key, 12.into()), Err(Error::Locked { .. })));
 //! mvcc.commit(&key, 8.into(), 10.into())?;
 //! engine.write(mvcc.finish()?.0, Durability::Synced)?;
 //!
 //! let view = engine.view();
-//! let mut mvcc = Mvcc::new(Reader::new(&*view));
+//! let mut mvcc = Mvcc::new(MvccReader::new(&*view));
 //! assert_eq!(mvcc.get(&key, 9.into())?, None);
 //! assert_eq!(mvcc.get(&key, 12.into())?.unwrap().value, "a1");
 //! # Ok::<(), Error>(())
@@ -47,7 +48,7 @@
 //! | map     | from                          | to                                                        |
 //! | ------- | ----------------------------- | --------------------------------------------------------- |
 //! | locks   | key, start timestamp          | a [`Lock`]; usually a key has at most one (invariant 1)   |
-//! | records | key, timestamp (newest first) | a [`WriteRecord`]: a commit or a rollback                      |
+//! | records | key, timestamp (newest first) | a [`WriteRecord`]: a commit or a rollback                 |
 //! | values  | key, start timestamp          | a value that is too long for its lock and record          |
 //!
 //! Below, three transactions have committed, T35 was rolled back, T40 has only prewritten, and T43 has reserved a key.
@@ -116,8 +117,8 @@
 //! # Rollback records
 //!
 //! A rollback is recorded at its transaction's start timestamp, so that a delayed request finds it. Such records would
-//! pile up on a contended key, so each replaces the one just before it, unless that is *protected* ([`RollbackRetention`]).
-//! Here T55 has prewritten the key, and others are rolled back:
+//! pile up on a contended key, so each replaces the one just before it, unless that is *protected*
+//! ([`RollbackRetention`]). Here T55 has prewritten the key, and others are rolled back:
 //!
 //! | step on one key  | record at 50 | record at 60          | record at 70 | why                      |
 //! | ---------------- | ------------ | --------------------- | ------------ | ------------------------ |
@@ -207,7 +208,9 @@ pub struct Lock {
     pub for_update_ts: Ts,
     /// A promise not to commit below this timestamp. A reader can have it raised instead of waiting for the lock.
     pub min_commit_ts: Ts,
+    /// Whether other transactions may hold shared locks on the same key.
     pub is_shared: bool,
+    /// Whether the transaction counts as committed as soon as all its keys are prewritten.
     pub use_async_commit: bool,
 
     // This file does not read the remaining fields. They are kept for the requests in `txn`.
@@ -248,6 +251,7 @@ pub struct WriteRecord {
     pub protected: bool,
 }
 
+/// What a transaction has done to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordKind {
     Put,
@@ -260,11 +264,13 @@ pub enum RecordKind {
 /// How far a transaction has come at one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxnKeyState {
-    /// It has neither a lock nor a record there.
+    /// The transaction has neither a lock nor a record at the key.
     Absent,
+    /// The transaction holds this pessimistic lock.
     Reserved(Box<Lock>),
+    /// The transaction holds this lock, which is ready to be committed.
     Prewritten(Box<Lock>),
-    /// With its commit timestamp.
+    /// The transaction has committed the key at this timestamp.
     Committed(Ts),
     RolledBack,
 }
@@ -305,7 +311,7 @@ impl<'view> Mvcc<'view> {
 
     /// Returns the value of `key` at `ts`, or `None` if it had none.
     pub fn get(&mut self, key: &Key, ts: Ts) -> Result<Option<Version>> {
-        // Past such a lock, a second read at `ts` might return another value.
+        // If the read ignored a blocking lock, a second read at `ts` might return another value.
         if let Some(lock) = self.reader.locks(key)?.iter().find(|lock| lock.blocks_read_at(ts)) {
             return Err(Error::locked(key, lock));
         }
@@ -335,10 +341,10 @@ impl<'view> Mvcc<'view> {
     /// Like [`Mvcc::state`], but ignores locks.
     pub fn recorded_state(&mut self, key: &Key, start_ts: Ts) -> Result<TxnKeyState> {
         // A commit lies above its start, and a rollback exactly at it, so the search can stop there.
-        let found = self.reader.newest_record_where(key, Ts::MAX, |ts, record| {
+        let newest = self.reader.newest_record_where(key, Ts::MAX, |ts, record| {
             record.start_ts == start_ts || ts <= start_ts
         })?;
-        Ok(match found {
+        Ok(match newest {
             Some((ts, record)) if ts == start_ts && record.has_rollback() => {
                 TxnKeyState::RolledBack
             }
@@ -347,49 +353,56 @@ impl<'view> Mvcc<'view> {
         })
     }
 
-    /// Fails unless a transaction that has no lock on `key` yet may take `wanted`. This is separate from
+    /// Fails unless a transaction that has no lock on `key` yet may take `new_lock`. This is separate from
     /// [`Mvcc::lock`] because a request checks all its keys first, and reports all the locks in its way.
-    pub fn check_lock(&mut self, key: &Key, wanted: &Lock) -> Result<()> {
-        // Invariant 1.
+    pub fn check_lock(&mut self, key: &Key, new_lock: &Lock) -> Result<()> {
+        // Invariant 1: only shared locks can coexist.
         let locks = self.reader.locks(key)?;
-        if !locks.iter().all(|lock| lock.is_compatible_with(wanted)) {
+        if !locks.iter().all(|lock| lock.is_compatible_with(new_lock)) {
             return Err(Error::locked_by(key, &locks));
         }
+
         let Some((ts, newest)) = self.reader.newest_record(key, Ts::MAX)? else { return Ok(()) };
         // The transaction cannot have a record below its start, so that usual case needs no search.
-        let state = if ts < wanted.start_ts {
+        let state = if ts < new_lock.start_ts {
             TxnKeyState::Absent
         } else {
-            self.recorded_state(key, wanted.start_ts)?
+            self.recorded_state(key, new_lock.start_ts)?
         };
+
         // Invariant 3. A rollback counts too, because it may have replaced this transaction's own.
-        if ts > wanted.seen_ts() {
-            return Err(Error::newer_record_conflict(key, wanted, &state, ts, &newest));
+        if ts > new_lock.seen_ts() {
+            return Err(Error::newer_record_conflict(key, new_lock, &state, ts, &newest));
         }
+
         // Invariant 4: the request was delayed past the end of its transaction.
         if state != TxnKeyState::Absent {
-            return Err(Error::txn_already_ended(key, wanted, ts, &newest));
+            return Err(Error::txn_already_ended(key, new_lock, ts, &newest));
         }
         Ok(())
     }
 
-    /// Locks a key that has passed its check, or replaces the transaction's own lock. `value` is that of a put.
+    /// Locks a key that has passed [`Mvcc::check_lock`], or replaces the transaction's own lock. `value` must be given
+    /// for a put, and only for a put.
     pub fn lock(&mut self, key: &Key, mut lock: Lock, value: Option<Bytes>) -> Result<()> {
         assert_eq!(value.is_some(), lock.kind == LockKind::Put, "only a put has a value");
         assert!(!(lock.is_shared && lock.changes_data()), "{key:?} would break invariant 1");
-        for present in self.reader.locks(key)? {
-            assert!(present.is_compatible_with(&lock), "{key:?} would break invariant 1");
+
+        for existing in self.reader.locks(key)? {
+            assert!(existing.is_compatible_with(&lock), "{key:?} would break invariant 1");
             // The transaction is prewriting the key again, with another value.
-            if present.start_ts == lock.start_ts && present.has_long_value() {
-                self.changes.delete_value(key, present.start_ts);
+            if existing.start_ts == lock.start_ts && existing.has_long_value() {
+                self.changes.delete_value(key, existing.start_ts);
             }
         }
+
         match value {
             Some(long) if long.len() > SHORT_VALUE_BYTES_MAX => {
                 self.changes.put_value(key, lock.start_ts, long);
             }
             short => lock.short_value = short,
         }
+
         // The request names the primary key once, and every lock repeats it.
         crate::account::charge(lock.primary.len())?;
         self.changes.put_lock(key, &lock);
@@ -398,10 +411,11 @@ impl<'view> Mvcc<'view> {
 
     /// Commits transaction `start_ts` at `key`, which makes its value visible from `commit_ts` on.
     pub fn commit(&mut self, key: &Key, start_ts: Ts, commit_ts: Ts) -> Result<()> {
-        // Invariant 2.
+        // Invariant 2: a transaction commits after it has started.
         if commit_ts <= start_ts {
             return Err(Error::commit_not_after_start(start_ts, commit_ts));
         }
+
         match self.state(key, start_ts)? {
             // Invariant 2: reads below `min_commit_ts` have passed this lock. The client takes a newer timestamp.
             TxnKeyState::Prewritten(lock) if commit_ts < lock.min_commit_ts => {
@@ -445,10 +459,11 @@ impl<'view> Mvcc<'view> {
         start_ts: Ts,
         mut retention: RollbackRetention,
     ) -> Result<()> {
-        // Invariant 4.
+        // Invariant 4: a commit is final.
         if let TxnKeyState::Committed(commit_ts) = self.recorded_state(key, start_ts)? {
             return Err(Error::Committed { key: key.user_key()?, start_ts, commit_ts });
         }
+
         if let Some(lock) = self.reader.txn_lock(key, start_ts)? {
             self.changes.delete_lock(key, &lock);
             if lock.has_long_value() {
@@ -459,10 +474,12 @@ impl<'view> Mvcc<'view> {
                 retention = RollbackRetention::Protected;
             }
         }
+
         // The record is needed even if there was no lock: the prewrite may still be on its way.
         self.record_rollback(key, start_ts, retention)
     }
 
+    /// Records the rollback of transaction `start_ts`, as described under *Rollback records* in the module docs.
     fn record_rollback(
         &mut self,
         key: &Key,
@@ -470,21 +487,19 @@ impl<'view> Mvcc<'view> {
         retention: RollbackRetention,
     ) -> Result<()> {
         let rollback = WriteRecord::rollback(start_ts, retention == RollbackRetention::Protected);
+
         // What to write depends on the record at `start_ts`, or else the one before.
         match self.reader.newest_record(key, start_ts)? {
             // A repeat, which can only add protection.
-            Some((ts, own)) if ts == start_ts && own.has_rollback() => {
-                if own.is_replaceable() && rollback.protected {
+            Some((ts, existing)) if ts == start_ts && existing.has_rollback() => {
+                if existing.is_replaceable() && rollback.protected {
                     self.changes.put_record(key, start_ts, &rollback);
                 }
             }
             // Another transaction's commit stays, and carries the rollback.
             Some((ts, commit)) if ts == start_ts => {
-                self.changes.put_record(
-                    key,
-                    ts,
-                    &WriteRecord { overlapped_rollback: true, ..commit },
-                );
+                let combined = WriteRecord { overlapped_rollback: true, ..commit };
+                self.changes.put_record(key, ts, &combined);
             }
             Some((ts, older)) if older.is_replaceable() => {
                 self.changes.delete_record(key, ts);

@@ -1,7 +1,7 @@
 //! Fetches locks, records and values of single keys. [The parent module](super) decides what they mean.
 //!
-//! A reader serves one request on one view. Its cursor covers the records of one key at a time, so that it never
-//! passes the tombstones of others. Locks and long values are point lookups. It tracks its cost.
+//! A reader serves one request on one view, and tracks the cost of its reads. Its cursor covers the records of one key
+//! at a time, so that it never steps over the tombstones of other keys. Locks and long values are point lookups.
 
 use std::ops::DerefMut;
 
@@ -14,10 +14,10 @@ use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange, View};
 use super::cursor::{STEPS_BEFORE_SEEK, Statistics, SteppingCursor};
 use super::key::split_version;
 use super::{Key, Lock, LockKind, RecordKind, RecordRef, WriteRecord};
-use crate::error::Result;
 use crate::account;
+use crate::error::Result;
 
-/// Locks up to this size take no more than the request has reserved for their keys.
+/// Locks up to this size are not charged: they fit into the memory that the request has reserved for their keys.
 const UNCHARGED_BYTES_MAX: usize = 512;
 
 /// Point reads on one view.
@@ -25,6 +25,7 @@ pub struct MvccReader<'view> {
     view: &'view dyn View,
     /// The cursor over the records of the key that was read last.
     write_cursor: Option<(Key, SteppingCursor<'view>)>,
+    /// The cost so far, excluding that of the current `write_cursor`.
     processed: Statistics,
 }
 
@@ -47,8 +48,8 @@ impl<'view> MvccReader<'view> {
         self.read_locks(key, Lock::decode_all, usize::MAX)
     }
 
-    /// Like [`MvccReader::locks`], but [abridged](Lock::abridged) and charged as such. Resolving reads hundreds of locks at
-    /// once, and must not fail for their size.
+    /// Like [`MvccReader::locks`], but omits secondary keys that exceed [`Lock::BYTES_MAX`], and does not charge for
+    /// them. Lock resolution reads hundreds of locks at once, and must not fail because of their size.
     pub fn locks_without_large_secondaries(&self, key: &Key) -> Result<Vec<Lock>> {
         self.read_locks(key, Lock::decode_all_without_large_secondaries, Lock::BYTES_MAX)
     }
@@ -62,7 +63,9 @@ impl<'view> MvccReader<'view> {
         let bytes = self.view.get(ColumnFamily::Lock, key.as_bytes())?;
         let Some(bytes) = bytes else { return Ok(Vec::new()) };
         let locks = decode(&bytes)?;
-        // Whether or not the command keeps it: that also bounds the time of a request that names the key many times.
+
+        // Charge even if the command does not keep the locks. This also bounds the running time of a request that names
+        // the same key many times.
         let size = bytes.len().max(locks[0].key_bytes()).min(charged_bytes_max);
         if size > UNCHARGED_BYTES_MAX {
             account::charge(size)?;
@@ -72,7 +75,8 @@ impl<'view> MvccReader<'view> {
 
     /// Returns the lock that transaction `start_ts` has on `key`.
     pub fn txn_lock(&self, key: &Key, start_ts: Ts) -> Result<Option<Lock>> {
-        Ok(self.own_and_other_locks(key, start_ts)?.0)
+        let (own_lock, _) = self.own_and_other_locks(key, start_ts)?;
+        Ok(own_lock)
     }
 
     /// Returns the lock that transaction `start_ts` has on `key`, and those of other transactions.
@@ -82,20 +86,21 @@ impl<'view> MvccReader<'view> {
         start_ts: Ts,
     ) -> Result<(Option<Lock>, Vec<Lock>)> {
         let mut locks = self.locks(key)?;
-        let own = locks.iter().position(|lock| lock.start_ts == start_ts);
-        Ok((own.map(|place| locks.remove(place)), locks))
+        let own_index = locks.iter().position(|lock| lock.start_ts == start_ts);
+        let own_lock = own_index.map(|index| locks.remove(index));
+        Ok((own_lock, locks))
     }
 
-    /// Returns the newest record of `key` at or below `ts` that `is_requested`, with its timestamp.
+    /// Returns the newest record of `key` at or below `ts` that satisfies `predicate`, with its timestamp.
     pub(super) fn newest_record_where(
         &mut self,
         key: &Key,
         ts: Ts,
-        is_wanted: impl Fn(Ts, &RecordRef<'_>) -> bool,
+        predicate: impl Fn(Ts, &RecordRef<'_>) -> bool,
     ) -> Result<Option<(Ts, WriteRecord)>> {
         let writes = self.write_cursor(key)?;
         writes.seek(&key.with_ts(ts))?;
-        seek_record_where(writes, key, is_wanted)
+        seek_record_where(writes, key, predicate)
     }
 
     /// Returns the newest record of `key` at or below `ts`, with its timestamp.
@@ -119,16 +124,17 @@ impl<'view> MvccReader<'view> {
 
     /// Returns the put that a read at `ts` sees, or `None` if the key has no value then.
     pub fn visible_put(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, WriteRecord)>> {
-        Ok(self.newest_change(key, ts)?.filter(|(_, write)| write.kind == RecordKind::Put))
+        Ok(self.newest_change(key, ts)?.filter(|(_, record)| record.kind == RecordKind::Put))
     }
 
     /// Returns the value of a put record.
-    pub fn load_value(&mut self, key: &Key, write: WriteRecord) -> Result<Bytes> {
-        assert_eq!(write.kind, RecordKind::Put, "only puts have values");
-        let value = match write.short_value {
+    pub fn load_value(&mut self, key: &Key, record: WriteRecord) -> Result<Bytes> {
+        assert_eq!(record.kind, RecordKind::Put, "only puts have values");
+        let value = match record.short_value {
             Some(value) => value,
-            None => load_long_value(self.view, key, write.start_ts)?,
+            None => load_long_value(self.view, key, record.start_ts)?,
         };
+
         self.processed.processed_versions += 1;
         self.processed.processed_bytes += (key.as_bytes().len() + value.len()) as u64;
         Ok(value)
@@ -140,15 +146,19 @@ impl<'view> MvccReader<'view> {
         load_lock_value(self.view, key, lock)
     }
 
+    /// Returns a cursor over the records of `key`. Reuses the previous cursor if it covers the same key.
     fn write_cursor(&mut self, key: &Key) -> Result<&mut SteppingCursor<'view>> {
-        if let Some((_, other)) = self.write_cursor.take_if(|(of, _)| of != key) {
-            self.processed.add(other.statistics);
+        if let Some((_, previous)) = self.write_cursor.take_if(|(cursor_key, _)| cursor_key != key)
+        {
+            self.processed.add(previous.statistics);
         }
         if self.write_cursor.is_none() {
             let cursor = self.view.version_cursor(ColumnFamily::Write, &key.versions_range())?;
             self.write_cursor = Some((key.clone(), SteppingCursor::new(cursor)));
         }
-        Ok(&mut self.write_cursor.as_mut().expect("it was made above").1)
+
+        let (_, cursor) = self.write_cursor.as_mut().expect("the cursor was created above");
+        Ok(cursor)
     }
 }
 
@@ -170,19 +180,24 @@ pub(crate) fn seek_change(
     seek_record_where(writes, key, |_, record| record.kind.changes_data())
 }
 
-/// Like [`seek_change`], but leaves the cursor anywhere in the key. A key that is often locked and seldom changed
-/// has a long row of other records above its value, which is skipped from the third read on.
+/// Like [`seek_change`], but may leave the cursor on any version of the key.
+///
+/// A key that is often locked and seldom changed has a long run of lock and rollback records above its value. This
+/// function reports such a run to a [`SkippingCursor`], which jumps over it from the third read on.
 pub(super) fn seek_change_skipping(
     view: &dyn View,
     writes: &mut SteppingCursor<'_, impl DerefMut<Target: Cursor>>,
     key: &Key,
 ) -> Result<Option<(Ts, WriteRecord)>> {
+    // Usually the change is only a few records away.
     for _ in 0..STEPS_BEFORE_SEEK {
-        match current_record(writes, key)? {
-            Some((_, record)) if !record.kind.changes_data() => writes.step_forward()?,
-            found => return Ok(found.map(|(ts, record)| (ts, record.to_owned()))),
-        };
+        let Some((ts, record)) = current_record(writes, key)? else { return Ok(None) };
+        if record.kind.changes_data() {
+            return Ok(Some((ts, record.to_owned())));
+        }
+        writes.step_forward()?;
     }
+
     let Some((ts, _)) = current_record(writes, key)? else { return Ok(None) };
     let older = KeyRange { start: key.with_ts(ts), end: key.versions_end() };
     let mut cursor = SkippingCursor::new(view, ScanTarget::Changes, &older, u64::MAX, false);
@@ -190,10 +205,13 @@ pub(super) fn seek_change_skipping(
     while is_valid {
         let record = RecordRef::decode(cursor.value())?;
         if record.kind.changes_data() {
-            let found = (split_version(cursor.key())?.1, record.to_owned());
+            let (_, commit_ts) = split_version(cursor.key())?;
+            let record = record.to_owned();
             cursor.mark_live();
-            return Ok(Some(found));
+            return Ok(Some((commit_ts, record)));
         }
+
+        // No read needs this record, whatever its timestamp.
         cursor.mark_dead(0);
         writes.statistics.steps += 1;
         is_valid = cursor.advance()?;
@@ -201,14 +219,15 @@ pub(super) fn seek_change_skipping(
     Ok(None)
 }
 
+/// Steps to the first record of `key`, at or after the cursor, that satisfies `predicate`.
 fn seek_record_where(
     writes: &mut SteppingCursor<'_>,
     key: &Key,
-    is_wanted: impl Fn(Ts, &RecordRef<'_>) -> bool,
+    predicate: impl Fn(Ts, &RecordRef<'_>) -> bool,
 ) -> Result<Option<(Ts, WriteRecord)>> {
-    while let Some((ts, write)) = current_record(writes, key)? {
-        if is_wanted(ts, &write) {
-            return Ok(Some((ts, write.to_owned())));
+    while let Some((ts, record)) = current_record(writes, key)? {
+        if predicate(ts, &record) {
+            return Ok(Some((ts, record.to_owned())));
         }
         writes.step_forward()?;
     }
@@ -218,8 +237,8 @@ fn seek_record_where(
 /// Loads a value that is too long to be inlined.
 pub(crate) fn load_long_value(view: &dyn View, key: &Key, start_ts: Ts) -> Result<Bytes> {
     view.get(ColumnFamily::Default, &key.with_ts(start_ts))?.ok_or_else(|| {
-        let what = format!("the value of {key:?} written at {start_ts}");
-        skerry_raftstore::Error::corrupted(CorruptionKind::Record, what, "it is not there").into()
+        let subject = format!("the value of {key:?} written at {start_ts}");
+        skerry_raftstore::Error::corrupted(CorruptionKind::Record, subject, "it is missing").into()
     })
 }
 

@@ -14,6 +14,9 @@ use super::fields::{self, FieldDecoder};
 use super::{RecordKind, WriteRecord};
 use crate::error::Result;
 
+/// The most bytes that an encoded record takes in addition to its short value.
+const OVERHEAD_BYTES_MAX: usize = 17;
+
 impl RecordKind {
     const fn to_tag(self) -> u8 {
         match self {
@@ -24,18 +27,19 @@ impl RecordKind {
         }
     }
 
-    fn from_tag(letter: u8) -> Option<RecordKind> {
-        let all = [RecordKind::Put, RecordKind::Delete, RecordKind::Lock, RecordKind::Rollback];
-        all.into_iter().find(|kind| kind.to_tag() == letter)
+    fn from_tag(tag: u8) -> Option<RecordKind> {
+        let kinds = [RecordKind::Put, RecordKind::Delete, RecordKind::Lock, RecordKind::Rollback];
+        kinds.into_iter().find(|kind| kind.to_tag() == tag)
     }
 }
 
 impl WriteRecord {
     pub fn encode(&self) -> Bytes {
         let value_bytes = self.short_value.as_ref().map_or(0, Bytes::len);
-        let mut bytes = Vec::with_capacity(17 + value_bytes);
+        let mut bytes = Vec::with_capacity(OVERHEAD_BYTES_MAX + value_bytes);
         bytes.extend_from_slice(&[fields::FORMAT_VERSION, self.kind.to_tag()]);
         fields::put_ts(&mut bytes, self.start_ts);
+
         if self.overlapped_rollback {
             bytes.push(b'o');
         }
@@ -46,6 +50,7 @@ impl WriteRecord {
             bytes.push(b'v');
             fields::put_bytes(&mut bytes, value);
         }
+
         bytes.into()
     }
 }
@@ -63,23 +68,27 @@ pub struct RecordRef<'a> {
 impl<'a> RecordRef<'a> {
     pub fn decode(bytes: &'a [u8]) -> Result<RecordRef<'a>> {
         let mut fields = FieldDecoder::new("a commit record", bytes)?;
-        let letter = fields.read_u8()?;
+        let tag = fields.read_u8()?;
         let kind =
-            RecordKind::from_tag(letter).ok_or_else(|| fields.unknown_tag_error("kind", letter))?;
+            RecordKind::from_tag(tag).ok_or_else(|| fields.unknown_tag_error("kind", tag))?;
         let start_ts = fields.read_ts()?;
-        let overlapped_rollback = false;
-        let protected = false;
-        let mut write =
-            RecordRef { kind, start_ts, short_value: None, overlapped_rollback, protected };
+
+        let mut record = RecordRef {
+            kind,
+            start_ts,
+            short_value: None,
+            overlapped_rollback: false,
+            protected: false,
+        };
         while !fields.is_empty() {
             match fields.read_u8()? {
-                b'o' => write.overlapped_rollback = true,
-                b'p' => write.protected = true,
-                b'v' => write.short_value = Some(fields.read_bytes()?),
+                b'o' => record.overlapped_rollback = true,
+                b'p' => record.protected = true,
+                b'v' => record.short_value = Some(fields.read_bytes()?),
                 other => return Err(fields.unknown_tag_error("field", other)),
             }
         }
-        Ok(write)
+        Ok(record)
     }
 
     pub fn to_owned(self) -> WriteRecord {

@@ -28,22 +28,24 @@ pub struct ReadRules {
     pub resolved_locks: BTreeSet<Ts>,
     /// Start timestamps of transactions that are known to have committed at or below `ts`.
     pub committed_locks: BTreeSet<Ts>,
-    /// Set if the store will check these two lists after the read.
+    /// Collects the locks that the read bypasses because of the two sets above. Present only if the store will verify
+    /// the client's claims after the read.
     pub bypassed_locks: Option<BypassedLocks>,
 }
 
-/// The locks that a read has passed on its client's word: one for each start timestamp and primary key. Clones share
-/// them, and only clones are equal.
+/// The locks that a read has bypassed because its client claimed to know their outcome: one for each start timestamp
+/// and primary key. Clones share the same collection, and only clones compare equal.
 #[derive(Clone, Debug, Default)]
 pub struct BypassedLocks(Arc<Mutex<BTreeMap<(Ts, Bytes), Lock>>>);
 
 impl BypassedLocks {
     fn add(&self, lock: &Lock) {
-        let bare = Lock::new(lock.kind, lock.primary.clone(), lock.start_ts, lock.ttl_ms);
+        let summary = Lock::new(lock.kind, lock.primary.clone(), lock.start_ts, lock.ttl_ms);
         let mut locks = self.0.lock();
-        locks.insert((lock.start_ts, lock.primary.clone()), bare);
+        locks.insert((lock.start_ts, lock.primary.clone()), summary);
     }
 
+    /// Removes and returns the locks collected so far.
     pub fn take(&self) -> Vec<Lock> {
         let mut locks = self.0.lock();
         std::mem::take(&mut *locks).into_values().collect()
@@ -58,6 +60,7 @@ impl PartialEq for BypassedLocks {
 
 impl Eq for BypassedLocks {}
 
+/// The isolation level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Isolation {
     /// Sees every transaction that commits at or below the read timestamp.
@@ -89,16 +92,18 @@ impl ReadRules {
         if !lock.blocks_read_at(self.ts) || self.isolation == Isolation::ReadCommitted {
             return Ok(LockCheck::Ignore);
         }
+
         let is_resolved = self.resolved_locks.contains(&lock.start_ts);
         if is_resolved || self.committed_locks.contains(&lock.start_ts) {
-            if let Some(passed) = &self.bypassed_locks {
-                passed.add(lock);
+            if let Some(bypassed_locks) = &self.bypassed_locks {
+                bypassed_locks.add(lock);
             }
             return Ok(if is_resolved { LockCheck::Ignore } else { LockCheck::ReadThrough });
         }
+
         // While its primary key is locked, a two-phase transaction has not committed. (One-phase locks are in memory.)
-        let in_two_phases = !lock.use_async_commit && !lock.one_phase;
-        if self.ts == Ts::MAX && in_two_phases && lock.primary == key.user_key()? {
+        let is_two_phase = !lock.use_async_commit && !lock.one_phase;
+        if self.ts == Ts::MAX && is_two_phase && lock.primary == key.user_key()? {
             return Ok(LockCheck::Ignore);
         }
         Ok(LockCheck::Blocked)
@@ -116,6 +121,7 @@ impl Mvcc<'_> {
             Err(Error::Locked { lock, .. }) => lock,
             result => return result,
         };
+
         match rules.check_lock(key, &lock)? {
             LockCheck::Ignore => self.get_committed(key, rules.ts),
             LockCheck::Blocked => Err(Error::locked(key, &lock)),

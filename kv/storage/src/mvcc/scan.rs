@@ -37,10 +37,10 @@ pub enum ScanItem {
     Locked(Key, Lock),
 }
 
-/// A key that a scan has passed, and its item.
+/// A key that a scan has visited, with its item unless the key has no value at the read timestamp.
 pub(crate) type ScannedKey = (Key, Option<ScanItem>);
 
-/// A put or delete, with its commit timestamp.
+/// The put or delete that a read sees, if any, with its commit timestamp.
 type VisibleRecord = Option<(Ts, WriteRecord)>;
 
 /// A scan in either direction.
@@ -49,19 +49,22 @@ pub struct Scanner<'view> {
     rules: ReadRules,
     reverse: bool,
     key_only: bool,
+    /// The cursor over the write records of the whole range.
     writes: SteppingCursor<'view, Box<SkippingCursor<'view>>>,
     /// The last key whose records were read. The cursor leaves it only if another key is needed.
     last_key: Option<Key>,
     /// The keys after the current batch; `None` at the end.
     remaining: Option<KeyRange>,
+    /// The keys whose records have been read, but which have not been returned yet.
     batch: VecDeque<(Key, VisibleRecord)>,
-    /// On the batch's next lock, if it has one.
+    /// A cursor on the batch's next lock; `None` if the batch has no more locks.
     locks: Option<SkippingCursor<'view>>,
+    /// The cost so far, excluding that of `writes`.
     processed: Statistics,
 }
 
 impl<'view> Scanner<'view> {
-    /// `range` is in data keys without timestamps, like region boundaries.
+    /// Starts a scan of `range`, whose bounds are data keys without timestamps.
     pub fn new(
         view: &'view dyn View,
         range: &KeyRange,
@@ -90,27 +93,32 @@ impl<'view> Scanner<'view> {
         }
     }
 
-    /// Returns the next item, or `None` at the end of the range. `wanted` is as for [`Scanner::step`].
-    pub fn next_item(&mut self, wanted: usize) -> Result<Option<ScanItem>> {
-        while let Some((_, found)) = self.step(wanted)? {
-            if found.is_some() {
-                return Ok(found);
+    /// Returns the next item, or `None` at the end of the range. Reads ahead by at most `read_ahead` values.
+    pub fn next_item(&mut self, read_ahead: usize) -> Result<Option<ScanItem>> {
+        while let Some((_, item)) = self.step(read_ahead)? {
+            if item.is_some() {
+                return Ok(item);
             }
         }
         Ok(None)
     }
 
     /// Returns the next key with its item, if it has one, or `None` at the end of the range. Reads ahead by at most
-    /// `wanted` values.
-    pub fn step(&mut self, wanted: usize) -> Result<Option<ScannedKey>> {
+    /// `read_ahead` values.
+    pub fn step(&mut self, read_ahead: usize) -> Result<Option<ScannedKey>> {
         if self.batch.is_empty() && self.locks.is_none() {
-            self.read_batch(wanted)?;
+            self.read_batch(read_ahead)?;
         }
+
         let (key, change) = match self.next_lock()? {
             Some((key, lock)) => {
-                let has_records = self.batch.front().is_some_and(|(written, _)| *written == key);
-                let change =
-                    if has_records { self.batch.pop_front().and_then(|it| it.1) } else { None };
+                // A locked key may also have records. Take them now, so that the key is returned only once.
+                let has_records = self.batch.front().is_some_and(|(next_key, _)| *next_key == key);
+                let change = if has_records {
+                    self.batch.pop_front().and_then(|(_, change)| change)
+                } else {
+                    None
+                };
                 match self.rules.check_lock(&key, &lock)? {
                     LockCheck::Ignore => (key, change),
                     check => return Ok(Some((key.clone(), self.item_for_lock(key, check, lock)?))),
@@ -131,39 +139,48 @@ impl<'view> Scanner<'view> {
         total
     }
 
-    /// Steps 1 and 2.
-    fn read_batch(&mut self, mut wanted: usize) -> Result<()> {
-        let Some(mut covered) = self.remaining.take() else { return Ok(()) };
+    /// Reads the records of the next keys until `values_needed` of them have a value or the batch is full. Then opens a
+    /// cursor over the locks in the range that the batch covers.
+    fn read_batch(&mut self, mut values_needed: usize) -> Result<()> {
+        let Some(mut batch_range) = self.remaining.take() else { return Ok(()) };
+
         while let Some(key) = self.next_key()? {
-            let (change, dead_from) = if self.reverse {
+            let (change, unchanged_since) = if self.reverse {
                 self.read_from_oldest(&key)?
             } else {
                 self.read_from_newest(&key)?
             };
-            let has_value = change.as_ref().is_some_and(|(_, it)| it.kind == RecordKind::Put);
-            wanted = wanted.saturating_sub(has_value.into());
-            match dead_from.filter(|_| !has_value) {
-                Some(ts) => self.writes.inner.mark_dead(ts.get()),
-                None => self.writes.inner.mark_live_at(key.as_bytes()),
+            let has_value =
+                change.as_ref().is_some_and(|(_, record)| record.kind == RecordKind::Put);
+            values_needed = values_needed.saturating_sub(has_value.into());
+
+            // Let later scans skip a key that has had no value since its newest record.
+            match unchanged_since {
+                Some(ts) if !has_value => self.writes.inner.mark_dead(ts.get()),
+                _ => self.writes.inner.mark_live_at(key.as_bytes()),
             }
+
             self.batch.push_back((key.clone(), change));
             let key = self.last_key.insert(key);
-            if wanted == 0 || self.batch.len() == BATCH_KEYS_MAX {
-                // The scan may end here.
+            if values_needed == 0 || self.batch.len() == BATCH_KEYS_MAX {
+                // The caller may never request another batch.
                 self.writes.inner.pause_after(key.as_bytes());
-                let rest = self.remaining.insert(covered.clone());
+                let rest = self.remaining.insert(batch_range.clone());
                 if self.reverse {
-                    (covered.start, rest.end) = (key.to_bytes(), key.to_bytes());
+                    batch_range.start = key.to_bytes();
+                    rest.end = key.to_bytes();
                 } else {
-                    (covered.end, rest.start) = (key.versions_end(), key.versions_end());
+                    batch_range.end = key.versions_end();
+                    rest.start = key.versions_end();
                 }
                 break;
             }
         }
+
         let mut locks = SkippingCursor::new(
             self.view,
             ScanTarget::Keys(ColumnFamily::Lock),
-            &covered,
+            &batch_range,
             0,
             self.reverse,
         );
@@ -181,34 +198,38 @@ impl<'view> Scanner<'view> {
             // The bare key sorts before all its versions, so this lands on the previous key's oldest version.
             (Some(last), true) => self.writes.seek_for_previous(last.as_bytes())?,
         };
+
         let Some(version) = self.writes.key() else {
             self.writes.inner.mark_exhausted();
             return Ok(None);
         };
-        Ok(Some(Key::from_encoded(split_version(version)?.0)))
+        let (key, _) = split_version(version)?;
+        Ok(Some(Key::from_encoded(key)))
     }
 
-    /// Returns the visible change of `key`, starting on its newest version. Also returns a timestamp from which on all
-    /// reads see the same, unless the key has records above the read.
+    /// Returns the visible change of `key`. The cursor must be on the key's newest version.
+    ///
+    /// Also returns the timestamp of that version, unless it is above the read timestamp. All reads at or above the
+    /// returned timestamp see the same change.
     fn read_from_newest(&mut self, key: &Key) -> Result<(VisibleRecord, Option<Ts>)> {
-        let newest = self
+        let newest_ts = self
             .writes
             .key()
             .and_then(|version| key.version_ts(version))
             .filter(|ts| *ts <= self.rules.ts);
-        if newest.is_none() {
+        if newest_ts.is_none() {
             self.writes.seek(&key.with_ts(self.rules.ts))?;
         }
-        Ok((seek_change_skipping(self.view, &mut self.writes, key)?, newest))
+        Ok((seek_change_skipping(self.view, &mut self.writes, key)?, newest_ts))
     }
 
-    /// Like `read_from_newest`, starting on the oldest version.
+    /// Like [`Scanner::read_from_newest`], for a cursor that is on the key's oldest version.
     fn read_from_oldest(&mut self, key: &Key) -> Result<(VisibleRecord, Option<Ts>)> {
         let mut change = None;
-        let mut newest = None;
+        let mut newest_ts = None;
         for _ in 0..STEPS_BEFORE_SEEK {
             let Some((ts, record)) = current_record(&self.writes, key)? else {
-                return Ok((change, newest));
+                return Ok((change, newest_ts));
             };
             if ts > self.rules.ts {
                 return Ok((change, None));
@@ -216,9 +237,11 @@ impl<'view> Scanner<'view> {
             if record.kind.changes_data() {
                 change = Some((ts, record.to_owned()));
             }
-            newest = Some(ts);
+            newest_ts = Some(ts);
             self.writes.step_back()?;
         }
+
+        // The key has many versions, so seek instead of stepping through them all.
         self.writes.seek(&key.with_ts(Ts::MAX))?;
         self.read_from_newest(key)
     }
@@ -226,19 +249,23 @@ impl<'view> Scanner<'view> {
     /// Takes the next lock, unless a key of the batch comes before it.
     fn next_lock(&mut self) -> Result<Option<(Key, Lock)>> {
         let Some(locks) = &mut self.locks else { return Ok(None) };
-        let comes_first = |written: &[u8]| {
-            if self.reverse { written > locks.key() } else { written < locks.key() }
-        };
-        if self.batch.front().is_some_and(|(written, _)| comes_first(written.as_bytes())) {
-            return Ok(None);
+        if let Some((next_key, _)) = self.batch.front() {
+            let next_key = next_key.as_bytes();
+            let precedes_lock =
+                if self.reverse { next_key > locks.key() } else { next_key < locks.key() };
+            if precedes_lock {
+                return Ok(None);
+            }
         }
-        let found = (Key::from_encoded(locks.key()), Lock::decode(locks.value())?);
+
+        let key = Key::from_encoded(locks.key());
+        let lock = Lock::decode(locks.value())?;
         locks.mark_live();
         self.processed.steps += 1;
         if !locks.advance()? {
             self.locks = None;
         }
-        Ok(Some(found))
+        Ok(Some((key, lock)))
     }
 
     /// Returns the item for a lock that cannot be ignored, or `None` for a committed delete.
@@ -251,27 +278,25 @@ impl<'view> Scanner<'view> {
         if check == LockCheck::Blocked {
             return Ok(Some(ScanItem::Locked(key, lock)));
         }
+
         self.processed.processed_versions += 1;
-        let value = load_lock_value(self.view, &key, lock)?;
-        let value = value.map(|value| if self.key_only { Bytes::new() } else { value });
-        Ok(value.map(|value| ScanItem::Value(key, Version { value, commit_ts: Ts::ZERO })))
+        let Some(value) = load_lock_value(self.view, &key, lock)? else { return Ok(None) };
+        let value = if self.key_only { Bytes::new() } else { value };
+        Ok(Some(ScanItem::Value(key, Version { value, commit_ts: Ts::ZERO })))
     }
 
     /// Returns the item for the newest visible record, or `None` if that is missing or a delete.
-    fn item_for_record(
-        &mut self,
-        key: Key,
-        record: Option<(Ts, WriteRecord)>,
-    ) -> Result<Option<ScanItem>> {
-        let Some((commit_ts, write)) = record else { return Ok(None) };
+    fn item_for_record(&mut self, key: Key, record: VisibleRecord) -> Result<Option<ScanItem>> {
+        let Some((commit_ts, record)) = record else { return Ok(None) };
         self.processed.processed_versions += 1;
-        if write.kind == RecordKind::Delete {
+        if record.kind == RecordKind::Delete {
             return Ok(None);
         }
-        let value = match write.short_value {
+
+        let value = match record.short_value {
             _ if self.key_only => Bytes::new(),
             Some(value) => value,
-            None => load_long_value(self.view, &key, write.start_ts)?,
+            None => load_long_value(self.view, &key, record.start_ts)?,
         };
         self.processed.processed_bytes += (key.as_bytes().len() + value.len()) as u64;
         Ok(Some(ScanItem::Value(key, Version { value, commit_ts })))

@@ -16,7 +16,7 @@ fn table(first: &str) -> Vec<Vec<&'static str>> {
 
 /// Parses the number at the end of "T8" or "record at 10".
 fn ts(text: &str) -> Ts {
-    let digits = text.trim_start_matches(|it: char| !it.is_ascii_digit());
+    let digits = text.trim_start_matches(|character: char| !character.is_ascii_digit());
     Ts::from(digits.parse::<u64>().expect("it ends with a number"))
 }
 
@@ -40,7 +40,9 @@ fn run(
             "done"
         }
         Err(Error::Locked { .. }) => "locked",
-        Err(Error::WriteConflict(it)) if it.reason == Reason::SelfRolledBack => "rolled back",
+        Err(Error::WriteConflict(conflict)) if conflict.reason == Reason::SelfRolledBack => {
+            "rolled back"
+        }
         Err(Error::WriteConflict(_)) => "conflict",
         Err(_) => "rejected",
     }

@@ -169,7 +169,8 @@ proptest! {
     fn the_record_of_a_transaction_is_found_among_all_others(
         histories in vec(history(), 1), wanted in 0..900_u64,
     ) {
-        let (engine, key) = (store(&histories), Key::from_user_key(KEYS[0].as_bytes()));
+        let engine = store(&histories);
+        let key = Key::from_user_key(KEYS[0].as_bytes());
         let view = engine.view();
         let mut mvcc = Mvcc::new(MvccReader::new(&*view));
         let entries = &histories[0].entries;

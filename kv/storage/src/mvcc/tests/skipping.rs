@@ -55,7 +55,8 @@ proptest! {
     fn scans_of_any_time_find_what_the_model_has(
         steps in prop::collection::vec((0..20_u8, 0..6_u8, 0..40_u64), 150),
     ) {
-        let (runner, mut model) = (Runner::default(), BTreeMap::new());
+        let runner = Runner::default();
+        let mut model = BTreeMap::new();
         for (now, (action, key, pick)) in (100..).step_by(20).zip(steps) {
             match action {
                 0..=3 => {
@@ -63,16 +64,20 @@ proptest! {
                     record(&runner, key, now, kind);
                     model.insert((key, now), kind);
                 }
-                4 => (now..now + 15).for_each(|ts| record(&runner, key, ts, RecordKind::Lock)),
+                4 => for ts in now..now + 15 {
+                    record(&runner, key, ts, RecordKind::Lock);
+                },
                 // A rollback is flagged in an old commit by writing that again.
                 5 => if let Some(((key, ts), kind)) = model.iter().nth(pick as usize) {
                     record(&runner, key, *ts, *kind);
                 },
                 _ => {
                     let ts = now.saturating_sub(30 * pick.saturating_sub(25));
-                    let (reverse, limit) = (action % 2 == 0, usize::from(key));
+                    let reverse = action % 2 == 0;
+                    let limit = usize::from(key);
                     let visible = (0..6).filter_map(|key| model.range((key, 0)..=(key, ts)).next_back());
-                    let mut expected = Vec::from_iter(visible.filter(|it| *it.1 == RecordKind::Put).map(|it| it.0.1));
+                    let puts = visible.filter(|(_, kind)| **kind == RecordKind::Put);
+                    let mut expected: Vec<_> = puts.map(|((_, commit_ts), _)| *commit_ts).collect();
                     if reverse {
                         expected.reverse();
                     }

@@ -120,7 +120,7 @@ impl Provoker {
         send!(self.kv_prewrite(PrewriteRequest { mutations: put(), primary_lock: y(), start_version: 11 }) => Locked "locked: Some");
         send!(self.kv_get(GetRequest { key: x(), version: 14 }) => Locked "locked: Some");
         send!(self.kv_check_txn_status(CheckTxnStatusRequest { primary_key: x(), lock_ts: 10, verify_is_primary: true }) => PrimaryMismatch "primary_mismatch: Some");
-        send!(self.kv_commit(CommitRequest { keys: vec![y()], start_version: 10, commit_version: 13 }) => TxnLockNotFound "has no lock");
+        send!(self.kv_commit(CommitRequest { keys: vec![y()], start_version: 10, commit_version: 13 }) => TxnLockNotFound "not locked");
         send!(self.kv_commit(CommitRequest { keys: vec![x()], start_version: 10, commit_version: 11 }) => CommitTsExpired "commit_ts_expired: Some");
         send!(self.kv_commit(CommitRequest { keys: vec![x()], start_version: 10, commit_version: 9 }) => Invalid "not after the start");
         send!(self.kv_commit(CommitRequest {
