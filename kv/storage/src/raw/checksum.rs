@@ -21,9 +21,9 @@ use crate::storage::{RegionView, RequestContext};
 pub struct Checksum {
     /// The XOR of the pairs' CRCs.
     pub checksum: u64,
-    /// Live pairs.
+    /// The number of pairs that have not expired.
     pub total_pairs: u64,
-    /// Bytes of their keys and values.
+    /// The total size of the keys and values of those pairs.
     pub total_bytes: u64,
 }
 
@@ -39,14 +39,16 @@ impl RawStore {
         if ChecksumAlgorithm::try_from(algorithm) != Ok(ChecksumAlgorithm::Crc64Xor) {
             return Err(Error::UnknownAlgorithm(algorithm));
         }
+
         let now_seconds = self.now_seconds();
         let view = self.storage.async_snapshot(context).await?;
         let mut scanners = VecDeque::with_capacity(ranges.len());
         for (start, end) in &ranges {
             scanners.extend(RangeScanner::new(&view, codec, start, end, false)?);
         }
-        let sum = Checksum::default();
-        self.read_pool.run(ChecksumJob { view, scanners, codec, now_seconds, sum }).await
+
+        let job = ChecksumJob { view, scanners, codec, now_seconds, sum: Checksum::default() };
+        self.read_pool.run(job).await
     }
 }
 
@@ -55,12 +57,14 @@ impl Checksum {
         let mut digest = crc64fast::Digest::new();
         digest.write(key);
         digest.write(value);
+
         self.checksum ^= digest.sum64();
         self.total_pairs += 1;
         self.total_bytes += (key.len() + value.len()) as u64;
     }
 }
 
+/// Computes a checksum on the read pool, one slice at a time.
 struct ChecksumJob {
     view: RegionView,
     /// The unfinished ranges. The first is in progress.
@@ -74,12 +78,13 @@ impl ReadJob for ChecksumJob {
     type Output = Checksum;
 
     fn run_slice(&mut self) -> Result<Option<Checksum>> {
-        let Some(walk) = self.scanners.front_mut() else { return Ok(Some(self.sum)) };
-        let finished = walk.scan_slice(&self.view, self.now_seconds, |key, user| {
-            self.sum.add(&self.codec.decode_key(key)?, user);
+        let Some(scanner) = self.scanners.front_mut() else { return Ok(Some(self.sum)) };
+        let is_finished = scanner.scan_slice(&self.view, self.now_seconds, |key, value| {
+            self.sum.add(&self.codec.decode_key(key)?, value);
             Ok(ControlFlow::Continue(()))
         })?;
-        if finished {
+
+        if is_finished {
             self.scanners.pop_front();
         }
         Ok(self.scanners.is_empty().then_some(self.sum))

@@ -19,9 +19,9 @@ use crate::storage::{Permit, RequestContext, check_not_reserved};
 /// A compare-and-swap request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompareAndSwap {
-    /// As the client sent it.
+    /// The key as the client sent it.
     pub key: Bytes,
-    /// `None` if the key must be absent.
+    /// The value that the key must have; `None` if the key must be absent.
     pub expected: Option<Bytes>,
     pub swap: Swap,
 }
@@ -51,7 +51,7 @@ pub struct SwapResult {
 }
 
 impl RawStore {
-    /// Runs the steps listed at the top of this file.
+    /// Atomically replaces or deletes a key's value, if it equals the expected one.
     pub async fn compare_and_swap(
         &self,
         context: &RequestContext,
@@ -60,20 +60,22 @@ impl RawStore {
         permit: Permit,
     ) -> Result<SwapResult> {
         let key = self.check_request(context, family)?.encode_key(&request.key)?;
+
+        // The latch comes before the view, so that the view includes the write of the latch's previous holder.
         let latch = self.latches.acquire([key.clone()]).await;
         let view = self.storage.async_snapshot(context).await?;
         let term = Some(view.term);
+
         let now_seconds = self.now_seconds();
         let stored = self.read_stored(view, key.clone()).await?;
-        let value = stored.map(StoredValue::decode).transpose()?;
-        let live = value.map_or(Ok(None), |value| value.live_at(now_seconds))?;
-        let expiry = live.as_ref().and_then(|value| value.expiry);
-        let previous = live.map(|value| value.user_value);
+        let current = StoredValue::decode_live(stored, now_seconds)?;
+        let expiry = current.as_ref().and_then(|value| value.expiry);
+        let previous = current.map(|value| value.user_value);
         if previous != request.expected {
             return Ok(SwapResult { succeeded: false, previous });
         }
 
-        let new = match request.swap {
+        let new_value = match request.swap {
             Swap::Put { value, ttl_seconds } => {
                 Some(StoredValue::new(value, ttl_seconds, now_seconds))
             }
@@ -81,7 +83,7 @@ impl RawStore {
             Swap::Delete => None,
         };
         let mut batch = WriteBatch::new();
-        match new {
+        match new_value {
             Some(value) => {
                 permit.check_quota()?;
                 check_not_reserved(&key)?;
@@ -91,6 +93,8 @@ impl RawStore {
             }
             None => batch.delete(ColumnFamily::Raw, key),
         }
+
+        // The term rejects the write if another leader may have changed the key since the view was taken.
         let context = RequestContext { term, ..*context };
         self.storage.async_write(&context, batch, permit.with_guard(latch)).await?;
         Ok(SwapResult { succeeded: true, previous })

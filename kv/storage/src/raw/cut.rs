@@ -1,12 +1,13 @@
-//! A store's part in a *cut*: views of all regions that together show the raw pairs of one moment, for a backup.
+//! A store's part in a *cut*: views of all regions that together show the raw pairs at one point in time, for a backup.
 //!
 //! Raw pairs have no timestamps. If each region were read at its own time, a backup could hold a write and lack one
 //! that was acknowledged before it. So the backup takes all stores through three steps together:
 //!
-//! 1. *Prepare*: name the regions that this store leads, so that the backup finds all stores.
-//! 2. *Hold*: raw writes that arrive from now on wait. Reads and transactions go on. Note the leaders' terms.
-//! 3. *Pin*: take one view of the engine, and let the writes go on. Then confirm each region with a linearizable read.
-//!    That takes seconds if many regions sleep, so the backup repeats this step until it has all.
+//! 1. *Prepare*: list the regions that this store leads, so that the backup finds all stores.
+//! 2. *Hold*: raw writes that arrive from now on wait, while reads and transactions continue. Record the leaders'
+//!    terms.
+//! 3. *Pin*: take one view of the engine, and release the writes. Then confirm each region with a linearizable read.
+//!    That takes seconds if many regions hibernate, so the backup repeats this step until all regions are confirmed.
 //!
 //! **Invariant.** Let T be the moment at which the last store began to hold. A pinned view has every write that was
 //! acknowledged before T, and none that began after T. Writes in flight at T may or may not be in it, so they are not
@@ -19,8 +20,8 @@
 //! Checked by `a_region_is_pinned_if_it_has_stayed_or_was_not_written` and
 //! `the_raw_pairs_of_all_regions_are_of_one_moment`.
 //!
-//! A backup that dies cannot block clients: a write that has waited for [`HOLD_TIMEOUT`] abandons the cut, and views that
-//! are no longer read are dropped.
+//! A backup that dies cannot block clients: a write that has waited for [`HOLD_TIMEOUT`] abandons the cut, and views
+//! that are no longer read are dropped.
 //!
 //! A backup that range deletions keep interrupting can also delay those ([`RawStore::delay_deletions`]).
 
@@ -52,15 +53,15 @@ use crate::storage::{RegionView, RequestContext};
 pub const HOLD_TIMEOUT: Duration = Duration::from_millis(500);
 /// A cut is dropped after this time without use. Its views keep deleted files on the disk.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Range deletions go on this long after a backup last asked to delay them.
+/// Range deletions resume this long after a backup's last request to delay them.
 const DELETION_DELAY: Duration = Duration::from_secs(30);
 /// How long one step waits for regions to confirm their leadership, while no write is held.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
-/// A further cut displaces the oldest.
+/// The most cuts that a store keeps. A further one evicts the oldest.
 const CUTS_MAX: usize = 4;
-/// A further delay of range deletions displaces the one that ends first.
+/// The most delays of range deletions that a store keeps. A further one evicts the delay that ends first.
 const DELETION_DELAYS_MAX: usize = 64;
-/// Regions that confirm their leadership concurrently.
+/// The most regions that confirm their leadership concurrently.
 const CONCURRENT_VIEWS_MAX: usize = 256;
 
 /// The cuts of one store, by id.
@@ -69,18 +70,19 @@ pub struct Cuts {
     /// Whether any cut holds writes. Lets all other writes skip the mutex.
     is_holding: AtomicBool,
     cuts: Mutex<BTreeMap<u64, Cut>>,
-    /// Has a further reference for each result of [`Cuts::try_block_cuts`].
+    /// Each guard from [`Cuts::try_block_cuts`] holds a clone, so the reference count shows whether cuts are blocked.
     exclusions: Arc<()>,
-    /// By id: until when range deletions wait, on the monotonic clock.
+    /// For each backup's id, the time on the monotonic clock until which range deletions wait.
     deletion_delays: Mutex<BTreeMap<u64, Duration>>,
 }
 
 struct Cut {
     stage: CutStage,
-    /// On the monotonic clock.
+    /// When the backup last used this cut, on the monotonic clock.
     used_at: Duration,
 }
 
+/// The last of the three steps that a cut has completed.
 enum CutStage {
     Prepared,
     /// Dropping the senders wakes the waiting writes.
@@ -88,59 +90,66 @@ enum CutStage {
     Pinned(PinnedViews),
 }
 
-/// The store at step 2.
+/// The state of the store when it began to hold writes.
 #[derive(Clone)]
 struct HoldState {
-    /// The terms and versions of its leaders, by region id.
+    /// The term and epoch version of each region that the store led, by region id.
     terms: BTreeMap<u64, (Term, u64)>,
-    /// That of the change log.
+    /// The sequence number of the change log.
     sequence: u64,
     started_at: Duration,
 }
 
+/// The views of a cut that no longer holds writes.
 struct PinnedViews {
-    /// By region id.
+    /// The views that were taken during the hold and still await a linearizable read, by region id.
     unconfirmed: BTreeMap<u64, RegionView>,
-    /// By start key. They do not overlap.
+    /// The confirmed views, by start key. They do not overlap.
     views: BTreeMap<Bytes, RegionView>,
-    /// That of the change log at step 2, unless a range was destroyed since.
+    /// The change log's sequence number when the hold began; `None` if a range was destroyed since.
     sequence: Option<u64>,
+    /// How long writes were held.
     held_for: Duration,
 }
 
 impl PinnedViews {
+    /// Returns the confirmed view whose region contains `boundary`.
     fn view_at(&self, boundary: &[u8]) -> Option<&RegionView> {
         let (_, view) = self.views.range::<[u8], _>((Unbounded, Included(boundary))).next_back()?;
         view.region.contains_key(boundary).then_some(view)
     }
 
+    /// Whether a single confirmed view contains all keys of `region`.
     fn covers(&self, region: &Region) -> bool {
         self.view_at(&region.start_key)
             .is_some_and(|view| compare_ends(&view.region.end_key, &region.end_key).is_ge())
     }
 
-    /// Pins a view of a region if the invariant allows it. `raw_sequence` was read after the linearizable `read`.
+    /// Pins a view of a region if the module's invariant allows it.
+    ///
+    /// `read` is the view of a linearizable read. `raw_sequence` is the sequence number of the region's last raw write,
+    /// and must be fetched after that read.
     fn confirm(&mut self, read: RegionView, raw_sequence: u64) {
-        let held = self
+        let held_view = self
             .unconfirmed
             .remove(&read.region.id)
             .filter(|view| term_and_version(view) == term_and_version(&read));
         let is_unchanged = self.sequence.is_some_and(|sequence| raw_sequence <= sequence);
-        planted!(CutTakesLateView, let held = Some(read.clone()));
-        let Some(view) = held.or(is_unchanged.then_some(read)) else { return };
+        planted!(CutTakesLateView, let held_view = Some(read.clone()));
+        let Some(view) = held_view.or(is_unchanged.then_some(read)) else { return };
+
         // A merged region replaces its parts. No key may lose its view, because the backup may count on it.
         let Region { start_key, end_key, .. } = &*view.region;
         let splits_a_view =
-            |key: &Bytes| self.view_at(key).is_some_and(|it| it.region.start_key != key);
+            |key: &Bytes| self.view_at(key).is_some_and(|pinned| pinned.region.start_key != key);
         if self.covers(&view.region) || splits_a_view(start_key) || splits_a_view(end_key) {
             return;
         }
+
         let starts = self.views.range(start_key.clone()..).map(|(start, _)| start.clone());
-        for part in starts
-            .take_while(|start| view.region.contains_key(start))
-            .into_iter()
-            .collect::<Vec<_>>()
-        {
+        let parts: Vec<Bytes> =
+            starts.take_while(|start| view.region.contains_key(start)).collect();
+        for part in parts {
             self.views.remove(&part);
         }
         self.views.insert(start_key.clone(), view);
@@ -148,33 +157,40 @@ impl PinnedViews {
 }
 
 impl Cuts {
-    /// Returns what a raw write that has just arrived must wait for, if anything.
+    /// Returns the future that a newly arrived raw write must await, or `None` if no cut holds writes.
     pub fn wait_for_release(&self) -> Option<impl Future<Output = ()> + use<>> {
         if !self.is_holding.load(Ordering::SeqCst) {
             return None;
         }
+
         let mut releases = Vec::new();
         for cut in self.cuts.lock().values_mut() {
-            if let CutStage::Holding(_, waiting) = &mut cut.stage {
+            if let CutStage::Holding(_, waiters) = &mut cut.stage {
                 let (sender, release) = oneshot::channel();
-                waiting.push(sender);
+                waiters.push(sender);
                 releases.push(release);
             }
         }
-        Some(async move { drop(join_all(releases).await) })
+        Some(async move {
+            join_all(releases).await;
+        })
     }
 
-    /// Gives up the cuts that hold writes. A write calls this before it goes on without their release.
+    /// Abandons the cuts that hold writes. A write that stops waiting for them must call this before it proceeds.
     pub fn abandon_holds(&self) {
         self.update(|cuts| cuts.retain(|_, cut| !matches!(cut.stage, CutStage::Holding(..))));
     }
 
+    /// Drops the cut `id` with its views, and ends its delay of range deletions.
     pub fn release(&self, id: u64) {
-        self.update(|cuts| drop(cuts.remove(&id)));
+        self.update(|cuts| {
+            cuts.remove(&id);
+        });
         self.deletion_delays.lock().remove(&id);
     }
 
-    /// If there is no cut, lets none get its views until the result is dropped. A pinned cut takes no newer ones.
+    /// Returns a guard that keeps new cuts from taking views until it is dropped, or `None` if a cut exists already.
+    /// In that case, pinned cuts no longer accept views that were taken after their hold.
     pub fn try_block_cuts(&self) -> Option<impl Send + use<>> {
         self.update(|cuts| {
             for cut in cuts.values_mut() {
@@ -186,6 +202,7 @@ impl Cuts {
         })
     }
 
+    /// Drops all cuts, and ends all delays of range deletions.
     pub fn release_all(&self) {
         self.update(BTreeMap::clear);
         self.deletion_delays.lock().clear();
@@ -193,16 +210,16 @@ impl Cuts {
 
     fn delay_deletions(&self, id: u64, now: Duration) {
         let mut delays = self.deletion_delays.lock();
-        delays.retain(|other, end| *other != id && now < *end);
+        delays.retain(|other_id, end| *other_id != id && now < *end);
         if delays.len() >= DELETION_DELAYS_MAX
-            && let Some((&first, _)) = delays.iter().min_by_key(|(_, end)| **end)
+            && let Some((&earliest_id, _)) = delays.iter().min_by_key(|(_, end)| **end)
         {
-            delays.remove(&first);
+            delays.remove(&earliest_id);
         }
         delays.insert(id, now + DELETION_DELAY);
     }
 
-    /// Changes the cuts, and keeps `is_holding` true to them.
+    /// Applies `change` to the cuts, and recomputes `is_holding` under the same lock.
     fn update<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, Cut>) -> T) -> T {
         let mut cuts = self.cuts.lock();
         let result = change(&mut cuts);
@@ -217,9 +234,10 @@ impl RawStore {
         &self.cuts
     }
 
-    /// Step 1. Returns the regions that this store believes it leads.
+    /// Begins the cut `id`. Returns the regions that this store believes it leads.
     pub fn prepare_cut(&self, id: u64) -> Vec<Arc<Region>> {
         self.storage.change_log().enable();
+
         let cut = Cut { stage: CutStage::Prepared, used_at: self.clock.monotonic() };
         self.cuts.update(|cuts| {
             cuts.insert(id, cut);
@@ -227,32 +245,38 @@ impl RawStore {
                 cuts.pop_first();
             }
         });
+
         self.led_regions()
     }
 
-    /// Step 2.
+    /// Starts to hold raw writes for the prepared cut `id`.
     pub fn hold_for_cut(&self, id: u64) -> Result<()> {
-        if Arc::strong_count(&self.cuts.exclusions) > 1 {
+        let is_blocked = Arc::strong_count(&self.cuts.exclusions) > 1;
+        if is_blocked {
             return Err(Error::CutNotFound);
         }
+
         let terms = self
             .storage
             .unconfirmed_views()
             .into_iter()
-            .map(|it| (it.view.region.id, term_and_version(&it.view)))
+            .map(|UnconfirmedView { view, .. }| (view.region.id, term_and_version(&view)))
             .collect();
-        let held = HoldState {
+        let hold = HoldState {
             terms,
             sequence: self.storage.change_log().sequence(),
             started_at: self.clock.monotonic(),
         };
+
         self.with_cut(id, |stage| {
-            matches!(stage, CutStage::Prepared)
-                .then(|| *stage = CutStage::Holding(held, Vec::new()))
+            let CutStage::Prepared = stage else { return None };
+            *stage = CutStage::Holding(hold, Vec::new());
+            Some(())
         })
     }
 
-    /// Step 3. Returns the regions whose views are pinned so far, and for how long writes were held.
+    /// Releases the writes that the cut `id` holds, and pins the views of as many regions as can be confirmed in time.
+    /// May be repeated. Returns the regions that are pinned so far, and for how long writes were held.
     pub async fn pin_cut<F: Future<Output = ()>>(
         &self,
         id: u64,
@@ -260,41 +284,56 @@ impl RawStore {
         sleep: impl Fn(Duration) -> F,
     ) -> Result<(Vec<Arc<Region>>, Duration)> {
         self.end_hold(id, store_id, sleep(HOLD_TIMEOUT / 2)).await?;
-        let mut missing = self.led_regions();
+
+        let mut unpinned_regions = self.led_regions();
         let changes = self.storage.change_log();
-        self.with_pinned(id, |pinned| missing.retain(|region| !pinned.covers(region)))?;
+        self.with_pinned(id, |pinned| unpinned_regions.retain(|region| !pinned.covers(region)))?;
         // A region that is being written goes first: if its leader moves before it is confirmed, the cut fails.
-        missing.sort_by_cached_key(|region| Reverse(changes.raw_sequence(region.region_id())));
-        let mut reads = pin!(self.views_as_leader(store_id, missing, sleep(CONFIRM_TIMEOUT)));
+        unpinned_regions
+            .sort_by_cached_key(|region| Reverse(changes.raw_sequence(region.region_id())));
+
+        let mut reads =
+            pin!(self.views_as_leader(store_id, unpinned_regions, sleep(CONFIRM_TIMEOUT)));
         while let Some(read) = reads.next().await {
             let raw_sequence = changes.raw_sequence(read.region.region_id());
             self.with_pinned(id, |pinned| pinned.confirm(read, raw_sequence))?;
         }
+
         self.with_pinned(id, |pinned| {
             (pinned.views.values().map(|view| view.region.clone()).collect(), pinned.held_for)
         })
     }
 
-    /// Takes the views and lets the writes go on, unless that is done.
+    /// Takes the views and releases the held writes. Does nothing unless the cut is holding writes.
     async fn end_hold(
         &self,
         id: u64,
         store_id: StoreId,
-        patience: impl Future<Output = ()>,
+        timeout: impl Future<Output = ()>,
     ) -> Result<()> {
-        let held = self.with_cut(id, |stage| match stage {
-            CutStage::Holding(held, _) => Some(held.clone()),
+        let hold = self.with_cut(id, |stage| match stage {
+            CutStage::Holding(hold, _) => Some(hold.clone()),
             _ => None,
         });
-        let Ok(HoldState { terms, sequence, started_at }) = held else { return Ok(()) };
+        let Ok(HoldState { terms, sequence, started_at }) = hold else { return Ok(()) };
+
+        // A view that is behind may lack a write that a follower has served. Such a region needs a linearizable read
+        // before the writes are released.
         let mut views = Vec::new();
-        let mut behind = Vec::new();
+        let mut lagging_regions = Vec::new();
         for UnconfirmedView { view, is_behind } in self.storage.unconfirmed_views() {
             // An etcd tenant is behind during each of its writes, and has no raw pairs.
             let is_behind = is_behind && TenantId::from_region(&view.region).is_none();
-            if is_behind { behind.push(view.region) } else { views.push(view) }
+            if is_behind {
+                lagging_regions.push(view.region);
+            } else {
+                views.push(view);
+            }
         }
-        views.extend(self.views_as_leader(store_id, behind, patience).collect::<Vec<_>>().await);
+        let caught_up: Vec<_> =
+            self.views_as_leader(store_id, lagging_regions, timeout).collect().await;
+        views.extend(caught_up);
+
         // In another term or version, another store may have led some keys in between, and taken writes.
         views.retain(|view| terms.get(&view.region.id) == Some(&term_and_version(view)));
         let pinned = PinnedViews {
@@ -303,14 +342,21 @@ impl RawStore {
             sequence: Some(sequence),
             held_for: self.clock.monotonic().saturating_sub(started_at),
         };
+
         // The views count only if no write has abandoned the cut meanwhile.
         self.with_cut(id, |stage| {
-            matches!(stage, CutStage::Holding(..)).then(|| *stage = CutStage::Pinned(pinned))
+            let CutStage::Holding(..) = stage else { return None };
+            *stage = CutStage::Pinned(pinned);
+            Some(())
         })
     }
 
     fn led_regions(&self) -> Vec<Arc<Region>> {
-        self.storage.unconfirmed_views().into_iter().map(|it| it.view.region).collect()
+        self.storage
+            .unconfirmed_views()
+            .into_iter()
+            .map(|unconfirmed| unconfirmed.view.region)
+            .collect()
     }
 
     /// Makes new deletions of transactional ranges wait, until `id` is released or no longer renewed.
@@ -339,6 +385,7 @@ impl RawStore {
         self.with_pinned(id, |pinned| pinned.view_at(boundary).cloned())?.ok_or(Error::CutNotFound)
     }
 
+    /// Runs `step` on the views of the cut `id`. Fails unless the cut exists and is pinned.
     fn with_pinned<T>(&self, id: u64, step: impl FnOnce(&mut PinnedViews) -> T) -> Result<T> {
         self.with_cut(id, |stage| match stage {
             CutStage::Pinned(pinned) => Some(step(pinned)),
@@ -346,31 +393,36 @@ impl RawStore {
         })
     }
 
-    /// Runs `step` on a cut. It returns `None` if the cut is at another stage.
+    /// Runs `step` on the cut `id`, and marks the cut as used. Fails if there is no such cut, or if `step` returns
+    /// `None` because the cut is at the wrong stage.
     fn with_cut<T>(&self, id: u64, step: impl FnOnce(&mut CutStage) -> Option<T>) -> Result<T> {
         let now = self.clock.monotonic();
-        let done = self.cuts.update(|cuts| {
+        let output = self.cuts.update(|cuts| {
             let cut = cuts.get_mut(&id)?;
             cut.used_at = now;
             step(&mut cut.stage)
         });
-        done.ok_or(Error::CutNotFound)
+        output.ok_or(Error::CutNotFound)
     }
 
-    /// A leader that has lost its majority never gets its view, hence `patience`.
+    /// Yields the view of each region whose linearizable read succeeds before `timeout`. The timeout is needed because
+    /// the read of a leader that has lost its majority never completes.
     fn views_as_leader(
         &self,
         store_id: StoreId,
         regions: Vec<Arc<Region>>,
-        patience: impl Future<Output = ()>,
+        timeout: impl Future<Output = ()>,
     ) -> impl Stream<Item = RegionView> {
         let contexts: Vec<RequestContext> = regions
             .iter()
-            .map(|it| RequestContext::for_local_leader(it, store_id, self.api_version()))
+            .map(|region| RequestContext::for_local_leader(region, store_id, self.api_version()))
             .collect();
-        let views = stream::iter(contexts).map(|context| self.storage.async_snapshot(&context));
-        let views = views.buffer_unordered(CONCURRENT_VIEWS_MAX).take_until(patience);
-        views.flat_map(stream::iter)
+
+        stream::iter(contexts)
+            .map(|context| self.storage.async_snapshot(&context))
+            .buffer_unordered(CONCURRENT_VIEWS_MAX)
+            .take_until(timeout)
+            .flat_map(stream::iter)
     }
 }
 
@@ -441,7 +493,7 @@ mod tests {
             pinned.confirm(view(range, 2, 2), 0);
         }
         assert_eq!(
-            Vec::from_iter(pinned.views.values().map(|it| it.region.clone())),
+            pinned.views.values().map(|view| view.region.clone()).collect::<Vec<_>>(),
             [view(["b", "g"], 2, 2).region]
         );
     }

@@ -3,8 +3,7 @@
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 
 use super::RawStore;
-use crate::error::Refusal;
-use crate::error::{Error, Result};
+use crate::error::{Refusal, Result};
 use crate::storage::{Permit, RequestContext, clamp_to_region};
 
 impl RawStore {
@@ -17,24 +16,27 @@ impl RawStore {
         (start, end): (&[u8], &[u8]),
         permit: Permit,
     ) -> Result<()> {
-        let form = self.check_request(context, family)?;
-        let range = form.encode_range(start, end)?;
+        let codec = self.check_request(context, family)?;
+        let range = codec.encode_range(start, end)?;
         let view = self.storage.async_snapshot(context).await?;
         if range.bounds().is_empty() {
             return Ok(());
         }
-        let begins_inside = view.region.contains_key(&range.start);
-        let Some(inside) =
-            clamp_to_region(&view.region, form.space, &range.bounds()).filter(|_| begins_inside)
-        else {
-            return Err(Error::Refused(Refusal::KeyNotInRegion {
-                key: range.start,
-                region: view.region,
-            }));
+
+        let starts_inside = view.region.contains_key(&range.start);
+        let data_range = match clamp_to_region(&view.region, codec.space, &range.bounds()) {
+            Some(data_range) if starts_inside => data_range,
+            _ => {
+                return Err(
+                    Refusal::KeyNotInRegion { key: range.start, region: view.region }.into()
+                );
+            }
         };
+        // Only the region's bounds were needed, so do not hold the view during the write.
         drop(view);
+
         let mut batch = WriteBatch::new();
-        batch.delete_range(ColumnFamily::Raw, inside);
+        batch.delete_range(ColumnFamily::Raw, data_range);
         self.storage.async_write(context, batch, permit).await
     }
 }

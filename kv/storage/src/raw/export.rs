@@ -1,6 +1,7 @@
 //! Export: reads the raw pairs of a [cut](super::cut) for a backup, a page at a time, with their expiry times.
 //!
-//! An incremental export skips the spans that have not changed. It sums up the others, and returns their changed pairs.
+//! An incremental export skips the spans that have not changed. For the others, it returns a checksum and the pairs
+//! that have changed.
 
 use std::sync::Arc;
 
@@ -27,21 +28,17 @@ impl RawStore {
             Space::RawWrite => DataSpace::RawWrite,
             Space::Raw | Space::Transactional => DataSpace::Main,
         };
+
         let view = self.pinned_view(request.cut, &request.start)?;
         let codec = RawKeyCodec { space, ..self.codec };
         let now_seconds = self.now_seconds();
-        self.read_pool
-            .run(ExportJob {
-                changes: self.storage.change_log(),
-                view,
-                codec,
-                now_seconds,
-                request,
-            })
-            .await
+        let job =
+            ExportJob { changes: self.storage.change_log(), view, codec, now_seconds, request };
+        self.read_pool.run(job).await
     }
 }
 
+/// Reads one page on the read pool, in a single slice.
 struct ExportJob {
     changes: Arc<ChangeLog>,
     view: RegionView,
@@ -55,10 +52,11 @@ impl ReadJob for ExportJob {
 
     fn run_slice(&mut self) -> Result<Option<ExportResponse>> {
         let mut page = ExportPage::default();
-        let wanted = KeyBounds::new(&self.request.start, &self.request.end);
-        let Some(inside) = self.view.region.bounds().clamp(&wanted) else {
+        let request_bounds = KeyBounds::new(&self.request.start, &self.request.end);
+        let Some(bounds) = self.view.region.bounds().clamp(&request_bounds) else {
             return Ok(Some(page.into_response(self.request.end.clone())));
         };
+
         let ExportRequest { start, spans, sum_only, .. } = &self.request;
         let incremental = IncrementalExport::new(
             &self.changes,
@@ -67,14 +65,16 @@ impl ReadJob for ExportJob {
             self.codec.space,
             self.now_seconds,
         )?;
-        if let Some(skipped) = incremental.skip_unchanged(start, spans) {
-            return Ok(Some(skipped));
+        if let Some(response) = incremental.skip_unchanged(start, spans) {
+            return Ok(Some(response));
         }
-        let changed = spans.first().and_then(|span| incremental.changed_keys(start, span));
-        let has_all_changes = changed.is_some();
-        let mut changed = changed.unwrap_or_default();
+
+        let changed_keys = spans.first().and_then(|span| incremental.changed_keys(start, span));
+        let has_all_changes = changed_keys.is_some();
+        let mut changed_keys = changed_keys.unwrap_or_default();
         let mut position = incremental.position.unwrap_or_default();
-        let (start, end) = self.codec.space.range(inside.start, inside.end);
+
+        let (start, end) = self.codec.space.range(bounds.start, bounds.end);
         let mut cursor =
             self.view.view.uncached_cursor(ColumnFamily::Raw, &KeyRange { start, end })?;
         let mut is_valid = cursor.seek_to_first()?;
@@ -85,7 +85,7 @@ impl ReadJob for ExportJob {
             let (value, expiry) = value::split(stored)?;
             if self.is_live(expiry, &mut position)? {
                 page.sum += pair_checksum(key, stored);
-                if changed.remove(key) || !sum_only {
+                if changed_keys.remove(key) || !sum_only {
                     page.records.push(Record {
                         key: self.codec.decode_key(key)?,
                         value: Bytes::copy_from_slice(value),
@@ -96,8 +96,9 @@ impl ReadJob for ExportJob {
             }
             is_valid = cursor.next()?;
         }
+
         // The changed keys that the cursor has passed without finding them are gone.
-        for key in changed.iter().take_while(|key| !is_valid || &key[..] < cursor.key()) {
+        for key in changed_keys.iter().take_while(|key| !is_valid || &key[..] < cursor.key()) {
             page.records.push(Record {
                 key: self.codec.decode_key(key)?,
                 is_delete: true,
@@ -105,11 +106,13 @@ impl ReadJob for ExportJob {
             });
         }
         page.records.sort_by(|one, other| one.key.cmp(&other.key));
+
         let next = if is_valid {
             region_key(cursor.key()).expect("the range holds data keys")
         } else {
-            inside.end
+            bounds.end
         };
+        // Without a position for the view, the expiry times alone are of no use to the next backup.
         let position = incremental.position.and(Some(position));
         Ok(Some(ExportResponse {
             position,
@@ -120,13 +123,16 @@ impl ReadJob for ExportJob {
 }
 
 impl ExportJob {
-    /// Also notes in `position` for how long the result holds.
+    /// Whether a pair with this `expiry` is live. Also records in `position` the latest expiry that has passed and the
+    /// earliest that has not. Between those two times, the page stays the same.
     fn is_live(&self, expiry: Option<u64>, position: &mut Position) -> Result<bool> {
         let is_live = value::is_live(expiry, self.now_seconds)?;
-        match expiry {
-            Some(at) if !is_live => position.last_expiry = position.last_expiry.max(at),
-            Some(at) if !(1..at).contains(&position.next_expiry) => position.next_expiry = at,
-            _ => {}
+        let Some(expiry) = expiry else { return Ok(is_live) };
+
+        if !is_live {
+            position.last_expiry = position.last_expiry.max(expiry);
+        } else if position.next_expiry == 0 || expiry < position.next_expiry {
+            position.next_expiry = expiry;
         }
         Ok(is_live)
     }

@@ -1,4 +1,4 @@
-//! RawGet, RawBatchGet and RawGetKeyTTL: values and their lifetimes, by their keys.
+//! RawGet, RawBatchGet and RawGetKeyTTL: point reads of values and their remaining TTLs.
 
 use bytes::Bytes;
 use skerry_proto::kvrpcpb::KvPair;
@@ -6,16 +6,16 @@ use skerry_raftstore::engine::ColumnFamily;
 
 use super::value::StoredValue;
 use super::{INLINE_KEYS_MAX, RawStore};
-use crate::error::Result;
 use crate::account::{self, ResponseSize};
+use crate::error::Result;
 use crate::storage::read_pool::{ReadJob, SLICE_BYTES, SLICE_KEYS, try_read_cached};
 use crate::storage::{RegionView, RequestContext, check_key, read_key};
 
-/// The size of a reply pair in addition to its key and value.
+/// The size of a pair in a response, in addition to its key and value.
 const PAIR_OVERHEAD_BYTES: usize = 64;
 
 impl RawStore {
-    /// Returns the value of `key`, without taking a view.
+    /// Returns the value of `key`. Avoids the cost of a view if the storage can serve the read directly.
     pub async fn get(
         &self,
         context: &RequestContext,
@@ -32,22 +32,24 @@ impl RawStore {
         family: &str,
         keys: Vec<Bytes>,
     ) -> Result<Vec<KvPair>> {
-        let form = self.check_request(context, family)?;
+        let codec = self.check_request(context, family)?;
         let now_seconds = self.now_seconds();
         let view = self.storage.async_snapshot(context).await?;
+
         let mut data_keys = Vec::with_capacity(keys.len());
         for key in &keys {
-            let data_key = form.encode_key(key)?;
+            let data_key = codec.encode_key(key)?;
             check_key(&view.region, &data_key)?;
             data_keys.push(data_key);
         }
-        let large = keys.len() > INLINE_KEYS_MAX;
+
+        let is_large = keys.len() > INLINE_KEYS_MAX;
         let pairs = Vec::with_capacity(keys.len());
         let keys = keys.into_iter().zip(data_keys).collect::<Vec<_>>().into_iter();
         let response =
             BoundedPairs { pairs, size: ResponseSize::new(self.limits.response_bytes_max) };
         let job = BatchGetJob { view, keys, now_seconds, response };
-        if large {
+        if is_large {
             self.read_pool.run(job).await
         } else {
             // A few keys can still have large values.
@@ -70,16 +72,17 @@ impl RawStore {
         key: &[u8],
     ) -> Result<Option<(StoredValue, u64)>> {
         let key = self.check_request(context, family)?.encode_key(key)?;
+
+        // Take a view only if the direct read needs the disk, or the storage cannot serve it.
         let stored =
             match try_read_cached(|| self.storage.try_get(context, ColumnFamily::Raw, &key)) {
                 Some(Some(stored)) => charge_value(stored?)?,
                 _ => self.read_stored(self.storage.async_snapshot(context).await?, key).await?,
             };
-        let value = stored.map(StoredValue::decode).transpose()?;
+
         let now_seconds = self.now_seconds();
-        Ok(value
-            .map_or(Ok(None), |value| value.live_at(now_seconds))?
-            .map(|value| (value, now_seconds)))
+        let value = StoredValue::decode_live(stored, now_seconds)?;
+        Ok(value.map(|value| (value, now_seconds)))
     }
 
     /// Returns the seconds until `key` expires, at most its original TTL. Returns 0 if it never expires, and `None` if
@@ -96,11 +99,13 @@ impl RawStore {
     }
 }
 
+/// Charges the size of `value` to the request's account, and returns the value.
 fn charge_value(value: Option<Bytes>) -> Result<Option<Bytes>> {
-    account::charge(value.as_ref().map_or(0, Bytes::len)).map(|()| value)
+    account::charge(value.as_ref().map_or(0, Bytes::len))?;
+    Ok(value)
 }
 
-/// The pairs of a reply, with a size limit.
+/// The pairs of a response, with a size limit.
 #[derive(Clone)]
 pub(super) struct BoundedPairs {
     pub(super) pairs: Vec<KvPair>,
@@ -108,7 +113,7 @@ pub(super) struct BoundedPairs {
 }
 
 impl BoundedPairs {
-    /// Adds a pair. Fails if the reply becomes too large.
+    /// Adds a pair. Fails if the response becomes too large.
     pub(super) fn push(&mut self, key: Bytes, value: Bytes) -> Result<()> {
         self.size.add(key.len() + value.len() + PAIR_OVERHEAD_BYTES)?;
         self.pairs.push(KvPair { key, value, ..Default::default() });
@@ -116,6 +121,7 @@ impl BoundedPairs {
     }
 }
 
+/// Looks up the keys of a batch, one slice at a time.
 #[derive(Clone)]
 struct BatchGetJob {
     view: RegionView,
@@ -129,22 +135,23 @@ impl ReadJob for BatchGetJob {
     type Output = Vec<KvPair>;
 
     fn run_slice(&mut self) -> Result<Option<Vec<KvPair>>> {
-        let mut count = 0;
-        let mut bytes = 0;
+        let mut keys_read = 0;
+        let mut bytes_read = 0;
         for (key, data_key) in self.keys.by_ref().take(SLICE_KEYS) {
             let stored = self.view.view.get(ColumnFamily::Raw, &data_key)?;
-            count += 1;
-            bytes += (data_key.len() + stored.as_ref().map_or(0, Bytes::len)) as u64;
-            let value = stored.map(StoredValue::decode).transpose()?;
-            if let Some(value) = value.map_or(Ok(None), |value| value.live_at(self.now_seconds))? {
+            keys_read += 1;
+            bytes_read += (data_key.len() + stored.as_ref().map_or(0, Bytes::len)) as u64;
+
+            if let Some(value) = StoredValue::decode_live(stored, self.now_seconds)? {
                 self.response.push(key, value.user_value)?;
             }
-            if bytes >= SLICE_BYTES as u64 {
+            if bytes_read >= SLICE_BYTES as u64 {
                 break;
             }
         }
-        self.view.reads.record(count, bytes);
-        let finished = self.keys.as_slice().is_empty();
-        Ok(finished.then(|| std::mem::take(&mut self.response.pairs)))
+
+        self.view.reads.record(keys_read, bytes_read);
+        let is_finished = self.keys.as_slice().is_empty();
+        Ok(is_finished.then(|| std::mem::take(&mut self.response.pairs)))
     }
 }

@@ -3,8 +3,8 @@
 //! | | API V1 | API V2 |
 //! | --- | --- | --- |
 //! | a client sends | any bytes | `r`, keyspace id (3 bytes), any bytes |
-//! | in the region's form | the same | memcomparable of it |
-//! | in the engine | data key of the region's form | data key of the region's form |
+//! | as a region boundary | the client's key | the memcomparable encoding of the client's key |
+//! | in the engine | data prefix, then the boundary | data prefix, then the boundary |
 //!
 //! A *point* key names one pair, and may be empty. A V2 *range* stays within one keyspace: it starts with the
 //! keyspace's prefix, and ends inside it or at its upper bound. Both ends are required, because an open end would reach
@@ -23,13 +23,15 @@ use skerry_raftstore::engine::keys::{self, DataSpace};
 use crate::error::{Error, Result};
 use crate::storage::ApiVersion;
 
-/// Bytes of mode and keyspace before an application's key of API V2.
+/// The length of the mode and keyspace id that precede an application's key in API V2.
 const PREFIX_BYTES: usize = 4;
+/// An error message quotes at most this many characters of an unknown column family's name.
+const QUOTED_FAMILY_CHARS_MAX: usize = 32;
 
 /// Validates and encodes keys for the cluster's API version.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RawKeyCodec {
-    /// Fixed at bootstrap.
+    /// The cluster's API version, which is fixed at bootstrap.
     pub version: ApiVersion,
     /// The longest key accepted, as sent by the client.
     pub key_bytes_max: usize,
@@ -62,7 +64,7 @@ impl RawKeyCodec {
             ("write", ApiVersion::V1) => DataSpace::RawWrite,
             (other, _) => {
                 return Err(Error::UnknownColumnFamily {
-                    family: other.chars().take(32).collect(),
+                    family: other.chars().take(QUOTED_FAMILY_CHARS_MAX).collect(),
                 });
             }
         };
@@ -71,11 +73,10 @@ impl RawKeyCodec {
 
     /// Validates a point key and returns its data key.
     pub(crate) fn encode_key(&self, key: &[u8]) -> Result<Bytes> {
-        let bytes = key.len();
-        let bytes_max = self.key_bytes_max;
-        if bytes > bytes_max {
-            return Err(Error::KeyTooLong { bytes, bytes_max });
+        if key.len() > self.key_bytes_max {
+            return Err(Error::KeyTooLong { bytes: key.len(), bytes_max: self.key_bytes_max });
         }
+
         match self.version {
             ApiVersion::V1 => Ok(self.space.key(key)),
             ApiVersion::V2 => match keyspace_of(key) {
@@ -95,14 +96,18 @@ impl RawKeyCodec {
             let end = Bytes::copy_from_slice(end);
             return Ok(RawRange { start, end });
         }
-        let refuse =
+
+        let invalid_range =
             || Error::InvalidRangeMode { start: format_prefix(start), end: format_prefix(end) };
-        let keyspace = keyspace_of(start).ok_or_else(refuse)?;
+        let keyspace = keyspace_of(start).ok_or_else(invalid_range)?;
         if keyspace_of(end) != Some(keyspace) && end != upper_bound(keyspace) {
-            return Err(refuse());
+            return Err(invalid_range());
         }
-        let encode = |key| Bytes::from(codec::encode_bytes(key));
-        Ok(RawRange { start: encode(start), end: encode(end) })
+
+        Ok(RawRange {
+            start: codec::encode_bytes(start).into(),
+            end: codec::encode_bytes(end).into(),
+        })
     }
 
     /// Decodes a data key into the client's key.
@@ -112,11 +117,12 @@ impl RawKeyCodec {
         };
         let key = keys::region_key(data_key)
             .ok_or_else(|| corrupted("it has no data prefix".to_string()))?;
+
         match self.version {
             ApiVersion::V1 => Ok(Bytes::copy_from_slice(key)),
             ApiVersion::V2 => match codec::decode_bytes(key) {
                 Ok((key, [])) => Ok(key.into()),
-                Ok(_) => Err(corrupted("bytes follow its encoding".to_string()).into()),
+                Ok(_) => Err(corrupted("it has trailing bytes".to_string()).into()),
                 Err(error) => Err(corrupted(error.to_string()).into()),
             },
         }
@@ -156,8 +162,8 @@ mod tests {
 
     #[test]
     fn keys_come_back_from_the_engine() {
-        for (form, key) in [(V1, &b"\0a"[..]), (V2, b"r\0\0\0a"), (V2, b"r\xff\xff\xff12345678")] {
-            assert_eq!(form.decode_key(&form.encode_key(key).unwrap()).unwrap(), key);
+        for (codec, key) in [(V1, &b"\0a"[..]), (V2, b"r\0\0\0a"), (V2, b"r\xff\xff\xff12345678")] {
+            assert_eq!(codec.decode_key(&codec.encode_key(key).unwrap()).unwrap(), key);
         }
         assert!(V2.decode_key(b"zplain").is_err());
         assert!(V1.decode_key(b"\x01\x01").is_err());
@@ -165,7 +171,8 @@ mod tests {
 
     #[test]
     fn points_are_refused_for_what_they_are() {
-        let refused = |form: RawKeyCodec, key: &[u8]| form.encode_key(key).unwrap_err().to_string();
+        let refused =
+            |codec: RawKeyCodec, key: &[u8]| codec.encode_key(key).unwrap_err().to_string();
         assert!(V1.encode_key(b"").is_ok() && V2.encode_key(b"r\0\0\0").is_ok());
         assert!(matches!(V2.encode_key(b""), Err(Error::InvalidKeyMode { .. })));
         assert!(refused(V2, b"x\0\0\0a").contains(r#"starts with "x\x00\x00\x00""#));
@@ -197,7 +204,8 @@ mod tests {
 
     #[test]
     fn each_version_names_the_other() {
-        let text = |form: RawKeyCodec, wire: i32| form.version.check(wire).unwrap_err().to_string();
+        let text =
+            |codec: RawKeyCodec, wire: i32| codec.version.check(wire).unwrap_err().to_string();
         assert!(V1.version.check(0).is_ok() && V1.version.check(1).is_ok());
         assert!(V2.version.check(2).is_ok());
         let text_2 = text(V2, 0);
@@ -210,10 +218,11 @@ mod tests {
     proptest! {
         #[test]
         fn both_forms_keep_the_order_of_clients(a in "[ab\0]{1,9}", b in "[ab\0]{1,9}") {
-            for form in [V1, V2] {
-                let prefix = if form.version == ApiVersion::V2 { "r\0\0\0" } else { "" };
+            for codec in [V1, V2] {
+                let prefix = if codec.version == ApiVersion::V2 { "r\0\0\0" } else { "" };
                 let [a, b] = [&a, &b].map(|key| format!("{prefix}{key}").into_bytes());
-                let (one, other) = (form.encode_key(&a).unwrap(), form.encode_key(&b).unwrap());
+                let one = codec.encode_key(&a).unwrap();
+                let other = codec.encode_key(&b).unwrap();
                 prop_assert_eq!(one.cmp(&other), a.cmp(&b));
             }
         }

@@ -27,11 +27,11 @@
 //! compacts and consults [`value::expiry_of`]. Removal thus needs no write and no latch, and cannot hit a newer value
 //! of the same key.
 //!
-//! # Oversized replies
+//! # Oversized responses
 //!
-//! A scan is returned in full or rejected, never truncated. Clients treat a short reply as the end of the region, and
-//! would silently miss data. The limit protects the store, and is far above the 4 MiB that some clients accept. As with
-//! TiKV, a client that scans large values should request fewer at a time.
+//! A scan is returned in full or rejected, never truncated. Clients treat a short response as the end of the region,
+//! and would silently miss data. The limit protects the store, and is far above the 4 MiB that some clients accept. As
+//! with TiKV, a client that scans large values should request fewer at a time.
 //!
 //! **Invariant.** An expired pair is absent for get, scan, checksum, TTL and compare-and-swap alike. Checked by
 //! `the_raw_api_is_a_map_with_expiry`.
@@ -73,7 +73,7 @@ pub const INLINE_KEYS_MAX: usize = 64;
 pub struct RawLimits {
     /// The longest key, including any mode and keyspace prefix.
     pub key_bytes_max: usize,
-    /// The largest reply, which is built in memory. A request that exceeds it fails.
+    /// The largest response, which is built in memory. A request that exceeds it fails.
     pub response_bytes_max: usize,
     /// Threads for scans, checksums and large batches.
     pub read_threads: usize,
@@ -104,7 +104,7 @@ pub struct RawStore {
 }
 
 impl RawStore {
-    /// Starts the threads for large reads.
+    /// Creates the store and its read pool. The owner must call [`RawStore::stop`].
     pub fn new(
         storage: Arc<dyn Storage>,
         version: ApiVersion,
@@ -153,7 +153,7 @@ impl RawStore {
         self.codec.with_column_family(family)
     }
 
-    /// The second against which expiry is measured.
+    /// Returns the cluster's time in seconds, against which expiry is measured; 0 if the store does not know it yet.
     pub fn now_seconds(&self) -> u64 {
         skerry_base::time::now_seconds(&*self.clock)
     }

@@ -11,7 +11,7 @@ use crate::storage::{Permit, RequestContext, check_not_reserved};
 /// One pair to be written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Put {
-    /// As the client sent it.
+    /// The key as the client sent it.
     pub key: Bytes,
     /// May be empty, which is different from absent.
     pub value: Bytes,
@@ -44,20 +44,22 @@ impl RawStore {
         ordering: WriteOrdering,
         permit: Permit,
     ) -> Result<()> {
-        let form = self.check_request(context, family)?;
+        let codec = self.check_request(context, family)?;
         permit.check_quota()?;
         self.storage.check_disk_space(context)?;
+
         let now_seconds = self.now_seconds();
         let mut batch = WriteBatch::new();
         let mut keys = Vec::with_capacity(puts.len());
         for put in puts {
-            let key = form.encode_key(&put.key)?;
+            let key = codec.encode_key(&put.key)?;
             check_not_reserved(&key)?;
             check_time_known(put.ttl_seconds > 0, now_seconds)?;
             let value = StoredValue::new(put.value, put.ttl_seconds, now_seconds).encode();
             keys.push(key.clone());
             batch.put(ColumnFamily::Raw, key, value);
         }
+
         self.write(context, batch, keys, ordering, permit).await
     }
 
@@ -70,17 +72,21 @@ impl RawStore {
         ordering: WriteOrdering,
         permit: Permit,
     ) -> Result<()> {
-        let form = self.check_request(context, family)?;
+        let codec = self.check_request(context, family)?;
+
         let mut batch = WriteBatch::new();
         let mut data_keys = Vec::with_capacity(keys.len());
         for key in keys {
-            let key = form.encode_key(&key)?;
+            let key = codec.encode_key(&key)?;
             data_keys.push(key.clone());
             batch.delete(ColumnFamily::Raw, key);
         }
+
         self.write(context, batch, data_keys, ordering, permit).await
     }
 
+    /// Writes `batch`. If `ordering` requires it, first takes the latches of `keys`, and holds them until the write
+    /// ends.
     async fn write(
         &self,
         context: &RequestContext,
@@ -101,10 +107,10 @@ impl RawStore {
 /// `ttl`, which old clients send, applies to all.
 pub fn expand_ttls(ttls: &[u64], ttl: u64, pairs: usize) -> Result<Vec<u64>> {
     match ttls {
-        each if each.len() == pairs => Ok(each.to_vec()),
+        _ if ttls.len() == pairs => Ok(ttls.to_vec()),
         [] => Ok(vec![ttl; pairs]),
-        [all] => Ok(vec![*all; pairs]),
-        other => Err(Error::TtlCountMismatch { ttls: other.len(), pairs }),
+        [common_ttl] => Ok(vec![*common_ttl; pairs]),
+        _ => Err(Error::TtlCountMismatch { ttls: ttls.len(), pairs }),
     }
 }
 

@@ -12,36 +12,37 @@ use crate::error::{Error, Refusal, Result};
 use crate::storage::read_pool::{FIRST_SLICE_PAIRS, SLICE_BYTES, SLICE_PAIRS};
 use crate::storage::{RegionView, clamp_to_region};
 
-/// A walk through one range.
+/// The progress of a scan through one range.
 #[derive(Clone)]
 pub(super) struct RangeScanner {
     /// The data keys not yet visited.
     remaining: KeyRange,
     reverse: bool,
-    /// The length of the next slice.
+    /// The most pairs that the next slice may read.
     pairs_max: usize,
 }
 
 impl RangeScanner {
-    /// Starts a walk over a request's range, clamped to the region. Returns `None` for an empty range. In a reverse
-    /// walk, `start` is the upper bound.
+    /// Starts a scan of a request's range, clamped to the region. Returns `None` for an empty range. In a reverse scan,
+    /// `start` is the upper bound.
     ///
-    /// A forward walk must start in the region, because clients route it by its start. They route a reverse walk by
+    /// A forward scan must start in the region, because clients route it by its start. They route a reverse scan by
     /// either bound, so it only has to overlap the region.
     pub(super) fn new(
         view: &RegionView,
-        keys: RawKeyCodec,
+        codec: RawKeyCodec,
         start: &[u8],
         end: &[u8],
         reverse: bool,
     ) -> Result<Option<RangeScanner>> {
         let (low, high) = if reverse { (end, start) } else { (start, end) };
-        let range = keys.encode_range(low, high)?;
+        let range = codec.encode_range(low, high)?;
         if range.bounds().is_empty() {
             return Ok(None);
         }
+
         let begins_inside = reverse || view.region.contains_key(&range.start);
-        match clamp_to_region(&view.region, keys.space, &range.bounds()) {
+        match clamp_to_region(&view.region, codec.space, &range.bounds()) {
             Some(remaining) if begins_inside => {
                 Ok(Some(RangeScanner { remaining, reverse, pairs_max: FIRST_SLICE_PAIRS }))
             }
@@ -53,7 +54,7 @@ impl RangeScanner {
     }
 
     /// Calls `visit` with the data key and user value of each live pair in the next slice. Returns `true` if the range
-    /// is exhausted or `visit` stopped the walk.
+    /// is exhausted or `visit` stopped the scan.
     pub(super) fn scan_slice(
         &mut self,
         view: &RegionView,
@@ -63,6 +64,7 @@ impl RangeScanner {
         if self.remaining.is_empty() {
             return Ok(true);
         }
+
         let mut cursor = SkippingCursor::new(
             &*view.view,
             ScanTarget::Keys(ColumnFamily::Raw),
@@ -70,40 +72,45 @@ impl RangeScanner {
             now_seconds,
             self.reverse,
         );
-        let mut valid = cursor.seek_to_start()?;
-        let mut pairs = 0;
-        let mut bytes = 0;
-        let is_over = loop {
-            if !valid {
+        let mut is_valid = cursor.seek_to_start()?;
+        let mut pairs_read = 0;
+        let mut bytes_read = 0;
+        let is_finished = loop {
+            if !is_valid {
                 break true;
             }
-            let (user, expiry) = value::split(cursor.value())?;
-            pairs += 1;
-            bytes += cursor.key().len() + cursor.value().len();
+
+            let (user_value, expiry) = value::split(cursor.value())?;
+            pairs_read += 1;
+            bytes_read += cursor.key().len() + cursor.value().len();
             if value::is_live(expiry, now_seconds)? {
-                let flow = visit(cursor.key(), user)?;
+                let flow = visit(cursor.key(), user_value)?;
                 cursor.mark_live();
                 if flow.is_break() {
                     break true;
                 }
             } else {
-                cursor.mark_dead(expiry.expect("it has expired"));
+                // Let later scans skip the expired pair.
+                cursor.mark_dead(expiry.expect("an expired pair has an expiry time"));
             }
-            if pairs >= self.pairs_max || bytes >= SLICE_BYTES {
+
+            // The next slice opens a new cursor, so remember where it must resume.
+            if pairs_read >= self.pairs_max || bytes_read >= SLICE_BYTES {
                 self.pairs_max = SLICE_PAIRS;
                 cursor.pause_after(cursor.key());
-                let last = cursor.key();
+                let last_key = cursor.key();
                 if self.reverse {
-                    self.remaining.end = Bytes::copy_from_slice(last);
+                    self.remaining.end = Bytes::copy_from_slice(last_key);
                 } else {
-                    // The first key after `last`.
-                    self.remaining.start = [last, &[0]].concat().into();
+                    // The first key after `last_key`.
+                    self.remaining.start = [last_key, &[0]].concat().into();
                 }
                 break false;
             }
-            valid = cursor.advance()?;
+            is_valid = cursor.advance()?;
         };
-        view.reads.record(pairs as u64, bytes as u64);
-        Ok(is_over)
+
+        view.reads.record(pairs_read as u64, bytes_read as u64);
+        Ok(is_finished)
     }
 }

@@ -15,8 +15,8 @@ use super::RawStore;
 use super::get::BoundedPairs;
 use super::key::RawKeyCodec;
 use super::range_scanner::RangeScanner;
-use crate::error::Result;
 use crate::account::ResponseSize;
+use crate::error::Result;
 use crate::storage::read_pool::ReadJob;
 use crate::storage::{RegionView, RequestContext};
 
@@ -34,19 +34,21 @@ pub struct Scan {
 }
 
 impl Scan {
-    /// Returns the effective end of the range at index `at`.
-    fn range_end(&self, at: usize) -> &[u8] {
-        let (start, end) = &self.ranges[at];
-        let Some((next, _)) = self.ranges.get(at + 1).filter(|_| end.is_empty()) else {
+    /// Returns the effective end of the range at `index`: an open-ended range stops where the next one starts.
+    fn range_end(&self, index: usize) -> &[u8] {
+        let (start, end) = &self.ranges[index];
+        if !end.is_empty() {
             return end;
-        };
-        let comes_after = if self.reverse {
+        }
+        let Some((next_start, _)) = self.ranges.get(index + 1) else { return end };
+
+        let is_next_ahead = if self.reverse {
             // A reverse range without a start begins above all keys.
-            !next.is_empty() && (start.is_empty() || next < start)
+            !next_start.is_empty() && (start.is_empty() || next_start < start)
         } else {
-            start < next
+            start < next_start
         };
-        if comes_after { next } else { end }
+        if is_next_ahead { next_start } else { end }
     }
 }
 
@@ -61,19 +63,16 @@ impl RawStore {
         let codec = self.check_request(context, family)?;
         let now_seconds = self.now_seconds();
         let view = self.storage.async_snapshot(context).await?;
+
         let mut scanners = VecDeque::with_capacity(scan.ranges.len());
-        for (at, (start, _)) in scan.ranges.iter().enumerate() {
-            scanners.extend(RangeScanner::new(
-                &view,
-                codec,
-                start,
-                scan.range_end(at),
-                scan.reverse,
-            )?);
+        for (index, (start, _)) in scan.ranges.iter().enumerate() {
+            let end = scan.range_end(index);
+            scanners.extend(RangeScanner::new(&view, codec, start, end, scan.reverse)?);
         }
         if scanners.is_empty() || scan.limit == 0 {
             return Ok(Vec::new());
         }
+
         let size = ResponseSize::new(self.limits.response_bytes_max);
         let job = ScanJob {
             view,
@@ -82,16 +81,18 @@ impl RawStore {
             now_seconds,
             limit: scan.limit,
             key_only: scan.key_only,
-            taken: 0,
+            pairs_in_range: 0,
             response: BoundedPairs { pairs: Vec::new(), size },
         };
-        match job.scanners.len() {
-            1 => self.read_pool.run_short_first(move || job.clone()).await,
-            _ => self.read_pool.run(job).await,
+        if job.scanners.len() == 1 {
+            self.read_pool.run_short_first(move || job.clone()).await
+        } else {
+            self.read_pool.run(job).await
         }
     }
 }
 
+/// Scans the ranges of a request, one slice at a time.
 #[derive(Clone)]
 struct ScanJob {
     view: RegionView,
@@ -101,8 +102,8 @@ struct ScanJob {
     now_seconds: u64,
     limit: u32,
     key_only: bool,
-    /// Pairs taken from the current range.
-    taken: u32,
+    /// The number of pairs in the response that come from the current range.
+    pairs_in_range: u32,
     response: BoundedPairs,
 }
 
@@ -110,19 +111,22 @@ impl ReadJob for ScanJob {
     type Output = Vec<KvPair>;
 
     fn run_slice(&mut self) -> Result<Option<Vec<KvPair>>> {
-        let Some(walk) = self.scanners.front_mut() else {
+        let Some(scanner) = self.scanners.front_mut() else {
             return Ok(Some(mem::take(&mut self.response.pairs)));
         };
-        let finished = walk.scan_slice(&self.view, self.now_seconds, |key, user| {
-            let value = if self.key_only { Bytes::new() } else { Bytes::copy_from_slice(user) };
+
+        let is_finished = scanner.scan_slice(&self.view, self.now_seconds, |key, user_value| {
+            let value =
+                if self.key_only { Bytes::new() } else { Bytes::copy_from_slice(user_value) };
             self.response.push(self.codec.decode_key(key)?, value)?;
-            self.taken += 1;
-            let enough = self.taken == self.limit;
-            Ok(if enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            self.pairs_in_range += 1;
+            let is_at_limit = self.pairs_in_range == self.limit;
+            Ok(if is_at_limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         })?;
-        if finished {
+
+        if is_finished {
             self.scanners.pop_front();
-            self.taken = 0;
+            self.pairs_in_range = 0;
         }
         Ok(self.scanners.is_empty().then(|| mem::take(&mut self.response.pairs)))
     }

@@ -19,9 +19,9 @@ use skerry_raftstore::CorruptionKind;
 
 use crate::error::{Error, Refusal, Result};
 
-/// Bytes after the user's value.
+/// The length of the expiry time and the flags, which follow the user's value.
 const SUFFIX_BYTES: usize = 9;
-/// The only flag.
+/// The flag of a value that expires. No other flag is defined.
 const HAS_EXPIRY: u8 = 1;
 
 /// A value as it was stored.
@@ -51,9 +51,18 @@ impl StoredValue {
 
     /// Reads what [`StoredValue::encode`] wrote, without copying the user's part.
     pub fn decode(stored: Bytes) -> Result<StoredValue> {
-        let expiry = split(&stored)?.1;
+        let (_, expiry) = split(&stored)?;
         let user_value = stored.slice(..stored.len() - SUFFIX_BYTES);
         Ok(StoredValue { user_value, expiry })
+    }
+
+    /// Decodes the result of a point read. Returns `None` if the key is absent, or has expired at `now_seconds`.
+    pub(super) fn decode_live(
+        stored: Option<Bytes>,
+        now_seconds: u64,
+    ) -> Result<Option<StoredValue>> {
+        let Some(stored) = stored else { return Ok(None) };
+        StoredValue::decode(stored)?.live_at(now_seconds)
     }
 
     /// Returns the value unless it has expired at `now_seconds`.
@@ -72,18 +81,18 @@ pub fn split(stored: &[u8]) -> Result<(&[u8], Option<u64>)> {
     let corrupted = |reason: String| {
         skerry_raftstore::Error::corrupted(CorruptionKind::Record, "a raw value", reason)
     };
-    let Some((user, suffix)) = stored.split_last_chunk::<SUFFIX_BYTES>() else {
-        return Err(
-            corrupted(format!("it has {} bytes, fewer than its suffix", stored.len())).into()
-        );
+    let Some((user_value, suffix)) = stored.split_last_chunk::<SUFFIX_BYTES>() else {
+        let reason = format!("it has {} bytes, fewer than its suffix", stored.len());
+        return Err(corrupted(reason).into());
     };
+
     let [expiry @ .., flags] = *suffix;
     match (flags, u64::from_be_bytes(expiry)) {
-        (0, 0) => Ok((user, None)),
-        (HAS_EXPIRY, expiry) if expiry > 0 => Ok((user, Some(expiry))),
+        (0, 0) => Ok((user_value, None)),
+        (HAS_EXPIRY, expiry) if expiry > 0 => Ok((user_value, Some(expiry))),
         (flags, expiry) => {
-            Err(corrupted(format!("flags {flags:#04x} are inconsistent with expiry {expiry}"))
-                .into())
+            let reason = format!("flags {flags:#04x} are inconsistent with expiry {expiry}");
+            Err(corrupted(reason).into())
         }
     }
 }
@@ -100,7 +109,8 @@ pub fn is_live(expiry: Option<u64>, now_seconds: u64) -> Result<bool> {
     Ok(expiry.is_none_or(|expiry| expiry > now_seconds))
 }
 
-/// Refuses to handle an expiry on a store that does not know the time yet. Its machine's clock may be years off.
+/// Fails if a value has an expiry but the store does not know the cluster's time yet (`now_seconds` is 0). The
+/// machine's own clock may be years off.
 pub fn check_time_known(has_expiry: bool, now_seconds: u64) -> Result<()> {
     if has_expiry && now_seconds == 0 {
         Err(Error::Refused(Refusal::Busy(
