@@ -2,7 +2,7 @@
 //!
 //! 1. A scan on the read pool finds some keys with garbage ([`GcRegion`]).
 //! 2. A command removes that garbage under the keys' latches and through raft, like any other write. It is repeated
-//!    until none is left ([`GcKeys`](crate::txn::commands::garbage::CollectGarbage)).
+//!    until none is left ([`GcKeys`](crate::txn::commands::gc::GcKeys)).
 //! 3. After each step the caller gets the number of bytes read or written, and may pause.
 //!
 //! A split or leader change ends the run with an error. No work is lost: the current leader removes the rest.
@@ -17,7 +17,7 @@ use crate::txn::TxnStore;
 use crate::txn::commands::gc::GcRegion;
 use crate::txn::error::Result;
 
-/// Permit size for one command.
+/// The size of the write permit that each command acquires.
 const STEP_BYTES: usize = 64 << 10;
 
 /// Removes the versions that no read at or above `safe_point` can see. Returns the lowest safe point at which the
@@ -38,23 +38,27 @@ where
         "collecting up to {safe_point} would break reads at {enforced}"
     );
     planted!(CollectAboveSafePoint, let safe_point = safe_point.max(store.max_ts()));
-    let mut steps = GcRegion::new(safe_point);
+
+    let mut scan = GcRegion::new(safe_point);
     loop {
-        let (advanced, command) = store.next_step(context, steps).await?;
-        steps = advanced;
-        pace(steps.take_bytes(), 0).await;
-        let Some(mut command) = command else { return Ok(steps.next_garbage_ts) };
+        let (advanced_scan, command) = store.next_step(context, scan).await?;
+        scan = advanced_scan;
+        pace(scan.take_bytes(), 0).await;
+
+        let Some(mut command) = command else { return Ok(scan.next_garbage_ts) };
         if command.keys.is_empty() {
             continue;
         }
+
+        // The garbage of these keys may not fit into one write.
         loop {
             let permit = store.permits().acquire(STEP_BYTES).await;
-            let collected = store.write(context, &command, permit).await?;
-            pace(collected.bytes as u64, collected.records as u64).await;
-            if collected.resume_at.is_none() {
+            let outcome = store.write(context, &command, permit).await?;
+            pace(outcome.bytes as u64, outcome.records as u64).await;
+            if outcome.resume_at.is_none() {
                 break;
             }
-            command.resume_at = collected.resume_at;
+            command.resume_at = outcome.resume_at;
         }
     }
 }

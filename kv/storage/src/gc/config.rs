@@ -18,8 +18,13 @@ impl GcConfig {
     /// Returns one sentence for each invalid value.
     pub fn problems(&self) -> Vec<String> {
         // A store trusts a safe point for five minutes, which must span many polls.
-        let mut check = SectionValidator::new(Self::SECTION);
-        check.duration_within("poll-interval", self.poll_interval_ms, 50..=15_000, Milliseconds);
-        check.problems
+        let mut validator = SectionValidator::new(Self::SECTION);
+        validator.duration_within(
+            "poll-interval",
+            self.poll_interval_ms,
+            50..=15_000,
+            Milliseconds,
+        );
+        validator.problems
     }
 }

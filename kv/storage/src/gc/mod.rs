@@ -3,11 +3,11 @@
 //! The scheduler chooses the safe point and starts each round (see `scheduler/src/gc/mod.rs`). A store then
 //!
 //! 1. *enforces* the safe point ([`crate::txn::SafePoints`]): it rejects reads below it, and new locks of transactions
-//!    that started at or below it. It tells the scheduler so once the locking commands in flight have finished;
+//!    that started at or below it. It reports this to the scheduler once the locking commands in flight have finished;
 //! 2. *resolves* ([`resolve`]) the remaining locks of such transactions in the regions it leads, by checking each
 //!    transaction's status at its primary key;
 //! 3. *collects* ([`collect`]), key by key and through raft, the versions that no read at or above the safe point can
-//!    see ([`crate::txn::commands::garbage`]).
+//!    see ([`crate::txn::commands::gc`]).
 //!
 //! [`worker`] tracks the progress, driven by a task in `skerry_server::tasks::gc`. Transactions, views and latches
 //! belong to [`crate::txn::executor`], which checks reads and locking commands against the safe point.

@@ -4,8 +4,8 @@
 //! over the region finds them all:
 //!
 //! 1. A pessimistic lock holds no data, and is removed.
-//! 2. Any other lock follows the outcome at its own primary key ([`LockResolver`]). A transaction that is still running is
-//!    treated as timed out, and ended now.
+//! 2. Any other lock follows the outcome at its own primary key ([`LockResolver`]). A transaction that is still running
+//!    is treated as timed out, and ended now.
 //! 3. If the status cannot be fetched, the lock stays and the error is returned. The worker tries again later.
 
 use bytes::Bytes;
@@ -30,25 +30,26 @@ pub(crate) async fn resolve_region(
     if has_no_locks(store, context, up_to).await? {
         return Ok(());
     }
+
     let mut resolver = LockResolver::new(store, client).with_forced_expiry();
     resolver.resolve_region(context, move |lock: &Lock| lock.start_ts <= up_to).await?;
+
     let Some(reason) = resolver.failure() else { return Ok(()) };
     Err(Error::Refused(Refusal::Admin(format!("locks cannot be resolved: {reason}"))).into())
 }
 
-/// Whether the local replica shows that there is nothing to resolve. This does not wake a sleeping region.
+/// Whether the local replica shows that there is nothing to resolve. This does not wake a hibernating region.
 ///
-/// It may have lost its leadership, and lack a lock. But if its resolved timestamp has reached `up_to`, that lock
-/// commits above it, where no record is collected.
+/// The replica may have lost its leadership, and so lack a lock. But if its resolved timestamp has reached `up_to`,
+/// such a lock commits above `up_to`, where no record is collected.
 async fn has_no_locks(store: &TxnStore, context: &RequestContext, up_to: Ts) -> Result<bool> {
-    let (Some(resolved), context) = (store.resolved_ts().cloned(), *context) else {
-        return Ok(false);
-    };
-    let search = move || match resolved.view_at(&context, up_to)? {
-        Some(view) => {
-            Ok(ScanLock::new(up_to, Bytes::new(), Bytes::new(), 1).run(&view)?.is_empty())
-        }
-        None => Ok(false),
+    let Some(resolved_ts) = store.resolved_ts().cloned() else { return Ok(false) };
+
+    let context = *context;
+    let search = move || {
+        let Some(view) = resolved_ts.view_at(&context, up_to)? else { return Ok(false) };
+        let locks = ScanLock::new(up_to, Bytes::new(), Bytes::new(), 1).run(&view)?;
+        Ok(locks.is_empty())
     };
     store.run_on_read_pool(search).await
 }

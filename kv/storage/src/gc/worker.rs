@@ -1,13 +1,13 @@
 //! One store's share of a GC round.
 //!
-//! 1. [`GcWorker::build_report`] builds the report for the scheduler, and [`GcWorker::on_response`] takes its orders. If a
-//!    report may have been lost, the regions are checked for locks again ([`GcWorker::on_report_lost`]).
+//! 1. [`GcWorker::build_report`] builds the report for the scheduler, and [`GcWorker::on_response`] receives the next
+//!    task. If a report may have been lost, the regions are checked for locks again ([`GcWorker::on_report_lost`]).
 //! 2. [`GcWorker::run_pass`] visits the regions that the store leads, at the caller's pace: first for locks
 //!    ([`super::resolve`]), then for old versions ([`super::collect`]). A region that fails (a split, an election, an
 //!    unreachable store) is retried in the next pass, and the error is reported.
-//! 3. Regions take turns across rounds, so each is collected however slow a round is. One that has applied nothing
-//!    since its last search is neither read nor woken, until the safe point reaches a version that the search has seen.
-//!    Nor is that of an etcd tenant, where no transaction can lock.
+//! 3. Regions take turns across rounds, so each is collected however slow a round is. A region that has applied nothing
+//!    since its last scan is neither read nor woken, until the safe point reaches a version that the scan has seen. The
+//!    regions of etcd tenants are always skipped, because no transaction can lock their keys.
 //!
 //! What it does not do: it has no clock and no connection. It is driven by a task (`skerry_server::tasks::gc`), or by
 //! the simulator.
@@ -36,9 +36,9 @@ use crate::txn::TxnStore;
 /// first reports.
 const REPORT_RESEND_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The regions that are collected at once, so that their writes share syncs.
+/// The most regions that are collected concurrently. Concurrent writes share disk syncs.
 const CONCURRENT_REGIONS_MAX: usize = 4;
-/// Regions that are no longer led here keep their turns, in case they return, up to this many.
+/// The most regions whose state is kept although this store no longer leads them. They keep their turn if they return.
 const FORMER_REGIONS_MAX: usize = 65_536;
 
 /// The parts of the store that a [`GcWorker`] uses.
@@ -66,16 +66,26 @@ type SafePointByRegion = BTreeMap<(u64, u64), u64>;
 /// What a store remembers about a region from round to round.
 #[derive(Clone, Copy, Default)]
 struct RegionGcState {
-    /// The lowest goes first.
+    /// The value of `visit_count` at the region's last visit. The region with the lowest value is collected first.
     visit_order: u64,
-    /// The applied index before its last complete search, and the safe point below which that has left no garbage.
-    last_clean_scan: Option<(u64, Ts)>,
+    last_clean_scan: Option<CleanScan>,
 }
 
+/// The result of a complete scan of a region, which shows when another scan is needed.
+#[derive(Clone, Copy)]
+struct CleanScan {
+    /// The region's applied index before the scan.
+    applied_index: u64,
+    /// The lowest safe point at which some of the remaining versions become garbage.
+    next_garbage_ts: Ts,
+}
+
+/// The current task and how far it has come. Most of this is reported to the scheduler.
 #[derive(Default)]
 struct Progress {
-    /// By region id.
+    /// The state of each region, by id.
     region_states: BTreeMap<u64, RegionGcState>,
+    /// The number of attempts to collect a region so far.
     visit_count: u64,
     /// The scheduler's latest response.
     task: ReportResponse,
@@ -85,14 +95,17 @@ struct Progress {
     resolved: SafePointByRegion,
     /// Ranges that are free of locks up to `resolving_to` and not yet reported.
     lock_free_ranges: Vec<KeyRange>,
+    /// The safe point up to which locks are being resolved.
     resolving_to: u64,
     /// The safe point for which resolving was attempted in all regions, successfully or not.
     resolve_attempted_to: u64,
     /// How far each region is collected.
     collected: SafePointByRegion,
+    /// The safe point up to which versions are being collected.
     collecting_to: u64,
-    /// How many regions there are to collect, and how many of them are not done yet.
+    /// The number of regions that the store led when the current collection pass began.
     regions: u64,
+    /// The number of regions that this pass has yet to collect.
     regions_left: u64,
     records_dropped: u64,
     /// The last error of the latest pass; empty if it had none.
@@ -126,31 +139,35 @@ impl GcWorker {
         self.deps.txn.safe_points().enforced().get()
     }
 
-    /// Takes the scheduler's order. Its safe point is trusted until `asked_at + lease`; `None` means forever.
-    /// Returns whether the work to do has changed.
+    /// Accepts the scheduler's response to a report. Its safe point is trusted until `requested_at + lease`, or forever
+    /// if `lease` is `None`. Returns whether the work to do has changed.
     pub fn on_response(
         &self,
-        order: ReportResponse,
-        asked_at: Duration,
+        task: ReportResponse,
+        requested_at: Duration,
         lease: Option<Duration>,
     ) -> bool {
-        self.deps.txn.safe_points().update(Ts::from(order.safe_point), asked_at, lease);
-        self.deps.txn.safe_points().raise_gc_safe_point(Ts::from(order.collect_to));
+        self.deps.txn.safe_points().update(Ts::from(task.safe_point), requested_at, lease);
+        self.deps.txn.safe_points().raise_gc_safe_point(Ts::from(task.collect_to));
+
         let mut progress = self.progress.lock();
-        if progress.task.resolve_to != order.resolve_to {
-            // Progress counts for one order only. A restarted scheduler may order the same safe point again later,
+        if progress.task.resolve_to != task.resolve_to {
+            // Progress counts for one task only. A restarted scheduler may request the same safe point again later,
             // and then needs every range reported again.
             progress.resolved.clear();
-            (progress.resolving_to, progress.lock_free_ranges) = (order.resolve_to, Vec::new());
-            (progress.resolve_attempted_to, progress.cleared_at) = (0, asked_at);
-        } else if asked_at > progress.cleared_at + REPORT_RESEND_INTERVAL {
+            progress.resolving_to = task.resolve_to;
+            progress.lock_free_ranges = Vec::new();
+            progress.resolve_attempted_to = 0;
+            progress.cleared_at = requested_at;
+        } else if requested_at > progress.cleared_at + REPORT_RESEND_INTERVAL {
             progress.resolved.clear();
-            progress.cleared_at = asked_at;
+            progress.cleared_at = requested_at;
         }
-        let is_new = progress.task.resolve_to != order.resolve_to
-            || progress.task.collect_to != order.collect_to;
-        progress.task = order;
-        is_new
+
+        let has_changed = progress.task.resolve_to != task.resolve_to
+            || progress.task.collect_to != task.collect_to;
+        progress.task = task;
+        has_changed
     }
 
     /// Called when a report may not have arrived. Forgets the resolved regions, which are cheap to check again.
@@ -160,77 +177,91 @@ impl GcWorker {
         progress.resolve_attempted_to = 0;
     }
 
-    /// Carries out the current order, trying each region once. Returns the number of records removed. Awaits `pace`
+    /// Carries out the current task, trying each region once. Returns the number of records removed. Awaits `pace`
     /// with the bytes read or written while collecting.
     pub async fn run_pass<P, F>(&self, pace: P) -> u64
     where
         P: Fn(u64) -> F,
         F: Future<Output = ()>,
     {
-        let order = self.progress.lock().task.clone();
+        let task = self.progress.lock().task.clone();
         let enforced = self.enforced_safe_point();
-        let mut obstacle = String::new();
-        let mut dropped = 0;
-        if order.resolve_to > 0 && order.resolve_to <= enforced {
-            self.resolve(order.resolve_to, &mut obstacle).await;
+        let mut last_error = String::new();
+        let mut records_dropped = 0;
+
+        // Neither phase may go beyond the safe point that this store already enforces.
+        if task.resolve_to > 0 && task.resolve_to <= enforced {
+            self.resolve(task.resolve_to, &mut last_error).await;
         }
-        if order.collect_to > 0 && order.collect_to <= enforced {
-            dropped = self.collect(order.collect_to, &mut obstacle, pace).await;
+        if task.collect_to > 0 && task.collect_to <= enforced {
+            records_dropped = self.collect(task.collect_to, &mut last_error, pace).await;
         }
-        self.progress.lock().last_error = obstacle;
-        dropped
+
+        self.progress.lock().last_error = last_error;
+        records_dropped
     }
 
     /// Resolves old locks in the regions not yet known to be free of them.
-    async fn resolve(&self, up_to: u64, obstacle: &mut String) {
+    async fn resolve(&self, up_to: u64, last_error: &mut String) {
         let GcDeps { txn, client, .. } = &self.deps;
         for region in (self.deps.led_regions)() {
             let region_key = id_and_version(&region);
             if self.progress.lock().resolved.get(&region_key) == Some(&up_to) {
                 continue;
             }
+
             let context = self.context(&region);
             let result = match TenantId::from_region(&region) {
                 Some(_) => Ok(()),
                 None => resolve_region(txn, &context, Ts::from(up_to), &**client).await,
             };
+
             let mut progress = self.progress.lock();
             match result {
                 Ok(()) => {
                     progress.resolved.insert(region_key, up_to);
+                    // The task may have changed while the region was being resolved.
                     if progress.resolving_to == up_to {
-                        let start_key = region.start_key.clone();
-                        let end_key = region.end_key.clone();
-                        progress.lock_free_ranges.push(KeyRange { start_key, end_key });
+                        progress.lock_free_ranges.push(KeyRange {
+                            start_key: region.start_key.clone(),
+                            end_key: region.end_key.clone(),
+                        });
                         (self.deps.on_progress)();
                     }
                 }
-                Err(error) => *obstacle = format!("locks of region {}: {error}", region.id),
+                Err(error) => *last_error = format!("locks of region {}: {error}", region.id),
             }
         }
+
         self.progress.lock().resolve_attempted_to = up_to;
     }
 
-    /// Collects the remaining regions. Stops early if a new order to resolve locks arrives.
-    async fn collect<P, F>(&self, up_to: u64, obstacle: &mut String, pace: P) -> u64
+    /// Collects the remaining regions, and returns the number of records removed. Stops early if a new task to resolve
+    /// locks arrives.
+    async fn collect<P, F>(&self, up_to: u64, last_error: &mut String, pace: P) -> u64
     where
         P: Fn(u64) -> F,
         F: Future<Output = ()>,
     {
-        let before = self.progress.lock().records_dropped;
+        let dropped_before = self.progress.lock().records_dropped;
         let queue = Mutex::new(self.pending_regions(up_to).into_iter());
-        let next = || queue.lock().next();
-        let work = |_| async {
+        let next_region = || queue.lock().next();
+
+        // Several of these loops run concurrently on the same queue. Each returns its last failure.
+        let drain_queue = || async {
             let mut failure = None;
-            while let Some(region) = next() {
+            while let Some(region) = next_region() {
                 let result = self.collect_if_needed(&region, Ts::from(up_to), &pace).await;
+
                 let mut progress = self.progress.lock();
                 progress.visit_count += 1;
+                // Even a failed region goes to the back, so that it cannot starve the others.
                 let visit = RegionGcState {
                     visit_order: progress.visit_count,
                     last_clean_scan: result.as_ref().ok().copied().flatten(),
                 };
                 progress.region_states.insert(region.id, visit);
+
                 match result {
                     Ok(_) => {
                         progress.collected.insert(id_and_version(&region), up_to);
@@ -240,21 +271,22 @@ impl GcWorker {
                         }
                     }
                     Err(error) => {
-                        failure = Some(format!("garbage of region {}: {error}", region.id))
+                        failure = Some(format!("garbage of region {}: {error}", region.id));
                     }
                 }
+
                 if progress.task.resolve_to > progress.resolve_attempted_to {
                     break;
                 }
             }
             failure
         };
-        if let Some(failure) =
-            join_all((0..CONCURRENT_REGIONS_MAX).map(work)).await.into_iter().flatten().next()
-        {
-            *obstacle = failure;
+
+        let failures = join_all((0..CONCURRENT_REGIONS_MAX).map(|_| drain_queue())).await;
+        if let Some(failure) = failures.into_iter().flatten().next() {
+            *last_error = failure;
         }
-        self.progress.lock().records_dropped - before
+        self.progress.lock().records_dropped - dropped_before
     }
 
     /// Collects a region, unless it is known to have no garbage. Returns its new [`RegionGcState::last_clean_scan`].
@@ -263,63 +295,75 @@ impl GcWorker {
         region: &metapb::Region,
         up_to: Ts,
         pace: impl Fn(u64) -> F,
-    ) -> crate::txn::Result<Option<(u64, Ts)>> {
+    ) -> crate::txn::Result<Option<CleanScan>> {
         let txn = &self.deps.txn;
-        let id = region.region_id();
-        let applied = match txn.resolved_ts().map(|it| it.replicas().clone()) {
-            Some(stored) => {
-                txn.run_on_read_pool(move || Ok(stored.replica(id)?.map(|it| it.applied_index)))
-                    .await?
+        let region_id = region.region_id();
+
+        // Read the index before the scan, so that a write during the scan causes another one.
+        let current_index = match txn.resolved_ts().map(|resolved| resolved.replicas().clone()) {
+            Some(replicas) => {
+                txn.run_on_read_pool(move || {
+                    Ok(replicas.replica(region_id)?.map(|replica| replica.applied_index))
+                })
+                .await?
             }
             None => None,
         };
-        let clean = self.progress.lock().region_states[&region.id].last_clean_scan;
-        if let Some((index, next_garbage)) = clean {
-            planted!(LaterGarbageOverlooked, let next_garbage = Ts::MAX);
-            planted!(WriteAfterSearchOverlooked, let applied = Some(index));
-            if applied == Some(index) && up_to < next_garbage {
-                return Ok(clean);
+
+        let last_scan = self.progress.lock().region_states[&region.id].last_clean_scan;
+        if let Some(CleanScan { applied_index, next_garbage_ts }) = last_scan {
+            planted!(LaterGarbageOverlooked, let next_garbage_ts = Ts::MAX);
+            planted!(WriteAfterSearchOverlooked, let current_index = Some(applied_index));
+            if current_index == Some(applied_index) && up_to < next_garbage_ts {
+                return Ok(last_scan);
             }
         }
+
         let pace = |bytes, records: u64| {
             self.progress.lock().records_dropped += records;
             pace(bytes)
         };
-        let next_garbage = collect_region(txn, &self.context(region), up_to, pace).await?;
-        Ok(applied.map(|index| (index, next_garbage)))
+        let next_garbage_ts = collect_region(txn, &self.context(region), up_to, pace).await?;
+        Ok(current_index.map(|applied_index| CleanScan { applied_index, next_garbage_ts }))
     }
 
     /// Returns the regions still to be collected in the order of their turns, and updates the progress counters.
     fn pending_regions(&self, up_to: u64) -> Vec<Arc<metapb::Region>> {
-        let mut led = (self.deps.led_regions)();
-        let present: BTreeSet<(u64, u64)> =
-            led.iter().map(|region| id_and_version(region)).collect();
+        let mut regions = (self.deps.led_regions)();
+        let led_versions: BTreeSet<(u64, u64)> =
+            regions.iter().map(|region| id_and_version(region)).collect();
         let mut progress = self.progress.lock();
+
         // Forget regions that have split or are now led by another store.
-        progress.collected.retain(|region_key, _| present.contains(region_key));
-        progress.resolved.retain(|region_key, _| present.contains(region_key));
-        led.retain(|region| progress.collected.get(&id_and_version(region)) != Some(&up_to));
-        led.retain(|region| TenantId::from_region(region).is_none());
-        if progress.region_states.len() > present.len() + FORMER_REGIONS_MAX {
-            progress
-                .region_states
-                .retain(|id, _| present.range((*id, 0)..=(*id, u64::MAX)).next().is_some());
+        progress.collected.retain(|region_key, _| led_versions.contains(region_key));
+        progress.resolved.retain(|region_key, _| led_versions.contains(region_key));
+
+        regions.retain(|region| progress.collected.get(&id_and_version(region)) != Some(&up_to));
+        regions.retain(|region| TenantId::from_region(region).is_none());
+
+        if progress.region_states.len() > led_versions.len() + FORMER_REGIONS_MAX {
+            let is_led = |id: u64| led_versions.range((id, 0)..=(id, u64::MAX)).next().is_some();
+            progress.region_states.retain(|id, _| is_led(*id));
         }
-        // A new region goes last. After a start all are new, and their order must not be the same each time.
-        let new = RegionGcState { visit_order: progress.visit_count, last_clean_scan: None };
-        for region in led.iter() {
-            progress.region_states.entry(region.id).or_insert(new);
+
+        // A new region goes last. After a restart all regions are new, so ties are broken by a hash: the order must not
+        // be the same each time.
+        let new_state = RegionGcState { visit_order: progress.visit_count, last_clean_scan: None };
+        for region in &regions {
+            progress.region_states.entry(region.id).or_insert(new_state);
         }
-        led.sort_by_key(|region| {
+        regions.sort_by_key(|region| {
             (progress.region_states[&region.id].visit_order, splitmix64(region.id ^ up_to))
         });
-        let before = (progress.collecting_to, progress.regions_left);
-        progress.regions = present.len() as u64;
-        (progress.collecting_to, progress.regions_left) = (up_to, led.len() as u64);
-        if led.is_empty() && before != (up_to, 0) {
+
+        let was_finished = progress.collecting_to == up_to && progress.regions_left == 0;
+        progress.regions = led_versions.len() as u64;
+        progress.collecting_to = up_to;
+        progress.regions_left = regions.len() as u64;
+        if regions.is_empty() && !was_finished {
             (self.deps.on_progress)();
         }
-        led
+        regions
     }
 
     fn context(&self, region: &metapb::Region) -> RequestContext {
