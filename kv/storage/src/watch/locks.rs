@@ -20,62 +20,77 @@ use crate::txn::error::lock_info;
 use crate::txn::resolved::resolved_ts_limit;
 use crate::txn::{Error, Result};
 
-/// Up to this size, the list has every lock.
+/// Until the list reaches this size, it includes every blocking lock.
 const PAGE_BYTES: usize = 512 << 10;
-/// Without paging, the rest of the list is for the first locks of further transactions.
+/// The size limit of a list without paging. Beyond [`PAGE_BYTES`], only the first lock of each transaction is added.
 const LISTED_BYTES_MAX: usize = 2 * PAGE_BYTES;
+/// The size that is counted for a listed lock, besides its keys.
 const LOCK_BYTES: usize = 256;
-/// Limits the time of one request, also among locks that are not listed.
+/// The most locks that one request scans, whether or not it lists them. This limits its running time.
 pub(super) const SCANNED_MAX: usize = if cfg!(test) { 10_000 } else { 1 << 18 };
 
+/// Lists the stored locks that keep the range's resolved timestamp below `request.ts`. All transactions that are not
+/// listed commit above the response's `ts`.
+///
+/// The `in_memory` locks of commits in flight are never listed, but they lower that timestamp.
 pub fn read(
     replica: &StoredReplica,
-    keys: &WatchRange,
+    watch: &WatchRange,
     request: &LocksRequest,
     in_memory: &[(Key, Arc<Lock>)],
 ) -> Result<LocksResponse> {
     let view = &replica.view.view;
     let region = &replica.view.region;
-    let bounds = keys.clamp(region, &request.start, &request.end)?;
-    if keys.space != Space::Transactional {
+    let bounds = watch.clamp(region, &request.start, &request.end)?;
+    if watch.space != Space::Transactional {
         return Err(Error::Invalid("raw keys have no locks".to_string()));
     }
+
     let cursor = Some(Cursor::new(bounds, Some(Position::new(region, replica.applied_index))));
+    // A request without a timestamp is only for the position.
     if request.ts == 0 {
         return Ok(LocksResponse { cursor, ..Default::default() });
     }
 
-    let range = keys.data_range(bounds);
-    let wanted = Ts::from(request.ts);
+    let range = watch.data_range(bounds);
+    let target_ts = Ts::from(request.ts);
     let in_memory = in_memory.iter().filter(|(key, _)| range.contains(key.as_bytes()));
-    let mut ts = in_memory.filter_map(|(_, lock)| resolved_ts_limit(lock)).fold(wanted, Ts::min);
+    let mut ts = in_memory.filter_map(|(_, lock)| resolved_ts_limit(lock)).fold(target_ts, Ts::min);
+
     let mut locks = Vec::new();
-    let mut listed = BTreeSet::new();
-    let mut bytes = 0;
-    let mut stored = view.cursor(ColumnFamily::Lock, &range)?;
-    let mut is_valid = stored.seek_to_first()?;
-    let mut scanned = 0;
-    while is_valid && scanned < SCANNED_MAX && (!request.is_paged || bytes < PAGE_BYTES) {
-        let lock = Lock::decode(stored.value())?;
-        if let Some(limit) = resolved_ts_limit(&lock).filter(|limit| *limit < wanted) {
+    let mut listed_txns = BTreeSet::new();
+    let mut listed_bytes = 0;
+    let mut lock_cursor = view.cursor(ColumnFamily::Lock, &range)?;
+    let mut is_valid = lock_cursor.seek_to_first()?;
+    let mut scanned_count = 0;
+    while is_valid
+        && scanned_count < SCANNED_MAX
+        && (!request.is_paged || listed_bytes < PAGE_BYTES)
+    {
+        let lock = Lock::decode(lock_cursor.value())?;
+        if let Some(limit) = resolved_ts_limit(&lock).filter(|limit| *limit < target_ts) {
             let transaction = (lock.start_ts, lock.primary.clone());
-            let is_listed = listed.contains(&transaction);
-            if bytes < if is_listed { PAGE_BYTES } else { LISTED_BYTES_MAX } {
-                bytes += LOCK_BYTES + stored.key().len() + lock.key_bytes();
-                locks.push(lock_info(&Key::from_encoded(stored.key()).user_key()?, &lock));
-                listed.insert(transaction);
+            let is_listed = listed_txns.contains(&transaction);
+            let bytes_max = if is_listed { PAGE_BYTES } else { LISTED_BYTES_MAX };
+            if listed_bytes < bytes_max {
+                listed_bytes += LOCK_BYTES + lock_cursor.key().len() + lock.key_bytes();
+                locks.push(lock_info(&Key::from_encoded(lock_cursor.key()).user_key()?, &lock));
+                listed_txns.insert(transaction);
             } else if !is_listed {
+                // The client will not learn of this transaction, so the timestamp must stay below its commit.
                 ts = ts.min(limit);
             }
         }
-        (is_valid, scanned) = (stored.next()?, scanned + 1);
+        is_valid = lock_cursor.next()?;
+        scanned_count += 1;
     }
 
     let mut next = Bytes::new();
     if is_valid && request.is_paged {
-        next = Bytes::copy_from_slice(region_key(stored.key()).expect("a lock has a data key"));
+        next =
+            Bytes::copy_from_slice(region_key(lock_cursor.key()).expect("a lock has a data key"));
     } else if is_valid {
-        // Nothing is known of the remaining locks.
+        // The remaining locks were not scanned, so no timestamp can be guaranteed.
         ts = Ts::ZERO;
     }
     Ok(LocksResponse {

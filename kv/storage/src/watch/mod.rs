@@ -1,17 +1,17 @@
 //! A store's side of watches: reads the changes of a range. `docs/internals/watch.md` has the whole design.
 //!
-//! The client (`kv/client/core/src/watch/`) has all state, and pulls:
+//! The client (`kv/client/core/src/watch/`) keeps all state, and pulls:
 //!
-//! 1. the read states of regions, which say how far to read ([`crate::txn::resolved`]);
-//! 2. the entries after its positions ([`log`]);
-//! 3. stored data, where it has no position or the log has passed it ([`page`]);
-//! 4. the locks that have held it back for long ([`locks`]), and the range deletions that it may have missed.
+//! 1. the read states of regions, which show how far it can read ([`crate::txn::resolved`]);
+//! 2. the raft log entries after its positions ([`log`]);
+//! 3. stored data, for ranges in which it has no position or the log is already truncated ([`page`]);
+//! 4. the locks that have blocked it for a long time ([`locks`]), and the range deletions that it may have missed.
 //!
 //! **Invariant.** No response has a key outside the request's subject, which is all that a client's rights are checked
 //! for. Checked by `no_request_reaches_beyond_its_subject`.
 //!
 //! What it does not do: it keeps nothing between requests, and never waits for a consumer. It does not check the safe
-//! point: the client asks for that after each scan.
+//! point: the client fetches that after each scan.
 
 use bytes::Bytes;
 use skerry_proto::backuppb::Space;
@@ -25,8 +25,7 @@ use skerry_proto::watchpb::{Change, DeletionsResponse, Subject};
 use skerry_raftstore::engine::KeyRange;
 use skerry_raftstore::engine::keys::{DataSpace, region_key};
 
-use crate::mvcc::RecordRef;
-use crate::mvcc::{Key, RecordKind};
+use crate::mvcc::{Key, RecordKind, RecordRef};
 use crate::raw::key::RawKeyCodec;
 use crate::raw::value::StoredValue;
 use crate::storage::ApiVersion;
@@ -38,13 +37,14 @@ pub mod locks;
 pub mod log;
 pub mod page;
 
-/// A response ends at this size, or once so much was read for it. A narrow watch reads far more than it returns.
+/// A response ends when it reaches this size.
 const SENT_BYTES_MAX: usize = 1 << 20;
+/// A response also ends once this many bytes were read for it. A narrow watch reads far more than it returns.
 const READ_BYTES_MAX: usize = 8 << 20;
 /// Counted for each item that is read or sent, besides its keys and values.
 const ITEM_BYTES: usize = 128;
 
-/// The size of a response so far. It exceeds a limit by one item at most.
+/// The bytes sent and read for a response so far. A limit is exceeded by at most one item.
 struct ResponseBudget {
     sent_bytes: usize,
     sent_bytes_max: usize,
@@ -60,6 +60,7 @@ impl ResponseBudget {
         }
     }
 
+    /// Counts `change` as part of the response, and returns it.
     fn count_sent(&mut self, change: Change) -> Change {
         self.sent_bytes += ITEM_BYTES + change.key.len() + change.value.len();
         change
@@ -74,37 +75,43 @@ impl ResponseBudget {
     }
 }
 
-/// The subject of a watch.
+/// The keys that a watch covers: the validated form of a request's [`Subject`].
 pub struct WatchRange {
     pub space: Space,
     codec: RawKeyCodec,
-    /// As region boundaries.
+    /// The watched range, in the form of region boundaries.
     range: KeyRange,
 }
 
 impl WatchRange {
-    pub fn new(subject: Subject, keys: TxnKeyCodec) -> Result<WatchRange> {
-        // The bound just after a key has a zero byte more.
+    pub fn new(subject: Subject, txn_codec: TxnKeyCodec) -> Result<WatchRange> {
+        // The bound just after a key of maximum length has an extra zero byte, which must not count.
         for bound in [&subject.start_key, &subject.end_key] {
-            keys.check_size(bound.strip_suffix(&[0]).unwrap_or(bound))?;
+            txn_codec.check_size(bound.strip_suffix(&[0]).unwrap_or(bound))?;
         }
+
         let space = match subject.space() {
             Space::RawLock => DataSpace::RawLock,
             Space::RawWrite => DataSpace::RawWrite,
             Space::Raw | Space::Transactional => DataSpace::Main,
         };
-        let codec = RawKeyCodec { version: keys.version, key_bytes_max: keys.key_bytes_max, space };
-        let mut keys = WatchRange {
+        let codec = RawKeyCodec {
+            version: txn_codec.version,
+            key_bytes_max: txn_codec.key_bytes_max,
+            space,
+        };
+        let mut watch = WatchRange {
             space: subject.space(),
             codec,
             range: KeyRange::new(subject.start_key, subject.end_key),
         };
-        if keys.is_encoded() {
-            keys.range = encode_bounds(&keys.range);
+        if watch.is_encoded() {
+            watch.range = encode_bounds(&watch.range);
         }
-        Ok(keys)
+        Ok(watch)
     }
 
+    /// Whether the watched keys are stored in memcomparable form. Only raw keys of API V1 are not.
     fn is_encoded(&self) -> bool {
         self.space == Space::Transactional || self.codec.version == ApiVersion::V2
     }
@@ -113,41 +120,43 @@ impl WatchRange {
         KeyBounds::new(&self.range.start, &self.range.end)
     }
 
+    /// Converts region boundaries to data keys in the watch's data space.
     pub fn data_range(&self, bounds: KeyBounds<'_>) -> KeyRange {
         let (start, end) = self.codec.space.range(bounds.start, bounds.end);
         KeyRange { start, end }
     }
 
-    /// Returns the part of a request's range that lies in the subject and in `region`.
+    /// Returns the part of `start..end` that lies in both the watch and `region`. Fails unless `start` lies in both.
     fn clamp<'a>(
         &'a self,
         region: &'a Region,
         start: &'a [u8],
         end: &'a [u8],
     ) -> Result<KeyBounds<'a>> {
-        let inside = KeyBounds::new(start, end)
-            .clamp(&self.bounds())
-            .and_then(|it| it.clamp(&region.bounds()));
-        let outside =
-            || Error::Invalid("the range starts outside the watch or the region".to_string());
-        inside.filter(|it| it.start == start).ok_or_else(outside)
+        let in_watch = KeyBounds::new(start, end).clamp(&self.bounds());
+        match in_watch.and_then(|bounds| bounds.clamp(&region.bounds())) {
+            Some(bounds) if bounds.start == start => Ok(bounds),
+            _ => {
+                Err(Error::Invalid("the range starts outside the watch or the region".to_string()))
+            }
+        }
     }
 
-    /// `stored` is `None` for a delete.
+    /// Returns the change for a raw write. `stored` is the encoded value of a put, or `None` for a delete.
     fn raw_change(&self, data_key: &[u8], stored: Option<Bytes>) -> Result<Change> {
         let key = self.codec.decode_key(data_key)?;
-        Ok(match stored.map(StoredValue::decode).transpose()? {
-            Some(it) => Change {
-                key,
-                value: it.user_value,
-                expires_at: it.expiry.unwrap_or(0),
-                ..Change::default()
-            },
-            None => Change { key, kind: Kind::Delete.into(), ..Change::default() },
-        })
+        let Some(stored) = stored else {
+            return Ok(Change { key, kind: Kind::Delete.into(), ..Change::default() });
+        };
+
+        let StoredValue { user_value, expiry } = StoredValue::decode(stored)?;
+        Ok(Change { key, value: user_value, expires_at: expiry.unwrap_or(0), ..Change::default() })
     }
 
-    /// The scheduler's records name transactional keys. UnsafeDestroyRange also removes the raw keys of those names.
+    /// Returns the range deletions that have affected the watch since the timestamp `after`.
+    ///
+    /// The scheduler records their bounds as transactional keys. `UnsafeDestroyRange` also removes the raw keys of the
+    /// same names, so the bounds are converted for a watch whose keys are not encoded.
     pub async fn list_deletions(
         &self,
         log: &dyn DeletionLog,
@@ -156,11 +165,12 @@ impl WatchRange {
         let range = if self.is_encoded() { self.range.clone() } else { encode_bounds(&self.range) };
         let (mut deletions, safe_point) =
             log.list(KeyBounds::new(&range.start, &range.end), after).await?;
-        for RangeDeletion { start_key, end_key, .. } in
-            deletions.iter_mut().filter(|_| !self.is_encoded())
-        {
-            *start_key = first_key_from(start_key).into();
-            *end_key = first_key_from(end_key).into();
+
+        if !self.is_encoded() {
+            for RangeDeletion { start_key, end_key, .. } in &mut deletions {
+                *start_key = first_key_from(start_key).into();
+                *end_key = first_key_from(end_key).into();
+            }
         }
         Ok(DeletionsResponse { deletions, safe_point: safe_point.get(), ..Default::default() })
     }
@@ -170,6 +180,7 @@ fn encode_bounds(range: &KeyRange) -> KeyRange {
     KeyRange::new(encode_bound(&range.start), encode_bound(&range.end))
 }
 
+/// Strips the prefix of a data key. A key without a data prefix becomes the empty boundary.
 fn to_boundary(data_key: &[u8]) -> &[u8] {
     region_key(data_key).unwrap_or_default()
 }
@@ -181,6 +192,7 @@ fn commit_change(key: &Key, ts: Ts, record: &RecordRef<'_>) -> Result<Option<(Ch
         RecordKind::Delete => Kind::Delete,
         RecordKind::Lock | RecordKind::Rollback => return Ok(None),
     };
+
     let change = Change {
         kind: kind.into(),
         key: key.user_key()?,
@@ -189,7 +201,8 @@ fn commit_change(key: &Key, ts: Ts, record: &RecordRef<'_>) -> Result<Option<(Ch
         expires_at: 0,
         may_repeat: record.overlapped_rollback,
     };
-    Ok(Some((change, kind == Kind::Put && record.short_value.is_none())))
+    let needs_long_value = kind == Kind::Put && record.short_value.is_none();
+    Ok(Some((change, needs_long_value)))
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
-//! Reads a page of stored pairs or versions. Each page has a view of its own, from whose position its keys go on in the
-//! log. So no view is kept, and the region may split or move between two pages.
+//! Reads a page of stored pairs or versions for a watch.
+//!
+//! Each page is read from its own view, and carries that view's position in the raft log. The client follows the page's
+//! keys in the log from there. So no view is kept, and the region may split or move between two pages.
 
 use bytes::Bytes;
 use skerry_proto::backuppb::Space;
@@ -10,113 +12,125 @@ use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
 use skerry_raftstore::store::stored::StoredReplica;
 
 use super::{ResponseBudget, WatchRange, commit_change, to_boundary};
-use crate::mvcc::RecordRef;
 use crate::mvcc::cursor::SteppingCursor;
 use crate::mvcc::key::split_version;
 use crate::mvcc::reader::{load_long_value, seek_change};
-use crate::mvcc::{Key, RecordKind};
+use crate::mvcc::{Key, RecordKind, RecordRef};
 use crate::planted::planted;
 use crate::raw::value;
 use crate::txn::Result;
 
+/// Returns the first page of the request's range. The response's cursor names the keys that the page covers.
 pub fn read(
     replica: &StoredReplica,
-    keys: &WatchRange,
+    watch: &WatchRange,
     request: &PageRequest,
     now_seconds: u64,
 ) -> Result<PageResponse> {
     let view = &*replica.view.view;
     let region = &replica.view.region;
-    let bounds = keys.clamp(region, &request.start, &request.end)?;
-    let range = keys.data_range(bounds);
-    let size = ResponseBudget::new(request.bytes_max);
-    let mut reader = PageReader { view, size, response: PageResponse::default() };
-    let next = match keys.space {
+    let bounds = watch.clamp(region, &request.start, &request.end)?;
+    let range = watch.data_range(bounds);
+
+    let budget = ResponseBudget::new(request.bytes_max);
+    let mut reader = PageReader { view, budget, response: PageResponse::default() };
+    let next_key = match watch.space {
         Space::Transactional => reader.read_versions(&range, request)?,
-        _ => reader.read_raw_pairs(&range, keys, now_seconds)?,
+        _ => reader.read_raw_pairs(&range, watch, now_seconds)?,
     };
-    let bounds = KeyBounds::new(bounds.start, next.as_deref().map_or(bounds.end, to_boundary));
+
+    let bounds = KeyBounds::new(bounds.start, next_key.as_deref().map_or(bounds.end, to_boundary));
     let position = Position::new(region, replica.applied_index);
     planted!(EntryAfterPageSkipped, let position = Position { index: position.index + 1, ..position });
     let cursor = Cursor::new(bounds, Some(position));
     Ok(PageResponse { cursor: Some(cursor), ..reader.response })
 }
 
+/// Fills one page from a view.
 struct PageReader<'a> {
     view: &'a dyn View,
-    size: ResponseBudget,
+    budget: ResponseBudget,
     response: PageResponse,
 }
 
 impl PageReader<'_> {
-    /// Returns the data key at which the page is full.
+    /// Adds the live raw pairs of `range`. Returns the data key at which the next page starts, or `None` at the end.
     fn read_raw_pairs(
         &mut self,
         range: &KeyRange,
-        keys: &WatchRange,
+        watch: &WatchRange,
         now_seconds: u64,
     ) -> Result<Option<Bytes>> {
         let mut cursor = self.view.uncached_cursor(ColumnFamily::Raw, range)?;
         let mut is_valid = cursor.seek_to_first()?;
-        while is_valid && !self.size.is_full() {
+        while is_valid && !self.budget.is_full() {
             let key = cursor.key();
             let stored = cursor.value();
-            self.size.count_read(key.len() + stored.len());
-            if value::is_live(value::split(stored)?.1, now_seconds)? {
-                let change = keys.raw_change(key, Some(Bytes::copy_from_slice(stored)))?;
-                self.response.changes.push(self.size.count_sent(change));
+            self.budget.count_read(key.len() + stored.len());
+            let (_, expiry) = value::split(stored)?;
+            if value::is_live(expiry, now_seconds)? {
+                let change = watch.raw_change(key, Some(Bytes::copy_from_slice(stored)))?;
+                self.response.changes.push(self.budget.count_sent(change));
             }
             is_valid = cursor.next()?;
         }
         Ok(is_valid.then(|| Bytes::copy_from_slice(cursor.key())))
     }
 
-    /// Likewise.
+    /// Adds the transactional versions of `range`: all those after the request's `after_ts` if it has one, and
+    /// otherwise the values visible at its `ts`. Returns the data key at which the next page starts, or `None` at the
+    /// end.
     fn read_versions(&mut self, range: &KeyRange, request: &PageRequest) -> Result<Option<Bytes>> {
         let mut records =
             SteppingCursor::new(self.view.uncached_cursor(ColumnFamily::Write, range)?);
         records.seek_to_first()?;
+
         while let Some(version) = records.key() {
-            let (key, newest) = split_version(version)?;
+            let (key, newest_ts) = split_version(version)?;
             let key = Key::from_encoded(key);
             let ts = Ts::from(request.ts);
-            if self.size.is_full() {
+            if self.budget.is_full() {
                 return Ok(Some(key.to_bytes()));
             }
-            self.size.count_read(version.len());
-            let resume = if key.as_bytes() == range.start { request.resume_ts } else { 0 };
-            match request.after_ts.map(|after| Ts::from(after.max(resume))) {
-                Some(after) if newest > after && ts > after => {
-                    self.read_key_history(&key, after, ts)?;
+            self.budget.count_read(version.len());
+
+            // The previous page may have ended in the middle of the first key's history.
+            let resume_ts = if key.as_bytes() == range.start { request.resume_ts } else { 0 };
+            match request.after_ts.map(|after_ts| Ts::from(after_ts.max(resume_ts))) {
+                Some(after_ts) if newest_ts > after_ts && ts > after_ts => {
+                    self.read_key_history(&key, after_ts, ts)?;
                     if self.response.resume_ts != 0 {
                         return Ok(Some(key.to_bytes()));
                     }
                 }
+                // The key has no version in the requested interval.
                 Some(_) => {}
                 None => {
                     records.seek(&key.with_ts(ts))?;
                     if let Some((ts, record)) = seek_change(&mut records, &key)?
                         && record.kind == RecordKind::Put
                     {
-                        self.add(&key, ts, &record.encode())?;
+                        self.add_version(&key, ts, &record.encode())?;
                     }
                 }
             }
+
             records.seek(&key.versions_end())?;
         }
         Ok(None)
     }
 
-    /// Adds the versions of a key, the oldest first: the next page then also has those that are committed meanwhile.
-    fn read_key_history(&mut self, key: &Key, after: Ts, up_to: Ts) -> Result<()> {
-        let range = KeyRange::new(key.with_ts(up_to), key.with_ts(after));
+    /// Adds the versions of `key` in `(after_ts, up_to]`, and sets the response's `resume_ts` if they do not all fit.
+    /// The oldest comes first, so that the next page also includes versions that are committed in the meantime.
+    fn read_key_history(&mut self, key: &Key, after_ts: Ts, up_to: Ts) -> Result<()> {
+        let range = KeyRange::new(key.with_ts(up_to), key.with_ts(after_ts));
         let mut cursor = self.view.uncached_cursor(ColumnFamily::Write, &range)?;
         let mut is_valid = cursor.seek_to_last()?;
         while is_valid {
-            let ts = split_version(cursor.key())?.1;
-            self.add(key, ts, cursor.value())?;
+            let (_, ts) = split_version(cursor.key())?;
+            self.add_version(key, ts, cursor.value())?;
             is_valid = cursor.previous()?;
-            if is_valid && self.size.is_full() {
+            if is_valid && self.budget.is_full() {
                 self.response.resume_ts = ts.get();
                 break;
             }
@@ -124,14 +138,17 @@ impl PageReader<'_> {
         Ok(())
     }
 
-    fn add(&mut self, key: &Key, ts: Ts, record: &[u8]) -> Result<()> {
-        self.size.count_read(key.as_bytes().len() + record.len());
+    /// Adds the change that an encoded write record makes, if it is a put or a delete.
+    fn add_version(&mut self, key: &Key, ts: Ts, record: &[u8]) -> Result<()> {
+        self.budget.count_read(key.as_bytes().len() + record.len());
         let record = RecordRef::decode(record)?;
-        let Some((mut change, is_long)) = commit_change(key, ts, &record)? else { return Ok(()) };
-        if is_long {
+        let Some((mut change, needs_long_value)) = commit_change(key, ts, &record)? else {
+            return Ok(());
+        };
+        if needs_long_value {
             change.value = load_long_value(self.view, key, record.start_ts)?;
         }
-        self.response.changes.push(self.size.count_sent(change));
+        self.response.changes.push(self.budget.count_sent(change));
         Ok(())
     }
 }

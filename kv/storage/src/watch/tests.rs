@@ -83,7 +83,9 @@ impl Store {
 }
 
 fn shown(changes: &[Change]) -> String {
-    let show = |it: &Change| format!("{}{}{}", it.key[0] as char, it.value[0] as char, it.ts);
+    let show = |change: &Change| {
+        format!("{}{}{}", change.key[0] as char, change.value[0] as char, change.ts)
+    };
     changes.iter().map(show).collect::<Vec<_>>().join(" ")
 }
 
@@ -150,7 +152,10 @@ fn a_deleted_value_is_taken_from_the_log_and_only_a_leader_gives_a_position_up()
     let prewritten = Position { index: 11, ..BEGINNING };
     assert_eq!(store.log(prewritten, u64::MAX).0, "bv20 bc30");
     store.0.log.lock().remove(&(9, 11));
-    assert_eq!([BEGINNING, prewritten].map(|it| store.log(it, u64::MAX).1), [None, None]);
+    assert_eq!(
+        [BEGINNING, prewritten].map(|position| store.log(position, u64::MAX).1),
+        [None, None]
+    );
     store.0.set_term(9, 7, false);
     assert_eq!(store.log(BEGINNING, u64::MAX).1, Some(BEGINNING));
 }
