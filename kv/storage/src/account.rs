@@ -1,13 +1,14 @@
-//! The account of the request that is being served: its resource group, and the memory of what it builds.
+//! The account of the request that is being served: its resource group, and the memory that its response takes.
 //!
 //! The size of a response is not known before it is read, and code that reads cannot wait. So:
 //!
-//! 1. Whatever is not bounded by the request's own size calls [`charge`] as it grows: pairs, values, locks.
-//! 2. If the resource group's share is used up, that fails with `ServerIsBusy`, and all that was built is dropped.
-//! 3. The server waits for the [`RequestAccount::retry_requirement`], and runs the request again.
+//! 1. Code calls [`charge`] for all data that the request's own size does not bound: pairs, values and locks.
+//! 2. If the resource group's share is used up, the charge fails with `ServerIsBusy`, and the partial result is
+//!    dropped.
+//! 3. The server waits for the memory that [`RequestAccount::retry_requirement`] names, and runs the request again.
 //!
-//! The account is thread-local while the request is polled, and follows it into the read pool. Work without one belongs
-//! to [`ResourceGroup::Background`] and is not counted; it bounds its own steps.
+//! The account is thread-local while the request is polled, and follows it into the read pool. Work without an account
+//! belongs to [`ResourceGroup::Background`] and is not counted, so it must limit the size of its own steps.
 //!
 //! **Invariant.** A command charges only before it writes, so running it again repeats nothing. Checked by
 //! `a_command_without_memory_has_written_nothing`.
@@ -25,23 +26,26 @@ use crate::error::{Error, Result};
 
 /// The memory of a pair in a response, besides its key and value.
 pub const PAIR_BYTES: usize = 128;
-/// The same for a lock, with its error.
+/// The memory of a lock and its error in a response, besides their keys.
 pub(crate) const LOCK_BYTES: usize = 2 << 10;
-/// A request that has run short asks for this many times what it had built, so that it starts over only a few times.
+/// A request that has run out of memory retries with this multiple of its usage, so that it restarts only a few times.
 const RETRY_GROWTH_FACTOR: usize = 4;
 
 thread_local!(static CURRENT: RefCell<Option<RequestAccount>> = const { RefCell::new(None) });
 
-/// See the module docs. Clones share it.
+/// Tracks the memory of one attempt at a request. Clones share the same account.
 #[derive(Clone)]
 pub struct RequestAccount(Arc<Mutex<State>>);
 
 struct State {
     memory: Reservation,
+    /// The sum of the charges so far.
     used_bytes: usize,
+    /// The limit above which the request fails without a retry.
     bytes_max: usize,
+    /// Whether a charge has failed because `memory` could not grow.
     is_out_of_memory: bool,
-    /// On the monotonic clock.
+    /// The request's deadline, on the monotonic clock.
     deadline: Duration,
 }
 
@@ -57,6 +61,7 @@ impl RequestAccount {
         })))
     }
 
+    /// Returns the account of the request that this thread is serving, if any.
     pub fn current() -> Option<RequestAccount> {
         CURRENT.with_borrow(Clone::clone)
     }
@@ -69,36 +74,46 @@ impl RequestAccount {
         result
     }
 
-    /// If a charge has failed for now, returns the bytes for the next attempt and the request's deadline.
+    /// If the attempt has run out of memory, returns the bytes to reserve for the next one, and the request's deadline.
     pub fn retry_requirement(&self) -> Option<(usize, Duration)> {
         let state = self.0.lock();
-        state.is_out_of_memory.then(|| {
-            ((RETRY_GROWTH_FACTOR * state.used_bytes).min(state.bytes_max), state.deadline)
-        })
+        if !state.is_out_of_memory {
+            return None;
+        }
+
+        let bytes = (RETRY_GROWTH_FACTOR * state.used_bytes).min(state.bytes_max);
+        Some((bytes, state.deadline))
     }
 
-    /// Returns the memory that the response has.
+    /// Closes the account, and returns the reservation that covers the response.
     pub fn into_reservation(self) -> Reservation {
         let State { memory, used_bytes, .. } = &mut *self.0.lock();
-        // A second attempt may have got far more than it needed.
+        // A retry may have reserved far more than it needed.
         let _shrunk = memory.try_resize(memory.bytes().min(*used_bytes + UNACCOUNTED_BYTES_MAX));
         std::mem::replace(memory, memory.empty_reservation(memory.resource_group()))
     }
 }
 
+/// Runs `work` on this thread's account. Returns `None` if the thread has none.
 fn with_state<T>(work: impl FnOnce(&mut State) -> T) -> Option<T> {
-    CURRENT.with_borrow(|account| Some(work(&mut account.as_ref()?.0.lock())))
+    CURRENT.with_borrow(|account| {
+        let mut state = account.as_ref()?.0.lock();
+        Some(work(&mut state))
+    })
 }
 
-/// Returns the resource group for whom this thread works.
+/// Returns the resource group of the request that this thread is serving.
 pub fn resource_group() -> ResourceGroup {
     with_state(|state| state.memory.resource_group()).unwrap_or(ResourceGroup::Background)
 }
 
-/// Records what the decoded request says, before any charge. Returns its deadline, which is that of its first attempt.
+/// Records the resource group and deadline of a decoded request. Must be called before any charge. Returns the
+/// effective deadline: a retry keeps that of the first attempt.
 pub fn begin_request(group: Option<ResourceGroup>, deadline: Duration) -> Duration {
     let record = |state: &mut State| {
-        if let Some(group) = group.filter(|group| *group != state.memory.resource_group()) {
+        if let Some(group) = group
+            && group != state.memory.resource_group()
+        {
             state.memory = state.memory.empty_reservation(group);
         }
         state.deadline = state.deadline.min(deadline);
@@ -107,7 +122,7 @@ pub fn begin_request(group: Option<ResourceGroup>, deadline: Duration) -> Durati
     with_state(record).unwrap_or(deadline)
 }
 
-/// Lowers the limit of all charges, for a client that has no memory for more.
+/// Lowers the limit on the sum of the request's charges, for a client that cannot accept a larger response.
 pub fn lower_limit(bytes_max: usize) {
     with_state(|state| state.bytes_max = state.bytes_max.min(bytes_max));
 }
@@ -119,10 +134,13 @@ pub fn charge(bytes: usize) -> Result<()> {
         if state.used_bytes > state.bytes_max {
             return Err(Error::ResponseTooLarge { bytes_max: state.bytes_max });
         }
-        // The margin is for the rest of the response. The further eighth spares most charges the budget's mutex.
-        let needed = state.used_bytes + UNACCOUNTED_BYTES_MAX / 4;
-        if needed > UNACCOUNTED_BYTES_MAX.max(state.memory.bytes())
-            && !state.memory.try_resize(needed + needed / 8)
+
+        // Leave a margin for the rest of the response. Growing by an extra eighth lets most charges avoid the budget's
+        // mutex.
+        let needed_bytes = state.used_bytes + UNACCOUNTED_BYTES_MAX / 4;
+        let available_bytes = UNACCOUNTED_BYTES_MAX.max(state.memory.bytes());
+        if needed_bytes > available_bytes
+            && !state.memory.try_resize(needed_bytes + needed_bytes / 8)
         {
             state.is_out_of_memory = true;
             return Err(Error::ServerIsBusy(
@@ -134,13 +152,14 @@ pub fn charge(bytes: usize) -> Result<()> {
     with_state(add).unwrap_or(Ok(()))
 }
 
-/// Runs `attempt`, and forgets its charges if it returns `None`.
+/// Runs `attempt`, and refunds its charges if it returns `None`.
 pub fn refund_if_none<T>(attempt: impl FnOnce() -> Option<T>) -> Option<T> {
-    let before = with_state(|state| state.used_bytes);
-    attempt().or_else(|| {
-        with_state(|state| state.used_bytes = before.unwrap_or(0));
-        None
-    })
+    let used_before = with_state(|state| state.used_bytes).unwrap_or(0);
+    let output = attempt();
+    if output.is_none() {
+        with_state(|state| state.used_bytes = used_before);
+    }
+    output
 }
 
 /// Forgets the charges so far, between the steps of a request that keeps nothing from one to the next.

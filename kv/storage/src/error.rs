@@ -1,12 +1,12 @@
 //! Errors of requests, grouped by the action they call for.
 //!
-//! * **The client redirects**: it asked the wrong store, or its cached region is stale. Sent as a `region_error`;
+//! * **The client redirects**: it contacted the wrong store, or its cached region is stale. Sent as a `region_error`;
 //!   client libraries look the region up again and retry.
 //! * **The client waits and retries**: also a `region_error`.
-//! * **The application changes its request**: it can never succeed as it is. Sent as the `error` text of a raw reply.
-//! * **The outcome is unknown** ([`Error::Unknown`], [`Error::DeadlineExceeded`]): the request may have taken effect, or may still
-//!   do so. Sent as a gRPC status. Clients would take a region error as proof that nothing happened, and retry a
-//!   compare-and-swap.
+//! * **The application changes its request**: it can never succeed as it is. Sent as a raw response's `error` text.
+//! * **The outcome is unknown** ([`Error::Unknown`], [`Error::DeadlineExceeded`]): the request may have taken effect,
+//!   or may still do so. Sent as a gRPC status. Clients would take a region error as proof that nothing happened, and
+//!   retry a compare-and-swap.
 //! * **The operator acts**: the message is a full sentence for a terminal.
 //!
 //! **Invariant.** Every other variant means *certainly not done*. All conversions to the wire are in this file.
@@ -36,14 +36,14 @@ pub enum Error {
     /// Retry later: no majority of the region has disk space. Common clients retry up to their usual limit,
     /// then pass the error on to the application.
     #[error(
-        "out of disk space on {}{}: only what frees space is taken, such as deletes, until there is more",
+        "out of disk space on {}{}: only writes that free space, such as deletes, are accepted",
         format_stores(.stores),
         format_unresponsive(.unresponsive)
     )]
     DiskFull {
         /// The stores that lack space.
         stores: Vec<u64>,
-        /// The stores that cannot make up for them, because they are not responding.
+        /// The stores that cannot help to form a majority, because they are not responding.
         unresponsive: Vec<u64>,
     },
 
@@ -95,7 +95,7 @@ pub enum Error {
 
     /// Change the request: a column family that raw requests cannot name here.
     #[error(
-        "column family {family:?} is not served: there is \"default\" (or \"\"), and with API V1 \"lock\" and \"write\""
+        "column family {family:?} is not served: use \"default\" (or \"\"), or with API V1 \"lock\" or \"write\""
     )]
     UnknownColumnFamily { family: String },
 
@@ -106,16 +106,16 @@ pub enum Error {
     /// Change the request: the response is so large that it would endanger the store. It is not truncated, because
     /// clients take a short response for the end of the region.
     #[error(
-        "the answer would be over {bytes_max} bytes: ask for fewer keys at a time {}",
+        "the response would exceed {bytes_max} bytes: ask for fewer keys at a time {}",
         error_text::RESPONSE_TOO_LARGE
     )]
     ResponseTooLarge { bytes_max: usize },
 
     /// Change the request: a checksum of an unknown kind.
-    #[error("checksum algorithm {0} is not known: the only one is 0 (Crc64_Xor)")]
+    #[error("unknown checksum algorithm {0}: only 0 (Crc64_Xor) is supported")]
     UnknownAlgorithm(i32),
 
-    /// Begin the backup's cut again.
+    /// The backup must start a new cut: the store no longer has the requested one.
     #[error("the store has no such cut: it has restarted, or a write or the backup took too long")]
     CutNotFound,
 
@@ -150,9 +150,9 @@ impl From<NoSpace> for Error {
 /// How an error is sent to the client.
 #[derive(Debug)]
 pub enum WireError {
-    /// In the reply's `region_error`.
+    /// In the response's `region_error` field.
     Region(Box<errorpb::Error>),
-    /// In the reply's `error`.
+    /// In the response's `error` field.
     Text(String),
     /// As a gRPC status: the outcome is unknown.
     Unknown(String),
@@ -195,9 +195,8 @@ impl Error {
                 wire.server_is_busy = Some(errorpb::ServerIsBusy { reason, ..Default::default() });
             }
             Error::DiskFull { stores, .. } => {
-                let store_id = stores.clone();
-                let reason = self.to_string();
-                wire.disk_full = Some(errorpb::DiskFull { store_id, reason });
+                wire.disk_full =
+                    Some(errorpb::DiskFull { store_id: stores.clone(), reason: self.to_string() });
             }
             _ => return None,
         }
@@ -205,14 +204,14 @@ impl Error {
     }
 }
 
-/// Sets the field of `wire` that stands for `refusal`.
+/// Returns `wire` with the field for `refusal` set, or `None` if the refusal is not a region error.
 fn refusal_to_wire(refusal: &Refusal, mut wire: errorpb::Error) -> Option<errorpb::Error> {
     match refusal.clone() {
-        Refusal::StoreMismatch { requested: asked, actual: present } => {
-            let request_store_id = asked.get();
-            let actual_store_id = present.get();
-            wire.store_not_match =
-                Some(errorpb::StoreNotMatch { request_store_id, actual_store_id });
+        Refusal::StoreMismatch { requested, actual } => {
+            wire.store_not_match = Some(errorpb::StoreNotMatch {
+                request_store_id: requested.get(),
+                actual_store_id: actual.get(),
+            });
         }
         Refusal::NotLeader { region_id, leader } => {
             wire.not_leader = Some(errorpb::NotLeader { region_id: region_id.get(), leader });
@@ -220,11 +219,11 @@ fn refusal_to_wire(refusal: &Refusal, mut wire: errorpb::Error) -> Option<errorp
         Refusal::RegionNotFound(id) => {
             wire.region_not_found = Some(errorpb::RegionNotFound { region_id: id.get() });
         }
-        Refusal::PeerMismatch { requested: asked, actual: present } => {
-            let request_peer_id = asked.get();
-            let store_peer_id = present.get();
-            wire.mismatch_peer_id =
-                Some(errorpb::MismatchPeerId { request_peer_id, store_peer_id });
+        Refusal::PeerMismatch { requested, actual } => {
+            wire.mismatch_peer_id = Some(errorpb::MismatchPeerId {
+                request_peer_id: requested.get(),
+                store_peer_id: actual.get(),
+            });
         }
         Refusal::EpochNotMatch(current) => {
             let current_regions = current.into_iter().map(Arc::unwrap_or_clone).collect();
@@ -237,22 +236,23 @@ fn refusal_to_wire(refusal: &Refusal, mut wire: errorpb::Error) -> Option<errorp
         }
         Refusal::StaleCommand => wire.stale_command = Some(errorpb::StaleCommand {}),
         Refusal::EntryTooLarge { region_id, bytes, .. } => {
-            let region_id = region_id.get();
-            let entry_size = bytes as u64;
-            wire.raft_entry_too_large = Some(errorpb::RaftEntryTooLarge { region_id, entry_size });
+            wire.raft_entry_too_large = Some(errorpb::RaftEntryTooLarge {
+                region_id: region_id.get(),
+                entry_size: bytes as u64,
+            });
         }
         Refusal::DiskFull { full, .. } => {
             wire.disk_full =
                 Some(errorpb::DiskFull { store_id: full, reason: refusal.to_string() });
         }
-        // Only a message. Clients retry that themselves, whereas they pass `ServerIsBusy` on to the application.
+        // Clients retry a region error that has only a message, whereas they pass `ServerIsBusy` on to the application.
         Refusal::Busy(_) => {}
         Refusal::Admin(_) => return None,
     }
     Some(wire)
 }
 
-/// `store 4`, `stores 4, 7`.
+/// Formats store ids as `store 4` or `stores 4, 7`.
 fn format_stores(stores: &[u64]) -> String {
     let ids: Vec<String> = stores.iter().map(u64::to_string).collect();
     format!("store{} {}", if ids.len() == 1 { "" } else { "s" }, ids.join(", "))

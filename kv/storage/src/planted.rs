@@ -17,6 +17,7 @@ macro_rules! planted_in_txn {
 }
 pub use planted_in_txn as planted;
 
+/// A bug that can be planted. Each variant describes the faulty behaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Planted {
     /// A rollback removes the lock but leaves no record.
@@ -60,25 +61,25 @@ pub enum Planted {
     ExportIgnoresLocks,
     /// A backup skips a version that the previous one has seen, but left out as too new.
     NewerVersionSkipped,
-    /// A cut takes views after it has let raw writes go on, whatever these have changed.
+    /// A cut takes views after it has released raw writes, even of regions that those writes have changed.
     CutTakesLateView,
     /// A region keeps its resolved timestamp when it absorbs a neighbour.
     ResolvedAcrossMerge,
     /// A lock that cannot commit at the timestamp of its primary key is never resolved.
     FaultyLockStays,
-    /// Beside limited clients, a store believes the outcome that a client names for a start timestamp.
+    /// A store with limited clients trusts the outcome that a client claims for a transaction, without verifying it.
     OutcomeBelieved,
     /// A limited client may read a little ahead of the scheduler, as other clients may.
     ReadAheadAllowed,
-    /// An unchanged region is never searched again, although its newer versions become garbage.
+    /// An unchanged region is never scanned for garbage again, although its newer versions become garbage.
     LaterGarbageOverlooked,
-    /// A region that had no garbage is not searched again after a write.
+    /// A region that had no garbage is not scanned again after a write.
     WriteAfterSearchOverlooked,
-    /// A follower goes on confirming a leader after it has voted in a later term.
+    /// A follower keeps confirming a leader after it has voted in a later term.
     NewTermOverlooked,
-    /// A difference lacks the regions that the store no longer leads.
+    /// An incremental update of resolved timestamps omits the regions that the store no longer leads.
     RemovalForgotten,
-    /// After a scan, a watch goes on one entry too late.
+    /// After a scan, a watch resumes one log entry too late.
     EntryAfterPageSkipped,
     /// A resolved timestamp passes a range deletion that is not applied yet.
     ResolvedPastDeletion,

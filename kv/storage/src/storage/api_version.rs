@@ -9,10 +9,10 @@
 //!  before     raw data      between       transactions      after
 //! ```
 //!
-//! The boundaries at `enc(r000001)` and, with V1, at [`V1_LAST_SPLIT_KEY`] are not for balancing. A scanning client moves
-//! from region to region until a boundary reaches the end of its range. If the raw data ended in an unbounded region,
-//! the client would restart at the empty key, and return pairs twice or never stop. A V1 scan *without* an end has no
-//! such boundary, and its behaviour is up to the client.
+//! The boundaries at `enc(r000001)` and, with V1, at [`codec::V1_LAST_SPLIT_KEY`] are not for balancing. A scanning
+//! client moves from region to region until a boundary reaches the end of its range. If the raw data ended in an
+//! unbounded region, the client would restart at the empty key, and return pairs twice or never stop. A V1 scan
+//! *without* an end has no such boundary, and its behaviour is up to the client.
 
 use std::fmt;
 
@@ -54,15 +54,17 @@ impl ApiVersion {
     /// Rejects a request with a different API version. V1 and V1TTL are equivalent, since every value can have a TTL.
     pub fn check(self, api_version: i32) -> Result<()> {
         use kvrpcpb::ApiVersion as Wire;
-        let (of_client, request) = match Wire::try_from(api_version) {
+
+        let (client_version, request) = match Wire::try_from(api_version) {
             Ok(Wire::V1) => (Some(ApiVersion::V1), "API V1"),
             Ok(Wire::V1ttl) => (Some(ApiVersion::V1), "API V1TTL"),
             Ok(Wire::V2) => (Some(ApiVersion::V2), "API V2"),
             Err(_unknown) => (None, "of an unknown API version"),
         };
-        if of_client == Some(self) {
+        if client_version == Some(self) {
             return Ok(());
         }
+
         Err(Error::ApiVersionNotMatch {
             request,
             cluster: self.number(),
@@ -83,11 +85,11 @@ impl ApiVersion {
         match self {
             ApiVersion::V1 => vec![codec::encode_bytes(&codec::V1_LAST_SPLIT_KEY).into()],
             ApiVersion::V2 => {
-                let bounds = |mode| codec::keyspace_bounds(mode, KeyspaceId::DEFAULT);
-                let raw = bounds(KeyMode::Raw);
-                let transactional = bounds(KeyMode::Transactional);
-                let cuts = [raw.0, raw.1, transactional.0, transactional.1];
-                cuts.into_iter().map(Bytes::from).collect()
+                let (raw_start, raw_end) =
+                    codec::keyspace_bounds(KeyMode::Raw, KeyspaceId::DEFAULT);
+                let (txn_start, txn_end) =
+                    codec::keyspace_bounds(KeyMode::Transactional, KeyspaceId::DEFAULT);
+                [raw_start, raw_end, txn_start, txn_end].into_iter().map(Bytes::from).collect()
             }
         }
     }
@@ -98,7 +100,7 @@ impl ApiVersion {
     }
 }
 
-/// The number of the version in requests.
+/// Converts to the value of the `api_version` field in requests.
 impl From<ApiVersion> for i32 {
     fn from(version: ApiVersion) -> i32 {
         match version {

@@ -1,7 +1,7 @@
 //! Remembers the ranges that this store has destroyed without raft, for incremental backups and the comparison of
 //! replicas.
 //!
-//! `UnsafeDestroyRange` reaches each store by itself, so replicas differ until its client has reached them all.
+//! A client sends `UnsafeDestroyRange` to each store separately, so replicas differ until it has reached them all.
 
 use bytes::Bytes;
 use prost::Message;
@@ -12,9 +12,9 @@ use skerry_raftstore::engine::{
 };
 use skerry_raftstore::{Error, Result};
 
-/// How long a client has to reach the other stores.
+/// How long a range is remembered, and so how long a client has to reach the other stores.
 const RETENTION_SECONDS: u64 = 86_400;
-/// Beyond this many ranges, the closest two become one. All are rewritten for each new one.
+/// Beyond this many ranges, the closest two are merged. The whole list is rewritten whenever a range is added.
 const RANGES_MAX: usize = 1_024;
 
 /// A range of data keys in which this store's replicas may differ from the others.
@@ -29,6 +29,7 @@ pub struct DestroyedRange {
     destroyed_at: u64,
 }
 
+/// The value that is stored under [`keys::DESTROYED_RANGES`].
 #[derive(Message)]
 struct StoredRanges {
     #[prost(message, repeated, tag = "1")]
@@ -36,24 +37,26 @@ struct StoredRanges {
 }
 
 impl DestroyedRange {
-    /// Returns the affected keys of `family`. Only version 0.1.0, which noted no bounds, destroyed other than raw data.
+    /// Returns the affected keys of `family`, if any. Only version 0.1.0 destroyed data in other families than the raw
+    /// one, and it recorded no bounds.
     pub fn bounds_in(&self, family: ColumnFamily) -> Option<KeyBounds<'_>> {
         let is_affected = family == ColumnFamily::Raw || self.start.is_empty();
         is_affected.then(|| KeyBounds::new(&self.start, &self.end))
     }
 }
 
-/// Notes that this store is about to destroy these ranges of raw data. Calls must not overlap in time.
+/// Durably records that this store is about to destroy `new_ranges` of raw data. Must not be called concurrently.
 pub fn record_destroyed_ranges(
     engine: &dyn Engine,
-    new: &[KeyRange],
+    new_ranges: &[KeyRange],
     now_seconds: u64,
 ) -> Result<()> {
     let mut ranges = recently_destroyed(&*engine.view(), now_seconds)?;
-    for KeyRange { start, end } in new.iter().cloned() {
+    for KeyRange { start, end } in new_ranges.iter().cloned() {
         ranges.retain(|range| range.start != start || range.end != end);
         ranges.push(DestroyedRange { start, end, destroyed_at: now_seconds });
     }
+
     ranges.sort_by(|one, other| one.start.cmp(&other.start));
     while ranges.len() > RANGES_MAX {
         merge_closest(&mut ranges);
@@ -86,7 +89,7 @@ pub fn recently_destroyed(view: &dyn View, now_seconds: u64) -> Result<Vec<Destr
     let Some(last) = last_destroyed_at(view)? else { return Ok(Vec::new()) };
     let mut ranges = match view.get(ColumnFamily::Raft, keys::DESTROYED_RANGES)? {
         Some(stored) => StoredRanges::decode(stored).map_err(corrupted)?.ranges,
-        // Version 0.1.0 noted only the time.
+        // Version 0.1.0 recorded only the time.
         None => vec![DestroyedRange { destroyed_at: last, ..DestroyedRange::default() }],
     };
     ranges.retain(|range| now_seconds.abs_diff(range.destroyed_at) < RETENTION_SECONDS);
@@ -97,10 +100,10 @@ fn corrupted(error: prost::DecodeError) -> Error {
     Error::corrupted(CorruptionKind::Record, "the list of destroyed ranges", error)
 }
 
-/// Returns the second of the last [`record_destroyed_ranges`].
+/// Returns the time of the last call of [`record_destroyed_ranges`], in seconds since 1970.
 pub(crate) fn last_destroyed_at(view: &dyn View) -> Result<Option<u64>> {
-    let noted = view.get(ColumnFamily::Raft, keys::RANGE_DESTROYED_AT)?;
-    Ok(noted.and_then(|bytes| bytes[..].try_into().ok()).map(u64::from_be_bytes))
+    let stored = view.get(ColumnFamily::Raft, keys::RANGE_DESTROYED_AT)?;
+    Ok(stored.and_then(|bytes| bytes[..].try_into().ok()).map(u64::from_be_bytes))
 }
 
 #[cfg(test)]

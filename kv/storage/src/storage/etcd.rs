@@ -1,4 +1,4 @@
-//! The replicas of etcd's tenants, as [`skerry_etcd`] needs them. Servers and the simulator both use this.
+//! Gives [`skerry_etcd`] access to this store's replicas of etcd tenants. Used by both servers and the simulator.
 
 use std::sync::{Arc, Weak};
 
@@ -42,11 +42,13 @@ const TENANT_POLICY: RegionPolicy = RegionPolicy {
     installs_snapshots_in_background: true,
 };
 
+/// Implements [`Replicas`] over the regions of a [`ReplicatedStorage`]. Each tenant is one region.
 pub struct EtcdReplicas {
     storage: Arc<ReplicatedStorage>,
 }
 
 impl EtcdReplicas {
+    /// Creates the adapter, and allows the store to merge away the regions of deleted tenants.
     pub fn new(storage: Arc<ReplicatedStorage>) -> Arc<EtcdReplicas> {
         storage.store.published().allow_merges(|view, range| {
             TenantReader::new(view, TenantId(range.0)).is_ok_and(|reader| reader.state.is_deleted)
@@ -64,21 +66,25 @@ impl EtcdReplicas {
         self.storage.store.published().ids().into_iter().map(|range| TenantId(range.0)).collect()
     }
 
+    /// Returns the tenant's region, if this store has a voter of it.
     pub fn region(&self, tenant: TenantId) -> Option<Arc<Region>> {
         self.storage.store.published().get(RangeId(tenant.0)).map(|(replica, _)| replica.region)
     }
 
-    /// Returns a check for whether, from now on, the tenant's leader has been lost and another term begun.
+    /// Returns a function that reports whether the tenant has lost its leader and begun a new term since this call.
     pub fn failover_check(&self, tenant: TenantId) -> impl Fn() -> bool {
-        let read = move || {
-            self.storage
-                .store
-                .published()
-                .get(RangeId(tenant.0))
-                .map(|(it, _)| (it.leaders_lost, it.term))
+        let read_leadership = move || {
+            let (replica, _) = self.storage.store.published().get(RangeId(tenant.0))?;
+            Some((replica.leaders_lost, replica.term))
         };
-        let before = read();
-        move || before.zip(read()).is_some_and(|(before, now)| now.0 > before.0 && now.1 > before.1)
+
+        let initial = read_leadership();
+        move || match (initial, read_leadership()) {
+            (Some((lost_before, term_before)), Some((lost, term))) => {
+                lost > lost_before && term > term_before
+            }
+            _ => false,
+        }
     }
 
     fn context(&self, region: &Region) -> RequestContext {
@@ -102,14 +108,16 @@ impl Replicas for EtcdReplicas {
             if consistency == Consistency::Serializable {
                 return store.published_view(RangeId(tenant.0)).ok_or(EtcdError::REFUSED);
             }
+
             let (replica, _) =
                 store.published().get(RangeId(tenant.0)).ok_or(EtcdError::REFUSED)?;
             // Without a leader the read would wait for seconds, although this replica may just have been removed.
-            let leads = replica.leader.ok_or(EtcdError::REFUSED)? == self.storage.store_id;
-            let replica_read = consistency == Consistency::Linearizable && !leads;
+            let is_leader = replica.leader.ok_or(EtcdError::REFUSED)? == self.storage.store_id;
+            let replica_read = consistency == Consistency::Linearizable && !is_leader;
             let context = RequestContext { replica_read, ..self.context(&replica.region) };
             let view = self.storage.async_snapshot(&context).await.or(Err(EtcdError::REFUSED))?;
-            // Keeps the region awake.
+
+            // Counting a read keeps the region from hibernating.
             view.reads.record(1, 0);
             Ok(view)
         })
@@ -134,7 +142,7 @@ impl Replicas for EtcdReplicas {
     }
 
     fn has_space(&self, region: &Region) -> bool {
-        // After any other refusal the write itself is refused too, and is repeated at the next leader.
+        // Other errors are ignored here: the write itself will be refused too, and retried at the next leader.
         !matches!(self.storage.check_disk_space(&self.context(region)), Err(Error::DiskFull { .. }))
     }
 }

@@ -1,28 +1,41 @@
 //! Self-clocked fair queueing: flows take turns by the cost of their items, however many each one has queued.
 //!
-//! An item's *finish time* is its cost, added to that of its flow's previous item or else to that of the last item
-//! served. Items leave by finish time. So each flow keeps its order, and a new one waits for nobody's backlog.
+//! Each item gets a virtual *finish time*: its cost plus the finish time of the previous item in its flow. If the flow
+//! is empty, the finish time of the last item served is used instead. Items are served by finish time, so each flow
+//! keeps its order, and a new flow does not wait for the backlog of others.
 
 use std::collections::BTreeMap;
 
 use super::account::ResourceGroup;
 
-/// Background work gets one turn for this many of each busy resource group.
+/// Multiplies the cost of background work, which thus gets one turn while each busy resource group gets this many.
 const BACKGROUND_COST_FACTOR: u128 = 4;
 
-/// A resource group, and whether the items are the later slices of long work.
+/// Identifies a flow by its resource group, and by whether its items are the later slices of long work.
 pub type Flow = (ResourceGroup, bool);
 
-/// An item's finish time, and its number.
-pub type Ticket = (u128, u64);
+/// Identifies a queued item. Items are served in the order of their tickets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ticket {
+    finish_time: u128,
+    /// Breaks ties in order of arrival.
+    sequence: u64,
+}
 
-/// See the module docs.
+/// A queue that divides its service fairly among flows.
 pub struct FairQueue<T> {
     items: BTreeMap<Ticket, (Flow, T)>,
-    /// The flows with items: how many, and the latest finish time.
-    flows: BTreeMap<Flow, (usize, u128)>,
+    /// The flows that have queued items.
+    flows: BTreeMap<Flow, FlowState>,
+    /// The finish time of the last item served.
     virtual_time: u128,
     push_count: u64,
+}
+
+struct FlowState {
+    item_count: usize,
+    /// The finish time of the item that was pushed last.
+    finish_time: u128,
 }
 
 impl<T> Default for FairQueue<T> {
@@ -42,16 +55,22 @@ impl<T> FairQueue<T> {
 
     /// Returns the number of items of `group`.
     pub fn group_len(&self, group: ResourceGroup) -> usize {
-        self.flows.range((group, false)..=(group, true)).map(|(_, (count, _))| count).sum()
+        self.flows.range((group, false)..=(group, true)).map(|(_, state)| state.item_count).sum()
     }
 
+    /// Appends `item` to `flow`. Returns the ticket with which it can be removed early.
     pub fn push(&mut self, flow: Flow, cost: usize, item: T) -> Ticket {
-        let (count, finish) = self.flows.entry(flow).or_insert((0, self.virtual_time));
-        *count += 1;
-        *finish += cost as u128
-            * if flow.0 == ResourceGroup::Background { BACKGROUND_COST_FACTOR } else { 1 };
+        let (group, _) = flow;
+        let cost_factor =
+            if group == ResourceGroup::Background { BACKGROUND_COST_FACTOR } else { 1 };
+
+        let empty_flow = FlowState { item_count: 0, finish_time: self.virtual_time };
+        let state = self.flows.entry(flow).or_insert(empty_flow);
+        state.item_count += 1;
+        state.finish_time += cost as u128 * cost_factor;
+
         self.push_count += 1;
-        let ticket = (*finish, self.push_count);
+        let ticket = Ticket { finish_time: state.finish_time, sequence: self.push_count };
         self.items.insert(ticket, (flow, item));
         ticket
     }
@@ -60,18 +79,19 @@ impl<T> FairQueue<T> {
         self.items.first_key_value().map(|(_, (_, item))| item)
     }
 
+    /// Removes and returns the item with the earliest finish time.
     pub fn pop(&mut self) -> Option<T> {
-        let ticket = *self.items.first_key_value()?.0;
-        self.virtual_time = ticket.0;
+        let (&ticket, _) = self.items.first_key_value()?;
+        self.virtual_time = ticket.finish_time;
         self.remove(ticket)
     }
 
-    /// Removes an item, unless it has left already.
+    /// Removes and returns the item of `ticket`, if it is still queued.
     pub fn remove(&mut self, ticket: Ticket) -> Option<T> {
         let (flow, item) = self.items.remove(&ticket)?;
-        let (count, _) = self.flows.get_mut(&flow).expect("it had an item");
-        *count -= 1;
-        if *count == 0 {
+        let state = self.flows.get_mut(&flow).expect("the flow of a queued item is tracked");
+        state.item_count -= 1;
+        if state.item_count == 0 {
             self.flows.remove(&flow);
         }
         Some(item)

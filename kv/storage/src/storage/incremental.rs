@@ -1,6 +1,6 @@
 //! Finds what has changed since an earlier backup without reading pairs, for [`crate::raw::export`] and
-//! [`crate::txn::commands::export`]. It asks the [`ChangeLog`], and adds the two changes that bypass raft: expiry and
-//! `UnsafeDestroyRange`.
+//! [`crate::txn::commands::export`]. It consults the [`ChangeLog`], and accounts for the two changes that bypass raft:
+//! expiry and `UnsafeDestroyRange`.
 
 use std::collections::BTreeSet;
 
@@ -18,25 +18,27 @@ use skerry_raftstore::shared::changes::ChangeLog;
 use crate::storage::RegionView;
 use crate::storage::destroyed_ranges::last_destroyed_at;
 
-/// A destruction is noted before it begins. For this long, a view with the note may still have the destroyed keys.
+/// A range is recorded as destroyed before its keys are removed. For this long afterwards, a view may still have them.
 const DESTRUCTION_SECONDS_MAX: u64 = 3_600;
-/// A compaction takes expired pairs from views too, so none may expire while a page is read.
+/// The time allowed for reading a page. Compaction removes expired pairs even from open views, so a span counts as
+/// changed if one of its pairs expires within this time.
 const PAGE_SECONDS_MAX: u64 = 60;
 /// The most spans that one request skips.
 const SPANS_MAX: usize = 64;
 
-/// One view, as a backup reads it.
+/// Compares one view of a region with the spans of an earlier backup.
 pub(crate) struct IncrementalExport<'a> {
     log: &'a ChangeLog,
     view: &'a RegionView,
     family: ColumnFamily,
     space: DataSpace,
     now_seconds: u64,
+    /// The view's position in the region's history; `None` if changes cannot be tracked for this view.
     pub(crate) position: Option<Position>,
 }
 
 impl<'a> IncrementalExport<'a> {
-    /// `now_seconds` matters only for raw pairs.
+    /// Prepares the comparison for `view`. `now_seconds` matters only for raw pairs, which can expire.
     pub(crate) fn new(
         log: &'a ChangeLog,
         view: &'a RegionView,
@@ -54,50 +56,54 @@ impl<'a> IncrementalExport<'a> {
         })
     }
 
-    /// Returns the page that skips the unchanged ones among the first `spans`, if there are any.
+    /// Returns a page that skips the leading unchanged `spans`, or `None` if the first span must be read.
     pub(crate) fn skip_unchanged(&self, start: &Bytes, spans: &[Span]) -> Option<ExportResponse> {
         let mut page =
             ExportResponse { next: start.clone(), position: self.position, ..Default::default() };
         for span in spans.iter().take(SPANS_MAX) {
-            if span.sum.is_none()
-                || self.changed_keys(&page.next, span).is_none_or(|keys| !keys.is_empty())
-            {
+            let is_unchanged = span.sum.is_some()
+                && self.changed_keys(&page.next, span).is_some_and(|keys| keys.is_empty());
+            if !is_unchanged {
                 break;
             }
-            (page.next, page.unchanged_spans) = (span.end.clone(), page.unchanged_spans + 1);
+
+            page.next = span.end.clone();
+            page.unchanged_spans += 1;
         }
         (page.unchanged_spans > 0).then_some(page)
     }
 
     /// Returns the data keys that have changed in a span from `start` on, if all of them are known.
     pub(crate) fn changed_keys(&self, start: &[u8], span: &Span) -> Option<BTreeSet<Bytes>> {
-        let then = span.position.filter(|then| {
-            self.position.is_some_and(|now| is_continuation(&now, then, self.now_seconds))
-        })?;
-        let inside = self
-            .view
-            .region
-            .bounds()
-            .clamp(&KeyBounds::new(start, &span.end))
-            .filter(|it| it.end == span.end)?;
-        let (start, end) = self.space.range(inside.start, inside.end);
-        self.log.keys_since(
-            self.view.region.region_id(),
-            then.applied_index,
-            self.family,
-            &KeyRange { start, end },
-        )
+        let earlier = span.position?;
+        let current = self.position?;
+        if !is_continuation(&current, &earlier, self.now_seconds) {
+            return None;
+        }
+
+        // The region's log cannot vouch for a span that extends beyond the region.
+        let region = &self.view.region;
+        let bounds = region.bounds().clamp(&KeyBounds::new(start, &span.end))?;
+        if bounds.end != span.end {
+            return None;
+        }
+
+        let (start, end) = self.space.range(bounds.start, bounds.end);
+        let range = KeyRange { start, end };
+        self.log.keys_since(region.region_id(), earlier.applied_index, self.family, &range)
     }
 }
 
-/// Whether only log entries lie between two positions.
-fn is_continuation(now: &Position, then: &Position, now_seconds: u64) -> bool {
-    now.source == then.source
-        && now.applied_index >= then.applied_index
-        && then.last_expiry <= now_seconds
-        && (then.next_expiry == 0 || now_seconds + PAGE_SECONDS_MAX < then.next_expiry)
+/// Whether log entries account for all changes between two positions: both belong to the same history, and no pair has
+/// expired or been revived by a clock change since the earlier one.
+fn is_continuation(current: &Position, earlier: &Position, now_seconds: u64) -> bool {
+    current.source == earlier.source
+        && current.applied_index >= earlier.applied_index
+        && earlier.last_expiry <= now_seconds
+        && (earlier.next_expiry == 0 || now_seconds + PAGE_SECONDS_MAX < earlier.next_expiry)
 }
 
+/// Returns the position of a view, or `None` if a range may still be being destroyed or the region is not tracked.
 fn view_position(
     log: &ChangeLog,
     RegionView { view, region, .. }: &RegionView,
@@ -108,14 +114,18 @@ fn view_position(
     {
         return Ok(None);
     }
+
     let state = view
         .get(ColumnFamily::Raft, &keys::apply_state(region.id))?
-        .and_then(|it| RaftApplyState::decode(it).ok());
-    Ok(log.log_id(region.region_id()).zip(state).map(|(id, state)| {
-        let parts = [region.id, region.epoch().version, destroyed_at.unwrap_or(0)];
-        let source = parts.into_iter().fold(id, |source, part| splitmix64(source ^ part));
-        Position { source, applied_index: state.applied_index, ..Position::default() }
-    }))
+        .and_then(|bytes| RaftApplyState::decode(bytes).ok());
+    let (Some(log_id), Some(state)) = (log.log_id(region.region_id()), state) else {
+        return Ok(None);
+    };
+
+    // Positions are comparable only while all of these stay the same.
+    let parts = [region.id, region.epoch().version, destroyed_at.unwrap_or(0)];
+    let source = parts.into_iter().fold(log_id, |source, part| splitmix64(source ^ part));
+    Ok(Some(Position { source, applied_index: state.applied_index, ..Position::default() }))
 }
 
 #[cfg(test)]

@@ -42,13 +42,13 @@ pub struct Latches {
 /// ticket of `range` is in every queue within its range.
 #[derive(Default)]
 struct Queues {
-    /// Numbers the requests; never used twice.
+    /// The ticket of the next request. Tickets ascend and are never reused.
     next_ticket: u64,
     /// Each key's queue of tickets, in arrival order.
     by_key: BTreeMap<Bytes, VecDeque<u64>>,
     /// Requests that do not hold their latches yet.
     waiting: BTreeMap<u64, Waiter>,
-    /// The range request that is first among them, waiting or granted.
+    /// The ticket and range of the one range request that has joined the queues of keys, whether waiting or granted.
     range: Option<(u64, KeyRange)>,
 }
 
@@ -68,13 +68,15 @@ impl Latches {
     /// once.
     pub async fn acquire(self: &Arc<Self>, keys: impl IntoIterator<Item = Bytes>) -> Latch {
         let keys: BTreeSet<Bytes> = keys.into_iter().collect();
-        wait_until_granted(self.enqueue(LatchTarget::Keys(keys))).await
+        let (latch, granted) = self.enqueue(LatchTarget::Keys(keys));
+        wait_until_granted(latch, granted).await
     }
 
     /// Latches all keys in `range`, including keys that have no queue yet.
     pub async fn acquire_range(self: &Arc<Self>, range: KeyRange) -> Latch {
         let _range_queue_latch = Box::new(self.acquire([RANGE_QUEUE_KEY]).await);
-        wait_until_granted(self.enqueue(LatchTarget::Range { range, _range_queue_latch })).await
+        let (latch, granted) = self.enqueue(LatchTarget::Range { range, _range_queue_latch });
+        wait_until_granted(latch, granted).await
     }
 
     /// Whether any range is latched or waited for.
@@ -92,31 +94,38 @@ impl Latches {
         let mut queues = self.queues.lock();
         let ticket = queues.next_ticket;
         queues.next_ticket += 1;
+
         let blocked_queues = match &target {
-            LatchTarget::Keys(keys) => keys.iter().filter(|key| queues.join(ticket, key)).count(),
+            LatchTarget::Keys(keys) => queues.join_all(ticket, keys),
             LatchTarget::Range { range, .. } => {
                 let keys = queues.keys_in(range);
-                let blocked_queues = keys.iter().filter(|key| queues.join(ticket, key)).count();
+                let blocked_queues = queues.join_all(ticket, &keys);
+                let previous = queues.range.replace((ticket, range.clone()));
                 assert!(
-                    queues.range.replace((ticket, range.clone())).is_none(),
-                    "ranges wait for each other"
+                    previous.is_none(),
+                    "only one range request at a time joins the queues of keys"
                 );
                 blocked_queues
             }
         };
-        let receiver = (blocked_queues > 0).then(|| {
+
+        let receiver = if blocked_queues > 0 {
             let (granted, receiver) = oneshot::channel();
             queues.waiting.insert(ticket, Waiter { blocked_queues, granted });
-            receiver
-        });
+            Some(receiver)
+        } else {
+            None
+        };
         drop(queues);
+
         (Latch { latches: self.clone(), ticket, target }, receiver)
     }
 
-    fn release(&self, ticket: u64, wanted: &LatchTarget) {
+    /// Removes a request from all its queues, and wakes the requests that it was the last to block.
+    fn release(&self, ticket: u64, target: &LatchTarget) {
         let mut queues = self.queues.lock();
         queues.waiting.remove(&ticket);
-        let woken: Vec<_> = match wanted {
+        let unblocked: Vec<_> = match target {
             LatchTarget::Keys(keys) => {
                 keys.iter().filter_map(|key| queues.leave(ticket, key)).collect()
             }
@@ -127,14 +136,26 @@ impl Latches {
             }
         };
         drop(queues);
-        for first in woken {
+
+        for granted in unblocked {
             // If the waiter was just cancelled, dropping its latch wakes the next one.
-            let _ = first.send(());
+            let _ = granted.send(());
         }
     }
 }
 
 impl Queues {
+    /// Appends `ticket` to the queues of all `keys`. Returns the number of queues in which it is not first.
+    fn join_all<'a>(&mut self, ticket: u64, keys: impl IntoIterator<Item = &'a Bytes>) -> usize {
+        let mut blocked_queues = 0;
+        for key in keys {
+            if self.join(ticket, key) {
+                blocked_queues += 1;
+            }
+        }
+        blocked_queues
+    }
+
     /// Appends `ticket` to the queue of `key`. Returns whether another request is ahead of it.
     fn join(&mut self, ticket: u64, key: &Bytes) -> bool {
         // A new queue starts with the range request that covers its key.
@@ -150,28 +171,31 @@ impl Queues {
 
     /// Returns the keys of the queues that a range request belongs in.
     fn keys_in(&self, range: &KeyRange) -> Vec<Bytes> {
-        let from = self
-            .by_key
+        self.by_key
             .range(range.start.clone()..)
             .map(|(key, _)| key)
-            .filter(|key| **key != RANGE_QUEUE_KEY);
-        from.take_while(|key| range.contains(key)).cloned().collect()
+            .filter(|key| **key != RANGE_QUEUE_KEY)
+            .take_while(|key| range.contains(key))
+            .cloned()
+            .collect()
     }
 
     /// Removes `ticket` from the queue of `key`. Returns the waiter that is now first in all its queues, if any.
     fn leave(&mut self, ticket: u64, key: &Bytes) -> Option<oneshot::Sender<()>> {
-        let queue =
-            self.by_key.get_mut(key).expect("a latch stands in the queue of each of its keys");
-        let place = queue.binary_search(&ticket).expect("tickets ascend");
-        queue.remove(place);
+        let queue = self.by_key.get_mut(key).expect("a latch is in the queue of each of its keys");
+        let index = queue.binary_search(&ticket).expect("tickets ascend");
+        queue.remove(index);
         let Some(&next) = queue.front() else {
             self.by_key.remove(key);
             return None;
         };
-        if place > 0 {
+
+        // Only the departure of the first request unblocks another.
+        if index > 0 {
             return None;
         }
-        let waiter = self.waiting.get_mut(&next).expect("it was not the first of this queue");
+
+        let waiter = self.waiting.get_mut(&next).expect("a request behind another one is waiting");
         waiter.blocked_queues -= 1;
         if waiter.blocked_queues > 0 {
             return None;
@@ -180,9 +204,9 @@ impl Queues {
     }
 }
 
-async fn wait_until_granted((latch, first): (Latch, Option<oneshot::Receiver<()>>)) -> Latch {
-    if let Some(first) = first {
-        wait_in_stage(Stage::Latch, first)
+async fn wait_until_granted(latch: Latch, granted: Option<oneshot::Receiver<()>>) -> Latch {
+    if let Some(granted) = granted {
+        wait_in_stage(Stage::Latch, granted)
             .await
             .expect("a waiter is only removed with its latch, which is held here");
     }
@@ -193,7 +217,7 @@ fn range_covers(range: &KeyRange, key: &Bytes) -> bool {
     *key != RANGE_QUEUE_KEY && range.contains(key)
 }
 
-/// A request's latches, or its place in their queues. Released on drop.
+/// A request's latches, or its position in their queues. Released on drop.
 pub struct Latch {
     latches: Arc<Latches>,
     ticket: u64,
@@ -202,7 +226,7 @@ pub struct Latch {
 
 enum LatchTarget {
     Keys(BTreeSet<Bytes>),
-    /// With the latch of [`RANGE_QUEUE_KEY`], which is released last.
+    /// A range request also holds the latch of [`RANGE_QUEUE_KEY`], which is released after those of the keys.
     Range {
         range: KeyRange,
         _range_queue_latch: Box<Latch>,
@@ -360,9 +384,10 @@ mod tests {
             let wants: Vec<_> = wants.collect();
             for (number, (keys, is_range)) in wants.iter().enumerate() {
                 let keys: Vec<_> = keys.iter().map(|key| KEYS[*key]).collect();
-                let mut future = match is_range {
-                    true => want_range(&latches, keys[0], &format!("{}0", keys[keys.len() - 1])),
-                    false => want(&latches, &keys),
+                let mut future = if *is_range {
+                    want_range(&latches, keys[0], &format!("{}0", keys[keys.len() - 1]))
+                } else {
+                    want(&latches, &keys)
                 };
                 match poll(&mut future) {
                     Some(latch) => held.push((number, latch)),

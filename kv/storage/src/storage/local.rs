@@ -12,7 +12,11 @@ use super::*;
 
 /// The term of every region.
 pub(super) const TERM: Term = Term::new(5);
+/// The largest batch that is accepted, like the size limit of a raft entry.
 const ENTRY_BYTES_MAX: usize = 8 << 20;
+/// The limits of the write permits.
+const WRITES_IN_FLIGHT_MAX: usize = 4_096;
+const BYTES_IN_FLIGHT_MAX: usize = 64 << 20;
 
 /// Returns the regions of an empty cluster of API V1: 2 and 4, with peers 3 and 5.
 pub fn two_regions(store_id: StoreId) -> Vec<metapb::Region> {
@@ -27,6 +31,7 @@ pub fn two_regions(store_id: StoreId) -> Vec<metapb::Region> {
     vec![region(2, Bytes::new(), boundary.clone()), region(4, boundary, Bytes::new())]
 }
 
+/// Serves a fixed set of regions directly from an engine.
 pub struct LocalStorage {
     engine: Arc<dyn Engine>,
     regions: Vec<Arc<metapb::Region>>,
@@ -34,29 +39,29 @@ pub struct LocalStorage {
     pub disk_space: Arc<DiskSpace>,
     write_count: Arc<AtomicU64>,
     reads: Arc<FlowCounter>,
-    /// `None` if writes happen at once.
+    /// Passes writes to the [`ManualWriter`]; `None` if they are performed immediately.
     queue: Option<Sender<PendingWrite>>,
 }
 
 type PendingWrite = Box<dyn FnOnce() + Send>;
 
-/// The writes that are held back.
+/// Holds the writes of a [`LocalStorage`] back until the test performs or drops them.
 pub struct ManualWriter(Receiver<PendingWrite>);
 
 impl ManualWriter {
     /// Performs all waiting writes. Returns whether there were any.
     pub fn flush(&mut self) -> bool {
         let writes: Vec<PendingWrite> = self.0.try_iter().collect();
-        let any = !writes.is_empty();
+        let has_writes = !writes.is_empty();
         for write in writes {
             write();
         }
-        any
+        has_writes
     }
 
     /// Drops all waiting writes, and refuses later ones.
     pub fn crash(self) {
-        self.0.try_iter().for_each(drop);
+        while self.0.try_recv().is_ok() {}
     }
 }
 
@@ -68,7 +73,7 @@ impl LocalStorage {
         LocalStorage {
             engine,
             regions,
-            permits: Permits::new(4_096, 64 << 20),
+            permits: Permits::new(WRITES_IN_FLIGHT_MAX, BYTES_IN_FLIGHT_MAX),
             disk_space,
             write_count: Arc::default(),
             reads: Arc::default(),
@@ -83,12 +88,12 @@ impl LocalStorage {
         writes_max: usize,
     ) -> (Arc<LocalStorage>, ManualWriter) {
         let (queue, writes) = crossbeam_channel::bounded(writes_max);
-        let permits = Permits::for_writes(writes_max, 64 << 20);
-        let queue = Some(queue);
-        (
-            Arc::new(LocalStorage { permits, queue, ..LocalStorage::new(engine, regions) }),
-            ManualWriter(writes),
-        )
+        let storage = LocalStorage {
+            permits: Permits::for_writes(writes_max, BYTES_IN_FLIGHT_MAX),
+            queue: Some(queue),
+            ..LocalStorage::new(engine, regions)
+        };
+        (Arc::new(storage), ManualWriter(writes))
     }
 
     /// The number of writes so far.
@@ -96,11 +101,12 @@ impl LocalStorage {
         self.write_count.load(Ordering::Relaxed)
     }
 
-    /// Checks `context` in the order in which a store does.
+    /// Returns the request's region, after checking `context` in the same order as a real store.
     fn region(&self, context: &RequestContext) -> Result<&Arc<metapb::Region>> {
         check_store(context, self.regions[0].peers[0].store())?;
         let region = self.regions.iter().find(|region| region.region_id() == context.region_id);
         let region = region.ok_or(Refusal::RegionNotFound(context.region_id))?;
+
         let requested = context.peer_id;
         let actual = region.peers[0].peer_id();
         if requested != actual {
@@ -117,6 +123,7 @@ impl LocalStorage {
     fn check_write(&self, context: &RequestContext, batch: &WriteBatch) -> Result<()> {
         let region = self.region(context)?;
         self.disk_space.admit(DiskUsage::Exhausted, || Some(region.clone()))?;
+
         for operation in batch.operations() {
             match operation {
                 Operation::Put(_, key, _) | Operation::Delete(_, key) => check_key(region, key)?,
@@ -129,11 +136,14 @@ impl LocalStorage {
                 }
             }
         }
-        let region_id = context.region_id;
+
         let bytes = batch.byte_size();
-        let bytes_max = ENTRY_BYTES_MAX;
-        if bytes > bytes_max {
-            return Err(Refusal::EntryTooLarge { region_id, bytes, bytes_max }.into());
+        if bytes > ENTRY_BYTES_MAX {
+            return Err(Error::Refused(Refusal::EntryTooLarge {
+                region_id: context.region_id,
+                bytes,
+                bytes_max: ENTRY_BYTES_MAX,
+            }));
         }
         Ok(())
     }
@@ -169,20 +179,25 @@ impl Storage for LocalStorage {
         if let Err(error) = self.check_write(context, &batch) {
             return StorageFuture::ready(Err(error));
         }
-        let (reply, answer) = StorageFuture::channel();
+
+        let (sender, future) = StorageFuture::channel();
         let engine = self.engine.clone();
-        let written = self.write_count.clone();
+        let write_count = self.write_count.clone();
         let write: PendingWrite = Box::new(move || {
-            engine.write(batch, Durability::Synced).expect("memory does not fail");
-            written.fetch_add(1, Ordering::Relaxed);
+            engine.write(batch, Durability::Synced).expect("the test engine accepts writes");
+            write_count.fetch_add(1, Ordering::Relaxed);
             drop(permit);
-            let _ = reply.send(Ok(()));
+            let _ = sender.send(Ok(()));
         });
+
         let Some(queue) = &self.queue else {
             write();
-            return answer;
+            return future;
         };
-        queue.try_send(write).map_or(StorageFuture::ready(Err(crate::Error::Stopping)), |()| answer)
+        match queue.try_send(write) {
+            Ok(()) => future,
+            Err(_) => StorageFuture::ready(Err(Error::Stopping)),
+        }
     }
 
     fn unconfirmed_views(&self) -> Vec<UnconfirmedView> {

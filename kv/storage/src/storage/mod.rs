@@ -18,14 +18,14 @@
 //!
 //! 1. **Reads are linearizable**: they see every write that was acknowledged before they began.
 //! 2. **A batch is atomic** and belongs to one region. If any key is outside the region, nothing is written.
-//! 3. **Exactly one answer** for every call: *done* (`Ok`), *unknown* ([`crate::Error::Unknown`]) or *certainly not
+//! 3. **Exactly one result** for every call: *done* (`Ok`), *unknown* ([`crate::Error::Unknown`]) or *certainly not
 //!    done* (any other error).
-//! 4. **Dropping an [`StorageFuture`]** does not cancel an accepted write. Its [`Permit`], and the latches that the
+//! 4. **Dropping a [`StorageFuture`]** does not cancel an accepted write. Its [`Permit`], and the latches that the
 //!    permit holds, stay taken until the write finishes.
 //! 5. **A write computed from a view** carries the view's term in its context, and is rejected if leadership has
 //!    changed since.
 //! 6. Only single keys and range starts are checked against the region. **Range ends are clamped**
-//!    ([`clamp`]), because clients send the end of their whole range to every region it covers.
+//!    ([`clamp_to_region`]), because clients send the end of their whole range to every region it covers.
 //!
 //! **Invariant.** Keys and [`KeyRange`]s here are *data keys*: they have the data prefix, as in the engine. Region
 //! boundaries and [`KeyBounds`] do not. Checked by `ranges_are_clamped_to_a_region_and_keys_are_checked`.
@@ -45,7 +45,6 @@ use skerry_raftstore::shared::local_reader::UnconfirmedView;
 
 use crate::error::{Error, Refusal, Result};
 
-pub use crate::account;
 mod api_version;
 pub mod destroyed_ranges;
 pub mod etcd;
@@ -66,6 +65,7 @@ pub(crate) mod tests;
 
 pub use skerry_raftstore::message::{RegionView, RequestContext};
 
+pub use crate::account;
 pub use api_version::ApiVersion;
 pub use future::StorageFuture;
 pub use latches::{Latch, Latches};
@@ -76,13 +76,14 @@ pub use replicated::ReplicatedStorage;
 pub use skerry_raftstore::shared::disk_space::DiskSpace;
 pub use stages::SubmitFlag;
 
-/// See the contract above. Shared by all threads; no call blocks on anything but the engine's own
-/// reads.
+/// Reads and writes the regions of a store, under the contract in the module docs. Shared by all threads; no call
+/// blocks on anything but the engine's own reads.
 pub trait Storage: Send + Sync {
     /// Every write must first acquire one of these permits.
     fn permits(&self) -> &Arc<Permits>;
 
-    /// Returns the newest value of one key at once, without the cost of a view. On `None`, take a view.
+    /// Returns the newest value of one key immediately, without the cost of a view. Returns `None` if that is not
+    /// possible, in which case the caller must take a view.
     fn try_get(
         &self,
         _context: &RequestContext,
@@ -98,7 +99,7 @@ pub trait Storage: Send + Sync {
         Ok(())
     }
 
-    /// A consistent view of the region at a moment after the call began.
+    /// Returns a consistent view of the region at a moment after the call began.
     fn async_snapshot(&self, context: &RequestContext) -> StorageFuture<RegionView>;
 
     /// Returns a view for a transactional read at `ts`. This replica serves it if the context allows that and the
@@ -116,7 +117,7 @@ pub trait Storage: Send + Sync {
         permit: Permit,
     ) -> StorageFuture<()>;
 
-    /// The regions on this store, by start key.
+    /// Returns the regions on this store, sorted by start key.
     fn regions(&self) -> Vec<Arc<metapb::Region>>;
 
     /// Returns views of the regions that this store believes it leads, for a backup.
@@ -124,7 +125,7 @@ pub trait Storage: Send + Sync {
         Vec::new()
     }
 
-    /// Returns the recently written keys. An empty log knows nothing.
+    /// Returns the log of recently written keys, for backups. The default is an empty log, which tracks no region.
     fn change_log(&self) -> Arc<ChangeLog> {
         Arc::default()
     }
@@ -132,10 +133,10 @@ pub trait Storage: Send + Sync {
 
 /// Refuses a request that was meant for another store.
 pub fn check_store(context: &RequestContext, actual: StoreId) -> Result<()> {
-    match context.store_id {
-        requested if requested == actual => Ok(()),
-        requested => Err(Refusal::StoreMismatch { requested, actual }.into()),
+    if context.store_id != actual {
+        return Err(Refusal::StoreMismatch { requested: context.store_id, actual }.into());
     }
+    Ok(())
 }
 
 /// Refuses a data key outside `region`.
@@ -154,11 +155,10 @@ pub fn check_key(region: &Arc<metapb::Region>, key: &[u8]) -> Result<()> {
 /// collection skips them. A rollback is allowed there, or a lock that names such a primary key would stay for ever.
 pub fn check_not_reserved(key: &[u8]) -> Result<()> {
     if keys::region_key(key).is_some_and(skerry_proto::etcd::is_reserved) {
-        Err(Refusal::Admin("this key is in the range that is reserved for etcd tenants".into())
-            .into())
-    } else {
-        Ok(())
+        let reason = "this key is in the range that is reserved for etcd tenants";
+        return Err(Refusal::Admin(reason.into()).into());
     }
+    Ok(())
 }
 
 /// Reads a data key of the view's region, and counts the read.

@@ -26,17 +26,18 @@ use super::account;
 use super::fair_queue::{FairQueue, Ticket};
 use super::stages::{Stage, SubmitFlag, wait_in_stage};
 
-/// A write of this size is large.
+/// A write of at least this size counts as large.
 const LARGE_WRITE_BYTES: usize = 32 << 10;
-/// Large writes get this part of all bytes, and a part of that beside small writes.
+/// Large writes together may use the byte capacity divided by this number.
 const LARGE_WRITE_SHARE_DIVISOR: usize = 8;
+/// While small writes are arriving, a large write counts this many times its size against the large writes' share.
 const CONTENDED_LARGE_WRITE_WEIGHT: usize = 8;
 
 /// The semaphore and its wait queue.
 pub struct Permits {
     commands_max: usize,
     bytes_max: usize,
-    /// The share of large writes, if they have one.
+    /// A second semaphore that limits large writes to their share; `None` if they are not limited separately.
     large_write_permits: Option<Arc<Permits>>,
     /// Never held across a send, an await or a write.
     state: Mutex<State>,
@@ -47,7 +48,7 @@ struct State {
     commands_free: usize,
     bytes_free: usize,
     queue: FairQueue<Waiter>,
-    /// After this many further bytes of large writes, the last small one is forgotten.
+    /// The bytes of large writes that must still arrive before the last small write no longer counts as recent.
     contended_bytes_left: usize,
 }
 
@@ -62,13 +63,11 @@ impl Permits {
         Permits::with_large_write_permits(commands_max, bytes_max, None)
     }
 
-    /// Like [`Permits::new`], with step 4.
+    /// Like [`Permits::new`], but also limits large writes to a share of `bytes_max`.
     pub fn for_writes(commands_max: usize, bytes_max: usize) -> Arc<Permits> {
-        Permits::with_large_write_permits(
-            commands_max,
-            bytes_max,
-            Some(Permits::new(commands_max, bytes_max.div_ceil(LARGE_WRITE_SHARE_DIVISOR))),
-        )
+        let large_write_permits =
+            Permits::new(commands_max, bytes_max.div_ceil(LARGE_WRITE_SHARE_DIVISOR));
+        Permits::with_large_write_permits(commands_max, bytes_max, Some(large_write_permits))
     }
 
     fn with_large_write_permits(
@@ -77,6 +76,7 @@ impl Permits {
         large_write_permits: Option<Arc<Permits>>,
     ) -> Arc<Permits> {
         assert!(commands_max > 0 && bytes_max > 0, "a store without capacity would wait for ever");
+
         let state = State {
             commands_free: commands_max,
             bytes_free: bytes_max,
@@ -96,26 +96,30 @@ impl Permits {
         self.state.lock().queue.len()
     }
 
-    /// Whether a request waits, if only in step 4.
+    /// Whether any request is waiting, either for a permit or for the share of large writes.
     pub fn has_waiters(&self) -> bool {
         self.waiter_count() > 0
             || self.large_write_permits.as_ref().is_some_and(|large| large.has_waiters())
     }
 
-    /// Step 4. Returns `None` at once unless the write is large.
+    /// Waits until a write of `bytes` fits into the share of large writes. Returns `None` immediately if the write is
+    /// small, or if there is no such share.
     pub async fn acquire_large_write_share(&self, bytes: usize) -> Option<Permit> {
-        let large = self.large_write_permits.as_ref().filter(|_| bytes >= LARGE_WRITE_BYTES)?;
-        let weight = if self.state.lock().contended_bytes_left > 0 {
-            CONTENDED_LARGE_WRITE_WEIGHT
-        } else {
-            1
-        };
-        Some(large.acquire(bytes.saturating_mul(weight)).await)
+        if bytes < LARGE_WRITE_BYTES {
+            return None;
+        }
+        let share = self.large_write_permits.as_ref()?;
+
+        let is_contended = self.state.lock().contended_bytes_left > 0;
+        let weight = if is_contended { CONTENDED_LARGE_WRITE_WEIGHT } else { 1 };
+        Some(share.acquire(bytes.saturating_mul(weight)).await)
     }
 
     /// Waits for a permit for one request of `bytes`.
     pub async fn acquire(self: &Arc<Self>, bytes: usize) -> Permit {
+        // A request above the capacity could never be granted, so it takes the whole capacity instead.
         let bytes = bytes.min(self.bytes_max);
+
         let guard;
         let granted = {
             let mut state = self.state.lock();
@@ -127,16 +131,19 @@ impl Permits {
             if state.queue.is_empty() && state.try_take(bytes) {
                 return self.permit(bytes);
             }
+
             let (sender, granted) = oneshot::channel();
             // A request costs its share of both limits.
             let cost = bytes + self.bytes_max / self.commands_max;
             let waiter = Waiter { bytes, granted: sender };
-            guard =
-                WaitGuard(self, state.queue.push((account::resource_group(), false), cost, waiter));
-            // It may be the first now.
+            let ticket = state.queue.push((account::resource_group(), false), cost, waiter);
+            guard = WaitGuard { permits: self, ticket };
+
+            // Fair queueing may have put this request at the head, where it may fit immediately.
             self.grant_waiters(state);
             granted
         };
+
         let permit = wait_in_stage(Stage::Queue, granted).await;
         drop(guard);
         permit.expect("the queue lives as long as these permits, which this wait borrows")
@@ -147,7 +154,10 @@ impl Permits {
         let mut state = self.state.lock();
         state.commands_free += 1;
         state.bytes_free += bytes;
-        assert!(state.commands_free <= self.commands_max && state.bytes_free <= self.bytes_max);
+        assert!(
+            state.commands_free <= self.commands_max && state.bytes_free <= self.bytes_max,
+            "more capacity was released than acquired"
+        );
         self.grant_waiters(state);
     }
 
@@ -161,6 +171,8 @@ impl Permits {
             }
             granted.extend(state.queue.pop().map(|waiter| (waiter.granted, bytes)));
         }
+
+        // Unlock before sending: a permit that cannot be delivered takes the lock again when it is dropped.
         drop(state);
         for (sender, bytes) in granted {
             // If the waiter was just cancelled, the permit comes back in the error and is dropped.
@@ -174,17 +186,21 @@ impl Permits {
 }
 
 /// Leaves the queue when a wait ends: the requests behind a cancelled one may fit.
-struct WaitGuard<'a>(&'a Arc<Permits>, Ticket);
+struct WaitGuard<'a> {
+    permits: &'a Arc<Permits>,
+    ticket: Ticket,
+}
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.state.lock();
-        state.queue.remove(self.1);
-        self.0.grant_waiters(state);
+        let mut state = self.permits.state.lock();
+        state.queue.remove(self.ticket);
+        self.permits.grant_waiters(state);
     }
 }
 
 impl State {
+    /// Takes the capacity for one request of `bytes`. Returns `false`, and takes nothing, if the request does not fit.
     fn try_take(&mut self, bytes: usize) -> bool {
         let fits = self.commands_free > 0 && self.bytes_free >= bytes;
         if fits {
@@ -203,6 +219,7 @@ pub struct Permit {
     guards: Option<Box<dyn Send>>,
     /// The flag to set when the write is submitted.
     submitted: Option<SubmitFlag>,
+    /// The kind of quota scope that forbids this write to add values, if any.
     exceeded_quota: Option<&'static str>,
 }
 
@@ -211,18 +228,20 @@ impl Permit {
     /// caller is gone. If the caller's future held them, a client disconnect would let the next compare-and-swap miss a
     /// write still in flight.
     pub fn with_guard(mut self, guard: impl Send + 'static) -> Permit {
-        let before = self.guards.take();
-        self.guards = Some(Box::new((before, guard)));
+        let earlier_guards = self.guards.take();
+        self.guards = Some(Box::new((earlier_guards, guard)));
         self
     }
 
     /// Awaits `wait`. Unless it is ready at once, releases the permit meanwhile and reacquires it afterwards.
     pub async fn release_while<T>(self, wait: impl Future<Output = T>) -> (Permit, T) {
-        assert!(self.guards.is_none(), "what a write keeps is not given up for a wait");
+        assert!(self.guards.is_none(), "a permit with guards must not be released for a wait");
+
         let mut wait = pin!(wait);
         if let Some(output) = wait.as_mut().now_or_never() {
             return (self, output);
         }
+
         let successor = self.acquire_next();
         drop(self);
         let output = wait.await;
@@ -244,14 +263,17 @@ impl Permit {
     }
 
     /// Records the result of [`super::Quotas::exceeded_scope_kind`].
-    pub fn with_exceeded_quota(mut self, of: Option<&'static str>) -> Permit {
-        self.exceeded_quota = of;
+    pub fn with_exceeded_quota(mut self, scope_kind: Option<&'static str>) -> Permit {
+        self.exceeded_quota = scope_kind;
         self
     }
 
     /// Fails if the write may not add values.
     pub fn check_quota(&self) -> crate::Result<()> {
-        self.exceeded_quota.map_or(Ok(()), |of| Err(crate::Error::QuotaExceeded(of)))
+        match self.exceeded_quota {
+            Some(scope_kind) => Err(crate::Error::QuotaExceeded(scope_kind)),
+            None => Ok(()),
+        }
     }
 
     /// Sets `flag` when the write is submitted.
@@ -262,13 +284,15 @@ impl Permit {
 
     /// Records that the write may take effect from now on. A storage calls this before accepting the write.
     pub fn mark_submitted(&self) {
-        self.submitted.iter().for_each(SubmitFlag::set);
+        if let Some(flag) = &self.submitted {
+            flag.set();
+        }
     }
 
     /// Records that the write is done, for the slow log.
-    pub fn mark_written(&self, written: WriteReceipt) {
-        for flag in self.submitted.iter() {
-            flag.set_written(written);
+    pub fn mark_written(&self, receipt: WriteReceipt) {
+        if let Some(flag) = &self.submitted {
+            flag.set_written(receipt);
         }
     }
 
@@ -315,8 +339,7 @@ mod tests {
                 permits.acquire(LARGE_WRITE_BYTES).await,
             )
         };
-        let all_large =
-            || std::iter::from_fn(|| large().now_or_never()).into_iter().collect::<Vec<_>>();
+        let all_large = || std::iter::from_fn(|| large().now_or_never()).collect::<Vec<_>>();
         let held = all_large();
         assert_eq!(held.len(), 16);
         let mut waiting = Box::pin(large());

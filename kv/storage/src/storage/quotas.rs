@@ -1,14 +1,15 @@
 //! A store's side of the quotas on stored bytes.
 //!
-//! 1. The store measures what it has of each keyspace and limited client (`kv/server/src/node/usage.rs`).
-//! 2. Heartbeats take that to the scheduler, which adds it up and says who is over its quota.
+//! 1. The store measures the bytes that it holds for each keyspace and limited client (`kv/server/src/node/usage.rs`).
+//! 2. Heartbeats carry this usage to the scheduler, which adds it up and responds with the scopes that exceed their
+//!    quotas.
 //! 3. The [`Permit`](super::Permit) of a write in such a scope is marked, and the write is refused if it would add a
-//!    value. Only the command can tell: the retry of one that is done adds nothing, and must succeed.
+//!    value. Only the command can decide that: the retry of a completed command adds nothing, and must succeed.
 //!
-//! A keyspace's quota holds for whoever writes into it. A limited client's holds only for that client, so that it
-//! cannot stop others with whom it shares a range.
+//! A keyspace's quota applies to every client that writes into it. A limited client's quota applies only to that
+//! client, so that it cannot block others with which it shares a range.
 //!
-//! What it does not do: it counts no single write, so a scope can overshoot until the next heartbeats.
+//! What it does not do: it does not count individual writes, so a scope can overshoot until the next heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,9 +18,10 @@ use skerry_proto::codec::keyspace_of;
 use skerry_proto::quota_scope::QuotaScope;
 use skerry_proto::{error_text, nodepb};
 
-/// See the module docs.
+/// The store's measured usage, and the status of each quota according to the scheduler.
 #[derive(Default)]
 pub struct Quotas {
+    /// The latest measurement; `None` before the first.
     usage: Mutex<Option<nodepb::Usage>>,
     /// For each scope with a quota, whether it is exceeded.
     status: RwLock<BTreeMap<QuotaScope, bool>>,
@@ -34,7 +36,7 @@ impl Quotas {
         *self.usage.lock() = Some(usage);
     }
 
-    /// Records what the scheduler says.
+    /// Replaces the status of all quotas with that from the scheduler.
     pub fn set(&self, quotas: nodepb::Quotas) {
         // A kind of scope that only a newer scheduler knows cannot be enforced here.
         let quotas = quotas
@@ -49,8 +51,8 @@ impl Quotas {
 
     /// Returns the scopes that are over their quotas.
     pub fn exceeded_scopes(&self) -> BTreeSet<QuotaScope> {
-        let known = self.status.read();
-        let exceeded = known.iter().filter(|(_, is_exceeded)| **is_exceeded);
+        let status = self.status.read();
+        let exceeded = status.iter().filter(|(_, is_exceeded)| **is_exceeded);
         exceeded.map(|(scope, _)| scope.clone()).collect()
     }
 
@@ -59,20 +61,22 @@ impl Quotas {
         self.status.read().contains_key(scope)
     }
 
-    /// Says whose quota forbids a value at the user key `key`, from a caller with these names as a limited client.
-    /// One key stands for its request, because a region is in one keyspace.
+    /// Returns the kind of scope, keyspace or client, whose exceeded quota forbids writing a value at the user key
+    /// `key`. `names` are the caller's names as a limited client.
+    ///
+    /// Checking one key of a request is enough, because a region lies in one keyspace.
     pub fn exceeded_scope_kind(&self, key: &[u8], names: &[String]) -> Option<&'static str> {
-        let known = self.status.read();
-        let is_over = |scope: QuotaScope| known.get(&scope) == Some(&true);
-        if known.is_empty() {
+        let status = self.status.read();
+        let is_exceeded = |scope: QuotaScope| status.get(&scope) == Some(&true);
+
+        if status.is_empty() {
             None
-        } else if keyspace_of(key).is_some_and(|id| is_over(QuotaScope::Keyspace(id.get()))) {
+        } else if keyspace_of(key).is_some_and(|id| is_exceeded(QuotaScope::Keyspace(id.get()))) {
             Some(error_text::KEYSPACE_QUOTA)
+        } else if names.iter().any(|name| is_exceeded(QuotaScope::Client(name.clone()))) {
+            Some(error_text::CLIENT_QUOTA)
         } else {
-            names
-                .iter()
-                .any(|name| is_over(QuotaScope::Client(name.clone())))
-                .then_some(error_text::CLIENT_QUOTA)
+            None
         }
     }
 }

@@ -11,8 +11,8 @@
 //! delay a scan of ten by only a slice. A read whose caller is gone (deadline, closed connection) stops at its next
 //! slice.
 //!
-//! No queue overflows: long reads wait for a [`Permit`], but for the first few of each resource group, and admission
-//! bounds the short ones. A simulator can call [`ReadPool::run_next_slice`] in place of the threads.
+//! The queues are bounded. Long reads wait for a [`Permit`], except for the first few of each resource group, and
+//! admission control limits the short ones. A simulator can call [`ReadPool::run_next_slice`] instead of using threads.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -28,23 +28,25 @@ use super::permits::{Permit, Permits};
 use super::stages::{Stage, wait_in_stage};
 use crate::error::{Error, Result};
 
-/// A slice ends after this many keys that are looked up, or pairs that are scanned, or bytes. Deleted and expired pairs
-/// count, so that they cannot keep a thread either.
+/// The most keys that one slice looks up.
 pub(crate) const SLICE_KEYS: usize = 256;
+/// The most pairs that one slice scans. Deleted and expired pairs count too, so that they cannot monopolize a thread.
 pub(crate) const SLICE_PAIRS: usize = 1_024;
+/// A slice ends once it has read this many bytes.
 pub(crate) const SLICE_BYTES: usize = 1 << 20;
-/// The first slice of a scan counts as a short read.
+/// The most pairs in the first slice of a scan, which counts as a short read.
 pub(crate) const FIRST_SLICE_PAIRS: usize = 256;
 
-/// Threads for short reads, for each thread for long ones, and at most. A network disk needs that many reads at once.
+/// The number of threads for short reads per thread for long reads. A network disk needs many concurrent reads.
 const DISK_THREADS_PER_READ_THREAD: usize = 32;
+/// The most threads for short reads.
 const DISK_THREADS_MAX: usize = 256;
 
-/// The reads that a resource group may queue without a permit. The long reads of another can hold all permits for
-/// minutes.
+/// The number of reads that a resource group may queue without a permit, because the long reads of another group can
+/// hold all permits for minutes.
 const GROUP_JOBS_MIN: usize = 4;
 
-/// A read in slices.
+/// A read that does its work in bounded slices, between which other reads can run.
 pub trait ReadJob: Send + 'static {
     type Output: Send + 'static;
 
@@ -67,13 +69,14 @@ where
     }
 }
 
-/// Runs `read` on this thread. Returns `None`, and takes back its charges, if it needs the disk.
+/// Runs `read` on this thread. If it needs the disk, refunds its charges and returns `None`.
 pub fn try_read_cached<T>(read: impl FnOnce() -> T) -> Option<T> {
     account::refund_if_none(|| cache_only::run(read))
 }
 
-/// The owner must call [`ReadPool::stop`].
+/// Runs long reads, and short reads that need the disk, on separate threads. The owner must call [`ReadPool::stop`].
 pub struct ReadPool {
+    /// Limits the number of long reads in progress.
     permits: Arc<Permits>,
     long: Arc<WorkerPool>,
     short: Arc<WorkerPool>,
@@ -83,7 +86,7 @@ pub struct ReadPool {
 struct WorkerPool {
     name: &'static str,
     threads_max: usize,
-    /// Guards the queue and the flag; no slice runs under it.
+    /// Never locked while a slice runs.
     queue: Mutex<Queue>,
     /// Signals one thread per new job, and all threads when the pool stops.
     job_available: Condvar,
@@ -99,35 +102,37 @@ struct Queue {
     idle_threads: usize,
 }
 
-/// A type-erased job with its reply.
+/// A queued job whose output type is erased.
 trait Task: Send {
     /// Runs one slice. Returns the task if work remains.
     fn run_slice(self: Box<Self>) -> Option<Box<dyn Task>>;
 }
 
+/// A [`ReadJob`] whose caller waits for the result.
 struct JobTask<J: ReadJob> {
     job: J,
-    reply: ResultSender<J::Output>,
+    sender: ResultSender<J::Output>,
     account: Option<RequestAccount>,
     _permit: Option<Permit>,
 }
 
 impl<J: ReadJob> Task for JobTask<J> {
     fn run_slice(mut self: Box<Self>) -> Option<Box<dyn Task>> {
-        if self.reply.is_canceled() {
+        if self.sender.is_canceled() {
             return None;
         }
-        let sliced = match &self.account {
+
+        let output = match &self.account {
             Some(account) => account.enter(|| self.job.run_slice()),
             None => self.job.run_slice(),
         };
-        let Some(result) = sliced.transpose() else { return Some(self) };
-        let _ = self.reply.send(result);
+        let Some(result) = output.transpose() else { return Some(self) };
+        let _ = self.sender.send(result);
         None
     }
 }
 
-/// A job without a reply. Its function returns whether work remains.
+/// A job without a result. Its function returns whether work remains.
 struct DetachedTask<F>(F);
 
 impl<F: FnMut() -> bool + Send + 'static> Task for DetachedTask<F> {
@@ -140,21 +145,11 @@ impl ReadPool {
     /// Starts a pool that holds at most `jobs_max` reads. If `threads` is 0, the caller must call
     /// [`ReadPool::run_next_slice`].
     pub fn start(threads: usize, jobs_max: usize) -> Arc<ReadPool> {
-        let shared = |name, threads_max| {
-            Arc::new(WorkerPool {
-                name,
-                threads_max,
-                queue: Mutex::new(Queue::default()),
-                job_available: Condvar::new(),
-            })
-        };
+        let disk_threads = (threads * DISK_THREADS_PER_READ_THREAD).min(DISK_THREADS_MAX);
         Arc::new(ReadPool {
             permits: Permits::new(jobs_max, jobs_max),
-            long: shared("read", threads),
-            short: shared(
-                "read-disk",
-                (threads * DISK_THREADS_PER_READ_THREAD).min(DISK_THREADS_MAX),
-            ),
+            long: WorkerPool::new("read", threads),
+            short: WorkerPool::new("read-disk", disk_threads),
         })
     }
 
@@ -166,9 +161,9 @@ impl ReadPool {
 
     /// Runs a long read to completion.
     pub async fn run<J: ReadJob>(&self, job: J) -> Result<J::Output> {
-        let is_free = RequestAccount::current().is_some()
+        let is_exempt = RequestAccount::current().is_some()
             && self.long.queue.lock().jobs.group_len(account::resource_group()) < GROUP_JOBS_MIN;
-        let permit = if is_free { None } else { Some(self.permits.acquire(1).await) };
+        let permit = if is_exempt { None } else { Some(self.permits.acquire(1).await) };
         wait_in_stage(Stage::Other, self.long.submit(job, permit)).await
     }
 
@@ -189,60 +184,74 @@ impl ReadPool {
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
         let mut read = Some(read);
-        wait_in_stage(
-            Stage::Other,
-            self.short.submit(FnReadJob(move || read.take().map(|read| read())), None),
-        )
-        .await
+        let job = FnReadJob(move || read.take().map(|read| read()));
+        wait_in_stage(Stage::Other, self.short.submit(job, None)).await
     }
 
-    /// Runs the first slice of a job as a short read, and the rest as a long one. `new` may be called twice.
+    /// Runs the first slice of a job as a short read, and the rest as a long one. `new_job` may be called twice.
     pub async fn run_short_first<J: ReadJob>(
         &self,
-        new: impl Fn() -> J + Send + 'static,
+        new_job: impl Fn() -> J + Send + 'static,
     ) -> Result<J::Output> {
-        let first = move || {
-            let mut job = new();
+        let run_first_slice = move || {
+            let mut job = new_job();
             (job.run_slice(), job)
         };
-        let (output, job) = self.run_short(first).await?;
+        let (output, job) = self.run_short(run_first_slice).await?;
         match output? {
             Some(output) => Ok(output),
             None => self.run(job).await,
         }
     }
 
-    /// Calls `run_slice` in the resource group's turns on the threads for short reads, until it returns `false`.
+    /// Calls `slice` on the threads for short reads, once in each turn of `group`, until it returns `false`.
     pub fn spawn(&self, group: ResourceGroup, slice: impl FnMut() -> bool + Send + 'static) {
         self.short.push(group, Box::new(DetachedTask(slice)));
     }
 
     /// Runs one slice of the first queued read. Returns `false` if there is none.
     pub fn run_next_slice(&self) -> bool {
-        [&self.short, &self.long].into_iter().any(|shared| {
-            let task = shared.queue.lock().jobs.pop();
-            task.map(|task| shared.run_slice(task)).is_some()
-        })
+        for pool in [&self.short, &self.long] {
+            let task = pool.queue.lock().jobs.pop();
+            if let Some(task) = task {
+                pool.run_slice(task);
+                return true;
+            }
+        }
+        false
     }
 
     /// Finishes queued jobs, rejects new ones, and joins the threads.
     pub fn stop(&self) {
-        for shared in [&self.short, &self.long] {
-            let mut queue = shared.queue.lock();
+        for pool in [&self.short, &self.long] {
+            let mut queue = pool.queue.lock();
             queue.stopping = true;
             let threads = std::mem::take(&mut queue.threads);
             drop(queue);
-            shared.job_available.notify_all();
+
+            pool.job_available.notify_all();
             for thread in threads {
                 // A panic in the thread would already have terminated the process.
                 let _ = thread.join();
             }
         }
+
+        // A pool without threads may still have queued jobs.
         while self.run_next_slice() {}
     }
 }
 
 impl WorkerPool {
+    fn new(name: &'static str, threads_max: usize) -> Arc<WorkerPool> {
+        Arc::new(WorkerPool {
+            name,
+            threads_max,
+            queue: Mutex::new(Queue::default()),
+            job_available: Condvar::new(),
+        })
+    }
+
+    /// Queues `job` under the account of the current request, and returns the future of its result.
     fn submit<J: ReadJob>(
         self: &Arc<Self>,
         job: J,
@@ -250,24 +259,26 @@ impl WorkerPool {
     ) -> StorageFuture<J::Output> {
         let group = account::resource_group();
         let account = RequestAccount::current();
-        let (reply, answer) = StorageFuture::channel();
-        let task = Box::new(JobTask { job, reply, account, _permit: permit });
-        if self.push(group, task) { answer } else { StorageFuture::ready(Err(Error::Stopping)) }
+        let (sender, future) = StorageFuture::channel();
+        let task = Box::new(JobTask { job, sender, account, _permit: permit });
+        if self.push(group, task) { future } else { StorageFuture::ready(Err(Error::Stopping)) }
     }
 
-    /// Returns `false` if the pool has stopped.
+    /// Queues a new task, and starts a thread if the idle ones do not suffice. Returns `false` if the pool has stopped.
     fn push(self: &Arc<Self>, group: ResourceGroup, task: Box<dyn Task>) -> bool {
         let mut queue = self.queue.lock();
         if queue.stopping {
             return false;
         }
+
         queue.jobs.push((group, false), 1, (group, task));
         if queue.jobs.len() > queue.idle_threads && queue.threads.len() < self.threads_max {
             let name = format!("{}-{}", self.name, queue.threads.len());
-            let shared = self.clone();
-            queue.threads.push(time::spawn(&name, move || shared.run()));
+            let pool = self.clone();
+            queue.threads.push(time::spawn(&name, move || pool.run()));
         }
         drop(queue);
+
         self.job_available.notify_one();
         true
     }
@@ -292,6 +303,7 @@ impl WorkerPool {
         }
     }
 
+    /// Runs one slice of a task. If work remains, queues the task again in its group's flow for long work.
     fn run_slice(&self, (group, task): (ResourceGroup, Box<dyn Task>)) {
         if let Some(task) = task.run_slice() {
             self.queue.lock().jobs.push((group, true), 1, (group, task));

@@ -11,18 +11,19 @@ use skerry_raftstore::message::RequestContext;
 
 use super::Storage;
 
-/// Each read wakes its region.
+/// The most replica reads at once. Each one wakes its region from hibernation.
 const CONCURRENT_READS_MAX: usize = 64;
 
-/// Returns those of the `regions` whose replica on this store is still behind, or reaches no leader.
+/// Returns the subset of `region_ids` whose replica on this store is still behind, or cannot reach a leader.
 pub async fn find_lagging_regions(
     storage: &dyn Storage,
     store_id: StoreId,
-    regions: &BTreeSet<u64>,
+    region_ids: &BTreeSet<u64>,
 ) -> BTreeSet<u64> {
     let mut replicas = storage.regions();
+    replicas.retain(|region| region_ids.contains(&region.id));
+
     let mut lagging = BTreeSet::new();
-    replicas.retain(|region| regions.contains(&region.id));
     for batch in replicas.chunks(CONCURRENT_READS_MAX) {
         let reads = batch.iter().map(async |region| {
             let context = RequestContext {

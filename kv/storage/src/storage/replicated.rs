@@ -40,6 +40,7 @@ use crate::mvcc::{RecordKind, RecordRef};
 pub struct ReplicatedStorage {
     pub(super) store_id: StoreId,
     pub(super) store: StoreHandle,
+    /// Serves reads under a leader's lease, without involving the region's worker.
     reader: LocalReader,
     permits: Arc<Permits>,
     disk_space: Arc<DiskSpace>,
@@ -59,9 +60,23 @@ impl ReplicatedStorage {
         Arc::new(ReplicatedStorage { store_id, store, reader, permits, disk_space, replies })
     }
 
-    /// How many answers were dropped; 0 in a healthy store.
+    /// Returns the number of commands that were dropped without a response; 0 in a healthy store.
     pub fn dropped_replies(&self) -> u64 {
         self.replies.dropped()
+    }
+
+    /// Checks that a write is meant for this store, and that there is disk space to log it.
+    fn admit_write(&self, context: &RequestContext, batch: &WriteBatch) -> Result<()> {
+        check_store(context, self.store_id)?;
+
+        let region = || self.reader.region(context.region_id);
+        if is_deletion_step(batch) {
+            // A range deletion frees space, so even an exhausted disk accepts it within a budget.
+            self.disk_space.admit_range_deletion(batch.byte_size(), region())?;
+        } else {
+            self.disk_space.admit(DiskUsage::Exhausted, region)?;
+        }
+        Ok(())
     }
 
     /// Requests a view from the region's worker.
@@ -70,13 +85,13 @@ impl ReplicatedStorage {
         context: RequestContext,
         consistency: Consistency,
     ) -> StorageFuture<RegionView> {
-        let (reply, answer) = StorageFuture::channel();
+        let (sender, future) = StorageFuture::channel();
         let reply = self.replies.reply(move |outcome| {
-            let _ = reply.send(outcome_to_result(outcome));
+            let _ = sender.send(outcome_to_result(outcome));
         });
         self.store
             .send_command(Command { context, kind: CommandKind::Read { consistency, reply } });
-        answer
+        future
     }
 }
 
@@ -99,18 +114,18 @@ impl Storage for ReplicatedStorage {
         if context.replica_read || context.store_id != self.store_id {
             return None;
         }
-        Some(
-            self.reader
-                .get(context, family, key)?
-                .map_err(Error::from)
-                .and_then(|value| Ok(value?)),
-        )
+
+        match self.reader.get(context, family, key)? {
+            Ok(result) => Some(result.map_err(Error::from)),
+            Err(error) => Some(Err(error.into())),
+        }
     }
 
     fn async_snapshot(&self, context: &RequestContext) -> StorageFuture<RegionView> {
         if let Err(error) = check_store(context, self.store_id) {
             return StorageFuture::ready(Err(error));
         }
+
         if !context.replica_read
             && let Some(read) = self.reader.read(context)
         {
@@ -127,6 +142,7 @@ impl Storage for ReplicatedStorage {
         if let Err(error) = check_store(context, self.store_id) {
             return StorageFuture::ready(Err(error));
         }
+
         if let Some(read) = self.reader.read(context) {
             return StorageFuture::ready(read.map_err(Error::from));
         }
@@ -141,28 +157,20 @@ impl Storage for ReplicatedStorage {
     ) -> StorageFuture<()> {
         assert!(permit.belongs_to(&self.permits), "the permit belongs to another storage");
         permit.mark_submitted();
-        let region = || self.reader.region(context.region_id);
-        let admit = || {
-            if is_deletion_step(&batch) {
-                self.disk_space.admit_range_deletion(batch.byte_size(), region())
-            } else {
-                self.disk_space.admit(DiskUsage::Exhausted, region)
-            }
-        };
-        let admitted = check_store(context, self.store_id).and_then(|()| Ok(admit()?));
-        if let Err(error) = admitted {
+        if let Err(error) = self.admit_write(context, &batch) {
             return StorageFuture::ready(Err(error));
         }
+
         let context = *context;
-        let (reply, answer) = StorageFuture::channel();
+        let (sender, future) = StorageFuture::channel();
         let reply = self.replies.reply(move |outcome| {
-            let result = outcome_to_result(outcome).map(|written| permit.mark_written(written));
+            let result = outcome_to_result(outcome).map(|receipt| permit.mark_written(receipt));
             // Release the permit's guards first, so that the client cannot run into its own in-memory locks.
             drop(permit);
-            let _ = reply.send(result);
+            let _ = sender.send(result);
         });
         self.store.send_command(Command { context, kind: CommandKind::Write { batch, reply } });
-        answer
+        future
     }
 
     fn unconfirmed_views(&self) -> Vec<UnconfirmedView> {

@@ -1,13 +1,13 @@
 //! Measures where a request waits, for the slow log.
 //!
-//! 1. A future that has to wait names its [`Stage`] in a thread-local note, just before it returns `Pending`
+//! 1. A future that has to wait stores its [`Stage`] in a thread-local variable, just before it returns `Pending`
 //!    ([`wait_in_stage`]).
-//! 2. The server polls the whole request through [`StageTimer::measure`], which takes the note and starts a [`Span`].
+//! 2. The server polls the whole request through [`StageTimer::measure`], which takes that stage and starts a [`Span`].
 //! 3. The next poll ends the span, and so does dropping the request.
 //!
-//! So no function in between passes a stopwatch along, and a request that never waits reads no clock here.
+//! So the functions in between need not pass a timer along, and a request that never waits reads no clock here.
 //!
-//! **Invariant.** The note is used only within the poll that wrote it, and no decision depends on it. Checked by
+//! **Invariant.** A stored stage is used only within the poll that set it, and no decision depends on it. Checked by
 //! `a_note_from_another_poll_is_ignored`.
 
 use std::cell::Cell;
@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_raftstore::message::WriteReceipt;
 
+/// What a request is spending its time on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     /// Waiting for a permit, or for a thread.
@@ -36,9 +37,11 @@ pub enum Stage {
     Other,
 }
 
+const STAGE_COUNT: usize = Stage::Other as usize + 1;
+
 thread_local!(static PENDING_STAGE: Cell<Option<Stage>> = const { Cell::new(None) });
 
-/// Names the stage of a future that is about to return `Pending`. The outermost future has the last word.
+/// Sets the stage of a future that is about to return `Pending`. If nested futures do so, the outermost one wins.
 pub fn set_pending_stage(stage: Stage) {
     PENDING_STAGE.set(Some(stage));
 }
@@ -58,7 +61,7 @@ pub async fn wait_in_stage<T>(stage: Stage, wait: impl Future<Output = T>) -> T 
 
 /// The time that a request has spent in each stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StageTimes([Duration; 6]);
+pub struct StageTimes([Duration; STAGE_COUNT]);
 
 impl StageTimes {
     pub fn get(&self, stage: Stage) -> Duration {
@@ -87,41 +90,44 @@ pub struct SubmitFlag(Arc<Submission>);
 
 #[derive(Debug, Default)]
 struct Submission {
-    /// On the monotonic clock.
-    at: OnceLock<Duration>,
-    written: OnceLock<WriteReceipt>,
+    /// When the write was submitted, on the monotonic clock.
+    submitted_at: OnceLock<Duration>,
+    /// Set once the write is done.
+    receipt: OnceLock<WriteReceipt>,
 }
 
 impl SubmitFlag {
+    /// Marks the write as submitted. Only the first call has an effect.
     pub fn set(&self) {
-        self.0.at.get_or_init(|| SystemClock.monotonic());
+        self.0.submitted_at.get_or_init(|| SystemClock.monotonic());
     }
 
     /// Whether the write may have happened.
     pub fn is_set(&self) -> bool {
-        self.0.at.get().is_some()
+        self.0.submitted_at.get().is_some()
     }
 
-    pub fn set_written(&self, written: WriteReceipt) {
-        self.0.written.get_or_init(|| written);
+    /// Records that the write is done. Only the first call has an effect.
+    pub fn set_written(&self, receipt: WriteReceipt) {
+        self.0.receipt.get_or_init(|| receipt);
     }
 
     /// If the write is done, returns when it was submitted and what raftstore reported.
     pub fn written(&self) -> Option<(Duration, &WriteReceipt)> {
-        self.0.at.get().copied().zip(self.0.written.get())
+        self.0.submitted_at.get().copied().zip(self.0.receipt.get())
     }
 }
 
-/// The stopwatch of one request.
+/// Measures the time that one request spends in each stage.
 pub struct StageTimer<C> {
     clock: C,
     started_at: Duration,
-    waited: Mutex<StageTimes>,
+    wait_times: Mutex<StageTimes>,
 }
 
 impl<C: Clock> StageTimer<C> {
     pub fn start(clock: C) -> StageTimer<C> {
-        StageTimer { started_at: clock.monotonic(), clock, waited: Mutex::default() }
+        StageTimer { started_at: clock.monotonic(), clock, wait_times: Mutex::default() }
     }
 
     pub fn started_at(&self) -> Duration {
@@ -132,31 +138,38 @@ impl<C: Clock> StageTimer<C> {
     pub fn measure<F: Future>(&self, mut work: Pin<&mut F>) -> impl Future<Output = F::Output> {
         let mut span = None;
         poll_fn(move |task| {
+            // Being polled ends the previous wait.
             drop(span.take());
+
+            // Another request on this thread may have left its stage behind.
             PENDING_STAGE.set(None);
             let poll = work.as_mut().poll(task);
-            span = PENDING_STAGE.take().filter(|_| poll.is_pending()).map(|stage| self.span(stage));
+            if let Some(stage) = PENDING_STAGE.take()
+                && poll.is_pending()
+            {
+                span = Some(self.span(stage));
+            }
             poll
         })
     }
 
     /// Attributes the time until the span is dropped to `stage`.
     pub fn span(&self, stage: Stage) -> Span<'_, C> {
-        Span { timer: self, stage, since: self.clock.monotonic() }
+        Span { timer: self, stage, started_at: self.clock.monotonic() }
     }
 
     /// Divides the wait for a write that has just returned. Until now all of it counted as [`Stage::Log`], because only
     /// raftstore knows when the write was proposed and committed.
-    pub fn split_write_time(&self, submitted_at: Duration, written: &WriteReceipt) {
-        let mut waited = self.waited.lock();
-        waited.move_from_log(Stage::Queue, written.proposed_at.saturating_sub(submitted_at));
-        let applying = self.clock.monotonic().saturating_sub(written.committed_at);
-        waited.move_from_log(Stage::Apply, applying);
+    pub fn split_write_time(&self, submitted_at: Duration, receipt: &WriteReceipt) {
+        let mut wait_times = self.wait_times.lock();
+        wait_times.move_from_log(Stage::Queue, receipt.proposed_at.saturating_sub(submitted_at));
+        let apply_time = self.clock.monotonic().saturating_sub(receipt.committed_at);
+        wait_times.move_from_log(Stage::Apply, apply_time);
     }
 
     /// Returns the times so far. They add up to the request's age.
     pub fn times(&self) -> StageTimes {
-        let mut times = *self.waited.lock();
+        let mut times = *self.wait_times.lock();
         let age = self.clock.monotonic().saturating_sub(self.started_at);
         times.add(Stage::Other, age.saturating_sub(times.total()));
         times
@@ -167,13 +180,13 @@ impl<C: Clock> StageTimer<C> {
 pub struct Span<'a, C: Clock> {
     timer: &'a StageTimer<C>,
     stage: Stage,
-    since: Duration,
+    started_at: Duration,
 }
 
 impl<C: Clock> Drop for Span<'_, C> {
     fn drop(&mut self) {
-        let waited = self.timer.clock.monotonic().saturating_sub(self.since);
-        self.timer.waited.lock().add(self.stage, waited);
+        let elapsed = self.timer.clock.monotonic().saturating_sub(self.started_at);
+        self.timer.wait_times.lock().add(self.stage, elapsed);
     }
 }
 
@@ -187,8 +200,8 @@ mod tests {
     use super::*;
     use crate::storage::{Latches, Permits, StorageFuture};
 
-    fn milliseconds(timeline: &StageTimer<ManualClock>) -> [u128; 6] {
-        timeline.times().0.map(|time| time.as_millis())
+    fn milliseconds(timer: &StageTimer<ManualClock>) -> [u128; 6] {
+        timer.times().0.map(|time| time.as_millis())
     }
 
     #[test]
@@ -198,15 +211,15 @@ mod tests {
         let latches = Latches::new();
         let permit = permits.acquire(1).now_or_never();
         let latch = latches.acquire([Bytes::from("k")]).now_or_never();
-        let (reply, answer) = StorageFuture::<()>::channel();
+        let (sender, future) = StorageFuture::<()>::channel();
         let request = pin!(async {
             let _permit = permits.acquire(1).await;
             let _latch = latches.acquire([Bytes::from("k")]).await;
             clock.advance_ms(1);
-            answer.await
+            future.await
         });
-        let timeline = StageTimer::start(clock.clone());
-        let mut request = pin!(timeline.measure(request));
+        let timer = StageTimer::start(clock.clone());
+        let mut request = pin!(timer.measure(request));
         let mut waits = |time| {
             assert!(request.as_mut().now_or_never().is_none());
             clock.advance_ms(time);
@@ -216,44 +229,44 @@ mod tests {
         waits(300);
         drop(latch);
         waits(4_000);
-        reply.send(Ok(())).expect("the request waits");
+        sender.send(Ok(())).expect("the request waits");
         assert!(request.now_or_never().is_some());
-        assert_eq!(milliseconds(&timeline), [20, 300, 0, 4_000, 0, 1]);
+        assert_eq!(milliseconds(&timer), [20, 300, 0, 4_000, 0, 1]);
 
         // Submitted at 321, proposed 5 later, and committed 600 before the end.
         let [submitted_at, proposed_at, committed_at] =
             [321, 326, 3_721].map(Duration::from_millis);
         let written = WriteReceipt { index: 1, term: Term::new(1), proposed_at, committed_at };
-        timeline.split_write_time(submitted_at, &written);
-        assert_eq!(milliseconds(&timeline), [25, 300, 0, 3_395, 600, 1]);
+        timer.split_write_time(submitted_at, &written);
+        assert_eq!(milliseconds(&timer), [25, 300, 0, 3_395, 600, 1]);
     }
 
     #[test]
     fn a_cancelled_request_shows_where_it_was_stuck_and_the_outer_stage_wins() {
         let clock = ManualClock::at(0);
-        let timeline = StageTimer::start(clock.clone());
-        let (_reply, answer) = StorageFuture::<()>::channel();
+        let timer = StageTimer::start(clock.clone());
+        let (_sender, future) = StorageFuture::<()>::channel();
         {
-            let request = pin!(wait_in_stage(Stage::Lock, answer));
-            let request = pin!(timeline.measure(request));
+            let request = pin!(wait_in_stage(Stage::Lock, future));
+            let request = pin!(timer.measure(request));
             assert!(request.now_or_never().is_none());
             clock.advance_ms(7);
         }
         clock.advance_ms(2);
-        assert_eq!(milliseconds(&timeline), [0, 0, 7, 0, 0, 2]);
+        assert_eq!(milliseconds(&timer), [0, 0, 7, 0, 0, 2]);
     }
 
     #[test]
     fn a_note_from_another_poll_is_ignored() {
         let clock = ManualClock::at(0);
-        let timeline = StageTimer::start(clock.clone());
+        let timer = StageTimer::start(clock.clone());
         set_pending_stage(Stage::Lock);
         {
             let request = pin!(std::future::pending::<()>());
-            let request = pin!(timeline.measure(request));
+            let request = pin!(timer.measure(request));
             assert!(request.now_or_never().is_none());
             clock.advance_ms(7);
         }
-        assert_eq!(milliseconds(&timeline), [0, 0, 0, 0, 0, 7]);
+        assert_eq!(milliseconds(&timer), [0, 0, 0, 0, 0, 7]);
     }
 }

@@ -223,8 +223,8 @@ mod tests {
     use skerry_raftstore::engine::{Durability, Engine};
 
     use super::*;
-    use crate::storage::replicated::is_deletion_step;
     use crate::mvcc::{Mvcc, MvccReader, RollbackRetention, TxnKeyState};
+    use crate::storage::replicated::is_deletion_step;
     use crate::txn::encode_range;
 
     const KEYS: [&[u8]; 5] = [b"a", b"b", b"b\0", b"c", b"d"];
