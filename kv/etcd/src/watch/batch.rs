@@ -12,11 +12,11 @@ use prost::Message as _;
 
 use super::REVISION_REGRESSED;
 use super::cache::EventCache;
-use super::catch_up::LogIndex;
-use super::group::WatchSpec;
+use super::log_index::LogIndex;
 use super::old_events::EventId;
 use super::output::{StreamMemory, field_len};
 use super::segment::Match;
+use super::spec::WatchSpec;
 use crate::Result;
 use crate::host::Config;
 use crate::reader::{Change, TenantReader};

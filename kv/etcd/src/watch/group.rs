@@ -7,42 +7,13 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use skerry_proto::etcdserverpb::ResponseHeader;
-use skerry_raftstore::engine::KeyRange;
 
 use super::cache::{EncodedEvent, EventCache};
-use super::catch_up::LogIndex;
 use super::interval_tree::IntervalTree;
+use super::log_index::LogIndex;
+use super::spec::{StreamId, WatchSpec, WatcherId};
 use crate::Error;
 use crate::rows::LogPosition;
-
-pub(super) type StreamId = u64;
-/// With the id that the client sees.
-pub(super) type WatcherId = (StreamId, i64);
-
-/// What a watcher has asked for.
-pub(super) struct WatchSpec {
-    pub(super) range: KeyRange,
-    pub(super) start: LogPosition,
-    pub(super) includes_puts: bool,
-    pub(super) includes_deletes: bool,
-    pub(super) prev_kv: bool,
-    /// The compacted revision when the watcher was created.
-    pub(super) compacted: i64,
-    pub(super) allows_fragments: bool,
-    pub(super) progress_notify: bool,
-    /// Progress below this revision would make the client resume too early.
-    pub(super) progress_revision_min: i64,
-}
-
-impl WatchSpec {
-    pub(super) fn matches(&self, key: &[u8], is_delete: bool) -> bool {
-        self.passes_filters(is_delete) && self.range.contains(key)
-    }
-
-    pub(super) fn passes_filters(&self, is_delete: bool) -> bool {
-        if is_delete { self.includes_deletes } else { self.includes_puts }
-    }
-}
 
 pub(super) struct Watcher {
     pub(super) spec: Arc<WatchSpec>,

@@ -24,9 +24,11 @@ mod catch_up;
 mod dispatch;
 mod group;
 mod interval_tree;
+mod log_index;
 mod old_events;
 mod output;
 mod segment;
+mod spec;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -44,9 +46,10 @@ use parking_lot::Mutex;
 use skerry_proto::etcdserverpb::{WatchRequest, WatchResponse};
 
 use self::cache::EventCache;
-use self::catch_up::LogIndex;
-use self::group::{StreamId, WatcherGroup};
+use self::group::WatcherGroup;
+use self::log_index::LogIndex;
 pub use self::output::{ResponsePart, StreamMemory, UnlimitedMemory};
+use self::spec::StreamId;
 use self::stream::WatchStream;
 use crate::error::UNAVAILABLE;
 use crate::host::Host;

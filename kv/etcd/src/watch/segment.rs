@@ -5,7 +5,7 @@ use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 
-use super::group::WatchSpec;
+use super::spec::WatchSpec;
 use crate::Result;
 use crate::planted::planted;
 use crate::reader::TenantReader;

@@ -6,22 +6,21 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, Fuse};
 use futures_util::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
-use skerry_proto::etcdserverpb::watch_create_request::FilterType;
 use skerry_proto::etcdserverpb::watch_request::RequestUnion;
 use skerry_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 
 use super::batch::{BatchEnd, BatchStep, EventBatch, RESPONSE_BYTES_MAX, UNACCOUNTED_BYTES_MAX};
-use super::group::{StreamId, WatchSpec, WatcherGroup};
+use super::group::WatcherGroup;
 use super::output::{ResponsePart, StreamMemory, field_len};
+use super::spec::{StreamId, WatchSpec, watch_spec};
 use super::{NO_REPLICA, PART_COMPACTED, Watches, sleep_before_retry, yield_now};
 use crate::host::{Consistency, Lane};
 use crate::planted::planted;
-use crate::reader::{TenantReader, key_range};
+use crate::reader::TenantReader;
 use crate::rows::{LogPosition, TenantState};
 use crate::{Error, Result, TenantId};
 
@@ -554,25 +553,6 @@ impl Drop for WatchStream {
     fn drop(&mut self) {
         self.group.lock().remove_stream(self.id);
         self.watches.unregister_stream(self.tenant);
-    }
-}
-
-fn watch_spec(request: &WatchCreateRequest, state: &TenantState) -> WatchSpec {
-    let &TenantState { revision, compacted, .. } = state;
-    // Copies, because a slice would keep the connection's buffer.
-    let key = Bytes::copy_from_slice(if request.key.is_empty() { &[0] } else { &request.key });
-    let lacks = |filter: FilterType| !request.filters.contains(&filter.into());
-    let start = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
-    WatchSpec {
-        range: key_range(&key, &Bytes::copy_from_slice(&request.range_end)),
-        start: LogPosition::revision_start(start),
-        includes_puts: lacks(FilterType::Noput),
-        includes_deletes: lacks(FilterType::Nodelete),
-        prev_kv: request.prev_kv,
-        compacted,
-        allows_fragments: request.fragment,
-        progress_notify: request.progress_notify,
-        progress_revision_min: request.start_revision.max(revision),
     }
 }
 
