@@ -1,8 +1,8 @@
 //! Collects the events of one response for `stream`, from the cache or from the log, and decides where it ends.
 //!
 //! A batch holds an eighth of `batch_bytes`, or one event. A response may need more, because it has whole revisions.
-//! Unless the watcher takes fragments, the batch then only measures the rest, and further batches read that again as
-//! the client takes it. So neither a huge revision nor a client that does not read needs much memory.
+//! Unless the watcher accepts fragments, the batch then only measures the remaining events, and further batches read
+//! them again as the client consumes the response. So neither a huge revision nor a stalled client needs much memory.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,39 +27,42 @@ const BUFFER_DIVISOR: usize = 8;
 /// etcd sends a short backlog as one response, however large its values are, and the tests of its client expect that.
 /// So a response takes further revisions until it has this many events, or this many times `batch_bytes`.
 const BACKLOG_EVENTS: usize = 12;
-/// No gRPC library takes a message of 2 GiB. The margin is for the header.
+/// The maximum size of a response's events. No gRPC library accepts a message of 2 GiB, and the header needs a margin.
 pub(super) const RESPONSE_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { (2 << 30) - 1024 };
 /// One turn on a blocking thread reads this many times `batch_bytes`.
 const READ_BATCHES: usize = 4;
 /// After this many cached events of other watchers in a row, the index finds the next event sooner.
 const CACHE_MISSES_MAX: usize = if cfg!(test) { 16 } else { 512 };
-/// Counted for each event besides its bytes.
+/// The memory that is charged for each event in addition to its encoding.
 const EVENT_BYTES: usize = 64;
-/// Counted for the other fields of a response, so that the reservation covers the encoded part.
+/// The memory that is charged for the other fields of a response, so that the reservation covers the encoded part.
 const HEADER_BYTES: usize = 64;
-/// This much needs no reservation: a store counts more for each call.
+/// This much memory needs no reservation, because a store already charges more than that for each call.
 pub(super) const UNACCOUNTED_BYTES_MAX: usize = 4 << 10;
 
 /// Why a batch takes no more events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BatchEnd {
-    /// It holds, or has measured, the watcher's events up to `revision`.
+    /// The batch holds, or has measured, all the watcher's events up to `revision`.
     Complete,
     /// More events up to `revision` follow.
     Fragment,
+    /// The response would exceed [`RESPONSE_BYTES_MAX`].
     TooLarge,
+    /// Compaction has removed rows that the watcher needs. The value is the compacted revision.
     Compacted(i64),
 }
 
-/// What a batch needs next.
+/// The next thing that the stream must do for a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BatchStep {
-    /// The segment at the start of `rows`, and then [`EventBatch::search`].
+    /// Wait until the index has the segment at the start of `rows`, and call [`EventBatch::search`].
     Search,
-    /// [`EventBatch::fill_from_log`].
+    /// Call [`EventBatch::fill_from_log`] on a blocking thread.
     Read,
-    /// [`EventBatch::reserve`], for its first event.
+    /// Call [`EventBatch::reserve`] for this many bytes, which the first event needs.
     Reserve(usize),
+    /// Turn the batch into a response.
     Finish(BatchEnd),
 }
 
@@ -67,19 +70,21 @@ pub(super) enum BatchStep {
 #[derive(Clone, Copy)]
 pub(super) struct Remainder {
     pub(super) start: LogPosition,
-    /// Their encoded length.
+    /// The encoded length of these events.
     pub(super) bytes: usize,
 }
 
+/// The events of one watcher that are collected for one response, fragment or part.
 pub(super) struct EventBatch {
     spec: Arc<WatchSpec>,
-    /// What is left to look at.
+    /// The part of the log that has not been examined yet.
     pub(super) rows: Range<LogPosition>,
-    /// The last that it may include.
+    /// The last revision that the batch may include.
     pub(super) revision: i64,
+    /// The encoded events that the batch holds.
     pub(super) events: Vec<Bytes>,
     pub(super) remainder: Option<Remainder>,
-    /// Set if it continues a response. Then `revision` is fixed, and the batch may end at any event.
+    /// Whether the batch continues a response. Then `revision` is fixed, and the batch may end at any event.
     pub(super) is_continuation: bool,
     /// The watcher's unread events before `searched_to`, according to the index.
     matches: Vec<Match>,
@@ -88,8 +93,9 @@ pub(super) struct EventBatch {
     pub(super) newly_read: Vec<(EventId, Bytes)>,
     /// The revision of the last event.
     newest_revision: i64,
-    /// The number and the encoded length of all events, including the rest.
+    /// The number of events, including those of `remainder`.
     count: usize,
+    /// The encoded length of the events, including those of `remainder`.
     encoded_bytes: usize,
     batch_bytes: usize,
     memory: Arc<dyn StreamMemory>,
@@ -123,12 +129,12 @@ impl EventBatch {
         }
     }
 
-    /// Goes on as far as it can without the disk.
+    /// Collects as many events as possible without reading the disk.
     pub(super) fn search(&mut self, cache: &EventCache, index: &LogIndex) -> BatchStep {
         self.fill_from_cache(cache).unwrap_or_else(|| self.search_index(index))
     }
 
-    /// Returns `None` if the rest must come from the log.
+    /// Takes events from the cache of new events. Returns `None` if the rest must come from the log.
     fn fill_from_cache(&mut self, cache: &EventCache) -> Option<BatchStep> {
         let end = self.rows.end;
         let mut misses = 0;
@@ -151,11 +157,13 @@ impl EventBatch {
             self.rows.start = event.position.successor();
             misses = 0;
         }
+
         self.rows.start = end;
         Some(BatchStep::Finish(BatchEnd::Complete))
     }
 
-    /// Passes over the rows that are no events of the watcher, and takes the events that other watchers have read.
+    /// Uses the index to skip the rows that do not match the watcher, and takes the events that other
+    /// watchers have read.
     fn search_index(&mut self, index: &LogIndex) -> BatchStep {
         let end = self.rows.end.min(LogPosition::revision_start(self.revision + 1));
         while self.rows.start < end {
@@ -169,10 +177,12 @@ impl EventBatch {
                 }
                 return BatchStep::Search;
             };
+
             (self.matches, self.searched_to) = segment.search(&self.spec, self.rows.start..end);
             match self.fill_from_old_events(index) {
                 Some(BatchStep::Search) => {}
-                step => return step.unwrap_or(BatchStep::Read),
+                Some(step) => return step,
+                None => return BatchStep::Read,
             }
         }
         BatchStep::Finish(BatchEnd::Complete)
@@ -181,16 +191,17 @@ impl EventBatch {
     /// Takes the matches that other watchers have read. Returns `None` if the next one must come from the log.
     pub(super) fn fill_from_old_events(&mut self, index: &LogIndex) -> Option<BatchStep> {
         let mut matches = std::mem::take(&mut self.matches);
-        for (number, found) in matches.iter().enumerate() {
-            self.rows.start = found.position;
+        for (offset, row) in matches.iter().enumerate() {
+            self.rows.start = row.position;
             let Some(event) = index.event(self.event_id()) else {
-                self.matches = matches.split_off(number);
+                self.matches = matches.split_off(offset);
                 return None;
             };
             if let Some(step) = self.push(event) {
                 return Some(step);
             }
         }
+
         self.rows.start = self.searched_to;
         Some(BatchStep::Search)
     }
@@ -204,28 +215,31 @@ impl EventBatch {
             return Ok(BatchStep::Finish(BatchEnd::Compacted(reader.state.compacted)));
         }
 
+        // Adjacent rows are read with one scan. For a single row, a point lookup is cheaper.
         let bytes_max = self.encoded_bytes + READ_BATCHES * self.batch_bytes;
         for run in std::mem::take(&mut self.matches).chunk_by(|_, next| next.follows_match) {
             let first = run[0].position;
             let last = run[run.len() - 1].position;
-            let mut early = None;
+            let mut next_step = None;
             if first == last {
-                early = self.push_change(reader, &reader.change_at(first)?, bytes_max)?;
+                next_step = self.push_change(reader, &reader.change_at(first)?, bytes_max)?;
             } else {
                 reader.scan_changes(first, |change| {
-                    early = self.push_change(reader, &change, bytes_max)?;
-                    stop_if(early.is_some() || change.position >= last)
+                    next_step = self.push_change(reader, &change, bytes_max)?;
+                    stop_if(next_step.is_some() || change.position >= last)
                 })?;
             }
-            if let Some(step) = early {
+            if let Some(step) = next_step {
                 return Ok(step);
             }
         }
+
         self.rows.start = self.searched_to;
         Ok(BatchStep::Search)
     }
 
-    /// Like [`EventBatch::push`]. It also ends the turn once the response has `bytes_max`.
+    /// Encodes a change and passes it to [`EventBatch::push`]. Ends the turn instead if the response has
+    /// reached `bytes_max`.
     fn push_change(
         &mut self,
         reader: &TenantReader,
@@ -236,6 +250,7 @@ impl EventBatch {
         if self.encoded_bytes >= bytes_max {
             return Ok(Some(BatchStep::Search));
         }
+
         let id = self.event_id();
         let event = Bytes::from(reader.event(change, id.has_prev_kv)?.encode_to_vec());
         self.newly_read.push((id, event.clone()));
@@ -247,20 +262,24 @@ impl EventBatch {
         EventId { position: self.rows.start, has_prev_kv: self.has_prev_kv() }
     }
 
-    /// Whether the event at the start of `rows` gets one. In etcd, those of the compacted revision have lost it, and
-    /// Kubernetes relies on that to end a watch from before the compaction.
+    /// Whether the event at the start of `rows` gets a `prev_kv`. In etcd, the events of the compacted revision have
+    /// none, and Kubernetes relies on that to end a watch from before the compaction.
     fn has_prev_kv(&self) -> bool {
         self.spec.prev_kv && self.rows.start.revision > self.spec.compacted
     }
 
     /// Holds or measures the event at the start of `rows`. Returns a step if it has done neither.
     fn push(&mut self, event: Bytes) -> Option<BatchStep> {
+        assert!(self.rows.start >= self.spec.start, "an event precedes the start of its watch");
+
         let length = field_len(&event);
         let memory_bytes =
             HEADER_BYTES + self.encoded_bytes + length + EVENT_BYTES * (self.count + 1);
+
         if self.remainder.is_none() && self.try_reserve(memory_bytes) {
             self.events.push(event);
         } else if self.events.is_empty() {
+            // Without its first event the batch would make no progress, so it waits for memory.
             return Some(BatchStep::Reserve(memory_bytes));
         } else if self.is_continuation {
             return Some(BatchStep::Finish(BatchEnd::Fragment));
@@ -268,14 +287,17 @@ impl EventBatch {
             return Some(self.end_here());
         } else if self.spec.allows_fragments {
             // The client joins the fragments in memory, so they must not go on for the whole log.
-            let further = if self.is_short_backlog() { BACKLOG_EVENTS - self.count } else { 0 };
-            self.revision = self.revision.min(self.rows.start.revision + further as i64);
+            let extra_revisions =
+                if self.is_short_backlog() { BACKLOG_EVENTS - self.count } else { 0 };
+            self.revision = self.revision.min(self.rows.start.revision + extra_revisions as i64);
             return Some(BatchStep::Finish(BatchEnd::Fragment));
         } else if self.encoded_bytes + length > RESPONSE_BYTES_MAX {
             return Some(BatchStep::Finish(BatchEnd::TooLarge));
         } else {
-            self.remainder.get_or_insert(Remainder { start: self.rows.start, bytes: 0 }).bytes +=
-                length;
+            // The event must be in this message, whose length is sent first. A later batch reads it again.
+            let remainder =
+                self.remainder.get_or_insert(Remainder { start: self.rows.start, bytes: 0 });
+            remainder.bytes += length;
         }
 
         self.newest_revision = self.rows.start.revision;
@@ -284,6 +306,7 @@ impl EventBatch {
         None
     }
 
+    /// Whether the response is small enough to take further revisions. See [`BACKLOG_EVENTS`].
     fn is_short_backlog(&self) -> bool {
         self.count < BACKLOG_EVENTS
             && self.encoded_bytes < BACKLOG_EVENTS * self.batch_bytes
@@ -295,7 +318,9 @@ impl EventBatch {
         !self.is_continuation && self.rows.start.revision > self.newest_revision
     }
 
+    /// Ends the response before the revision at the start of `rows`.
     fn end_here(&mut self) -> BatchStep {
+        assert!(self.may_end_here(), "a response must not end within a revision");
         self.revision = self.rows.start.revision - 1;
         BatchStep::Finish(BatchEnd::Complete)
     }
@@ -314,11 +339,11 @@ impl EventBatch {
             return false;
         }
 
-        // In steps, because all of a store's watches share the budget's lock.
-        let wanted = if is_first { bytes } else { (2 * bytes).min(held_bytes_max) };
-        let is_reserved = self.memory.try_reserve_events(wanted);
+        // The reservation doubles, because all watches of a store share the lock of the memory budget.
+        let target_bytes = if is_first { bytes } else { (2 * bytes).min(held_bytes_max) };
+        let is_reserved = self.memory.try_reserve_events(target_bytes);
         if is_reserved {
-            self.reserved_bytes = wanted;
+            self.reserved_bytes = target_bytes;
         }
         is_reserved
     }

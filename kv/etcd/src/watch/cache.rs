@@ -13,15 +13,17 @@ use crate::host::Config;
 use crate::reader::{Change, TenantReader};
 use crate::rows::LogPosition;
 
-/// A tenant may hold this fraction of what is free, so something is always left for the next.
+/// A tenant's cache may hold this fraction of the free memory, so that some always remains for other tenants.
 const SHARE_DIVISOR: usize = 4;
 
+/// An event in its wire encoding, with the fields that decide which watchers get it.
 pub(super) struct EncodedEvent {
     pub(super) position: LogPosition,
     pub(super) key: Bytes,
     pub(super) is_delete: bool,
     event: Bytes,
-    /// If `prev_kv` was looked up, where it begins. It is the last field, so the bytes before it are an event too.
+    /// The offset of `prev_kv` in `event`, if it was looked up. It is the last field, so the bytes before it are a
+    /// valid event too.
     prev_kv_offset: Option<usize>,
 }
 
@@ -34,7 +36,7 @@ impl EncodedEvent {
         let event = reader.event(change, with_prev_kv)?;
         Ok(EncodedEvent {
             position: change.position,
-            // A slice would keep the whole row.
+            // The key is copied, because a slice would keep the whole row allocated.
             key: Bytes::copy_from_slice(&change.kv.key),
             is_delete: change.is_delete(),
             event: event.encode_to_vec().into(),
@@ -42,7 +44,7 @@ impl EncodedEvent {
         })
     }
 
-    /// Returns `None` if `prev_kv` is wanted, and was not looked up.
+    /// Returns the encoded event, or `None` if `prev_kv` is requested but was not looked up.
     pub(super) fn event(&self, with_prev_kv: bool) -> Option<Bytes> {
         match (with_prev_kv, self.prev_kv_offset) {
             (true, None) => None,
@@ -51,15 +53,17 @@ impl EncodedEvent {
         }
     }
 
+    /// Returns the memory that the event takes.
     pub(super) fn bytes(&self) -> usize {
         size_of::<EncodedEvent>() + self.key.len() + self.event.len()
     }
 }
 
-/// Has every event from its first one to the newest that the group knows.
+/// A suffix of the log without gaps, which ends with the newest event that the group has dispatched.
 pub(super) struct EventCache {
     events: VecDeque<EncodedEvent>,
     bytes: usize,
+    /// The memory of the watch caches and indexes of all tenants.
     store_bytes: Arc<AtomicUsize>,
     store_bytes_max: usize,
 }
@@ -70,25 +74,35 @@ impl EventCache {
         EventCache { events: VecDeque::new(), bytes: 0, store_bytes, store_bytes_max }
     }
 
+    /// Returns the position of the oldest cached event.
     pub(super) fn start(&self) -> Option<LogPosition> {
         self.events.front().map(|event| event.position)
     }
 
-    /// Returns the events from `position` on, if it has them all.
+    /// Returns the events from `position` on, or `None` if the cache does not reach back that far.
     pub(super) fn since(
         &self,
         position: LogPosition,
     ) -> Option<impl Iterator<Item = &EncodedEvent>> {
+        if position < self.start()? {
+            return None;
+        }
         let first = self.events.partition_point(|event| event.position < position);
-        (self.start()? <= position).then(|| self.events.range(first..))
+        Some(self.events.range(first..))
     }
 
+    /// Appends the next event of the log, and evicts the oldest events while the cache exceeds its share.
     pub(super) fn push(&mut self, event: EncodedEvent) {
+        assert!(
+            self.events.back().is_none_or(|newest| newest.position < event.position),
+            "events must be cached in log order"
+        );
+
         self.bytes += event.bytes();
         self.store_bytes.fetch_add(event.bytes(), Ordering::Relaxed);
         self.events.push_back(event);
-        while SHARE_DIVISOR * self.bytes + self.store_bytes.load(Ordering::Relaxed)
-            > self.store_bytes_max
+
+        while self.exceeds_share()
             && let Some(oldest) = self.events.pop_front()
         {
             self.release(oldest.bytes());
@@ -98,6 +112,10 @@ impl EventCache {
     pub(super) fn clear(&mut self) {
         self.events = VecDeque::new();
         self.release(self.bytes);
+    }
+
+    fn exceeds_share(&self) -> bool {
+        SHARE_DIVISOR * self.bytes + self.store_bytes.load(Ordering::Relaxed) > self.store_bytes_max
     }
 
     fn release(&mut self, bytes: usize) {

@@ -3,7 +3,7 @@
 //! 1. A stream looks for a watcher's events in the `log_index`. If that lacks the position, the stream requests it.
 //! 2. The tenant's task ([`run`]) reads one [`Segment`] at a time, and wakes the streams whose positions it covers.
 //! 3. Each stream reads only the rows that are its events, and only when its client takes them. Other watchers
-//!    of the same keys then find them among the `old_events`.
+//!    of the same keys then find these events in the cache of `old_events`.
 //!
 //! Segments stay for a while, so watchers share the scan even if they arrive one after another. If the index outgrows
 //! its memory, late watchers need a scan of their own. The lowest position is served first, so they catch up with the
@@ -13,7 +13,6 @@
 //! Checked by `resuming_watchers_share_one_scan`.
 
 use std::sync::Arc;
-use std::task::Waker;
 use std::time::Duration;
 
 use futures_channel::mpsc;
@@ -29,21 +28,21 @@ use crate::reader::TenantReader;
 use crate::rows::LogPosition;
 use crate::{Error, Result, TenantId};
 
-/// The index is dropped once it has not grown for this long. Clients reconnect within less.
+/// The index is dropped once it has not grown for this long. Clients reconnect sooner than that.
 const RETENTION: Duration = Duration::from_secs(60);
 
-/// Serves the requests of a group's index, until that is closed. It has no timer while the index is empty.
+/// Serves the scan requests of a group's index until the index is closed. No timer runs while the index is empty.
 pub(super) async fn run(
     host: Arc<Host>,
     tenant: TenantId,
     group: Arc<Mutex<WatcherGroup>>,
-    mut notices: mpsc::Receiver<()>,
+    mut wake_receiver: mpsc::Receiver<()>,
 ) {
-    while notices.next().await.is_some() {
+    while wake_receiver.next().await.is_some() {
         loop {
             serve_requests(&host, tenant, &group).await;
             let expiry = host.runtime.now() + RETENTION;
-            if host.timeout_at(expiry, notices.next()).await.flatten().is_none() {
+            if host.timeout_at(expiry, wake_receiver.next()).await.flatten().is_none() {
                 break;
             }
         }
@@ -51,6 +50,7 @@ pub(super) async fn run(
     }
 }
 
+/// Reads one segment after another, until no request is left.
 async fn serve_requests(host: &Host, tenant: TenantId, group: &Mutex<WatcherGroup>) {
     let next_scan = || {
         let mut group = group.lock();
@@ -60,13 +60,17 @@ async fn serve_requests(host: &Host, tenant: TenantId, group: &Mutex<WatcherGrou
     while let Some(scan) = next_scan() {
         let generation = scan.generation;
         match read(host, tenant, scan).await {
-            Ok(scanned) => {
+            Ok(result) => {
+                // If the index was cleared during the scan, the result may be from another replica's log. The request
+                // is then still there, or its stream has failed.
                 let mut group = group.lock();
                 if group.log_index.generation == generation {
-                    let streams = group.log_index.complete_scan(scanned);
+                    let streams = group.log_index.complete_scan(result);
                     let wakers = group.take_wakers(streams);
                     drop(group);
-                    wakers.into_iter().for_each(Waker::wake);
+                    for waker in wakers {
+                        waker.wake();
+                    }
                 }
             }
             Err(error) if error == Error::REFUSED => sleep_before_retry(host).await,
@@ -75,12 +79,16 @@ async fn serve_requests(host: &Host, tenant: TenantId, group: &Mutex<WatcherGrou
     }
 }
 
+/// Runs one scan on a blocking thread.
 async fn read(host: &Host, tenant: TenantId, scan: Scan) -> Result<ScanResult> {
     host.replicas.status(tenant).ok_or(NO_REPLICA)?;
     let view = host.replicas.view(tenant, Consistency::Serializable).await?;
+
     let reading = host.read_blocking(tenant, Lane::CatchUp, move || {
         let reader = TenantReader::new(view.view, tenant)?;
         reader.check_open(None)?;
+
+        // Watchers request only rows that were dispatched. If the log ends before them, the replica has lost revisions.
         let state = &reader.state;
         if scan.positions.is_empty()
             || scan.positions.end > LogPosition::revision_start(state.revision + 1)

@@ -1,10 +1,9 @@
 //! The task that reads a tenant's new events for its `group`, and ends the streams that the replica cannot serve. It
-//! has no timer while the replica is well, and never wakes the region.
+//! has no timer while the replica is healthy, and never wakes a hibernating region.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::task::Waker;
 
 use futures_channel::mpsc;
 use futures_util::StreamExt as _;
@@ -15,25 +14,29 @@ use super::group::WatcherGroup;
 use super::{NO_REPLICA, REVISION_REGRESSED, sleep_before_retry, yield_now};
 use crate::host::{Consistency, Host};
 use crate::reader::TenantReader;
-use crate::rows::LogPosition;
+use crate::rows::{CONTINUE, LogPosition, STOP};
 use crate::{Error, Result, TenantId};
 
-/// The task lets others run once it has found this many watchers.
+/// The task releases the group's lock and yields after this many matches of an event with a watcher.
 const MATCHES_PER_YIELD: usize = 16 << 10;
 
+/// After each wake-up, dispatches the log up to its end. Returns when the tenant's last stream has closed.
 pub(super) async fn run(
     host: Arc<Host>,
     tenant: TenantId,
     group: Arc<Mutex<WatcherGroup>>,
-    mut notices: mpsc::Receiver<()>,
+    mut wake_receiver: mpsc::Receiver<()>,
 ) {
-    while notices.next().await.is_some() {
+    while wake_receiver.next().await.is_some() {
         loop {
             match dispatch_chunk(&host, tenant, &group).await {
                 Ok(ControlFlow::Continue(())) => {}
                 Ok(ControlFlow::Break(())) => break,
                 Err(error) if error == Error::REFUSED => sleep_before_retry(&host).await,
-                Err(error) => break group.lock().fail(&error),
+                Err(error) => {
+                    group.lock().fail(&error);
+                    break;
+                }
             }
         }
     }
@@ -44,21 +47,27 @@ struct LogChunk {
     start: LogPosition,
     events: VecDeque<EncodedEvent>,
     end: LogPosition,
+    /// Whether the chunk reaches the end of the log.
     is_last: bool,
 }
 
-/// Dispatches about `batch_bytes` of the log. Breaks at its end.
+/// Dispatches about `batch_bytes` of the log. Returns `Break` if nothing is left to dispatch.
 async fn dispatch_chunk(
     host: &Host,
     tenant: TenantId,
     group: &Mutex<WatcherGroup>,
 ) -> Result<ControlFlow<()>> {
     host.replicas.status(tenant).ok_or(NO_REPLICA)?;
-    // Before the view, which therefore has all rows up to here.
-    let (mut next, with_prev_kv) = match group.lock() {
-        group if group.len() == 0 => return Ok(ControlFlow::Break(())),
-        group => (group.next_position, group.needs_prev_kv()),
+
+    // The position is read before the view is taken, so the view has all rows up to that position.
+    let (mut next, with_prev_kv) = {
+        let group = group.lock();
+        if group.len() == 0 {
+            return Ok(ControlFlow::Break(()));
+        }
+        (group.next_position, group.needs_prev_kv())
     };
+
     let view = host.replicas.view(tenant, Consistency::Serializable).await?;
     let header = host.header(tenant, 0, view.term);
     let record = host.cluster.tenant(tenant);
@@ -68,33 +77,41 @@ async fn dispatch_chunk(
         reader.check_open(record.as_deref())?;
         read_chunk(&reader, next, with_prev_kv, bytes_max)
     });
-    let mut rows = reading.await?;
-    while next < rows.end {
+    let mut chunk = reading.await?;
+
+    while next < chunk.end {
         let wakers = {
             let mut group = group.lock();
-            let mut matches = 0;
-            // All watchers have gone, and a new one has set the position.
+
+            // If all watchers have gone meanwhile and a new one has reset the position, the chunk is obsolete.
             if group.next_position != next {
                 return Ok(ControlFlow::Continue(()));
             }
-            if next < rows.start {
-                group.skip_to(rows.start);
+            if next < chunk.start {
+                group.skip_to(chunk.start);
             }
+
+            let mut matches = 0;
             while matches < MATCHES_PER_YIELD
-                && let Some(event) = rows.events.pop_front()
+                && let Some(event) = chunk.events.pop_front()
             {
                 matches += group.dispatch(event);
             }
-            next = rows.events.front().map_or(rows.end, |event| event.position);
+            next = chunk.events.front().map_or(chunk.end, |event| event.position);
             group.header = header;
             group.advance(next)
         };
-        wakers.into_iter().for_each(Waker::wake);
+
+        for waker in wakers {
+            waker.wake();
+        }
         yield_now().await;
     }
-    Ok(if rows.is_last { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+
+    Ok(if chunk.is_last { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
 }
 
+/// Reads and encodes about `bytes_max` of events from `next` on. The chunk starts later if compaction has removed rows.
 fn read_chunk(
     reader: &TenantReader,
     next: LogPosition,
@@ -106,17 +123,19 @@ fn read_chunk(
     if end < next {
         return Err(REVISION_REGRESSED);
     }
-    let mut rows = LogChunk { start, events: VecDeque::new(), end, is_last: true };
+
+    let mut chunk = LogChunk { start, events: VecDeque::new(), end, is_last: true };
     let mut bytes = 0;
     reader.scan_changes(start, |change| {
         if bytes >= bytes_max {
-            (rows.end, rows.is_last) = (change.position, false);
-            return Ok(ControlFlow::Break(()));
+            chunk.end = change.position;
+            chunk.is_last = false;
+            return STOP;
         }
         let event = EncodedEvent::new(reader, &change, with_prev_kv)?;
         bytes += event.bytes();
-        rows.events.push_back(event);
-        Ok(ControlFlow::Continue(()))
+        chunk.events.push_back(event);
+        CONTINUE
     })?;
-    Ok(rows)
+    Ok(chunk)
 }

@@ -1,5 +1,5 @@
-//! The watchers of one tenant on one store, and the part of the log that each has yet to get. `dispatch` extends these
-//! parts, and `stream` consumes them.
+//! The watchers of one tenant on one store, each with the range of the log that it has not been sent yet. `dispatch`
+//! extends these ranges, and `stream` consumes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
@@ -17,27 +17,30 @@ use crate::rows::LogPosition;
 
 pub(super) struct Watcher {
     pub(super) spec: Arc<WatchSpec>,
-    /// Covers each of its events before [`WatcherGroup::next_position`] that it has not got.
+    /// A range of the log that covers all the watcher's unsent events before [`WatcherGroup::next_position`]. The
+    /// watcher is *synced* if this is `None`.
     pub(super) unsent: Option<Range<LogPosition>>,
-    /// It has had no event in this interval of progress notifications.
+    /// Whether the watcher has had no event in the current interval of progress notifications.
     pub(super) is_idle: bool,
 }
 
-/// The part of a stream that `dispatch` uses too.
+/// The state that a stream shares with the tenant's tasks.
 #[derive(Default)]
 pub(super) struct StreamState {
     pub(super) waker: Option<Waker>,
+    /// The error with which the stream ends when it is polled next.
     pub(super) error: Option<Error>,
-    /// How many of its watchers have something unsent.
+    /// The number of the stream's watchers that are not synced.
     pub(super) unsynced_count: usize,
 }
 
+/// All streams and watchers of one tenant on this store.
 pub(super) struct WatcherGroup {
     /// The first row of the log that was not dispatched. It never goes back while there are watchers.
     pub(super) next_position: LogPosition,
-    /// Without a revision.
+    /// The template for response headers, without a revision.
     pub(super) header: ResponseHeader,
-    /// Empty while all watchers are synced.
+    /// The newest events. The cache is empty while all watchers are synced.
     pub(super) cache: EventCache,
     /// Finds the events that the cache lacks.
     pub(super) log_index: LogIndex,
@@ -45,8 +48,9 @@ pub(super) struct WatcherGroup {
     pub(super) waiting_streams: BTreeSet<StreamId>,
     streams: BTreeMap<StreamId, StreamState>,
     watchers: BTreeMap<WatcherId, Watcher>,
+    /// The watchers by their key ranges.
     index: IntervalTree<WatcherId>,
-    /// The watchers with something unsent: the stream, the first unsent revision, and the id.
+    /// The watchers that are not synced, each as its stream, its first unsent revision, and its watch id.
     unsynced: BTreeSet<(StreamId, i64, i64)>,
     watchers_with_prev_kv: usize,
     last_stream: StreamId,
@@ -69,6 +73,7 @@ impl WatcherGroup {
         }
     }
 
+    /// Returns the number of watchers.
     pub(super) fn len(&self) -> usize {
         self.watchers.len()
     }
@@ -92,21 +97,26 @@ impl WatcherGroup {
         self.streams.get_mut(&stream).expect("a stream is removed only when it is dropped")
     }
 
+    /// Removes a stream and all its watchers.
     pub(super) fn remove_stream(&mut self, stream: StreamId) {
         let ids: Vec<_> = self.watchers_from((stream, i64::MIN)).map(|(id, _)| id).collect();
-        ids.into_iter().for_each(|id| drop(self.remove((stream, id))));
+        for id in ids {
+            self.remove((stream, id));
+        }
         self.streams.remove(&stream);
         self.waiting_streams.remove(&stream);
     }
 
-    /// Ends all streams.
+    /// Ends all streams with `error`.
     pub(super) fn fail(&mut self, error: &Error) {
-        // The next replica may have another log.
+        // A replica that replaces this one may have a different log.
         self.log_index.clear();
         for (id, stream) in &mut self.streams {
             self.log_index.cancel_request(*id);
             stream.error.get_or_insert_with(|| error.clone());
-            stream.waker.take().into_iter().for_each(Waker::wake);
+            if let Some(waker) = stream.waker.take() {
+                waker.wake();
+            }
         }
     }
 
@@ -114,12 +124,13 @@ impl WatcherGroup {
         self.watchers.get(&id)
     }
 
-    /// Returns the watchers of one stream.
+    /// Returns the watchers of one stream with their watch ids, in order, from `first` on.
     pub(super) fn watchers_from(
         &mut self,
         first: WatcherId,
     ) -> impl Iterator<Item = (i64, &mut Watcher)> {
-        self.watchers.range_mut(first..=(first.0, i64::MAX)).map(|(id, watcher)| (id.1, watcher))
+        let (stream, _) = first;
+        self.watchers.range_mut(first..=(stream, i64::MAX)).map(|(&(_, id), watcher)| (id, watcher))
     }
 
     /// Returns the stream's watcher whose first unsent revision is the lowest within `revisions`.
@@ -128,12 +139,16 @@ impl WatcherGroup {
         stream: StreamId,
         revisions: RangeInclusive<i64>,
     ) -> Option<i64> {
-        let first = self.unsynced.range((stream, *revisions.start(), i64::MIN)..).next()?;
-        (first.0 == stream && revisions.contains(&first.1)).then_some(first.2)
+        let start = (stream, *revisions.start(), i64::MIN);
+        let &(owner, revision, watch_id) = self.unsynced.range(start..).next()?;
+        (owner == stream && revisions.contains(&revision)).then_some(watch_id)
     }
 
-    /// Adds a watcher. The replica has reached `revision`.
-    pub(super) fn add(&mut self, id: WatcherId, wanted: WatchSpec, revision: i64, random: u64) {
+    /// Adds a watcher. `revision` is the replica's current revision, and a random `priority` balances the
+    /// interval tree.
+    pub(super) fn add(&mut self, id: WatcherId, spec: WatchSpec, revision: i64, priority: u64) {
+        assert!(!self.watchers.contains_key(&id), "watch ids must be unique within a stream");
+
         if self.watchers.is_empty() {
             // Without watchers, `dispatch` has not checked that the replica's log still has what was indexed.
             if revision < self.revision() {
@@ -141,38 +156,48 @@ impl WatcherGroup {
             }
             self.next_position = LogPosition::revision_start(revision + 1);
         }
-        self.watchers_with_prev_kv += usize::from(wanted.prev_kv);
-        self.index.insert(wanted.range.clone(), id, random);
-        self.watchers.insert(id, Watcher { spec: wanted.into(), unsent: None, is_idle: true });
+
+        self.watchers_with_prev_kv += usize::from(spec.prev_kv);
+        self.index.insert(spec.range.clone(), id, priority);
+        self.watchers.insert(id, Watcher { spec: spec.into(), unsent: None, is_idle: true });
+
+        // A watcher that starts in the past may have events among the rows that were already dispatched.
         self.extend_unsent(id, LogPosition::default()..self.next_position);
     }
 
+    /// Removes a watcher. Returns its specification if it existed.
     pub(super) fn remove(&mut self, id: WatcherId) -> Option<Arc<WatchSpec>> {
         self.mark_sent(id, self.next_position, false);
         let Watcher { spec, .. } = self.watchers.remove(&id)?;
         self.watchers_with_prev_kv -= usize::from(spec.prev_kv);
         self.index.remove(&spec.range, id);
-        if self.stream(id.0).unsynced_count == 0 {
-            self.log_index.cancel_request(id.0);
+
+        let (stream, _) = id;
+        if self.stream(stream).unsynced_count == 0 {
+            self.log_index.cancel_request(stream);
         }
         Some(spec)
     }
 
-    /// Takes in the next event. Returns the number of its watchers.
+    /// Marks the next event of the log as unsent for the watchers of its key. Returns the number of those watchers.
     pub(super) fn dispatch(&mut self, event: EncodedEvent) -> usize {
         let mut ids = Vec::new();
         let position = event.position;
+        assert!(position >= self.next_position, "an event must be dispatched only once");
+
         self.index.find(&event.key, &mut |id| ids.push(id));
         for id in &ids {
             self.extend_unsent(*id, position..position.successor());
         }
+
         if !self.unsynced.is_empty() {
             self.cache.push(event);
         }
         ids.len()
     }
 
-    /// Passes over rows that compaction has removed. Any watcher may have had an event among them.
+    /// Skips rows that compaction has removed. Any watcher may have had an event among them, so they count
+    /// as unsent for all.
     pub(super) fn skip_to(&mut self, position: LogPosition) {
         self.cache.clear();
         for id in self.watchers.keys().copied().collect::<Vec<_>>() {
@@ -180,8 +205,9 @@ impl WatcherGroup {
         }
     }
 
-    /// Records that all rows before `next_position` are dispatched. Returns the wakers, to be used without the lock.
+    /// Records that all rows before `next` are dispatched. Returns the wakers to call after releasing the lock.
     pub(super) fn advance(&mut self, next: LogPosition) -> Vec<Waker> {
+        assert!(next >= self.next_position, "the dispatch position must not move backwards");
         self.next_position = next;
         let waiting = std::mem::take(&mut self.waiting_streams);
         self.take_wakers(waiting)
@@ -194,31 +220,39 @@ impl WatcherGroup {
         streams.into_iter().filter_map(|stream| self.stream(stream).waker.take()).collect()
     }
 
+    /// Adds `rows` to a watcher's unsent range, as far as they are not before the start of the watch.
     fn extend_unsent(&mut self, id: WatcherId, rows: Range<LogPosition>) {
-        let watcher = self.watchers.get_mut(&id).expect("the index has only watchers");
+        let (stream, watch_id) = id;
+        let watcher = self.watchers.get_mut(&id).expect("the index lists only existing watchers");
         let start = rows.start.max(watcher.spec.start);
+
         if let Some(unsent) = &mut watcher.unsent {
             unsent.end = rows.end;
         } else if start < rows.end {
             watcher.unsent = Some(start..rows.end);
-            self.unsynced.insert((id.0, start.revision, id.1));
-            self.stream(id.0).unsynced_count += 1;
-            self.waiting_streams.insert(id.0);
+            self.unsynced.insert((stream, start.revision, watch_id));
+            self.stream(stream).unsynced_count += 1;
+            self.waiting_streams.insert(stream);
         }
     }
 
-    /// Records that a watcher has got all its events before `next_position`.
+    /// Records that a watcher has been sent all its events before `next`.
     pub(super) fn mark_sent(&mut self, id: WatcherId, next: LogPosition, had_events: bool) {
+        let (stream, watch_id) = id;
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         let Some(unsent) = watcher.unsent.take() else { return };
+        assert!(next >= unsent.start, "a watcher must not return to events that it was sent");
         watcher.is_idle &= !had_events;
-        self.unsynced.remove(&(id.0, unsent.start.revision, id.1));
+
+        let was_listed = self.unsynced.remove(&(stream, unsent.start.revision, watch_id));
+        assert!(was_listed, "a watcher with unsent events must be listed as unsynced");
         if next < unsent.end {
             watcher.unsent = Some(next..unsent.end);
-            self.unsynced.insert((id.0, next.revision, id.1));
+            self.unsynced.insert((stream, next.revision, watch_id));
         } else {
-            self.stream(id.0).unsynced_count -= 1;
+            self.stream(stream).unsynced_count -= 1;
         }
+
         if self.unsynced.is_empty() {
             self.cache.clear();
         }

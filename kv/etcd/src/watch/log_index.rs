@@ -20,12 +20,13 @@ const OLDEST_REQUEST_INTERVAL: u64 = 4;
 
 /// The segments of one tenant's log that are in memory, and the requests for others.
 pub(super) struct LogIndex {
-    /// By their first positions. They do not overlap.
+    /// The segments by their first positions. They do not overlap.
     segments: BTreeMap<LogPosition, Segment>,
     /// The keys of `segments`, the oldest first.
     eviction_order: VecDeque<LogPosition>,
+    /// The memory of `segments`.
     bytes: usize,
-    /// Shared with the indexes and caches of all tenants.
+    /// The memory of the watch caches and indexes of all tenants.
     store_bytes: Arc<AtomicUsize>,
     config: Config,
     events: OldEventCache,
@@ -34,20 +35,22 @@ pub(super) struct LogIndex {
     /// The tenant's compacted revision when `removed_before` was read.
     pub(super) compacted: i64,
     requests: BTreeMap<StreamId, ScanRequest>,
+    /// The number of scans that have been started.
     scan_count: u64,
-    /// Rises when the index is cleared, which voids the reads in progress.
+    /// Incremented when the index is cleared, so that the results of reads in progress are discarded.
     pub(super) generation: u64,
-    /// Wakes the task. Full means that it has a notice already.
+    /// Wakes the catch-up task. If the channel is full, a wake-up is already pending.
     wake_sender: mpsc::Sender<()>,
 }
 
+/// A stream's request for the segment that contains `position`.
 struct ScanRequest {
     position: LogPosition,
-    /// The `scan_count` when it was made.
-    since: u64,
+    /// The value of [`LogIndex::scan_count`] when the request was made.
+    created_at: u64,
 }
 
-/// The part of the log that the task reads next.
+/// The part of the log that the catch-up task reads next.
 pub(super) struct Scan {
     pub(super) positions: Range<LogPosition>,
     pub(super) bytes_max: usize,
@@ -55,7 +58,9 @@ pub(super) struct Scan {
 }
 
 pub(super) enum ScanResult {
+    /// The segment that starts at the requested position.
     Segment(Segment),
+    /// Compaction has removed the rows before the revision `before`, including the requested one.
     Removed { before: i64, compacted: i64 },
 }
 
@@ -90,9 +95,9 @@ impl LogIndex {
         self.events.get(id)
     }
 
-    /// Keeps events that a watcher has read for the others.
+    /// Caches the events that one watcher has read, for other watchers. `generation` is from before they were read.
     pub(super) fn cache_events(&mut self, events: Vec<(EventId, Bytes)>, generation: u64) {
-        // Without a segment, no timer would remove them.
+        // The expiry timer runs only after a scan, so without a segment nothing would remove the events.
         if generation == self.generation && !self.segments.is_empty() {
             for (id, event) in events {
                 self.events.insert(id, event);
@@ -100,18 +105,20 @@ impl LogIndex {
         }
     }
 
-    /// Asks for the missing segment at `position`, unless the stream has a request already. The stream is woken when
+    /// Requests the missing segment at `position`, unless the stream has a request already. The stream is woken when
     /// its request is served.
     pub(super) fn request(&mut self, stream: StreamId, position: LogPosition) {
-        self.requests.entry(stream).or_insert(ScanRequest { position, since: self.scan_count });
-        let _full = self.wake_sender.try_send(());
+        self.requests
+            .entry(stream)
+            .or_insert(ScanRequest { position, created_at: self.scan_count });
+        let _ = self.wake_sender.try_send(());
     }
 
     pub(super) fn cancel_request(&mut self, stream: StreamId) {
         self.requests.remove(&stream);
     }
 
-    /// Forgets all that was read. The requests stay.
+    /// Drops all segments and cached events, but keeps the requests.
     pub(super) fn clear(&mut self) {
         while self.evict_oldest() {}
         self.events.clear();
@@ -119,45 +126,49 @@ impl LogIndex {
         self.generation += 1;
     }
 
-    /// Ends the task.
+    /// Ends the catch-up task.
     pub(super) fn close(&mut self) {
         self.wake_sender.close_channel();
     }
 
-    /// Chooses a request. No watcher needs rows from `log_end` on.
+    /// Chooses the request to serve next, and returns its scan. No watcher needs rows from `log_end` on.
     pub(super) fn next_scan(&mut self, log_end: LogPosition) -> Option<Scan> {
         let requests = self.requests.values();
         let request = if self.scan_count.is_multiple_of(OLDEST_REQUEST_INTERVAL) {
-            requests.min_by_key(|request| (request.since, request.position))?
+            requests.min_by_key(|request| (request.created_at, request.position))?
         } else {
             requests.min_by_key(|request| request.position)?
         };
         self.scan_count += 1;
 
+        // The scan stops at the next segment, so that segments never overlap.
         let start = request.position;
         let end = self.segments.range(start..).next().map_or(log_end, |(next, _)| *next);
+
         // A tenant keeps its newest segment in any case, so segments shrink when many tenants catch up at once.
         let batch_bytes = self.config.batch_bytes;
         let bytes_max = (self.free_bytes() / 4).clamp(batch_bytes / 16, batch_bytes);
         Some(Scan { positions: start..end, bytes_max, generation: self.generation })
     }
 
-    /// Takes in the result of a scan. Returns the streams whose requests it serves.
-    pub(super) fn complete_scan(&mut self, scanned: ScanResult) -> Vec<StreamId> {
-        let served = match scanned {
+    /// Records the result of a scan. Returns the streams whose requests it serves.
+    pub(super) fn complete_scan(&mut self, result: ScanResult) -> Vec<StreamId> {
+        let served = match result {
             ScanResult::Removed { before, compacted } => {
                 self.removed_before = before;
                 self.compacted = compacted;
                 LogPosition::default()..LogPosition::revision_start(before)
             }
             ScanResult::Segment(segment) => {
-                // A tenant holds no more than it leaves free.
+                // Evict until the tenant, with the new segment, holds no more memory than it leaves free.
                 while self.bytes + 2 * segment.bytes > self.free_bytes() && self.evict_oldest() {}
+
                 let positions = segment.positions.clone();
                 self.bytes += segment.bytes;
                 self.store_bytes.fetch_add(segment.bytes, Ordering::Relaxed);
                 self.eviction_order.push_back(positions.start);
-                self.segments.insert(positions.start, segment);
+                let replaced = self.segments.insert(positions.start, segment);
+                assert!(replaced.is_none(), "segments must not overlap");
                 positions
             }
         };
@@ -165,7 +176,9 @@ impl LogIndex {
         let mut streams = Vec::new();
         self.requests.retain(|stream, request| {
             let is_served = served.contains(&request.position);
-            streams.extend(is_served.then_some(*stream));
+            if is_served {
+                streams.push(*stream);
+            }
             !is_served
         });
         streams
@@ -175,10 +188,11 @@ impl LogIndex {
         self.config.watch_cache_bytes.saturating_sub(self.store_bytes.load(Ordering::Relaxed))
     }
 
-    /// Returns `false` if there is no segment.
+    /// Evicts the oldest segment. Returns `false` if there is none.
     fn evict_oldest(&mut self) -> bool {
         let Some(start) = self.eviction_order.pop_front() else { return false };
-        let segment = self.segments.remove(&start).expect("both have the same segments");
+        let segment =
+            self.segments.remove(&start).expect("the eviction order lists only existing segments");
         self.bytes -= segment.bytes;
         self.store_bytes.fetch_sub(segment.bytes, Ordering::Relaxed);
         true

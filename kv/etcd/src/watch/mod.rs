@@ -2,8 +2,8 @@
 //!
 //! 1. The store calls [`Watches::notify`] after a replica has applied something.
 //! 2. One task for each watched tenant (`dispatch`) reads the new rows of the log, and encodes each event once.
-//! 3. The tenant's `group` finds the event's watchers in an `interval_tree`. It notes which part of the log each has yet to
-//!    get, and keeps the event in a `cache` of bounded size.
+//! 3. The tenant's `group` finds the event's watchers in an `interval_tree`. It records which part of the log each has
+//!    not been sent yet, and keeps the event in a `cache` of bounded size.
 //! 4. A `stream` builds a response (`batch`) only when it is polled: from the cache, or else from the log itself.
 //! 5. Watchers that are behind the cache share one scan (`catch_up`), which finds the rows that each must read.
 //!
@@ -55,7 +55,7 @@ use crate::error::UNAVAILABLE;
 use crate::host::Host;
 use crate::{Error, Result, TenantId};
 
-/// Clients resume their watches after these errors.
+// These errors have the code UNAVAILABLE, so that clients resume their watches.
 const NO_REPLICA: Error =
     Error::new(UNAVAILABLE, "skerry: this store no longer has a replica of the etcd tenant");
 const REVISION_REGRESSED: Error =
@@ -68,15 +68,16 @@ const PART_COMPACTED: Error = Error::new(
 /// The watches of all tenants on one store.
 pub struct Watches {
     host: Arc<Host>,
-    /// Only tenants with a stream.
+    /// The tenants that have at least one open stream.
     groups: Mutex<BTreeMap<TenantId, WatchedTenant>>,
+    /// The memory of the watch caches and indexes of all tenants.
     cached_bytes: Arc<AtomicUsize>,
 }
 
 struct WatchedTenant {
     group: Arc<Mutex<WatcherGroup>>,
     stream_count: usize,
-    /// Full means that the task has a notice already. Dropping it ends the task.
+    /// Wakes the dispatch task, and ends it when dropped. If the channel is full, a wake-up is already pending.
     wake_sender: mpsc::Sender<()>,
 }
 
@@ -85,14 +86,15 @@ impl Watches {
         Arc::new(Watches { host, groups: Mutex::default(), cached_bytes: Arc::default() })
     }
 
-    /// Call it after the tenant's replica has applied something or was removed. It does not block, on any thread.
+    /// Reports that the tenant's replica has applied entries or was removed. It does not block, and may be
+    /// called on any thread.
     pub fn notify(&self, tenant: TenantId) {
         if let Some(watched) = self.groups.lock().get_mut(&tenant) {
-            let _full = watched.wake_sender.try_send(());
+            let _ = watched.wake_sender.try_send(());
         }
     }
 
-    /// Returns the responses to `requests`. As in etcd, they go on after the last request, and end only with an error.
+    /// Opens a watch stream. As in etcd, the responses continue after the last request, and end only with an error.
     pub fn open_in_parts(
         self: &Arc<Self>,
         tenant: TenantId,
@@ -105,8 +107,8 @@ impl Watches {
         }))
     }
 
-    /// Like [`Watches::open_in_parts`], but joins the parts, outside `memory`. So the size of a response is bounded
-    /// only if its watcher asks for fragments.
+    /// Like [`Watches::open_in_parts`], but joins the parts into whole responses, which are not charged to `memory`. So
+    /// the size of a response is bounded only if its watcher accepts fragments.
     pub fn open(
         self: &Arc<Self>,
         tenant: TenantId,
@@ -125,27 +127,35 @@ impl Watches {
         group.map_or(0, |group| group.lock().len())
     }
 
+    /// Adds a stream to the tenant's group. The first stream creates the group and starts its two tasks.
     fn register_stream(&self, tenant: TenantId) -> (Arc<Mutex<WatcherGroup>>, StreamId) {
         let mut groups = self.groups.lock();
         let mut tasks: Vec<BoxFuture<'static, ()>> = Vec::new();
         let watched = groups.entry(tenant).or_insert_with(|| {
-            let (wake_sender, noticed) = mpsc::channel(0);
-            let (requests, requested) = mpsc::channel(0);
+            let (wake_sender, wake_receiver) = mpsc::channel(0);
+            let (scan_sender, scan_receiver) = mpsc::channel(0);
             let cache = EventCache::new(&self.host.config, self.cached_bytes.clone());
-            let log_index = LogIndex::new(self.host.config, self.cached_bytes.clone(), requests);
+            let log_index = LogIndex::new(self.host.config, self.cached_bytes.clone(), scan_sender);
             let group = Arc::new(Mutex::new(WatcherGroup::new(cache, log_index)));
-            tasks.push(Box::pin(dispatch::run(self.host.clone(), tenant, group.clone(), noticed)));
+
+            tasks.push(Box::pin(dispatch::run(
+                self.host.clone(),
+                tenant,
+                group.clone(),
+                wake_receiver,
+            )));
             tasks.push(Box::pin(catch_up::run(
                 self.host.clone(),
                 tenant,
                 group.clone(),
-                requested,
+                scan_receiver,
             )));
             WatchedTenant { group, stream_count: 0, wake_sender }
         });
         watched.stream_count += 1;
         let group = watched.group.clone();
-        // `notify` must not wait for a group.
+
+        // Release the map before locking the group, because `notify` must never wait for a group.
         drop(groups);
         for task in tasks {
             self.host.runtime.spawn(task);
@@ -154,9 +164,10 @@ impl Watches {
         (group, id)
     }
 
+    /// Counts a stream as closed. The last stream removes the group and ends its tasks.
     fn unregister_stream(&self, tenant: TenantId) {
         let mut groups = self.groups.lock();
-        let watched = groups.get_mut(&tenant).expect("the stream has joined");
+        let watched = groups.get_mut(&tenant).expect("the stream was registered");
         watched.stream_count -= 1;
         if watched.stream_count == 0 {
             let group = watched.group.clone();
@@ -172,12 +183,14 @@ fn sleep_before_retry(host: &Host) -> BoxFuture<'static, ()> {
     host.runtime.sleep(host.config.election_timeout / 10)
 }
 
+/// Lets other tasks run once, on any runtime.
 fn yield_now() -> impl Future<Output = ()> {
     let mut has_yielded = false;
     poll_fn(move |task| {
-        if std::mem::replace(&mut has_yielded, true) {
+        if has_yielded {
             return Poll::Ready(());
         }
+        has_yielded = true;
         task.waker().wake_by_ref();
         Poll::Pending
     })

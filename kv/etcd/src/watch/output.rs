@@ -8,14 +8,14 @@ use skerry_proto::etcdserverpb::WatchResponse;
 
 use crate::Result;
 
-/// A response, or a piece of one that is too large to hold in memory.
+/// A whole response, or one part of a response that is too large to hold in memory.
 ///
-/// `events` is the last field of a response, and the later parts have no other. So the encodings of the parts, one
-/// after another, are the encoding of the whole response.
+/// `events` is the last field of a response, and the only field of all parts but the first. So the concatenated
+/// encodings of the parts are the encoding of the whole response.
 #[derive(Debug)]
 pub struct ResponsePart {
     pub response: WatchResponse,
-    /// The encoded length of the response's further parts. They follow at once.
+    /// The encoded length of the response's remaining parts, which come next in the stream.
     pub remaining_bytes: usize,
 }
 
@@ -48,7 +48,8 @@ pub(super) async fn join_parts(
     Ok(Some(whole.response))
 }
 
-/// The memory of one stream. Each size replaces the one before, and shrinking always succeeds. No method may block.
+/// The memory budget of one stream. Each reservation replaces the previous one of its kind, and shrinking always
+/// succeeds. No method may block.
 pub trait StreamMemory: Send + Sync {
     /// Reserves `bytes` for the stream's watchers.
     fn try_reserve_watchers(&self, bytes: usize) -> bool;
@@ -56,7 +57,7 @@ pub trait StreamMemory: Send + Sync {
     /// Reserves `bytes` for the part that is being built. The transport may take them over with the finished part.
     fn try_reserve_events(&self, bytes: usize) -> bool;
 
-    /// Like [`StreamMemory::try_reserve_events`], but waits for its turn.
+    /// Like [`StreamMemory::try_reserve_events`], but waits until the memory is available.
     fn reserve_events(&self, bytes: usize) -> BoxFuture<'_, ()>;
 
     /// Whether parts should be as small as possible, because much of the memory for events is in use.

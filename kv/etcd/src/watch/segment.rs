@@ -1,7 +1,7 @@
 //! The keys of consecutive rows of a tenant's log. `catch_up` reads a segment once, and any number of watchers then
 //! find their events in it by a binary search.
 
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -9,31 +9,34 @@ use super::spec::WatchSpec;
 use crate::Result;
 use crate::planted::planted;
 use crate::reader::TenantReader;
-use crate::rows::{CONTINUE, LogKey, LogPosition};
+use crate::rows::{CONTINUE, LogKey, LogPosition, STOP};
 
-/// The memory of a key besides its bytes, and that of a segment besides its keys and rows.
+/// The memory of a key besides its bytes.
 const KEY_BYTES: usize = size_of::<Bytes>() + 16;
+/// The memory of a segment besides its keys and rows.
 const SEGMENT_BYTES: usize = 256;
-/// A segment also ends after values of this many times its size. That bounds one turn on a blocking thread.
+/// A segment also ends once its rows have values of this many times its size limit. That bounds the time for which a
+/// scan occupies a blocking thread.
 const VALUES_FACTOR: usize = 16;
-/// One search returns at most this many rows. It runs under the lock of the group.
+/// One search returns at most this many rows, because it runs under the lock of the group.
 const MATCHES_MAX: usize = 256;
 
 /// A row that is an event of a watcher.
 pub(super) struct Match {
     pub(super) position: LogPosition,
-    /// Whether the row before it is one too, so that one scan reads both.
+    /// Whether the previous row of the log matches too, so that one scan can read both.
     pub(super) follows_match: bool,
 }
 
+/// An index of the keys in a contiguous part of the log.
 pub(super) struct Segment {
-    /// It has every row of the log within these positions.
+    /// The segment has every row of the log within these positions.
     pub(super) positions: Range<LogPosition>,
-    /// The memory that it takes.
+    /// The memory that the segment takes.
     pub(super) bytes: usize,
-    /// Sorted and distinct.
+    /// The keys of the rows, sorted and without duplicates.
     keys: Vec<Bytes>,
-    /// In the order of the log.
+    /// The rows in the order of the log.
     rows: Vec<Row>,
 }
 
@@ -58,13 +61,14 @@ impl Segment {
         reader.scan_changed_keys(positions.start, |LogKey { version, key }| {
             let position = version.position;
             if position >= positions.end {
-                return Ok(ControlFlow::Break(()));
+                return STOP;
             }
             if bytes > bytes_max || value_bytes > VALUES_FACTOR * bytes_max {
                 planted!(SegmentEndsLate, let position = position.successor());
                 positions.end = position;
-                return Ok(ControlFlow::Break(()));
+                return STOP;
             }
+
             bytes += size_of::<Row>() + KEY_BYTES + key.len();
             value_bytes += version.value_bytes as usize;
             row_keys.push((key, rows.len()));
@@ -73,7 +77,7 @@ impl Segment {
         })?;
 
         // A key that has changed many times is kept once.
-        row_keys.sort_unstable_by(|left, right| left.0.cmp(&right.0));
+        row_keys.sort_unstable_by(|(key, _), (other_key, _)| key.cmp(other_key));
         let mut keys: Vec<Bytes> = Vec::new();
         for (key, row) in row_keys {
             if keys.last() == Some(&key) {
@@ -89,15 +93,17 @@ impl Segment {
         Ok(Segment { positions, bytes: SEGMENT_BYTES + bytes, keys, rows })
     }
 
-    /// Returns the first events of a watcher within `positions`, and where the search goes on.
+    /// Returns the first events of a watcher within `positions`, and the position at which to continue the search.
     pub(super) fn search(
         &self,
-        wanted: &WatchSpec,
+        spec: &WatchSpec,
         positions: Range<LogPosition>,
     ) -> (Vec<Match>, LogPosition) {
         let end = positions.end.min(self.positions.end);
-        let first_key = self.keys.partition_point(|key| *key < wanted.range.start);
-        let key_count = self.keys[first_key..].partition_point(|key| wanted.range.contains(key));
+
+        // The keys are sorted, so the watched ones form a range of indexes, and rows need no key comparison.
+        let first_key = self.keys.partition_point(|key| *key < spec.range.start);
+        let key_count = self.keys[first_key..].partition_point(|key| spec.range.contains(key));
         if key_count == 0 {
             return (Vec::new(), end);
         }
@@ -107,7 +113,7 @@ impl Segment {
         let mut matches = Vec::new();
         let mut follows_match = false;
         for row in &self.rows[row_at(positions.start)..row_at(end)] {
-            if !keys.contains(&row.key) || !wanted.passes_filters(row.is_delete) {
+            if !keys.contains(&row.key) || !spec.passes_filters(row.is_delete) {
                 follows_match = false;
                 continue;
             }

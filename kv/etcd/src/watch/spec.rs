@@ -8,13 +8,15 @@ use skerry_raftstore::engine::KeyRange;
 use crate::reader::key_range;
 use crate::rows::{LogPosition, TenantState};
 
+/// Identifies a watch stream among those of its tenant on this store.
 pub(super) type StreamId = u64;
-/// With the id that the client sees.
+/// Identifies a watcher by its stream and by the watch id that the client sees.
 pub(super) type WatcherId = (StreamId, i64);
 
-/// What a watcher has asked for.
+/// The events that a watcher has requested, and how they are to be sent.
 pub(super) struct WatchSpec {
     pub(super) range: KeyRange,
+    /// The first position of the log that is watched.
     pub(super) start: LogPosition,
     pub(super) includes_puts: bool,
     pub(super) includes_deletes: bool,
@@ -23,11 +25,12 @@ pub(super) struct WatchSpec {
     pub(super) compacted: i64,
     pub(super) allows_fragments: bool,
     pub(super) progress_notify: bool,
-    /// Progress below this revision would make the client resume too early.
+    /// The lowest revision that a progress response may report. A lower one would make the client resume too early.
     pub(super) progress_revision_min: i64,
 }
 
 impl WatchSpec {
+    /// Whether the watcher gets this put or delete of `key`.
     pub(super) fn matches(&self, key: &[u8], is_delete: bool) -> bool {
         self.passes_filters(is_delete) && self.range.contains(key)
     }
@@ -37,17 +40,20 @@ impl WatchSpec {
     }
 }
 
+/// Interprets a create request. A start revision of 0 means the revision after the current one.
 pub(super) fn watch_spec(request: &WatchCreateRequest, state: &TenantState) -> WatchSpec {
     let &TenantState { revision, compacted, .. } = state;
-    // Copies, because a slice would keep the connection's buffer.
+
+    // The keys are copied, because a slice would keep the connection's buffer allocated.
     let key = Bytes::copy_from_slice(if request.key.is_empty() { &[0] } else { &request.key });
-    let lacks = |filter: FilterType| !request.filters.contains(&filter.into());
+    let lacks_filter = |filter: FilterType| !request.filters.contains(&filter.into());
     let start = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
+
     WatchSpec {
         range: key_range(&key, &Bytes::copy_from_slice(&request.range_end)),
         start: LogPosition::revision_start(start),
-        includes_puts: lacks(FilterType::Noput),
-        includes_deletes: lacks(FilterType::Nodelete),
+        includes_puts: lacks_filter(FilterType::Noput),
+        includes_deletes: lacks_filter(FilterType::Nodelete),
         prev_kv: request.prev_kv,
         compacted,
         allows_fragments: request.fragment,

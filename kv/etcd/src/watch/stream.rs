@@ -24,13 +24,13 @@ use crate::reader::TenantReader;
 use crate::rows::{LogPosition, TenantState};
 use crate::{Error, Result, TenantId};
 
-/// The id in a response for no watcher, or for all.
+/// The watch id of a response that concerns no watcher, or all watchers of the stream.
 const NO_ID: i64 = -1;
-/// Of a tenant on one store. It bounds the time for dispatching one event.
+/// The maximum number of a tenant's watchers on one store. It bounds the time for dispatching one event.
 pub(super) const WATCHERS_MAX: usize = if cfg!(test) { 300 } else { 1 << 18 };
 /// The memory of a watcher, besides its keys.
 const WATCHER_BYTES: usize = 640;
-/// Of all watchers of a stream.
+/// The maximum memory of all watchers of one stream.
 const WATCHERS_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 64 << 20 };
 /// A stream remembers this many watchers that the store has canceled. Many clients never cancel those themselves.
 const CANCELED_IDS_MAX: usize = 1024;
@@ -38,6 +38,9 @@ const CANCELED_IDS_MAX: usize = 1024;
 const LAG_RESPONSES_MAX: i64 = 128;
 /// The stream lets other tasks run after this many steps without a response.
 const STEPS_PER_YIELD: usize = 256;
+/// One in this many polls looks for a request first, so that a busy stream cannot starve its requests.
+const REQUEST_POLL_INTERVAL: u8 = 16;
+/// The interval of progress notifications for a tenant that sets none.
 const PROGRESS_INTERVAL_DEFAULT_MS: u64 = 600_000;
 const PROGRESS_INTERVAL_MIN_MS: u64 = 100;
 
@@ -60,6 +63,7 @@ enum CreateError {
     OutOfMemory,
 }
 
+/// The server side of one Watch call, which may carry many watchers.
 pub(super) struct WatchStream {
     watches: Arc<Watches>,
     tenant: TenantId,
@@ -67,27 +71,31 @@ pub(super) struct WatchStream {
     id: StreamId,
     memory: Arc<dyn StreamMemory>,
     requests: Fuse<BoxStream<'static, Result<WatchRequest>>>,
+    /// The next id to try for a watcher whose client has not chosen one.
     next_watch_id: i64,
-    /// The revision of its last `created` response. A group without watchers does not know the revision.
+    /// The revision of the last `created` response. It is kept because a group without watchers does not
+    /// know the revision.
     created_revision: i64,
+    /// The memory of this stream's watchers.
     watchers_bytes: usize,
     /// The ids of watchers that the store has canceled. As in etcd, the client's own cancel request gets a response
     /// too.
     canceled_ids: VecDeque<i64>,
-    /// Comes before all other work.
+    /// Work that comes before all other: the cancellation of a watcher that was created at a compacted revision.
     pending_work: Option<Box<Work>>,
     unfinished: Option<PartialResponse>,
-    /// The revision that will answer a progress request. Later events wait, so that all watchers meet there.
+    /// The revision that the response to a progress request will report. Later events wait until all
+    /// watchers have reached it.
     progress_revision: Option<i64>,
-    /// Runs once a watcher has asked for progress notifications.
+    /// The timer for progress notifications. It starts with the first watcher that requests them.
     progress_timer: Option<BoxFuture<'static, ()>>,
-    /// After the timer, the next watcher to notify.
+    /// The watch id at which the current round of progress notifications continues.
     next_notify_id: Option<i64>,
-    /// Requests, old events and new events come first in turn.
+    /// Counts polls, to give priority to requests, old events and new events in turn.
     poll_count: u8,
 }
 
-/// A response whose further fragments or parts are due. Clients take nothing else until its end.
+/// A response with fragments or parts still to be sent. Clients accept no other response until it is complete.
 #[derive(Clone, Copy)]
 struct PartialResponse {
     watch_id: i64,
@@ -96,10 +104,15 @@ struct PartialResponse {
     remaining_bytes: Option<usize>,
 }
 
+/// The next step of a stream.
 enum Work {
+    /// Handle a request of the client.
     Request(Option<RequestUnion>),
+    /// Take the next step of a batch for the watcher with this id.
     Continue(i64, Box<EventBatch>, BatchStep),
+    /// Hand this part to the transport.
     Respond(ResponsePart),
+    /// Look for new work, or wait for it.
     Idle,
 }
 
@@ -131,13 +144,15 @@ impl WatchStream {
         }
     }
 
+    /// Runs the stream until it has the next response, or the next part of one.
     pub(super) async fn next(&mut self) -> Result<ResponsePart> {
         let mut work = self.pending_work.take().map_or(Work::Idle, |work| *work);
         loop {
             for _ in 0..STEPS_PER_YIELD {
-                // Boxed, so that an idle stream needs no space for these steps.
+                // The futures are boxed, so that an idle stream needs no memory for them.
                 work = match work {
                     Work::Idle => {
+                        // Release the reservation of the previous batch.
                         self.memory.try_reserve_events(0);
                         poll_fn(|task| self.poll_work(task)).await?
                     }
@@ -152,16 +167,20 @@ impl WatchStream {
         }
     }
 
+    /// Polls the progress timer, the watchers and the client's requests for work.
     fn poll_work(&mut self, task: &mut Context<'_>) -> Poll<Result<Work>> {
         self.poll_count = self.poll_count.wrapping_add(1);
         while self.progress_timer.as_mut().is_some_and(|timer| timer.poll_unpin(task).is_ready()) {
             self.next_notify_id.get_or_insert(i64::MIN);
-            self.start_timer();
+            self.start_progress_timer();
         }
-        let is_requests_turn = self.poll_count.is_multiple_of(16) && self.unfinished.is_none();
+
+        let is_requests_turn =
+            self.poll_count.is_multiple_of(REQUEST_POLL_INTERVAL) && self.unfinished.is_none();
         if is_requests_turn && let Poll::Ready(work) = self.poll_request(task) {
             return Poll::Ready(work);
         }
+
         let group = self.group.clone();
         let mut group = group.lock();
         if let Some(error) = group.stream(self.id).error.take() {
@@ -170,6 +189,8 @@ impl WatchStream {
         if let Some(work) = self.next_work(&mut group) {
             return Poll::Ready(work);
         }
+
+        // The waker is registered under the same lock as the search for work, so no wake-up is lost.
         let shared = group.stream(self.id);
         shared.waker = Some(task.waker().clone());
         if shared.unsynced_count > 0 || self.progress_revision.is_some() {
@@ -179,6 +200,7 @@ impl WatchStream {
         self.poll_request(task)
     }
 
+    /// Polls for the client's next request. The end of the requests does not end the stream.
     fn poll_request(&mut self, task: &mut Context<'_>) -> Poll<Result<Work>> {
         match self.requests.poll_next_unpin(task)? {
             Poll::Ready(Some(request)) => Poll::Ready(Ok(Work::Request(request.request_union))),
@@ -191,6 +213,7 @@ impl WatchStream {
         if let Some(PartialResponse { watch_id, revision, .. }) = self.unfinished {
             return self.collect(group, watch_id, revision);
         }
+
         let revision = group.revision().min(self.progress_revision.unwrap_or(i64::MAX));
         if let Some(id) = self.next_to_notify(group, revision) {
             return Some(Ok(Work::Respond(new_response(group, id, revision).into())));
@@ -208,30 +231,36 @@ impl WatchStream {
             return order.into_iter().flatten().find_map(|id| self.collect(group, id, revision));
         }
 
+        // All watchers have been sent their events up to `revision`, so it may be reported as progress.
         self.progress_revision.take_if(|progress| *progress == revision)?;
-        // As in etcd, there is no answer without a watcher, or while one starts in the future.
+
+        // As in etcd, there is no response if the stream has no watcher, or one that starts in the future.
         let watchers = group.watchers_from((self.id, i64::MIN));
         Some(Ok(match watchers.map(|(_, watcher)| watcher.spec.progress_revision_min).max() {
-            Some(least) if least <= revision => {
+            Some(revision_min) if revision_min <= revision => {
                 Work::Respond(new_response(group, NO_ID, revision).into())
             }
             _ => Work::Idle,
         }))
     }
 
+    /// Returns the next watcher that is due a periodic progress notification. Starts a new interval for each watcher
+    /// that it visits.
     fn next_to_notify(&mut self, group: &mut WatcherGroup, revision: i64) -> Option<i64> {
-        let mut watchers = group.watchers_from((self.id, self.next_notify_id.take()?));
-        let id = watchers.find_map(|(id, watcher)| {
-            let was_quiet = std::mem::replace(&mut watcher.is_idle, true);
+        let first_id = self.next_notify_id.take()?;
+        for (id, watcher) in group.watchers_from((self.id, first_id)) {
+            let was_idle = std::mem::replace(&mut watcher.is_idle, true);
             let is_synced =
                 watcher.unsent.is_none() && watcher.spec.progress_revision_min <= revision;
-            (watcher.spec.progress_notify && was_quiet && is_synced).then_some(id)
-        })?;
-        self.next_notify_id = id.checked_add(1);
-        Some(id)
+            if watcher.spec.progress_notify && was_idle && is_synced {
+                self.next_notify_id = id.checked_add(1);
+                return Some(id);
+            }
+        }
+        None
     }
 
-    fn start_timer(&mut self) {
+    fn start_progress_timer(&mut self) {
         let host = &self.watches.host;
         let interval_ms = match host.cluster.tenant(self.tenant) {
             Some(record) if record.progress_notify_interval_ms > 0 => {
@@ -239,7 +268,8 @@ impl WatchStream {
             }
             _ => PROGRESS_INTERVAL_DEFAULT_MS,
         };
-        // Spreads out the streams that were opened together.
+
+        // Jitter spreads out the notifications of streams that were opened together.
         let jitter_ms = host.runtime.random() % (interval_ms / 10);
         self.progress_timer =
             Some(host.runtime.sleep(Duration::from_millis(interval_ms + jitter_ms)));
@@ -253,20 +283,24 @@ impl WatchStream {
         id: i64,
         revision: i64,
     ) -> Option<Result<Work>> {
-        let unsynced = group.stream(self.id).unsynced_count as i64;
-        let watcher = group.watcher((self.id, id)).expect("only this stream removes it");
-        let rows = watcher.unsent.clone().expect("only this stream consumes them");
-        let first = rows.start.revision;
-        let keeps_up = unsynced * (revision - first).min(LAG_RESPONSES_MAX) < LAG_RESPONSES_MAX
+        let unsynced_count = group.stream(self.id).unsynced_count as i64;
+        let watcher = group.watcher((self.id, id)).expect("only this stream removes its watchers");
+        let rows = watcher.unsent.clone().expect("only this stream consumes its unsent rows");
+
+        // A stream that keeps up gets one response for each revision. One that lags gets several revisions at once.
+        let first_revision = rows.start.revision;
+        let lag_responses = unsynced_count * (revision - first_revision).min(LAG_RESPONSES_MAX);
+        let keeps_up = lag_responses < LAG_RESPONSES_MAX
             && group.cache.start().is_some_and(|start| start <= rows.start)
             && self.unfinished.is_none();
-        let revision = if keeps_up { first } else { revision };
+        let revision = if keeps_up { first_revision } else { revision };
 
         let start = rows.start;
         let config = &self.watches.host.config;
         let mut batch =
             EventBatch::new(watcher.spec.clone(), rows, revision, config, self.memory.clone());
         batch.is_continuation = self.unfinished.is_some();
+
         match batch.search(&group.cache, &group.log_index) {
             BatchStep::Finish(end) => Some(self.finish(group, id, batch, end)),
             BatchStep::Search if batch.events.is_empty() && !batch.is_continuation => {
@@ -274,7 +308,8 @@ impl WatchStream {
                     group.log_index.request(self.id, start);
                     return None;
                 }
-                // The stream's other watchers use the same segments first, which the next scan may evict.
+
+                // Request no scan yet, because it may evict segments that the stream's other watchers can still use.
                 group.mark_sent((self.id, id), batch.rows.start, false);
                 Some(Ok(Work::Idle))
             }
@@ -320,10 +355,12 @@ impl WatchStream {
         if let Some(error) = group.stream(self.id).error.take() {
             return Poll::Ready(Err(error));
         }
+
         let step = batch.search(&group.cache, &group.log_index);
         if step != BatchStep::Search {
             return Poll::Ready(Ok(step));
         }
+
         group.log_index.request(self.id, batch.rows.start);
         group.stream(self.id).waker = Some(task.waker().clone());
         Poll::Pending
@@ -343,10 +380,11 @@ impl WatchStream {
             }
             view => view?,
         };
+
         let reading = host.read_blocking(tenant, Lane::CatchUp, move || {
             // Another watcher may have read the same events while this one has waited for a thread.
-            let shared = batch.fill_from_old_events(&group.lock().log_index);
-            if let Some(step) = shared {
+            let cached_step = batch.fill_from_old_events(&group.lock().log_index);
+            if let Some(step) = cached_step {
                 return Ok(Work::Continue(id, batch, step));
             }
 
@@ -359,6 +397,7 @@ impl WatchStream {
         reading.await
     }
 
+    /// Turns a finished batch into a response and marks its events as sent, or cancels the watcher.
     fn finish(
         &mut self,
         group: &mut WatcherGroup,
@@ -366,10 +405,15 @@ impl WatchStream {
         batch: EventBatch,
         end: BatchEnd,
     ) -> Result<Work> {
-        if let Some(PartialResponse { remaining_bytes: Some(announced), .. }) =
+        assert_eq!(
+            batch.is_continuation,
+            self.unfinished.is_some(),
+            "an unfinished response must be continued before any other"
+        );
+        if let Some(PartialResponse { remaining_bytes: Some(announced_bytes), .. }) =
             self.unfinished.take()
         {
-            return self.finish_later_part(group, id, batch, end, announced);
+            return self.finish_later_part(group, id, batch, end, announced_bytes);
         }
 
         let cancellation = match end {
@@ -384,36 +428,35 @@ impl WatchStream {
         }
 
         let EventBatch { rows, revision, events, remainder, .. } = batch;
-        group.mark_sent(
-            (self.id, id),
-            remainder.map_or(rows.start, |remainder| remainder.start),
-            !events.is_empty(),
-        );
+        let first_unsent = remainder.map_or(rows.start, |remainder| remainder.start);
+        group.mark_sent((self.id, id), first_unsent, !events.is_empty());
         if events.is_empty() {
             return Ok(Work::Idle);
         }
 
         let fragment = end == BatchEnd::Fragment;
+        assert!(!fragment || remainder.is_none(), "a fragment must not be split into parts");
         let remaining_bytes = remainder.map(|remainder| remainder.bytes);
         if fragment || remainder.is_some() {
             self.unfinished = Some(PartialResponse { watch_id: id, revision, remaining_bytes });
         }
+
         let response = WatchResponse { events, fragment, ..new_response(group, id, revision) };
         Ok(Work::Respond(ResponsePart { response, remaining_bytes: remaining_bytes.unwrap_or(0) }))
     }
 
-    /// Continues a response of which `announced` bytes are missing.
+    /// Builds the next part of a response of which `announced_bytes` have not been sent yet.
     fn finish_later_part(
         &mut self,
         group: &mut WatcherGroup,
         id: i64,
         EventBatch { rows, revision, events, .. }: EventBatch,
         end: BatchEnd,
-        announced: usize,
+        announced_bytes: usize,
     ) -> Result<Work> {
         // Compaction may have removed events, or their `prev_kv`, since they were measured. The message cannot be
         // completed then, and the client must drop it.
-        let remaining_bytes = announced.checked_sub(events.iter().map(field_len).sum());
+        let remaining_bytes = announced_bytes.checked_sub(events.iter().map(field_len).sum());
         match (end, remaining_bytes) {
             (BatchEnd::Complete, Some(0)) => {}
             (BatchEnd::Fragment, Some(1..)) => {
@@ -427,14 +470,18 @@ impl WatchStream {
         Ok(Work::Respond(ResponsePart { response, remaining_bytes: remaining_bytes.unwrap_or(0) }))
     }
 
+    /// Handles a request to create a watcher, to cancel one, or to report progress.
     async fn handle(&mut self, request: Option<RequestUnion>) -> Result<Work> {
+        assert!(self.unfinished.is_none(), "a request must not interrupt an unfinished response");
+
         let group = self.group.clone();
         Ok(match request {
             Some(RequestUnion::CreateRequest(request)) => {
                 let state = self.recent_state().await?;
                 self.created_revision = state.revision;
                 let created = self.create(&mut group.lock(), &request, &state);
-                // The group's task ignores notices while there are no watchers.
+
+                // The dispatch task ignores wake-ups while there are no watchers, so it may have missed a write.
                 self.watches.notify(self.tenant);
                 Work::Respond(ResponsePart::from(WatchResponse {
                     created: true,
@@ -447,9 +494,9 @@ impl WatchStream {
                 let mut group = group.lock();
                 let revision = group.revision().max(self.created_revision);
                 let response = new_response(&group, request.watch_id, revision);
-                let had_ended = self.canceled_ids.contains(&request.watch_id);
+                let was_canceled = self.canceled_ids.contains(&request.watch_id);
                 self.canceled_ids.retain(|id| *id != request.watch_id);
-                if self.remove(&mut group, request.watch_id) || had_ended {
+                if self.remove(&mut group, request.watch_id) || was_canceled {
                     Work::Respond(WatchResponse { canceled: true, ..response }.into())
                 } else {
                     Work::Idle
@@ -475,9 +522,11 @@ impl WatchStream {
                 view => break view?,
             }
         };
+
         let header = host.header(tenant, 0, view.term);
         let record = host.cluster.tenant(tenant);
         self.group.lock().header = header;
+
         let reading = host.read(tenant, move || {
             let reader = TenantReader::new(view.view.clone(), tenant)?;
             reader.check_open(record.as_deref())?;
@@ -486,29 +535,33 @@ impl WatchStream {
         reading.await
     }
 
-    /// Returns the id of the new watcher, or why there is none.
+    /// Creates a watcher, and returns its id.
     fn create(
         &mut self,
         group: &mut WatcherGroup,
         request: &WatchCreateRequest,
         state: &TenantState,
     ) -> std::result::Result<i64, CreateError> {
-        let wanted = watch_spec(request, state);
+        let spec = watch_spec(request, state);
         let mut id = request.watch_id;
-        let bytes = self.watchers_bytes + watcher_bytes(&wanted);
+        let bytes = self.watchers_bytes + watcher_bytes(&spec);
         if request.start_revision < 0 {
             return Err(CreateError::NegativeRevision);
-        } else if wanted.range.is_empty() {
+        } else if spec.range.is_empty() {
             return Err(CreateError::EmptyRange);
         } else if id != 0 && group.watcher((self.id, id)).is_some() {
             return Err(CreateError::DuplicateId);
         } else if group.len() >= WATCHERS_MAX {
             return Err(CreateError::TooManyWatchers);
-        } else if bytes > WATCHERS_BYTES_MAX
-            || bytes > UNACCOUNTED_BYTES_MAX && !self.memory.try_reserve_watchers(bytes)
-        {
+        }
+
+        let has_memory = bytes <= WATCHERS_BYTES_MAX
+            && (bytes <= UNACCOUNTED_BYTES_MAX || self.memory.try_reserve_watchers(bytes));
+        if !has_memory {
             return Err(CreateError::OutOfMemory);
         }
+
+        // The id 0 leaves the choice to the server, which skips the ids that the client has chosen.
         if id == 0 {
             id = self.next_watch_id;
             while group.watcher((self.id, id)).is_some() {
@@ -516,23 +569,28 @@ impl WatchStream {
             }
             self.next_watch_id = id + 1;
         }
-        if wanted.start.revision < state.compacted {
-            self.pending_work = Some(Box::new(Work::Respond(
-                compacted_response(group, id, state.compacted).into(),
-            )));
+
+        // A watch from a compacted revision is first reported as created, and canceled by the next response.
+        if spec.start.revision < state.compacted {
+            let response = compacted_response(group, id, state.compacted);
+            self.pending_work = Some(Box::new(Work::Respond(response.into())));
             self.record_canceled(id);
             return Ok(id);
         }
-        if wanted.progress_notify && self.progress_timer.is_none() {
-            self.start_timer();
+
+        if spec.progress_notify && self.progress_timer.is_none() {
+            self.start_progress_timer();
         }
+
+        // A pending progress response also covers the new watcher, so it must not report an older revision.
         self.progress_revision =
             self.progress_revision.map(|revision| revision.max(state.revision));
         self.watchers_bytes = bytes;
-        group.add((self.id, id), wanted, state.revision, self.watches.host.runtime.random());
+        group.add((self.id, id), spec, state.revision, self.watches.host.runtime.random());
         Ok(id)
     }
 
+    /// Remembers that the store has canceled a watcher, in case the client cancels it too.
     fn record_canceled(&mut self, id: i64) {
         if self.canceled_ids.len() == CANCELED_IDS_MAX {
             self.canceled_ids.pop_front();
@@ -540,10 +598,10 @@ impl WatchStream {
         self.canceled_ids.push_back(id);
     }
 
-    /// Returns whether there was such a watcher.
+    /// Removes a watcher and releases its memory. Returns whether it existed.
     fn remove(&mut self, group: &mut WatcherGroup, id: i64) -> bool {
-        let Some(wanted) = group.remove((self.id, id)) else { return false };
-        self.watchers_bytes -= watcher_bytes(&wanted);
+        let Some(spec) = group.remove((self.id, id)) else { return false };
+        self.watchers_bytes -= watcher_bytes(&spec);
         self.memory.try_reserve_watchers(self.watchers_bytes);
         true
     }
@@ -556,8 +614,8 @@ impl Drop for WatchStream {
     }
 }
 
-fn watcher_bytes(wanted: &WatchSpec) -> usize {
-    WATCHER_BYTES + wanted.range.start.len() + wanted.range.end.len()
+fn watcher_bytes(spec: &WatchSpec) -> usize {
+    WATCHER_BYTES + spec.range.start.len() + spec.range.end.len()
 }
 
 fn new_response(group: &WatcherGroup, watch_id: i64, revision: i64) -> WatchResponse {
@@ -565,12 +623,13 @@ fn new_response(group: &WatcherGroup, watch_id: i64, revision: i64) -> WatchResp
     WatchResponse { header, watch_id, ..WatchResponse::default() }
 }
 
-/// Its header has no revision, as in etcd.
+/// Cancels a watcher whose events are compacted. As in etcd, the header has no revision.
 fn compacted_response(group: &WatcherGroup, id: i64, compact_revision: i64) -> WatchResponse {
     WatchResponse { canceled: true, compact_revision, ..new_response(group, id, 0) }
 }
 
-/// Its header has no revision either: the watcher may lack events from before `revision`.
+/// Cancels a watcher whose response would be too large. The header has no revision, because the watcher may lack events
+/// from before `revision`.
 fn too_large_response(group: &WatcherGroup, id: i64, revision: i64) -> WatchResponse {
     let cancel_reason = format!(
         "skerry: the events of revision {revision} take over {RESPONSE_BYTES_MAX} bytes: watch with `fragment`"

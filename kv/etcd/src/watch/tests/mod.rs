@@ -97,7 +97,7 @@ impl Fixture {
 
     fn set_many(&self, count: usize, bytes: usize) {
         self.execute_all(
-            (0..count).map(|it| Request::Put(put(format!("k{it}"), vec![b'v'; bytes]))),
+            (0..count).map(|index| Request::Put(put(format!("k{index}"), vec![b'v'; bytes]))),
         );
     }
 
@@ -143,7 +143,8 @@ fn show(response: WatchResponse) -> String {
     let text = |bytes: &Bytes| format!("{:.4}", String::from_utf8_lossy(bytes));
     let event = |bytes: &Bytes| {
         let Event { r#type, kv, prev_kv } = Event::decode(&**bytes).unwrap();
-        let (kv, before) = (kv.unwrap(), prev_kv.map(|kv| format!("({})", text(&kv.value))));
+        let kv = kv.unwrap();
+        let before = prev_kv.map(|kv| format!("({})", text(&kv.value)));
         [&text(&kv.key), ["=", "-"][r#type as usize], &text(&kv.value), &before.unwrap_or_default()]
             .concat()
     };
@@ -156,7 +157,7 @@ fn show(response: WatchResponse) -> String {
         (!response.cancel_reason.is_empty(), response.cancel_reason),
         (response.events.len() > 5, format!("{} events", response.events.len())),
     ];
-    words.extend(flags.into_iter().filter(|it| it.0).map(|it| it.1));
+    words.extend(flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, word)| word));
     words.extend(response.events.iter().filter(|_| response.events.len() <= 5).map(event));
     words.join(" ")
 }
@@ -178,8 +179,8 @@ fn new_revisions_come_singly_and_old_ones_together_with_what_each_watcher_asked_
     client.create(Create { filters: vec![1, 7], ..keys("", "b") });
     client.requests.close_channel();
     assert_eq!(client.read(), ["0@1 created", "1@1 created", "2@1 created"]);
-    for it in [("a", "1"), ("a", "2"), ("b", "3"), ("c", "4")].iter() {
-        fixture.set(it.0, it.1);
+    for (key, value) in [("a", "1"), ("a", "2"), ("b", "3"), ("c", "4")] {
+        fixture.set(key, value);
     }
     fixture.delete(all_from(0));
     assert_eq!(
@@ -321,7 +322,7 @@ fn a_huge_revision_comes_whole_or_in_fragments_and_nothing_comes_between_them() 
     assert_eq!(whole.read(), ["0@202 200 events", "1@202 200 events"]);
     assert_eq!(show(parts.take(1).remove(0)), "0@202 fragment k0-(vvvv)");
     let rest = parts.cancel(0).read();
-    assert!(rest[..198].iter().all(|it| it.starts_with("0@202 fragment ")));
+    assert!(rest[..198].iter().all(|line| line.starts_with("0@202 fragment ")));
     assert_eq!(rest[198..], ["0@202 k99-(vvvv)", "0@202 canceled"]);
 
     // Beyond the largest message.
@@ -420,11 +421,11 @@ fn random_keys(random: &mut Rng) -> Create {
 /// Checks the responses for one watcher against the log.
 fn check(fixture: &Fixture, request: &Create, responses: &[WatchResponse]) {
     let id = request.watch_id;
-    let revision = |it: &WatchResponse| it.header.unwrap().revision;
+    let revision = |response: &WatchResponse| response.header.unwrap().revision;
     let mut own = responses
         .iter()
-        .skip_while(|it| it.watch_id != id)
-        .filter(|it| [id, -1].contains(&it.watch_id));
+        .skip_while(|response| response.watch_id != id)
+        .filter(|response| [id, -1].contains(&response.watch_id));
     let created = revision(own.next().unwrap());
     let start = if request.start_revision == 0 { created + 1 } else { request.start_revision };
     let reader = fixture.reader();
@@ -443,10 +444,15 @@ fn check(fixture: &Fixture, request: &Create, responses: &[WatchResponse]) {
     let mut got = 0;
     for response in own {
         assert!(
-            response.events.iter().eq(log[got..][..response.events.len()].iter().map(|it| &it.1))
+            response
+                .events
+                .iter()
+                .eq(log[got..][..response.events.len()].iter().map(|entry| &entry.1))
         );
         got += response.events.len();
-        assert!(response.fragment || got == log.partition_point(|it| it.0 <= revision(response)));
+        assert!(
+            response.fragment || got == log.partition_point(|entry| entry.0 <= revision(response))
+        );
     }
     assert_eq!(got, log.len());
 }
@@ -492,7 +498,9 @@ fn run_randomly(seed: u64) {
 
 #[test]
 fn slow_and_fast_streams_get_every_event_once_and_progress_never_lies() {
-    (0..10).for_each(run_randomly);
+    for seed in 0..10 {
+        run_randomly(seed);
+    }
 }
 
 #[test]
@@ -512,6 +520,6 @@ fn the_index_finds_what_a_scan_finds() {
         let mut found = Vec::new();
         index.find(&key, &mut |id| found.push(id));
         found.sort();
-        assert!(all.iter().filter(|it| it.0.contains(&key)).map(|it| it.1).eq(found));
+        assert!(all.iter().filter(|(range, _)| range.contains(&key)).map(|(_, id)| *id).eq(found));
     }
 }
