@@ -1,7 +1,8 @@
 //! Computes one batch for the sequencer: from a view and the waiting requests to rows and responses.
 //!
-//! In this order: the rest of a long revision and nothing else; or some compaction, the expired leases, and as many
-//! requests as fit. Each sees the rows of those before it. The computation has no other effect, so it can be repeated.
+//! If a revision is unfinished, the batch only continues its pending steps. Otherwise it removes some compacted rows,
+//! revokes the expired leases, and evaluates as many requests as fit, in that order. Each step sees the rows of the
+//! steps before it. The computation has no side effects, so it can be repeated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,65 +32,77 @@ use crate::rows::{OVERHEAD_BYTES, RowKind, TenantState, WriteStep};
 use crate::txn::Evaluation;
 use crate::writer::BatchWriter;
 
+/// The number of alarms beyond which clients cannot activate more.
 const ALARMS_MAX: usize = 16;
-/// The log rows that a batch compacts: a millisecond's worth, and more than its requests are likely to add.
+/// A batch compacts this many log rows, which takes about a millisecond.
 const REMOVALS_MIN: usize = 256;
+/// The further log rows that a batch compacts for each request: more than the request is likely to add.
 const REMOVALS_PER_REQUEST: usize = 4;
 /// A batch takes no further request once it has read this many rows, so that the first ones get their responses.
 const READ_ROWS_MAX: usize = 50_000;
 
+/// Everything that the computation of a batch depends on.
 pub(crate) struct BatchInput {
     pub(crate) host: Arc<Host>,
     pub(crate) tenant: TenantId,
     pub(crate) view: RegionView,
+    /// The scheduler's record of the tenant.
     pub(crate) record: Arc<Tenant>,
+    /// Whether `record` differs from the copy in the tenant's rows.
     pub(crate) is_record_new: bool,
+    /// Whether the region's disks accept writes that add data.
     pub(crate) has_space: bool,
+    /// The current time on the tenant's clock.
     pub(crate) clock_ms: u64,
     /// Whether the tenant's clock must be written even if nothing else is.
     pub(crate) must_save_clock: bool,
     /// The new value of [`TenantState::removing`], if it is higher.
     pub(crate) removing: i64,
+    /// The key at which the first pending step continues.
     pub(crate) resume_key: Bytes,
     pub(crate) deadlines: Arc<Mutex<LeaseDeadlines>>,
-    /// How many leases it may grant.
+    /// The number of leases that the batch may grant.
     pub(crate) lease_capacity: usize,
     pub(crate) expired_leases: Vec<i64>,
     pub(crate) requests: Vec<(Arc<Request>, ResponseMemory)>,
 }
 
+/// The rows of a batch, and the results that take effect once they are committed.
 #[derive(Default)]
 pub(crate) struct BatchOutput {
-    /// Empty if nothing has changed.
+    /// The rows to write. Empty if nothing has changed.
     pub(crate) batch: WriteBatch,
     pub(crate) state: TenantState,
     pub(crate) resume_key: Bytes,
-    /// How many of the expired leases it revokes.
+    /// The number of expired leases that the batch revokes.
     pub(crate) expired_count: usize,
-    /// How many grants of leases it has tried.
+    /// The number of lease grants that the batch has attempted.
     grant_count: usize,
-    /// For the first requests, with the revisions for their headers. If steps are pending, the last must wait for them.
+    /// The responses to the requests that fitted, each with the revision for its header. If steps are pending, the last
+    /// response must wait for them.
     pub(crate) responses: Vec<(Result<Outcome>, i64)>,
-    /// In order: the leases that it grants or renews, with their TTLs, and those that it revokes.
+    /// The ids of the changed leases, in order. A grant or a renewal has the TTL in seconds, and a revoke has `None`.
     pub(crate) lease_updates: Vec<(i64, Option<u64>)>,
 }
 
 impl BatchInput {
+    /// Computes the batch. This may wait for the disk.
     pub(crate) fn compute(&self) -> Result<BatchOutput> {
         let reader = TenantReader::new(self.view.view.clone(), self.tenant)?;
-        let before = reader.state.clone();
+        let old_state = reader.state.clone();
         let mut output = BatchOutput::default();
         let mut writer =
             BatchWriter { reader, config: self.host.config, resume_key: self.resume_key.clone() };
         writer.reader.state.clock_ms = self.clock_ms;
-        if before.is_deleted || self.record.is_deleted {
+
+        if old_state.is_deleted || self.record.is_deleted {
             writer.reader.state = TenantState { is_deleted: true, ..TenantState::default() };
             output.responses.resize_with(self.requests.len(), || (Err(Error::TENANT_DELETED), 0));
         } else {
-            if before.has_pending {
-                writer.resume()?
+            if old_state.has_pending {
+                writer.resume()?;
             } else {
-                self.fill(&mut writer, &mut output)?
+                self.fill(&mut writer, &mut output)?;
             }
             if writer.reader.check_open(Some(&self.record)).is_ok() {
                 compaction::apply_retention(&mut writer.reader.state, &self.record);
@@ -98,16 +111,19 @@ impl BatchInput {
                 writer.reader.rows.put(RowKind::Record, &[], &*self.record);
             }
         }
+
+        // The clock always advances, which alone is not worth a raft entry unless a save is due.
         let BatchWriter { reader: TenantReader { state, rows, .. }, resume_key, .. } = writer;
         if rows.written_bytes == 0
             && !self.must_save_clock
-            && before == (TenantState { clock_ms: before.clock_ms, ..state.clone() })
+            && old_state == (TenantState { clock_ms: old_state.clock_ms, ..state.clone() })
         {
-            return Ok(BatchOutput { state: before, ..output });
+            return Ok(BatchOutput { state: old_state, ..output });
         }
         Ok(BatchOutput { batch: rows.into_batch(&state), state, resume_key, ..output })
     }
 
+    /// Adds compaction, expired leases and requests to the batch until it is full.
     fn fill(&self, writer: &mut BatchWriter, output: &mut BatchOutput) -> Result<()> {
         let state = &mut writer.reader.state;
         state.removing = state.removing.max(self.removing);
@@ -117,12 +133,15 @@ impl BatchInput {
                 REMOVALS_MIN + REMOVALS_PER_REQUEST * self.requests.len(),
             )?;
         }
+
+        // Clear the quota's alarm once the write that raised it would fit.
         let state = &mut writer.reader.state;
         if state.refused_bytes > 0 && state.bytes + state.refused_bytes <= self.record.quota_bytes {
-            state.alarms.retain(|it| it.alarm() != AlarmType::Nospace);
+            state.alarms.retain(|member| member.alarm() != AlarmType::Nospace);
             state.refused_bytes = 0;
         }
-        // Before all requests: one of them may grant the same id again.
+
+        // Expired leases are revoked before all requests, because a request may grant the same id again.
         for lease in &self.expired_leases {
             if writer.is_full() {
                 return Ok(());
@@ -130,27 +149,42 @@ impl BatchInput {
             writer.write([WriteStep::Revoke(*lease)].into())?;
             output.expired_count += 1;
         }
+
         for (request, memory) in &self.requests {
             if writer.is_full() || writer.reader.rows.read_count.get() > READ_ROWS_MAX {
                 break;
             }
+
+            // Only the evaluation has a deadline, because the steps that it accepts must be written completely.
+            let revision_before = writer.reader.state.revision;
             writer.reader.rows.deadline = Some(self.host.read_deadline());
             let evaluated = self.evaluate(&mut writer.reader, request, memory, output);
             writer.reader.rows.deadline = None;
-            // An error of the evaluation fails one request. One while writing fails the whole batch.
+
+            // An error in the evaluation fails one request. An error while writing fails the whole batch.
             let response = match evaluated {
-                Ok((response, steps)) => Ok(writer.write(steps.into()).map(|()| response)?),
+                Ok((response, steps)) => {
+                    writer.write(steps.into())?;
+                    Ok(response)
+                }
                 Err(error) => Err(error),
             };
             output.responses.push((response, writer.reader.state.revision));
-            // It may have opened the tenant, whose leases the sequencer must then read.
+
+            // A load may have opened the tenant. The sequencer must then read its leases before any further request.
             if matches!(**request, Request::Load(_)) {
                 break;
             }
+            assert!(
+                matches!(writer.reader.state.revision - revision_before, 0 | 1),
+                "revisions are dense, so a request takes at most one"
+            );
         }
         Ok(())
     }
 
+    /// Returns the response to a request, and the steps to write for it. Alarms and compactions need no steps, because
+    /// they change only the state row.
     fn evaluate(
         &self,
         reader: &mut TenantReader,
@@ -161,11 +195,14 @@ impl BatchInput {
         if !matches!(request, Request::Load(_)) {
             reader.check_open(Some(&self.record))?;
         }
+
+        // Alarm requests come before the check for corruption, so that a client can clear that alarm.
         if let Request::Alarm(request) = request {
             let response = Response::Alarm(handle_alarm(&mut reader.state, request)?);
             return Ok((Outcome::Buffered(response), Vec::new()));
         }
         require(!reader.state.has_alarm(AlarmType::Corrupt), Error::CORRUPT)?;
+
         let mut evaluation = Evaluation::new(&self.host, reader, memory);
         let response = match request {
             Request::Put(request) => Response::Put(evaluation.put(request)?),
@@ -193,11 +230,10 @@ impl BatchInput {
             Request::LeaseKeepAlive(request) => {
                 let id = request.id;
                 let ttl = reader.lease(request.id)?.map_or(0, |row| row.ttl_s as i64);
-                evaluation.steps.extend((ttl > 0).then_some(WriteStep::Grant(Lease {
-                    id,
-                    ttl_s: ttl,
-                    remaining_s: ttl,
-                })));
+                if ttl > 0 {
+                    let lease = Lease { id, ttl_s: ttl, remaining_s: ttl };
+                    evaluation.steps.push(WriteStep::Grant(lease));
+                }
                 Response::LeaseKeepAlive(LeaseKeepAliveResponse { header: None, id, ttl })
             }
             Request::LeaseTimeToLive(request) => {
@@ -205,15 +241,18 @@ impl BatchInput {
             }
             Request::LeaseLeases(_) => Response::LeaseLeases(self.leases(&evaluation)?),
             Request::Load(request) => {
-                self.load(&mut evaluation, request).map(|()| Response::Load(Default::default()))?
+                self.load(&mut evaluation, request)?;
+                Response::Load(Default::default())
             }
             _ => unreachable!("a read does not go to the sequencer"),
         };
+
         let outcome = evaluation.outcome(response)?;
         let Evaluation { steps, quota_bytes, .. } = evaluation;
         if quota_bytes > 0 {
             self.check_space(&mut reader.state, quota_bytes)?;
         }
+
         output.lease_updates.extend(steps.iter().filter_map(|step| match step {
             WriteStep::Grant(lease) => Some((lease.id, Some(lease.ttl_s as u64))),
             WriteStep::Revoke(id) => Some((*id, None)),
@@ -222,7 +261,8 @@ impl BatchInput {
         Ok((outcome, steps))
     }
 
-    /// As in etcd, the first write over the quota raises an alarm, which stops smaller ones too.
+    /// Fails unless the tenant may grow by `bytes`. As in etcd, the first write over the quota raises an alarm, which
+    /// stops smaller writes too.
     fn check_space(&self, state: &mut TenantState, bytes: u64) -> Result<()> {
         if !state.has_alarm(AlarmType::Nospace) && state.bytes + bytes > self.record.quota_bytes {
             state.alarms.push(AlarmMember {
@@ -240,20 +280,22 @@ impl BatchInput {
         request: &LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse> {
         let id = if request.id == 0 {
+            // The client leaves the choice to the server, which picks a random positive id.
             (self.host.runtime.random() >> 1).max(1) as i64
         } else {
             request.id
         };
         require(evaluation.reader.lease(id)?.is_none(), Error::LEASE_EXISTS)?;
+
         // A shorter lease would not outlast an election.
-        let ttl = request
-            .ttl
-            .max((self.host.config.election_timeout * 3 / 2).as_millis().div_ceil(1000) as i64);
+        let ttl_min = self.host.config.election_timeout * 3 / 2;
+        let ttl = request.ttl.max(ttl_min.as_millis().div_ceil(1000) as i64);
         evaluation.quota_bytes += OVERHEAD_BYTES;
         evaluation.steps.push(WriteStep::Grant(Lease { id, ttl_s: ttl, remaining_s: ttl }));
         Ok(LeaseGrantResponse { header: None, id, ttl })
     }
 
+    /// Evaluates LeaseTimeToLive. As in etcd, an unknown lease has the TTL -1.
     fn time_to_live(
         &self,
         evaluation: &mut Evaluation,
@@ -262,10 +304,15 @@ impl BatchInput {
         let mut response =
             LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
         let Some(row) = evaluation.reader.lease(request.id)? else { return Ok(response) };
-        // A lease of this batch has no deadline yet.
-        let left =
-            self.deadlines.lock().get(row.id).map(|it| it.saturating_sub(self.host.runtime.now()));
-        response.ttl = left.map_or(row.ttl_s, |left| left.as_secs().min(row.ttl_s)) as i64;
+
+        // A lease that this batch has granted has no deadline yet.
+        let remaining = self
+            .deadlines
+            .lock()
+            .get(row.id)
+            .map(|deadline| deadline.saturating_sub(self.host.runtime.now()));
+        response.ttl =
+            remaining.map_or(row.ttl_s, |remaining| remaining.as_secs().min(row.ttl_s)) as i64;
         response.granted_ttl = row.ttl_s as i64;
         if request.keys {
             response.keys = evaluation.lease_keys(row.id)?;
@@ -273,7 +320,7 @@ impl BatchInput {
         Ok(response)
     }
 
-    /// Lists them in the order in which they expire, as etcd does.
+    /// Lists the leases in the order in which they expire, as etcd does.
     fn leases(&self, evaluation: &Evaluation) -> Result<LeaseLeasesResponse> {
         let mut leases: Vec<_> =
             evaluation.reader.lease_rows()?.iter().map(|row| LeaseStatus { id: row.id }).collect();
@@ -282,6 +329,8 @@ impl BatchInput {
         Ok(LeaseLeasesResponse { header: None, leases })
     }
 
+    /// Evaluates one request of a restore or an import. The last request has a `revision`, at which it
+    /// opens the tenant.
     fn load(
         &self,
         evaluation: &mut Evaluation,
@@ -289,62 +338,77 @@ impl BatchInput {
     ) -> Result<()> {
         let reader = evaluation.reader;
         if reader.check_open(Some(&self.record)).is_ok() {
-            // The last part may be repeated too.
+            // The request that opened the tenant may be retried too.
             return require(reader.state.is_loaded && *revision > 0, Error::INVALID_LOAD);
         }
-        let newest = kvs
+
+        let newest_revision = kvs
             .iter()
             .chain(changes)
             .map(|kv| kv.mod_revision)
             .fold(reader.state.revision, i64::max);
-        require(*revision == 0 || *revision > newest, Error::INVALID_LOAD)?;
+        require(*revision == 0 || *revision > newest_revision, Error::INVALID_LOAD)?;
+
         let new_leases: BTreeMap<_, _> = leases.iter().map(|lease| (lease.id, *lease)).collect();
         for kv in kvs {
-            require(
-                kv.lease == 0
-                    || new_leases.contains_key(&kv.lease)
-                    || reader.lease(kv.lease)?.is_some(),
-                Error::LEASE_NOT_FOUND,
-            )?;
+            let is_lease_known = kv.lease == 0
+                || new_leases.contains_key(&kv.lease)
+                || reader.lease(kv.lease)?.is_some();
+            require(is_lease_known, Error::LEASE_NOT_FOUND)?;
         }
-        // Whatever the quota: a tenant that was over it must be restored too.
+
+        // The quota is not checked, because a tenant that exceeded it must be restored too.
         require(self.has_space, Error::NO_SPACE)?;
-        evaluation.steps.extend(clear.then_some(WriteStep::Clear(())));
+
+        if *clear {
+            evaluation.steps.push(WriteStep::Clear(()));
+        }
         if changes.is_empty() {
             evaluation.steps.extend(leases.iter().copied().map(WriteStep::Grant));
         }
         evaluation.steps.extend(kvs.iter().cloned().map(WriteStep::Load));
-        // A load may come twice, and must not undo a later one.
+
+        // A request may arrive twice, and must not undo the changes of a later one.
         for kv in changes.iter().filter(|kv| kv.mod_revision >= reader.state.revision) {
-            // Each time, because an earlier change may have removed the lease with its last key.
+            // The lease is granted for each key, because an earlier change may have removed it with its last key.
             if kv.lease != 0 {
                 let lease = new_leases.get(&kv.lease).ok_or(Error::LEASE_NOT_FOUND)?;
                 evaluation.steps.push(WriteStep::Grant(*lease));
             }
             evaluation.steps.push(WriteStep::Replace(kv.clone()));
         }
-        evaluation.steps.extend((*revision > 0).then_some(WriteStep::Open(*revision)));
+
+        if *revision > 0 {
+            evaluation.steps.push(WriteStep::Open(*revision));
+        }
         Ok(())
     }
 }
 
+/// Lists, activates or deactivates alarms.
 fn handle_alarm(state: &mut TenantState, request: &AlarmRequest) -> Result<AlarmResponse> {
-    let named = AlarmMember { member_id: request.member_id, alarm: request.alarm };
-    let is_any = request.alarm() == AlarmType::None;
+    let target = AlarmMember { member_id: request.member_id, alarm: request.alarm };
+    let is_any_type = request.alarm() == AlarmType::None;
     let alarms = match request.action() {
-        AlarmAction::Get => {
-            state.alarms.iter().copied().filter(|it| is_any || it.alarm == named.alarm).collect()
-        }
-        AlarmAction::Activate if is_any => Vec::new(),
+        AlarmAction::Get => state
+            .alarms
+            .iter()
+            .copied()
+            .filter(|member| is_any_type || member.alarm == target.alarm)
+            .collect(),
+        AlarmAction::Activate if is_any_type => Vec::new(),
         AlarmAction::Activate => {
-            if !state.alarms.contains(&named) {
+            if !state.alarms.contains(&target) {
                 require(state.alarms.len() < ALARMS_MAX, Error::TOO_MANY_REQUESTS)?;
-                state.alarms.push(named);
+                state.alarms.push(target);
             }
-            vec![named]
+            vec![target]
         }
-        AlarmAction::Deactivate => state.alarms.extract_if(.., |it| *it == named).collect(),
+        AlarmAction::Deactivate => {
+            state.alarms.extract_if(.., |member| *member == target).collect()
+        }
     };
+
     if !state.has_alarm(AlarmType::Nospace) {
         state.refused_bytes = 0;
     }

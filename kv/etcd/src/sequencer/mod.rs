@@ -3,8 +3,8 @@
 //! 1. It takes the waiting requests, and only then a leader's view.
 //! 2. `batch` evaluates them over that view. Each that changes a key takes the next revision.
 //! 3. It writes the rows, in the term of the view.
-//! 4. *Done*: it responds, also to the requests that only read. *Refused*: their callers try again. *Unknown*: they
-//!    time out, and it writes nothing more in that term.
+//! 4. If the batch commits, it responds to all its requests, including those that only read. If the batch is refused,
+//!    the callers retry. If the outcome is unknown, they time out, and the sequencer writes nothing more in that term.
 //!
 //! It also wakes by itself, to expire leases and to compact. Without such work it has no timer, and its region can
 //! hibernate.
@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::Tenant;
 use skerry_proto::etcdpb::command::Request;
+use skerry_proto::metapb::Region;
 use skerry_proto::types::Term;
 use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::message::RegionView;
@@ -43,37 +44,45 @@ use crate::rows::TenantState;
 
 mod planted;
 
-/// The requests that may wait for one tenant. The port bounds their bytes.
+/// The maximum number of requests that wait for one tenant. The server's admission control bounds their size.
 pub(crate) const QUEUE_MAX: usize = 16_384;
-/// The requests in one batch, and the expired leases.
+/// The maximum number of requests in one batch.
 const BATCH_REQUESTS_MAX: usize = 1_024;
+/// The maximum number of expired leases that one batch revokes.
 const BATCH_EXPIRED_MAX: usize = 256;
-/// A batch of more requests is not tried on the sequencer's own thread.
+/// A batch with more requests than this is always computed on a blocking thread.
 const INLINE_REQUESTS_MAX: usize = 64;
-/// How often a refused batch is offered again, and the pause before that.
+/// The number of attempts to write a batch that the store refuses.
 const WRITE_RETRIES: usize = 20;
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(5);
+/// The delay before background work resumes after a failed batch.
 const FAILURE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 type Reply = oneshot::Sender<Result<Outcome>>;
 
+/// A request that waits for the sequencer.
 struct Job {
     request: Arc<Request>,
     memory: ResponseMemory,
     reply: Reply,
 }
 
-/// The running sequencers of a store, and the number of their leases.
+/// The running sequencers of a store.
 #[derive(Clone, Default)]
-pub(crate) struct Sequencers(Arc<Mutex<BTreeMap<TenantId, SequencerHandle>>>, Arc<AtomicUsize>);
+pub(crate) struct Sequencers {
+    running: Arc<Mutex<BTreeMap<TenantId, SequencerHandle>>>,
+    /// The number of leases of all these sequencers.
+    lease_count: Arc<AtomicUsize>,
+}
 
 struct SequencerHandle {
-    /// `None` only wakes it.
+    /// Sending `None` wakes the sequencer without giving it a request.
     queue: mpsc::Sender<Option<Job>>,
     deadlines: Arc<Mutex<LeaseDeadlines>>,
 }
 
 impl Sequencers {
+    /// Queues a request at the tenant's sequencer, and waits for its outcome.
     pub(crate) async fn submit(
         &self,
         host: &Arc<Host>,
@@ -83,103 +92,137 @@ impl Sequencers {
     ) -> Result<Outcome> {
         let (reply, response) = oneshot::channel();
         self.send(host, tenant, Some(Job { request, memory, reply }))?;
+
+        // The sequencer drops the reply channel if the outcome is unknown.
         response.await.unwrap_or(Err(Error::TIMEOUT))
     }
 
+    /// Makes the tenant's sequencer check its leadership and its background work.
     pub(crate) fn wake(&self, host: &Arc<Host>, tenant: TenantId) {
-        // With a full queue it is awake anyway.
+        // If the queue is full, the sequencer is awake anyway.
         let _ = self.send(host, tenant, None);
     }
 
+    /// Returns the lease deadlines of a tenant whose sequencer is running.
     pub(crate) fn deadlines(&self, tenant: TenantId) -> Option<Arc<Mutex<LeaseDeadlines>>> {
-        Some(self.0.lock().get(&tenant)?.deadlines.clone())
+        Some(self.running.lock().get(&tenant)?.deadlines.clone())
     }
 
+    /// Queues `job`. Starts the tenant's sequencer if there is none and this store is the leader.
     fn send(&self, host: &Arc<Host>, tenant: TenantId, job: Option<Job>) -> Result<()> {
-        let mut running = self.0.lock();
+        let mut running = self.running.lock();
         require(running.contains_key(&tenant) || host.is_leader(tenant), Error::REFUSED)?;
+
         let handle = running.entry(tenant).or_insert_with(|| {
             let (sender, queue) = mpsc::channel(QUEUE_MAX);
             let deadlines = Arc::default();
             let handle = SequencerHandle { queue: sender, deadlines: Arc::clone(&deadlines) };
-            let host = host.clone();
-            let (jobs, leadership, unknown_outcome_term) = Default::default();
             let sequencer = Sequencer {
                 host: host.clone(),
                 tenant,
                 queue,
                 deadlines,
-                lease_quota: LeaseQuota::new(self.1.clone()),
-                jobs,
-                leadership,
-                unknown_outcome_term,
+                lease_quota: LeaseQuota::new(self.lease_count.clone()),
+                jobs: VecDeque::new(),
+                leadership: None,
+                unknown_outcome_term: None,
             };
             host.runtime.spawn(sequencer.run(self.clone()).boxed());
             handle
         });
+
         handle.queue.try_send(job).map_err(|error| {
             if error.is_full() { Error::TOO_MANY_REQUESTS } else { Error::REFUSED }
         })
     }
 }
 
+/// The state of one tenant's sequencer task.
 struct Sequencer {
     host: Arc<Host>,
     tenant: TenantId,
     queue: mpsc::Receiver<Option<Job>>,
+    /// Shared with keep-alives, which renew short leases without going through the queue.
     deadlines: Arc<Mutex<LeaseDeadlines>>,
     lease_quota: LeaseQuota,
-    /// Taken from the queue, and in no batch yet.
+    /// The jobs that were taken from the queue and are in no committed batch yet.
     jobs: VecDeque<Job>,
     leadership: Option<LeaderState>,
-    /// A batch of this term may yet commit.
+    /// The term of a batch whose outcome is unknown. That batch may still commit, so no other may follow in its term.
     unknown_outcome_term: Option<Term>,
 }
 
-/// What a sequencer carries from one batch to the next. It is dropped when a batch fails or the term changes.
+/// The state that a sequencer carries from one batch to the next. It is dropped when a batch fails or the term changes.
 #[derive(Default)]
 struct LeaderState {
     term: Term,
-    /// As they are in the rows.
+    /// The committed state row.
     state: TenantState,
+    /// The committed copy of the scheduler's record.
     record: Option<Arc<Tenant>>,
-    /// When it loaded the deadlines, on the store's clock and on the tenant's. Until then the latter stands still.
-    clock_origin: Option<(Duration, u64)>,
+    /// Set when the lease deadlines are loaded. Until then, the tenant's clock stands still.
+    clock_origin: Option<ClockOrigin>,
+    /// The leases that have expired and are not revoked yet.
     expired_leases: Vec<i64>,
-    /// When the rows of a compaction may go, and its revision.
-    scheduled_removal: Option<(Duration, i64)>,
+    scheduled_removal: Option<ScheduledRemoval>,
+    /// The key at which the first pending step continues.
     resume_key: Bytes,
-    /// The request whose steps are pending.
+    /// The response to the request whose steps are pending. It is held back until the last step has committed.
     pending_response: Option<(Reply, Result<Outcome>)>,
 }
 
+/// The moment at which this leader started the tenant's clock, on both clocks.
+#[derive(Clone, Copy)]
+struct ClockOrigin {
+    store_time: Duration,
+    tenant_ms: u64,
+}
+
+/// The rows that were compacted up to `revision` may be removed at the time `due`.
+#[derive(Clone, Copy)]
+struct ScheduledRemoval {
+    due: Duration,
+    revision: i64,
+}
+
 impl Sequencer {
-    async fn run(mut self, running: Sequencers) {
+    /// Runs batches until this store no longer leads the tenant.
+    async fn run(mut self, sequencers: Sequencers) {
         let mut due: Option<Duration> = None;
         loop {
             if self.jobs.is_empty() {
-                let next = match due {
+                let message = match due {
                     Some(due) => self.host.timeout_at(due, self.queue.next()).await.flatten(),
                     None => self.queue.next().await,
                 };
-                self.jobs.extend(next.flatten());
+                self.jobs.extend(message.flatten());
             }
+
+            // Jobs are taken before the view, so that the view has every write that was acknowledged before
+            // they arrived.
             self.take_jobs(BATCH_REQUESTS_MAX);
             let error = match self.run_batch().await {
-                Ok(next) => {
-                    due = next;
+                Ok(next_due) => {
+                    due = next_due;
                     continue;
                 }
                 Err(error) => error,
             };
-            // Under the lock, so that no job arrives later, and no election is missed.
-            let mut running = running.0.lock();
+
+            // Leadership is checked under the lock that `send` takes. So no job is queued after the sequencer has
+            // ended, and the wake-up after a new election starts a new sequencer.
+            let mut running = sequencers.running.lock();
             let has_ended =
                 !self.host.is_leader(self.tenant) && running.remove(&self.tenant).is_some();
             drop(running);
+
+            // Fail all waiting jobs. None of them was written, so their callers may retry even after a timeout.
             self.take_jobs(QUEUE_MAX + 1 + BATCH_REQUESTS_MAX);
             let error = if error == Error::TIMEOUT { Error::REFUSED } else { error };
-            self.jobs.drain(..).for_each(|job| drop(job.reply.send(Err(error.clone()))));
+            for job in self.jobs.drain(..) {
+                let _ = job.reply.send(Err(error.clone()));
+            }
+
             if has_ended {
                 return;
             }
@@ -187,6 +230,7 @@ impl Sequencer {
         }
     }
 
+    /// Fills `jobs` from the queue up to `count_max`, without waiting. Drops the jobs whose callers have gone.
     fn take_jobs(&mut self, count_max: usize) {
         while self.jobs.len() < count_max
             && let Some(Some(job)) = self.queue.next().now_or_never()
@@ -196,7 +240,7 @@ impl Sequencer {
         self.jobs.retain(|job| !job.reply.is_canceled());
     }
 
-    /// Returns when the next batch is due if no request comes.
+    /// Computes and writes one batch, and responds. Returns when the next batch is due if no request arrives.
     async fn run_batch(&mut self) -> Result<Option<Duration>> {
         let host = self.host.clone();
         let tenant = self.tenant;
@@ -205,17 +249,19 @@ impl Sequencer {
         planted!(SecondBatchInFlight, self.unknown_outcome_term = None);
         require(self.unknown_outcome_term != Some(view.term), Error::REFUSED)?;
         planted!(DeadlinesSurviveTerm, self.keep_leadership(view.term));
+
+        // The leader state is put back only on success, so after any failure it is reloaded from the rows.
         let mut leadership = match self.leadership.take() {
             Some(leadership) if leadership.term == view.term => leadership,
             _ => self.load_leader_state(&view).await?,
         };
         let Some(record) = host.cluster.tenant(tenant).or(leadership.record.clone()) else {
-            // The region lies between two tenants, or its record is yet to come.
+            // The region lies between two tenants, or the tenant's record has not arrived yet.
             let error =
                 if leadership.state.is_deleted { Error::TENANT_DELETED } else { Error::REFUSED };
-            return require(self.jobs.is_empty(), error).map(|()| None);
+            return if self.jobs.is_empty() { Ok(None) } else { Err(error) };
         };
-        if leadership.can_start(&record) {
+        if leadership.can_start_leases(&record) {
             self.start_leases(&mut leadership, &view).await?;
         }
         planted!(ViewOlderThanRequests, self.take_jobs(BATCH_REQUESTS_MAX));
@@ -227,23 +273,36 @@ impl Sequencer {
         } else {
             host.read_blocking(tenant, Lane::Urgent, move || input.compute()).await?
         };
-        planted!(FailedCompareAnsweredEarly, self.answer_failed_compares(&output));
+        assert!(
+            output.responses.len() <= self.jobs.len(),
+            "a batch has more responses than requests"
+        );
+        assert!(
+            output.expired_count <= leadership.expired_leases.len(),
+            "a batch revokes more leases than have expired"
+        );
+        planted!(FailedCompareAnsweredEarly, self.respond_to_failed_compares(&output));
+
         // From here on, no keep-alive may succeed for a lease that the batch revokes.
         for (id, _) in output.lease_updates.iter().filter(|(_, ttl_s)| ttl_s.is_none()) {
             self.deadlines.lock().remove(*id);
         }
-        let written = self.write(&region, leadership.term, std::mem::take(&mut output.batch)).await;
-        if written == Err(Error::TIMEOUT) {
+
+        let result = self.write(&region, leadership.term, std::mem::take(&mut output.batch)).await;
+        if result == Err(Error::TIMEOUT) {
+            // The batch may still commit. Dropping its jobs reports a timeout, whereas `run` would let them be retried.
             self.unknown_outcome_term = Some(leadership.term);
             self.jobs.drain(..output.responses.len());
         }
-        written?;
+        result?;
+
         self.finish_batch(&mut leadership, output);
         let due = self.next_due(&mut leadership, &record);
         self.leadership = Some(LeaderState { record: Some(record), ..leadership });
         Ok(due)
     }
 
+    /// Reads the tenant's state from `view`, and discards the lease deadlines of any earlier leadership.
     async fn load_leader_state(&mut self, view: &RegionView) -> Result<LeaderState> {
         let tenant = self.tenant;
         let RegionView { view, term, .. } = view.clone();
@@ -252,11 +311,12 @@ impl Sequencer {
             let record = reader.tenant_record()?.map(Arc::new);
             Ok(LeaderState { term, state: reader.state, record, ..LeaderState::default() })
         };
+
         *self.deadlines.lock() = LeaseDeadlines::default();
         self.host.read(tenant, read).await
     }
 
-    /// Loads the deadlines, and starts the tenant's clock.
+    /// Loads the lease deadlines, and starts the tenant's clock.
     async fn start_leases(
         &mut self,
         leadership: &mut LeaderState,
@@ -273,11 +333,14 @@ impl Sequencer {
             Ok((LeaseDeadlines::load(&rows, term, clock_ms, now, &host.config), now))
         };
         let (deadlines, now) = self.host.read(tenant, load).await?;
+
         self.lease_quota.set_count(deadlines.len());
-        (*self.deadlines.lock(), leadership.clock_origin) = (deadlines, Some((now, clock_ms)));
+        *self.deadlines.lock() = deadlines;
+        leadership.clock_origin = Some(ClockOrigin { store_time: now, tenant_ms: clock_ms });
         Ok(())
     }
 
+    /// Expires the leases that are due, and gathers the input of the next batch.
     fn batch_input(
         &self,
         leadership: &mut LeaderState,
@@ -285,13 +348,15 @@ impl Sequencer {
         record: Arc<Tenant>,
     ) -> BatchInput {
         let now = self.host.runtime.now();
+
         // No lease can be revoked during a long revision, so all may still be kept alive.
         if leadership.clock_origin.is_some() && !leadership.state.has_pending {
-            let expired = std::iter::from_fn(|| self.deadlines.lock().take_expired(now));
-            leadership
-                .expired_leases
-                .extend(expired.take(BATCH_EXPIRED_MAX - leadership.expired_leases.len()));
+            while leadership.expired_leases.len() < BATCH_EXPIRED_MAX {
+                let Some(id) = self.deadlines.lock().take_expired(now) else { break };
+                leadership.expired_leases.push(id);
+            }
         }
+
         BatchInput {
             host: self.host.clone(),
             tenant: self.tenant,
@@ -300,14 +365,14 @@ impl Sequencer {
             is_record_new: leadership.record.as_ref() != Some(&record),
             record,
             clock_ms: match leadership.clock_origin {
-                Some((since, clock_ms)) => clock_ms + (now - since).as_millis() as u64,
+                Some(origin) => origin.tenant_ms + (now - origin.store_time).as_millis() as u64,
                 None => leadership.state.clock_ms,
             },
             must_save_clock: self.next_clock_save(leadership).is_some_and(|due| due <= now),
-            removing: leadership
-                .scheduled_removal
-                .filter(|(due, _)| *due <= now)
-                .map_or(0, |(_, revision)| revision),
+            removing: match leadership.scheduled_removal {
+                Some(removal) if removal.due <= now => removal.revision,
+                _ => 0,
+            },
             resume_key: leadership.resume_key.clone(),
             deadlines: self.deadlines.clone(),
             lease_capacity: self.lease_quota.remaining(&self.host.config),
@@ -320,49 +385,61 @@ impl Sequencer {
         }
     }
 
-    async fn write(
-        &mut self,
-        region: &skerry_proto::metapb::Region,
-        term: Term,
-        batch: WriteBatch,
-    ) -> Result<()> {
+    /// Writes `batch` through raft in `term`, and waits until it is applied.
+    async fn write(&mut self, region: &Region, term: Term, batch: WriteBatch) -> Result<()> {
+        assert_ne!(
+            self.unknown_outcome_term,
+            Some(term),
+            "an earlier batch of this term may still commit"
+        );
         if batch.is_empty() {
             return Ok(());
         }
+
         let term = Some(term);
         planted!(BatchWithoutTerm, let term = None);
-        // A busy store refuses for a moment. Giving up at once would start all short leases anew each time.
+
+        // A busy store refuses writes for a moment. Giving up at once would drop the leader state, and so restart the
+        // TTLs of all short leases each time.
         for _ in 0..WRITE_RETRIES {
             let writing = self.host.replicas.write(region, term, batch.clone());
-            planted!(SecondBatchInFlight, return planted::give_up(&self.host, writing).await);
-            let written = writing.await;
-            if written != Err(Error::REFUSED) || !self.host.is_leader(self.tenant) {
-                return written;
+            planted!(SecondBatchInFlight, return planted::wait_briefly(&self.host, writing).await);
+            let result = writing.await;
+            if result != Err(Error::REFUSED) || !self.host.is_leader(self.tenant) {
+                return result;
             }
             self.host.runtime.sleep(WRITE_RETRY_DELAY).await;
         }
         Err(Error::REFUSED)
     }
 
-    /// Takes note of a committed batch, and responds.
+    /// Updates the lease deadlines and the leader state after a batch has committed, and sends the responses.
     fn finish_batch(&mut self, leadership: &mut LeaderState, output: BatchOutput) {
         let BatchOutput { state, resume_key, expired_count, responses, lease_updates, .. } = output;
+
+        // The deadlines come first, so that a client which gets its lease can keep it alive at once.
         for (id, ttl_s) in lease_updates {
             match ttl_s {
                 Some(ttl_s) => self.deadlines.lock().renew(id, ttl_s, self.host.runtime.now()),
                 None => self.deadlines.lock().remove(id),
             }
         }
+
         let header = self.host.header(self.tenant, 0, leadership.term);
-        let respond = |reply: Reply, mut response: Result<Outcome>, revision| {
+        let respond = |reply: Reply, mut response: Result<Outcome>, revision: i64| {
             if let Ok(response) = &mut response {
+                assert!(revision <= state.revision, "a response has an uncommitted revision");
                 response.header_mut().insert(header).revision = revision;
             }
             let _ = reply.send(response);
         };
+
+        // Only the last request of a batch can leave steps pending. Its response waits for the batch that
+        // completes them.
         let mut responses = self.jobs.drain(..responses.len()).zip(responses);
         if state.is_deleted {
-            (*leadership, *self.deadlines.lock()) = Default::default();
+            *leadership = LeaderState::default();
+            *self.deadlines.lock() = LeaseDeadlines::default();
         } else if !state.has_pending
             && let Some((reply, response)) = leadership.pending_response.take()
         {
@@ -375,58 +452,64 @@ impl Sequencer {
         for (job, (response, revision)) in responses {
             respond(job.reply, response, revision);
         }
+
         self.lease_quota.set_count(self.deadlines.lock().len());
         leadership.expired_leases.drain(..expired_count);
-        (leadership.state, leadership.resume_key) = (state, resume_key);
+        leadership.state = state;
+        leadership.resume_key = resume_key;
     }
 
+    /// Schedules the removal of newly compacted rows. Returns when background work next needs a batch, if ever.
     fn next_due(&self, leadership: &mut LeaderState, record: &Tenant) -> Option<Duration> {
         let state = &leadership.state;
         let now = self.host.runtime.now();
+
+        // Removal is delayed, so that the watches of all replicas can pass the compacted revision first.
         let is_removing = state.removed < state.removing;
-        leadership.scheduled_removal.take_if(|(_, revision)| *revision <= state.removing);
+        leadership.scheduled_removal.take_if(|removal| removal.revision <= state.removing);
         if !is_removing && state.removing < state.compacted {
-            leadership
-                .scheduled_removal
-                .get_or_insert((now + self.host.config.removal_delay, state.compacted));
+            leadership.scheduled_removal.get_or_insert(ScheduledRemoval {
+                due: now + self.host.config.removal_delay,
+                revision: state.compacted,
+            });
         }
-        if state.has_pending
+
+        let has_work_now = state.has_pending
             || is_removing
             || !leadership.expired_leases.is_empty()
-            || leadership.can_start(record)
-        {
+            || leadership.can_start_leases(record);
+        if has_work_now {
             return Some(now);
         }
+
         let expiry = leadership.clock_origin.and(self.deadlines.lock().earliest());
         let retention =
             retention_due_ms(state, record).and_then(|due_ms| leadership.to_store_time(due_ms));
-        [
-            expiry,
-            retention,
-            leadership.scheduled_removal.map(|(due, _)| due),
-            self.next_clock_save(leadership),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        let removal = leadership.scheduled_removal.map(|removal| removal.due);
+        let clock_save = self.next_clock_save(leadership);
+        [expiry, retention, removal, clock_save].into_iter().flatten().min()
     }
 
-    /// When to save the tenant's clock, if anything depends on it. The intervals double, so that a leader's successor
-    /// gets at least half of the time, and yet a quiet tenant is seldom written to.
+    /// Returns when to save the tenant's clock, if leases or retention depend on it. The intervals double, so that the
+    /// next leader inherits at least half of the elapsed time, and yet an idle tenant is seldom written to.
     fn next_clock_save(&self, leadership: &LeaderState) -> Option<Duration> {
-        let (since, _) = leadership.clock_origin?;
-        let saved = leadership.to_store_time(leadership.state.clock_ms)?;
+        let started_at = leadership.clock_origin?.store_time;
+        let saved_at = leadership.to_store_time(leadership.state.clock_ms)?;
         let is_needed = !leadership.state.samples.is_empty() || self.deadlines.lock().len() > 0;
+        if !is_needed {
+            return None;
+        }
+
+        let interval_min = self.host.config.election_timeout / 2;
         let interval_max = self.host.config.lease_checkpoint_interval.unwrap_or(CLOCK_INTERVAL_MAX);
-        is_needed.then(|| {
-            saved + (saved - since).max(self.host.config.election_timeout / 2).min(interval_max)
-        })
+        Some(saved_at + (saved_at - started_at).max(interval_min).min(interval_max))
     }
 }
 
 impl LeaderState {
-    /// Pending steps may be revoking a lease, and those of a load have no holders yet.
-    fn can_start(&self, record: &Tenant) -> bool {
+    /// Whether the lease deadlines should be loaded now. That waits for pending steps, which may be revoking a lease,
+    /// and for the end of a load, whose leases have no holders yet.
+    fn can_start_leases(&self, record: &Tenant) -> bool {
         let TenantState { has_pending, is_deleted, is_loaded, .. } = self.state;
         self.clock_origin.is_none()
             && !has_pending
@@ -436,8 +519,7 @@ impl LeaderState {
 
     /// Converts from the tenant's clock to the store's.
     fn to_store_time(&self, clock_ms: u64) -> Option<Duration> {
-        self.clock_origin.map(|(since, since_ms)| {
-            since + Duration::from_millis(clock_ms.saturating_sub(since_ms))
-        })
+        let origin = self.clock_origin?;
+        Some(origin.store_time + Duration::from_millis(clock_ms.saturating_sub(origin.tenant_ms)))
     }
 }

@@ -5,13 +5,15 @@ use skerry_proto::etcdpb::reply::Response;
 use super::*;
 
 impl Sequencer {
+    /// Carries the leader state over into `term`, instead of reloading it.
     pub(super) fn keep_leadership(&mut self, term: Term) {
-        for leadership in self.leadership.iter_mut() {
+        if let Some(leadership) = &mut self.leadership {
             leadership.term = term;
         }
     }
 
-    pub(super) fn answer_failed_compares(&mut self, output: &BatchOutput) {
+    /// Responds to the transactions whose compares have failed, before their batch has committed.
+    pub(super) fn respond_to_failed_compares(&mut self, output: &BatchOutput) {
         for (job, (response, revision)) in self.jobs.iter_mut().zip(&output.responses) {
             if let Ok(Outcome::Buffered(Response::Txn(txn))) = response
                 && !txn.succeeded
@@ -26,7 +28,11 @@ impl Sequencer {
     }
 }
 
-pub(super) async fn give_up(host: &Host, writing: impl Future<Output = Result<()>>) -> Result<()> {
+/// Reports a timeout for a slow write, although the write is still in flight.
+pub(super) async fn wait_briefly(
+    host: &Host,
+    writing: impl Future<Output = Result<()>>,
+) -> Result<()> {
     host.timeout_at(host.runtime.now() + FAILURE_RETRY_DELAY, writing)
         .await
         .ok_or(Error::TIMEOUT)?
