@@ -1,4 +1,4 @@
-//! A response that is too large to build in memory. It is encoded in pieces while the client reads it.
+//! A response that is too large to build in memory. It is encoded in chunks while the client reads it.
 //!
 //! gRPC and protobuf put the length of a message before it. So:
 //!
@@ -13,7 +13,8 @@
 //! **Invariant.** A client gets the announced number of bytes only if they are the whole response. Checked by
 //! `a_value_of_another_size_than_its_head_says_fails_the_response`.
 //!
-//! What it does not do: it reserves no memory, and sets no time limit. Each step tells its caller what the next needs.
+//! What it does not do: it reserves no memory, and sets no time limit. Each step reports the memory that
+//! the next needs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -40,9 +41,10 @@ const TXN_RESPONSES_TAG: u32 = 3;
 /// The memory that a request's response may take.
 #[derive(Clone)]
 pub(crate) struct ResponseMemory {
-    /// For the pairs that are read during the evaluation.
+    /// Covers the pairs that are read during the evaluation.
     pub(crate) buffered: MemoryAllowance,
-    /// For all that a [`LargeResponse`] keeps until it is sent. `None` if the caller needs a built response.
+    /// Covers the memory that a [`LargeResponse`] holds until it is sent. `None` if the caller needs a
+    /// buffered response.
     pub(crate) streamed: Option<MemoryAllowance>,
 }
 
@@ -60,7 +62,7 @@ impl Outcome {
         }
     }
 
-    /// For a request that had no [`ResponseMemory::streamed`].
+    /// Returns the response of a request that had no [`ResponseMemory::streamed`], and so cannot be large.
     pub(crate) fn into_buffered(self) -> Response {
         match self {
             Outcome::Buffered(response) => response,
@@ -69,7 +71,7 @@ impl Outcome {
     }
 }
 
-/// See the module docs.
+/// A response whose large listings have not been read yet, with the view to read them from.
 pub struct LargeResponse {
     pub(crate) host: Arc<Host>,
     pub(crate) tenant: TenantId,
@@ -77,7 +79,7 @@ pub struct LargeResponse {
     pub(crate) reader: TenantReader,
     /// The response without the pairs and the counts of `listings`, or without the keys of its lease.
     pub(crate) skeleton: Response,
-    /// Each with the number of its operation: the Ranges, Puts and DeleteRanges that have run before it.
+    /// The deferred listings, each with the number of Ranges, Puts and DeleteRanges that ran before its operation.
     pub(crate) listings: Vec<(usize, Listing)>,
     pub(crate) has_written: bool,
 }
@@ -88,7 +90,7 @@ impl LargeResponse {
         self.has_written
     }
 
-    /// Step 2.
+    /// Finishes the first scan of each listing, which counts its keys and adds up their sizes.
     pub async fn count(self) -> Result<CountedResponse> {
         let host = self.host.clone();
         let mut counted = 0;
@@ -97,35 +99,40 @@ impl LargeResponse {
             while !large.reader.rows.is_slice_exhausted()
                 && let Some((_, listing)) = large.listings.get_mut(counted)
             {
-                counted += usize::from(listing.count(&large.reader)?);
+                if listing.count(&large.reader)? {
+                    counted += 1;
+                }
             }
             Ok((counted == large.listings.len()).then_some(()))
         });
-        Ok(CountedResponse(counting.await?.0))
+        let (response, ()) = counting.await?;
+        Ok(CountedResponse(response))
     }
 }
 
-/// A [`LargeResponse`] after step 2.
+/// A [`LargeResponse`] whose listings are all counted.
 pub struct CountedResponse(LargeResponse);
 
 impl CountedResponse {
-    /// Returns the memory that sorting takes, from [`CountedResponse::measure`] to the last piece.
+    /// Returns the memory that sorting takes, from [`CountedResponse::measure`] to the last chunk.
     pub fn sort_bytes(&self) -> usize {
         let LargeResponse { host, listings, .. } = &self.0;
-        let each = listings.iter().map(|(_, listing)| listing.sort_bytes(host.config.sort_bytes));
-        each.max().unwrap_or(0)
+        let sizes = listings.iter().map(|(_, listing)| listing.sort_bytes(host.config.sort_bytes));
+        sizes.max().unwrap_or(0)
     }
 
-    /// Step 3. Fails if the response is larger than gRPC allows.
+    /// Computes the length of the response, and encodes everything except the pairs of its listings. Fails if the
+    /// response is larger than gRPC allows.
     pub async fn measure(self) -> Result<ResponseChunks> {
-        let LargeResponse { host, tenant, mut reader, skeleton: outline, listings, .. } = self.0;
+        let LargeResponse { host, tenant, mut reader, skeleton, listings, .. } = self.0;
         let config = host.config;
         let mut layout = ResponseLayout::default();
-        let mut piece_bytes = config.chunk_bytes();
+        let mut chunk_bytes = config.chunk_bytes();
 
         for (operation, mut listing) in listings {
             let mut bytes = listing.encoded_bytes().unwrap_or(0);
             if listing.encoded_bytes().is_none() {
+                // Only sorting shows which pairs are within the limit.
                 let mut cursor = ListingCursor::new(&listing, config.sort_bytes);
                 let sorting =
                     host.read_in_slices(tenant, (reader, listing), move |(reader, listing)| {
@@ -135,11 +142,13 @@ impl CountedResponse {
                     });
                 ((reader, listing), bytes) = sorting.await?;
             }
-            piece_bytes = piece_bytes.max(listing.pair_bytes_max());
+
+            // A pair is never split, so a chunk must hold the largest one.
+            chunk_bytes = chunk_bytes.max(listing.pair_bytes_max());
             layout.listings.insert(operation, (listing, bytes));
         }
 
-        match outline {
+        match skeleton {
             Response::Range(range) => layout.add_operation(OpResponse::ResponseRange(range)),
             Response::Put(put) => layout.add_operation(OpResponse::ResponsePut(put)),
             Response::DeleteRange(delete) => {
@@ -153,47 +162,43 @@ impl CountedResponse {
                     reader.rows.begin_slice(config.slice_rows);
                     let has_ended = keys.measure(reader, |key_bytes| {
                         bytes += key_bytes;
-                        piece_bytes = piece_bytes.max(key_bytes);
+                        chunk_bytes = chunk_bytes.max(key_bytes);
                     })?;
-                    Ok(has_ended.then_some((bytes, piece_bytes)))
+                    Ok(has_ended.then_some((bytes, chunk_bytes)))
                 });
-                (reader, (bytes, piece_bytes)) = measuring.await?;
+                (reader, (bytes, chunk_bytes)) = measuring.await?;
 
                 layout.add_fields(&lease);
                 layout.bytes += bytes;
-                layout.parts.push_back(Section::LeaseKeys(LeaseKeys::new(lease.id)));
+                layout.sections.push_back(Section::LeaseKeys(LeaseKeys::new(lease.id)));
             }
             _ => unreachable!("no other response has a listing"),
         }
-        let ResponseLayout { parts, bytes: bytes_left, .. } = layout;
+
+        let ResponseLayout { sections, bytes: bytes_left, .. } = layout;
         require(bytes_left <= config.response_bytes_max, Error::MESSAGE_TOO_LARGE)?;
-        Ok(ResponseChunks {
-            host,
-            tenant,
-            reader,
-            parts,
-            cursor: None,
-            chunk_bytes: piece_bytes,
-            bytes_left,
-        })
+        Ok(ResponseChunks { host, tenant, reader, sections, cursor: None, chunk_bytes, bytes_left })
     }
 }
 
 /// A section of the encoded response.
 enum Section {
+    /// Bytes that are already encoded.
     Encoded(Bytes),
+    /// The pairs of a listing, to be encoded as fields with `tag`.
     Pairs { listing: Box<Listing>, tag: u32 },
+    /// The keys of a lease, which are still to be read.
     LeaseKeys(LeaseKeys),
 }
 
-/// Converts the outline of a response to parts. It keeps the order of fields that prost has.
+/// Converts the skeleton of a response to sections, with the fields in the order in which prost encodes them.
 #[derive(Default)]
 struct ResponseLayout {
-    /// By the number of their operation, each with the size of its encoded pairs.
+    /// The deferred listings by the number of their operation, each with the size of its encoded pairs.
     listings: BTreeMap<usize, (Listing, usize)>,
     next_operation: usize,
-    parts: VecDeque<Section>,
-    /// The size of all parts.
+    sections: VecDeque<Section>,
+    /// The encoded size of all sections.
     bytes: usize,
 }
 
@@ -231,7 +236,7 @@ impl ResponseLayout {
         self.add_fields(&txn);
 
         for response in operations.into_iter().flat_map(|operation| operation.response) {
-            // The fields of `ResponseOp`.
+            // These are the field numbers of `ResponseOp`.
             let tag = match response {
                 OpResponse::ResponseRange(_) => 1,
                 OpResponse::ResponsePut(_) => 2,
@@ -246,27 +251,27 @@ impl ResponseLayout {
 
     /// Adds a field that is a message. Its length comes first, but is known only after its content.
     fn add_nested(&mut self, tag: u32, add_content: impl FnOnce(&mut ResponseLayout)) {
-        let prefix_index = self.parts.len();
+        let prefix_index = self.sections.len();
         let bytes_before = self.bytes;
-        self.parts.push_back(Section::Encoded(Bytes::new()));
+        self.sections.push_back(Section::Encoded(Bytes::new()));
         add_content(self);
 
         let mut prefix = Vec::new();
         encode_key(tag, WireType::LengthDelimited, &mut prefix);
         encode_varint((self.bytes - bytes_before) as u64, &mut prefix);
         self.bytes += prefix.len();
-        self.parts[prefix_index] = Section::Encoded(prefix.into());
+        self.sections[prefix_index] = Section::Encoded(prefix.into());
     }
 
     fn add_fields(&mut self, message: &impl Message) {
         let encoded = message.encode_to_vec();
         self.bytes += encoded.len();
-        self.parts.push_back(Section::Encoded(encoded.into()));
+        self.sections.push_back(Section::Encoded(encoded.into()));
     }
 
     fn add_pairs(&mut self, tag: u32, listing: Listing, bytes: usize) {
         self.bytes += bytes;
-        self.parts.push_back(Section::Pairs { listing: Box::new(listing), tag });
+        self.sections.push_back(Section::Pairs { listing: Box::new(listing), tag });
     }
 
     /// Returns the listing of the next operation, if it was deferred.
@@ -277,45 +282,45 @@ impl ResponseLayout {
     }
 }
 
-/// The rest of an encoded response.
+/// The unsent rest of a large response, which is encoded chunk by chunk.
 pub struct ResponseChunks {
     host: Arc<Host>,
     tenant: TenantId,
     reader: TenantReader,
-    parts: VecDeque<Section>,
-    /// The position in the first part, if that has pairs.
+    sections: VecDeque<Section>,
+    /// The position in the first section, if that section has pairs.
     cursor: Option<ListingCursor>,
     chunk_bytes: usize,
     bytes_left: usize,
 }
 
 impl ResponseChunks {
-    /// Before the first piece, this is the length of the message.
+    /// Returns the number of unread bytes. Before the first chunk, this is the length of the message.
     pub fn bytes_left(&self) -> usize {
         self.bytes_left
     }
 
-    /// Returns the memory that the next piece takes.
+    /// Returns the memory that the next chunk takes.
     pub fn chunk_bytes(&self) -> usize {
         self.chunk_bytes.min(self.bytes_left)
     }
 
-    /// Step 4, for one slice. The piece is empty if the slice has only sorted or skipped keys.
+    /// Reads and encodes the next chunk, in one slice. The chunk is empty if the slice has only sorted or skipped keys.
     pub async fn read_chunk(self) -> Result<(ResponseChunks, Vec<u8>)> {
         let host = self.host.clone();
-        host.read_in_slices(self.tenant, self, |pieces| pieces.encode().map(Some)).await
+        host.read_in_slices(self.tenant, self, |chunks| chunks.encode().map(Some)).await
     }
 
     fn encode(&mut self) -> Result<Vec<u8>> {
         let config = &self.host.config;
-        let mut piece = Vec::with_capacity(self.chunk_bytes());
+        let mut chunk = Vec::with_capacity(self.chunk_bytes());
         self.reader.rows.begin_slice(config.slice_rows);
 
-        while let Some(part) = self.parts.front_mut() {
-            let is_finished = match part {
+        while let Some(section) = self.sections.front_mut() {
+            let is_finished = match section {
                 Section::Encoded(bytes) => {
-                    let length = bytes.len().min(piece.capacity() - piece.len());
-                    piece.extend_from_slice(&bytes[..length]);
+                    let length = bytes.len().min(chunk.capacity() - chunk.len());
+                    chunk.extend_from_slice(&bytes[..length]);
                     bytes.advance(length);
                     bytes.is_empty()
                 }
@@ -323,23 +328,25 @@ impl ResponseChunks {
                     let cursor = self
                         .cursor
                         .get_or_insert_with(|| ListingCursor::new(listing, config.sort_bytes));
-                    cursor.encode(listing, &self.reader, *tag, &mut piece)?;
+                    cursor.encode(listing, &self.reader, *tag, &mut chunk)?;
                     cursor.is_done()
                 }
-                Section::LeaseKeys(keys) => keys.encode(&self.reader, &mut piece)?,
+                Section::LeaseKeys(keys) => keys.encode(&self.reader, &mut chunk)?,
             };
             if !is_finished {
                 break;
             }
-            self.parts.pop_front();
+            self.sections.pop_front();
             self.cursor = None;
         }
 
         // The length came from the heads, and the bytes from the log. They differ only if a row is corrupted.
-        match self.bytes_left.checked_sub(piece.len()) {
-            Some(left) if (left == 0) == self.parts.is_empty() => self.bytes_left = left,
+        match self.bytes_left.checked_sub(chunk.len()) {
+            Some(bytes_left) if (bytes_left == 0) == self.sections.is_empty() => {
+                self.bytes_left = bytes_left
+            }
             _ => return Err(self.reader.rows.corrupted("a value has the wrong size".into())),
         }
-        Ok(piece)
+        Ok(chunk)
     }
 }

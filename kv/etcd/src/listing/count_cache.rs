@@ -1,4 +1,4 @@
-//! The number of keys after the last page of recent paginated lists, for `listing`. Each page has that count, so
+//! Caches the number of remaining keys of recent paginated lists. The response for each page includes that count, so
 //! without this cache a list would take quadratic time.
 
 use std::collections::VecDeque;
@@ -8,12 +8,16 @@ use skerry_proto::etcd::TenantId;
 
 use crate::reader::key_after;
 
-/// The lists whose counts a store remembers, and the most bytes of their two keys.
+/// The number of lists whose counts a store remembers.
 const COUNTS_MAX: usize = 1_024;
+/// A count is not cached if the two keys of its range are longer than this together.
 const KEY_BYTES_MAX: usize = 2 << 10;
 
 #[derive(Default)]
-pub(crate) struct CountCache(Mutex<VecDeque<(PageKey, i64)>>);
+pub(crate) struct CountCache {
+    /// The expected next page of each list with its count, the most recent first.
+    counts: Mutex<VecDeque<(PageKey, i64)>>,
+}
 
 /// Identifies the request for one page. It has copies of the keys, so that it keeps no request's memory.
 #[derive(Clone, PartialEq)]
@@ -25,8 +29,13 @@ pub(super) struct PageKey {
 }
 
 impl CountCache {
+    /// Returns the number of keys from the start of `page` to the end of its range.
     pub(super) fn get(&self, page: &PageKey) -> Option<i64> {
-        self.0.lock().iter().find(|(known, _)| known == page).map(|(_, count)| *count)
+        self.counts
+            .lock()
+            .iter()
+            .find(|(cached_page, _)| cached_page == page)
+            .map(|(_, count)| *count)
     }
 
     /// Replaces the count of `page`, which has ended with `last_key`, by that of the next page.
@@ -35,10 +44,10 @@ impl CountCache {
             return;
         }
 
-        let mut counts = self.0.lock();
-        counts.retain(|(known, _)| known != page);
+        let mut counts = self.counts.lock();
+        counts.retain(|(cached_page, _)| cached_page != page);
         counts.truncate(COUNTS_MAX - 1);
-        counts
-            .push_front((PageKey { key: key_after(last_key).into(), ..page.clone() }, next_count));
+        let next_page = PageKey { key: key_after(last_key).into(), ..page.clone() };
+        counts.push_front((next_page, next_count));
     }
 }

@@ -1,4 +1,5 @@
-//! Reads the pairs of a counted [`Listing`] in the order of the response, within bounded memory. For `large`.
+//! Reads the pairs of a counted [`Listing`] for `large_response`, in the order of the response and within
+//! bounded memory.
 //!
 //! The order of keys needs one scan. Any other order takes *passes*: each scans the range, and selects the next pairs
 //! that fit into a [`SortWindow`].
@@ -15,6 +16,7 @@ use crate::reader::{Entry, TenantReader};
 use crate::rows::{CONTINUE, STOP, VisitResult};
 use crate::scan::Scan;
 
+/// A position among the pairs of a listing.
 pub(crate) struct ListingCursor {
     /// The number of pairs that were not visited yet.
     remaining: usize,
@@ -22,8 +24,9 @@ pub(crate) struct ListingCursor {
     window_bytes_max: usize,
     /// The selection of the pass in progress.
     window: Option<SortWindow>,
-    /// The pairs of the previous pass that were not visited yet, and its last one.
+    /// The pairs of the previous pass that were not visited yet.
     sorted: VecDeque<Pair>,
+    /// The last pair of the previous pass. The next pass selects only pairs that sort after it.
     last: Option<Pair>,
 }
 
@@ -44,7 +47,7 @@ impl ListingCursor {
         self.remaining == 0
     }
 
-    /// Passes the pairs of one slice, and returns their encoded size.
+    /// Advances over the pairs of one slice, and returns their encoded size.
     pub(crate) fn measure(&mut self, listing: &Listing, reader: &TenantReader) -> Result<usize> {
         let mut bytes = 0;
         self.advance(listing, reader, |key, entry| {
@@ -64,8 +67,8 @@ impl ListingCursor {
     ) -> Result<()> {
         let query = &listing.query;
         self.advance(listing, reader, |key, entry| {
-            let has_room = out.len() + query.encoded_bytes(key, &entry.version) <= out.capacity();
-            if !has_room && !out.is_empty() {
+            let fits = out.len() + query.encoded_bytes(key, &entry.version) <= out.capacity();
+            if !fits && !out.is_empty() {
                 return STOP;
             }
             let pair = query.key_value(reader, Bytes::copy_from_slice(key), entry)?;
@@ -74,7 +77,7 @@ impl ListingCursor {
         })
     }
 
-    /// If `visit` stops, the next call visits that pair again.
+    /// Visits the pairs of one slice. If `visit` stops at a pair, the next call visits that pair again.
     fn advance(
         &mut self,
         listing: &Listing,
@@ -109,7 +112,9 @@ impl ListingCursor {
             let entry = candidate.entry()?.filter(|entry| query.passes_filters(&entry.version));
             let Some(entry) = entry else { return CONTINUE };
             let flow = visit(key, &entry)?;
-            self.remaining -= usize::from(flow.is_continue());
+            if flow.is_continue() {
+                self.remaining -= 1;
+            }
             Ok(flow)
         })
     }
@@ -126,6 +131,7 @@ impl ListingCursor {
             if self.last.as_ref().is_none_or(|last| query.compare(&pair, last).is_gt()) {
                 window.push(query, pair);
             }
+
             // Freeing a quarter keeps the number of sorts low.
             if window.memory_bytes > self.window_bytes_max {
                 window.trim(query, self.window_bytes_max / 4 * 3);
@@ -138,15 +144,19 @@ impl ListingCursor {
         }
 
         window.trim(query, usize::MAX);
-        let missing = || reader.rows.corrupted("a counted key is missing".into());
-        self.last = Some(window.pairs.last().ok_or_else(missing)?.clone());
+        let Some(last) = window.pairs.last() else {
+            return Err(reader.rows.corrupted("a counted key is missing".into()));
+        };
+        self.last = Some(last.clone());
         self.sorted = window.pairs.into();
         Ok(())
     }
 
+    /// Restarts the scan for the next pass, and returns an empty window for it.
     fn begin_pass(&mut self, listing: &Listing) -> SortWindow {
         let mut range = listing.query.range();
-        // By descending key, the next pairs are those between the nearest checkpoint and the last pair.
+
+        // In descending key order, the next pairs lie between the nearest checkpoint and the last pair.
         if listing.query.is_by_descending_key() {
             if let Some(last) = &self.last {
                 range.end = last.key.clone();

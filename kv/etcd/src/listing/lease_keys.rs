@@ -1,5 +1,5 @@
-//! The keys of a lease that has too many for a built response, for `large`. One scan measures them, and a second scan
-//! of the same view encodes them.
+//! Reads the keys of a lease for `large_response`, if they are too many for a buffered response. One scan measures
+//! them, and a second scan of the same view encodes them.
 
 use bytes::Bytes;
 use prost::encoding::{WireType, encode_key, encode_varint, key_len};
@@ -11,6 +11,7 @@ use crate::rows::{CONTINUE, STOP, VisitResult};
 /// The number of the field `keys`, which is the last of `LeaseTimeToLiveResponse`.
 const KEYS_TAG: u32 = 5;
 
+/// A scan over the keys of one lease that can pause.
 pub(crate) struct LeaseKeys {
     lease: i64,
     /// Where the scan in progress resumes. Empty between scans.
@@ -70,6 +71,7 @@ impl LeaseKeys {
     }
 }
 
+/// Returns the size of a key as a field of the response.
 fn encoded_bytes(key: &[u8]) -> usize {
     key_len(KEYS_TAG) + prost::length_delimiter_len(key.len()) + key.len()
 }

@@ -1,7 +1,7 @@
 //! A *listing*: the pairs that one operation returns. They are those of a Range, or the previous pairs of a write.
 //!
-//! 1. The first scan counts the keys, and adds up the encoded sizes of the pairs. Heads have the sizes of values, so at
-//!    the current revision it reads none.
+//! 1. The first scan counts the keys, and adds up the encoded sizes of the pairs. Head rows record the sizes of values,
+//!    so at the current revision no value is read for that.
 //! 2. The same scan collects the pairs for as long as they fit into memory. If all do, the response is built from them.
 //! 3. Otherwise a [`ListingCursor`] reads them again from the same view, while the response is sent.
 //!
@@ -31,27 +31,29 @@ use crate::reader::TenantReader;
 use crate::rows::{CONTINUE, KeyVersion, STOP};
 use crate::scan::{OwnWrites, Scan};
 
-/// The distance between two of [`Totals::checkpoints`] in memory of pairs, for each byte that the checkpoint takes.
+/// For each byte of one of [`Totals::checkpoints`], this many bytes of pairs lie between it and the previous one.
 const CHECKPOINT_DISTANCE: usize = 32 << 10;
 
+/// A query, and the progress of its first scan.
 pub(crate) struct Listing {
     query: RangeQuery,
     scan: Scan,
     totals: Totals,
-    /// `None` once the pairs have not fitted.
+    /// The pairs collected so far, or `None` once they have exceeded the available memory.
     collected: Option<SortWindow>,
-    /// Set for a page of a paginated list.
+    /// The count cache and this listing's key in it, if the listing is a page of a paginated list.
     page: Option<(Arc<CountCache>, PageKey)>,
-    /// The count that the previous page has left. With it, the scan ends at the limit.
+    /// The count that the previous page has cached. If it is known, the scan ends at the limit.
     known_count: Option<i64>,
 }
 
-/// The results of the first scan. Without a sort the sizes cover the pairs within the limit, and with one all pairs.
+/// The results of the first scan. The sizes cover all matching pairs if the query sorts, and otherwise only the pairs
+/// within the limit.
 #[derive(Default)]
 struct Totals {
-    /// All keys of the range, whatever the limit and the filters.
+    /// The number of keys in the range, regardless of the limit and the filters.
     count: i64,
-    /// The keys that pass the filters. Without a sort, at most one more than the limit.
+    /// The number of keys that pass the filters. Without a sort, counting stops at one more than the limit.
     matching: usize,
     encoded_bytes: usize,
     pair_encoded_bytes_max: usize,
@@ -76,17 +78,17 @@ pub(crate) enum ListingProgress {
 }
 
 impl Listing {
-    /// A request without a revision also sees the writes in `own_writes`.
+    /// Prepares the listing for `request`. A request without a revision also sees `own_writes`.
     pub(crate) fn new(
         reader: &TenantReader,
         request: RangeRequest,
-        own: &OwnWrites,
+        own_writes: &OwnWrites,
     ) -> Result<Listing> {
         let revision = reader.resolve_revision(request.revision)?;
         let mut query = RangeQuery { request, revision, own_writes: OwnWrites::default() };
         let range = query.range();
         if query.request.revision <= 0 {
-            query.own_writes = own.within(&range);
+            query.own_writes = own_writes.within(&range);
             reader.rows.count_read(query.own_writes.memory_bytes())?;
         }
 
@@ -131,6 +133,8 @@ impl Listing {
 
         let query = &self.query;
         window.trim(query, usize::MAX);
+
+        // Values that were left unread during the scan need memory too.
         let mut memory_bytes = window.memory_bytes;
         if !query.holds_values() && !window.pairs.is_empty() {
             for pair in &window.pairs {
@@ -145,7 +149,8 @@ impl Listing {
         for pair in window.pairs {
             kvs.push(query.key_value(reader, pair.key, &pair.entry)?);
         }
-        // Last, because an attempt that fails is repeated, and then needs the count of this page again.
+
+        // The count is saved last, because a failed attempt is repeated, and then needs the count of this page again.
         self.save_count();
         Ok(ListingProgress::Built(RangeResponse { kvs, ..self.summary() }, memory_bytes))
     }
@@ -165,16 +170,18 @@ impl Listing {
         Ok(self.scan.is_done())
     }
 
+    /// Adds the keys of one slice to the totals, and collects their pairs for as long as they fit.
     fn scan_slice(&mut self, reader: &TenantReader, fits: &dyn Fn(usize) -> bool) -> Result<()> {
         let Listing { query, scan, totals, collected, known_count, .. } = self;
         let was_collecting = collected.is_some();
         let mut is_complete = false;
 
         scan.advance(reader, &query.own_writes, |key, candidate| {
-            // The caller may have no use for the totals of a response that is too large.
+            // Pause once the pairs no longer fit: the caller may have no use for the totals of so large a response.
             if was_collecting && collected.is_none() {
                 return STOP;
             }
+
             // Beyond the page only the count matters, which needs no old version of a key.
             if query.request.count_only || totals.is_beyond_page(query) {
                 is_complete = known_count.is_some();
@@ -200,6 +207,7 @@ impl Listing {
         Ok(())
     }
 
+    /// Caches the count for the next page, if there is one.
     fn save_count(&self) {
         let RangeResponse { more, count, .. } = self.summary();
         if more && let Some((counts, page)) = &self.page {
@@ -219,10 +227,10 @@ impl Listing {
     /// Returns the size of the encoded pairs. It is unknown if a sort decides which pairs are within the limit.
     pub(crate) fn encoded_bytes(&self) -> Option<usize> {
         let is_unknown = self.query.is_sorted() && self.summary().more;
-        (!is_unknown).then_some(self.totals.encoded_bytes)
+        if is_unknown { None } else { Some(self.totals.encoded_bytes) }
     }
 
-    /// No encoded pair is larger than this.
+    /// Returns an upper bound on the size of one encoded pair.
     pub(crate) fn pair_bytes_max(&self) -> usize {
         self.totals.pair_encoded_bytes_max
     }
@@ -232,6 +240,7 @@ impl Listing {
         if !self.query.is_sorted() {
             return 0;
         }
+
         // A window holds up to twice the limit. The newest pair and the window's two bounds come on top.
         let pair_bytes = self.totals.pair_memory_bytes_max;
         let limit_bytes = self.query.limit().saturating_add(1).saturating_mul(2 * pair_bytes);
@@ -240,6 +249,7 @@ impl Listing {
 }
 
 impl Totals {
+    /// Whether the scan has passed the last pair of the response. With a sort, any later key may still be part of it.
     fn is_beyond_page(&self, query: &RangeQuery) -> bool {
         self.matching > query.limit() && !query.is_sorted()
     }

@@ -1,9 +1,10 @@
-//! Selects the first pairs in a query's order from pairs that arrive in the order of their keys, for `listing`.
+//! Top-N selection: keeps the pairs that come first in a query's sort order, while a scan delivers pairs in key order.
 
 use super::query::{Pair, RangeQuery};
 
+/// The first pairs in a query's order among those that were pushed so far.
 pub(super) struct SortWindow {
-    /// In the query's order only after [`SortWindow::trim`].
+    /// The selected pairs. They are in the query's order only after [`SortWindow::trim`].
     pub(super) pairs: Vec<Pair>,
     pub(super) memory_bytes: usize,
     count_max: usize,
@@ -16,6 +17,7 @@ impl SortWindow {
         SortWindow { pairs: Vec::new(), memory_bytes: 0, count_max, cutoff: None }
     }
 
+    /// Offers a pair. The window grows to twice `count_max` before it is trimmed, so that it is seldom sorted.
     pub(super) fn push(&mut self, query: &RangeQuery, pair: Pair) {
         if self.cutoff.as_ref().is_some_and(|cutoff| query.compare(&pair, cutoff).is_gt()) {
             return;
