@@ -8,28 +8,33 @@ use skerry_proto::etcdserverpb::KeyValue;
 
 use crate::error::Result;
 use crate::reader::TenantReader;
-use crate::rows::{LogPosition, stop_if};
+use crate::rows::{CONTINUE, LogPosition, STOP};
 
-/// Stands for the TTL of a lease that was revoked before its keys were read.
+/// The TTL that is reported for a lease that was revoked before its keys were read.
 const REVOKED_TTL_S: i64 = 60;
 
 impl TenantReader {
-    /// Returns as many whole revisions as fit into `bytes_max`.
+    /// Returns the changes after the request's revision, in as many whole revisions as fit into `bytes_max`. If the
+    /// backup cannot continue from the log, the response asks for a full export instead.
     pub fn changes_after(
         &self,
         request: &ChangesRequest,
         bytes_max: usize,
         hash: fn(&[u8]) -> u64,
     ) -> Result<ChangesResponse> {
-        let export = Ok(ChangesResponse { needs_export: true, ..ChangesResponse::default() });
-        if !(self.state.removing.max(1) - 1..=self.state.revision).contains(&request.revision) {
-            return export;
+        let needs_export = Ok(ChangesResponse { needs_export: true, ..ChangesResponse::default() });
+        let oldest_revision = self.state.removing.max(1) - 1;
+        if !(oldest_revision..=self.state.revision).contains(&request.revision) {
+            return needs_export;
         }
-        // After a forced recovery, a revision may come again with other changes.
-        let found = self.fingerprint(request.revision, hash)?;
-        if found != 0 && ![0, found].contains(&request.fingerprint) {
-            return export;
+
+        // After a forced recovery, a revision may be reused for other changes. A fingerprint of 0 is unknown.
+        let local_fingerprint = self.fingerprint(request.revision, hash)?;
+        let can_compare = local_fingerprint != 0 && request.fingerprint != 0;
+        if can_compare && local_fingerprint != request.fingerprint {
+            return needs_export;
         }
+
         let mut changes = Vec::new();
         let mut bytes = 0;
         let mut revision = self.state.revision;
@@ -37,33 +42,39 @@ impl TenantReader {
             bytes += size_of::<KeyValue>() + change.kv.key.len() + change.kv.value.len();
             if bytes > bytes_max {
                 revision = change.position.revision - 1;
-            } else {
-                changes.push(change.kv)
+                return STOP;
             }
-            stop_if(bytes > bytes_max)
+            changes.push(change.kv);
+            CONTINUE
         })?;
+
+        // The scan may have stopped within a revision. If not even one revision fits, only an export makes progress.
         changes.retain(|kv| kv.mod_revision <= revision);
         let has_more = revision < self.state.revision;
         if has_more && changes.is_empty() {
-            return export;
+            return needs_export;
         }
+
+        let lease_ids: BTreeSet<_> =
+            changes.iter().map(|kv| kv.lease).filter(|id| *id != 0).collect();
         let mut leases = Vec::new();
-        for id in changes.iter().map(|kv| kv.lease).filter(|id| *id != 0).collect::<BTreeSet<_>>() {
+        for id in lease_ids {
             let ttl_s = self.lease(id)?.map_or(REVOKED_TTL_S, |row| row.ttl_s as i64);
             leases.push(Lease { id, ttl_s, remaining_s: ttl_s });
         }
+
         let load = Some(Load { leases, changes, ..Load::default() });
         let fingerprint = self.fingerprint(revision, hash)?;
         Ok(ChangesResponse { load, revision, fingerprint, has_more, needs_export: false })
     }
 
-    /// Returns the hash of a revision's first change, or 0 if the log may lack that.
+    /// Returns the hash of a revision's first change, or 0 if compaction may have removed that change.
     fn fingerprint(&self, revision: i64, hash: fn(&[u8]) -> u64) -> Result<u64> {
         let mut fingerprint = 0;
         if revision >= self.state.removing {
             self.scan_log(LogPosition::revision_start(revision), revision, |row| {
                 fingerprint = hash(&row.encode_to_vec());
-                stop_if(true)
+                STOP
             })?;
         }
         Ok(fingerprint)

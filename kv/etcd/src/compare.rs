@@ -13,8 +13,9 @@ use crate::scan::{OwnWrites, Scan};
 pub(crate) struct CompareEvaluator {
     /// The number of compares that have held.
     passed: usize,
-    /// The scan of the next compare, and whether it has found a key.
+    /// The scan of the compare in progress.
     scan: Option<Scan>,
+    /// Whether that scan has found a key.
     has_keys: bool,
 }
 
@@ -42,7 +43,7 @@ impl CompareEvaluator {
                 return Ok(None);
             }
 
-            // Without any key, it sees zeros, but no value.
+            // If the range has no key, a compare of values fails, and any other compare sees zeros.
             if !self.has_keys {
                 has_failed = compare.target() == CompareTarget::Value
                     || !evaluate_compare(reader, compare, &Entry::default())?;
@@ -56,25 +57,28 @@ impl CompareEvaluator {
     }
 }
 
+/// Returns whether `compare` holds for one key.
 fn evaluate_compare(reader: &TenantReader, compare: &Compare, entry: &Entry) -> Result<bool> {
     // An operand of another kind than the target counts as zero.
-    let mut given = KeyValue::default();
-    let version = &entry.version;
+    let mut operand = KeyValue::default();
     match compare.target_union.clone() {
-        Some(TargetUnion::Version(version)) => given.version = version,
-        Some(TargetUnion::CreateRevision(revision)) => given.create_revision = revision,
-        Some(TargetUnion::ModRevision(revision)) => given.mod_revision = revision,
-        Some(TargetUnion::Value(value)) => given.value = value,
-        Some(TargetUnion::Lease(lease)) => given.lease = lease,
+        Some(TargetUnion::Version(version)) => operand.version = version,
+        Some(TargetUnion::CreateRevision(revision)) => operand.create_revision = revision,
+        Some(TargetUnion::ModRevision(revision)) => operand.mod_revision = revision,
+        Some(TargetUnion::Value(value)) => operand.value = value,
+        Some(TargetUnion::Lease(lease)) => operand.lease = lease,
         None => {}
     }
+
+    let version = &entry.version;
     let order = match compare.target() {
-        CompareTarget::Version => version.number.cmp(&given.version),
-        CompareTarget::Create => version.create_revision.cmp(&given.create_revision),
-        CompareTarget::Mod => version.position.revision.cmp(&given.mod_revision),
-        CompareTarget::Value => reader.value(entry)?.cmp(&given.value),
-        CompareTarget::Lease => version.lease.cmp(&given.lease),
+        CompareTarget::Version => version.number.cmp(&operand.version),
+        CompareTarget::Create => version.create_revision.cmp(&operand.create_revision),
+        CompareTarget::Mod => version.position.revision.cmp(&operand.mod_revision),
+        CompareTarget::Value => reader.value(entry)?.cmp(&operand.value),
+        CompareTarget::Lease => version.lease.cmp(&operand.lease),
     };
+
     Ok(match compare.result() {
         CompareResult::Equal => order.is_eq(),
         CompareResult::NotEqual => order.is_ne(),

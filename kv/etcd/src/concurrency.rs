@@ -1,8 +1,8 @@
-//! etcd's Lock and Election services, made of requests and watches. The keys are those of clientv3's package
-//! `concurrency`, so its locks and elections and these exclude each other.
+//! etcd's Lock and Election services, built from requests and watches. They use the same keys as the `concurrency`
+//! package of etcd's Go client, so a lock taken through either excludes the other.
 //!
 //! 1. A candidate puts the key `NAME/LEASE`, attached to its lease.
-//! 2. The oldest key under `NAME/` is the owner's. Each other candidate waits for the one just before it to go.
+//! 2. The oldest key under `NAME/` is the owner's. Every other candidate waits until the key before its own is deleted.
 
 use std::sync::Arc;
 
@@ -33,15 +33,15 @@ use crate::host::MemoryAllowance;
 use crate::watch::{StreamMemory, Watches};
 use crate::{Error, Etcd, Request, Response, Result, TenantId};
 
-/// gRPC's code for all of etcd's errors here.
+/// The gRPC status code that etcd uses for all errors of these services.
 const UNKNOWN: i32 = 2;
 const SESSION_EXPIRED: Error = Error::new(UNKNOWN, "mutex: session is expired");
 const NOT_LEADER: Error = Error::new(UNKNOWN, "election: not leader");
 const NO_LEADER: Error = Error::new(UNKNOWN, "election: no leader");
 const NO_LEADER_KEY: Error = Error::new(UNKNOWN, "\"leader\" field must be provided");
-/// Of the lease for a candidate that brings none. Nothing renews it.
+/// The TTL of the lease that is granted to a candidate without one. Nothing renews that lease.
 const TTL_DEFAULT_S: i64 = 60;
-/// Together they outlast several elections.
+/// The number of attempts to put a candidate's key. Their timeouts together outlast several raft elections.
 const PUT_ATTEMPTS_MAX: usize = 3;
 
 /// Executes a request, and returns the response of the same kind.
@@ -54,58 +54,70 @@ macro_rules! execute {
     };
 }
 
-/// Serves one call.
+/// Serves one call of the Lock or the Election service.
 #[derive(Clone)]
 pub struct ConcurrencyService {
     pub etcd: Arc<Etcd>,
     pub watches: Arc<Watches>,
     pub tenant: TenantId,
-    /// Returns a new allowance for each of its requests.
+    /// Returns a new memory allowance for each request that the call makes.
     pub new_allowance: Arc<dyn Fn() -> MemoryAllowance + Send + Sync>,
-    /// For its watch stream. It has one at a time.
+    /// The memory budget of the call's watch stream. A call has one stream at a time.
     pub memory: Arc<dyn StreamMemory>,
 }
 
 type CampaignSender = oneshot::Sender<Result<CampaignResponse>>;
-/// Ends with [`Error::COMPACTED`] if it has fallen that far behind.
+/// A stream of watch events. It ends with [`Error::COMPACTED`] if it falls behind a compaction.
 type Events = BoxStream<'static, Result<Event>>;
 
 impl ConcurrencyService {
+    /// Waits until the caller holds the lock. A lock is an election without a value.
     pub async fn lock(self, LockRequest { name, lease }: LockRequest) -> Result<LockResponse> {
-        let won = self.campaign(CampaignRequest { name, lease, value: Bytes::new() }).await;
-        let won = won.map_err(|error| if error == NOT_LEADER { SESSION_EXPIRED } else { error })?;
-        Ok(LockResponse { header: won.header, key: won.leader.unwrap_or_default().key })
+        match self.campaign(CampaignRequest { name, lease, value: Bytes::new() }).await {
+            Ok(CampaignResponse { header, leader }) => {
+                Ok(LockResponse { header, key: leader.unwrap_or_default().key })
+            }
+            Err(error) if error == NOT_LEADER => Err(SESSION_EXPIRED),
+            Err(error) => Err(error),
+        }
     }
 
+    /// Releases a lock by deleting its owner's key.
     pub async fn unlock(self, request: UnlockRequest) -> Result<UnlockResponse> {
-        Ok(UnlockResponse {
-            header: execute!(self, DeleteRange(delete_request(request.key))).header,
-        })
+        let response = execute!(self, DeleteRange(delete_request(request.key)));
+        Ok(UnlockResponse { header: response.header })
     }
 
-    /// Fails as soon as the candidate's key is gone. Dropping the future removes the key.
+    /// Waits until the candidate is the leader. Fails as soon as its key is gone. Dropping the future removes the key.
     pub async fn campaign(self, request: CampaignRequest) -> Result<CampaignResponse> {
         let (mut caller, outcome) = oneshot::channel();
-        // In a task, so that the removal cannot overtake a put that is in flight.
+
+        // The campaign runs in its own task, so that the removal of the key cannot overtake a put that is in flight.
         self.etcd.host.runtime.clone().spawn(Box::pin(async move {
             let mut to_remove = None;
             let outcome = self.run_campaign(request, &mut caller, &mut to_remove).await;
             let has_won = outcome.is_ok();
             let is_owner = caller.send(outcome).is_ok() && has_won;
-            if let Some((key, revision)) = to_remove.filter(|_| !is_owner) {
+
+            if !is_owner && let Some((key, revision)) = to_remove {
                 let unchanged = (CompareTarget::Mod, TargetUnion::ModRevision(revision));
                 let removal = Op::RequestDeleteRange(delete_request(key.clone()));
-                // If this fails, the key ends with its lease.
-                let _removed = self.execute_if(&key, unchanged, removal).await;
+
+                // If this fails, the key is deleted when its lease expires.
+                let _ = self.execute_if(&key, unchanged, removal).await;
             }
         }));
+
         match outcome.await.unwrap_or(Err(Error::TIMEOUT)) {
             Err(error) if error == Error::LEASE_NOT_FOUND => Err(Error { code: UNKNOWN, ..error }),
             outcome => outcome,
         }
     }
 
-    /// Sets `to_remove` to the key and its revision, unless an earlier call may have won with that key.
+    /// Puts the candidate's key, and waits until it is the oldest.
+    ///
+    /// Sets `to_remove` to the key and its revision, for cleanup after a failure, unless an earlier call may have won
+    /// with that key.
     async fn run_campaign(
         &self,
         CampaignRequest { name, mut lease, value }: CampaignRequest,
@@ -115,34 +127,49 @@ impl ConcurrencyService {
         if lease == 0 {
             lease = execute!(self, LeaseGrant(LeaseGrantRequest { ttl: TTL_DEFAULT_S, id: 0 })).id;
         }
+
         let suffix = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
         let key = Bytes::from([&name, suffix.as_bytes()].concat());
-        // A repeated call keeps its place. It writes too, so that the call it replaces can no longer remove the key.
+
+        // A repeated call keeps its position in the queue. It still writes the key, so that the call which it replaces
+        // can no longer remove it.
         let put =
             PutRequest { key: key.clone(), value, lease, prev_kv: true, ..Default::default() };
         let put = self.put_candidate_key(put, caller).await?;
-        let written = revision_of(put.header);
-        let rev = put.prev_kv.map_or(written, |kv| kv.create_revision);
-        *to_remove = (rev == written).then(|| (key.clone(), written));
+        let put_revision = revision_of(put.header);
+        let create_revision = put.prev_kv.map_or(put_revision, |kv| kv.create_revision);
+        if create_revision == put_revision {
+            *to_remove = Some((key.clone(), put_revision));
+        }
+
         loop {
-            let older = RangeRequest {
-                max_create_revision: rev - 1,
+            // One transaction checks that the candidate's key still exists, and finds its predecessor.
+            let request = RangeRequest {
+                max_create_revision: create_revision - 1,
                 keys_only: true,
                 ..first_candidate_request(&name, SortOrder::Descend)
             };
-            let mut read =
-                self.execute_if(&key, create_revision_equals(rev), Op::RequestRange(older)).await?;
-            let Some(ResponseRange(mut older)) = read.responses.pop().and_then(|op| op.response)
+            let mut response = self
+                .execute_if(
+                    &key,
+                    create_revision_equals(create_revision),
+                    Op::RequestRange(request),
+                )
+                .await?;
+            let Some(ResponseRange(mut older)) =
+                response.responses.pop().and_then(|op| op.response)
             else {
                 return Err(NOT_LEADER);
             };
-            let Some(older) = older.kvs.pop() else {
-                let leader = Some(LeaderKey { name, key, rev, lease });
-                return Ok(CampaignResponse { header: read.header, leader });
+            let Some(predecessor) = older.kvs.pop() else {
+                let leader = Some(LeaderKey { name, key, rev: create_revision, lease });
+                return Ok(CampaignResponse { header: response.header, leader });
             };
-            *to_remove = Some((key.clone(), written));
-            let keys = [older.key, key.clone()].map(|key| (key, Bytes::new()));
-            let mut events = self.watch_events(keys.into(), revision_of(read.header));
+
+            // The key has a predecessor, so no earlier call has won with it. Check again when either key changes.
+            *to_remove = Some((key.clone(), put_revision));
+            let keys = [predecessor.key, key.clone()].map(|key| (key, Bytes::new()));
+            let mut events = self.watch_events(keys.into(), revision_of(response.header));
             match select(events.try_next(), caller.cancellation()).await {
                 Either::Left((Err(error), _)) if error != Error::COMPACTED => return Err(error),
                 Either::Left(_) => {}
@@ -167,30 +194,42 @@ impl ConcurrencyService {
         Err(Error::TIMEOUT)
     }
 
+    /// Changes the leader's value, if the caller is still the leader.
     pub async fn proclaim(self, request: ProclaimRequest) -> Result<ProclaimResponse> {
         let LeaderKey { key, rev, lease, .. } = request.leader.ok_or(NO_LEADER_KEY)?;
-        let value = request.value;
-        let ignore_lease = lease == 0;
-        let put = PutRequest { key: key.clone(), value, lease, ignore_lease, ..Default::default() };
-        let done = self.execute_if(&key, create_revision_equals(rev), Op::RequestPut(put)).await?;
-        done.succeeded.then_some(ProclaimResponse { header: done.header }).ok_or(NOT_LEADER)
+        let put = PutRequest {
+            key: key.clone(),
+            value: request.value,
+            lease,
+            ignore_lease: lease == 0,
+            ..Default::default()
+        };
+
+        let response =
+            self.execute_if(&key, create_revision_equals(rev), Op::RequestPut(put)).await?;
+        if !response.succeeded {
+            return Err(NOT_LEADER);
+        }
+        Ok(ProclaimResponse { header: response.header })
     }
 
+    /// Gives up leadership. Has no effect if the caller has already lost it.
     pub async fn resign(self, request: ResignRequest) -> Result<ResignResponse> {
         let LeaderKey { key, rev, .. } = request.leader.ok_or(NO_LEADER_KEY)?;
         let removal = Op::RequestDeleteRange(delete_request(key.clone()));
-        Ok(ResignResponse {
-            header: self.execute_if(&key, create_revision_equals(rev), removal).await?.header,
-        })
+        let response = self.execute_if(&key, create_revision_equals(rev), removal).await?;
+        Ok(ResignResponse { header: response.header })
     }
 
+    /// Returns the current leader of an election.
     pub async fn leader(self, request: LeaderRequest) -> Result<LeaderResponse> {
-        Some(self.leader_at(&request.name, 0).await?).filter(|it| it.kv.is_some()).ok_or(NO_LEADER)
+        let response = self.leader_at(&request.name, 0).await?;
+        if response.kv.is_some() { Ok(response) } else { Err(NO_LEADER) }
     }
 
     /// Returns the present leader, and then each new leader and each proclamation.
     pub fn observe(self, request: LeaderRequest) -> BoxStream<'static, Result<LeaderResponse>> {
-        // Starts like an observer that has fallen behind.
+        // Start like an observer that has fallen behind, which reads the current leader and opens a new watch.
         let events = stream::iter([Err(Error::COMPACTED)]).boxed();
         let observer = LeaderObserver { service: self, name: request.name, events, last: None };
         Box::pin(stream::try_unfold(observer, |mut observer| async {
@@ -198,6 +237,7 @@ impl ConcurrencyService {
         }))
     }
 
+    /// Returns the oldest candidate at `revision`, or at the current revision for 0.
     async fn leader_at(&self, name: &Bytes, revision: i64) -> Result<LeaderResponse> {
         let oldest = RangeRequest { revision, ..first_candidate_request(name, SortOrder::Ascend) };
         let mut range = execute!(self, Range(oldest));
@@ -208,57 +248,61 @@ impl ConcurrencyService {
         self.etcd.execute(self.tenant, request, (self.new_allowance)()).await
     }
 
+    /// Executes `request` in a transaction, provided that the field `target` of `key` equals `operand`.
     async fn execute_if(
         &self,
         key: &Bytes,
-        (target, equals): (CompareTarget, TargetUnion),
+        (target, operand): (CompareTarget, TargetUnion),
         request: Op,
     ) -> Result<TxnResponse> {
-        let key = key.clone();
-        let target = target.into();
-        let target_union = Some(equals);
-        let compare = vec![Compare { key, target, target_union, ..Compare::default() }];
+        let compare = vec![Compare {
+            key: key.clone(),
+            target: target.into(),
+            target_union: Some(operand),
+            ..Compare::default()
+        }];
         let success = vec![RequestOp { request: Some(request) }];
         Ok(execute!(self, Txn(TxnRequest { compare, success, failure: Vec::new() })))
     }
 
+    /// Returns the events after the revision `after` in `ranges`, each of which is etcd's `key` and `range_end`.
     fn watch_events(&self, ranges: Vec<(Bytes, Bytes)>, after: i64) -> Events {
         let requests = stream::iter(ranges).map(move |(key, range_end)| {
-            let start_revision = after + 1;
-            let fragment = true;
             let create = WatchCreateRequest {
                 key,
                 range_end,
-                start_revision,
-                fragment,
+                start_revision: after + 1,
+                fragment: true,
                 ..Default::default()
             };
             Ok(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
         });
+
         let responses = self.watches.open(self.tenant, self.memory.clone(), requests.boxed());
         let events = responses.map(|response| match response? {
             WatchResponse { compact_revision: 1.., .. } => Err(Error::COMPACTED),
             WatchResponse { canceled: true, cancel_reason, .. } => {
                 Err(Error { message: cancel_reason.into(), ..Error::TOO_MANY_REQUESTS })
             }
-            WatchResponse { events, .. } => {
-                Ok(stream::iter(events).map(|it| Event::decode(it).map_err(|_| Error::CORRUPT)))
-            }
+            WatchResponse { events, .. } => Ok(stream::iter(events)
+                .map(|encoded| Event::decode(encoded).map_err(|_| Error::CORRUPT))),
         });
         events.try_flatten().boxed()
     }
 }
 
+/// The state of an Observe call.
 struct LeaderObserver {
     service: ConcurrencyService,
     name: Bytes,
-    /// Of all candidates.
+    /// The events of all candidates' keys.
     events: Events,
     /// The leader's key, and the revision of its value.
     last: Option<(Bytes, i64)>,
 }
 
 impl LeaderObserver {
+    /// Waits until there is a new leader, or the leader has a new value.
     async fn next(&mut self) -> Result<LeaderResponse> {
         loop {
             let leader = match self.after_next_event().await {
@@ -272,8 +316,12 @@ impl LeaderObserver {
                 }
                 leader => leader?,
             };
-            let now = leader.kv.as_ref().map(|kv| (kv.key.to_vec().into(), kv.mod_revision));
-            if std::mem::replace(&mut self.last, now) != self.last && self.last.is_some() {
+
+            let current =
+                leader.kv.as_ref().map(|kv| (Bytes::from(kv.key.to_vec()), kv.mod_revision));
+            let is_new = current.is_some() && current != self.last;
+            self.last = current;
+            if is_new {
                 return Ok(leader);
             }
         }
@@ -285,22 +333,33 @@ impl LeaderObserver {
             let event = self.events.try_next().await?.ok_or(Error::COMPACTED)?;
             let is_put = event.r#type() == EventType::Put;
             let kv = event.kv.unwrap_or_default();
-            if self.last.as_ref().map_or(is_put, |(key, _)| *key == kv.key) {
+            let concerns_leader = match &self.last {
+                Some((leader_key, _)) => *leader_key == kv.key,
+                None => is_put,
+            };
+            if concerns_leader {
                 return self.service.leader_at(&self.name, kv.mod_revision).await;
             }
         }
     }
 }
 
+/// Returns the range of the keys under `NAME/`. The character `0` follows `/` in ASCII.
 fn candidate_range(name: &[u8]) -> (Bytes, Bytes) {
     ([name, b"/"].concat().into(), [name, b"0"].concat().into())
 }
 
+/// Returns a request for the oldest candidate, or with a descending `order` for the newest.
 fn first_candidate_request(name: &[u8], order: SortOrder) -> RangeRequest {
     let (key, range_end) = candidate_range(name);
-    let sort_order = order.into();
-    let sort_target = SortTarget::Create.into();
-    RangeRequest { key, range_end, limit: 1, sort_order, sort_target, ..RangeRequest::default() }
+    RangeRequest {
+        key,
+        range_end,
+        limit: 1,
+        sort_order: order.into(),
+        sort_target: SortTarget::Create.into(),
+        ..RangeRequest::default()
+    }
 }
 
 fn create_revision_equals(revision: i64) -> (CompareTarget, TargetUnion) {
@@ -324,7 +383,7 @@ mod tests {
     use crate::tests::fixture::{Fixture, TENANT, put, unlimited};
     use crate::watch::UnlimitedMemory;
 
-    /// Has the leases 10 to 13.
+    /// Starts a tenant that has the leases 10 to 13.
     fn start() -> (Fixture, ConcurrencyService) {
         let (fixture, watches) = Fixture::watched();
         fixture
@@ -354,6 +413,7 @@ mod tests {
         };
         let unlock = |key| fixture.run(call.clone().unlock(UnlockRequest { key })).unwrap();
         let held = fixture.run(lock(10)).unwrap().key;
+
         // The owner asks again and gives up, which must not release the lock.
         assert_eq!(lock(10).now_or_never(), None);
         let [gives_up, expires, replaced, mut last, mut repeated] =
@@ -369,6 +429,7 @@ mod tests {
         assert!(held == "l/d" && fixture.at_once(&mut last).is_none());
         unlock(held);
         unlock(fixture.at_once(last).unwrap().unwrap().key);
+
         // This call wins after its caller has gone.
         assert_eq!(lock(10).now_or_never(), None);
         assert!(fixture.at_once(lock(11)).unwrap().is_ok());
@@ -401,7 +462,7 @@ mod tests {
         let mut observer = call.clone().observe(name());
         let mut observed = || {
             let next = || Some(fixture.at_once(observer.next())??.unwrap().kv?.value);
-            std::iter::from_fn(next).into_iter().collect::<Vec<_>>()
+            std::iter::from_fn(next).collect::<Vec<_>>()
         };
         let campaign = |lease, value| {
             call.clone().campaign(CampaignRequest { name: "e".into(), lease, value }).boxed()
@@ -420,8 +481,8 @@ mod tests {
             (None, None)
         );
         fixture.run(call.clone().resign(ResignRequest { leader: first.clone() })).unwrap();
-        let proclaimed =
-            [None, first, fixture.run(second).unwrap().leader].map(|it| proclaim(it, "d".into()));
+        let proclaimed = [None, first, fixture.run(second).unwrap().leader]
+            .map(|leader| proclaim(leader, "d".into()));
         assert_eq!(proclaimed, [Some(NO_LEADER_KEY), Some(NOT_LEADER), None]);
         assert_eq!(observed(), ["a", "b", "c", "d"]);
 

@@ -1,13 +1,14 @@
 //! The errors of etcd's API. Its clients recognise them by their texts, so an error is a gRPC code and a text. It
 //! passes between stores in that form, and compares equal to its constant afterwards.
 //!
-//! [`Error::TIMEOUT`] alone leaves the outcome unknown. A write that fails with [`Error::RESPONSE_LOST`] is done.
-//! Every other error means *certainly not done*.
+//! Only [`Error::TIMEOUT`] leaves the outcome unknown. A write that fails with [`Error::RESPONSE_LOST`] has been
+//! committed. Every other error means that the request certainly had no effect.
 
 use std::borrow::Cow;
 
 pub type Result<T> = std::result::Result<T, Error>;
 
+/// The gRPC status of a failed request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {
@@ -16,6 +17,7 @@ pub struct Error {
     pub message: Cow<'static, str>,
 }
 
+// gRPC status codes.
 pub(crate) const INVALID_ARGUMENT: i32 = 3;
 pub(crate) const NOT_FOUND: i32 = 5;
 pub(crate) const RESOURCE_EXHAUSTED: i32 = 8;
@@ -25,7 +27,7 @@ pub(crate) const UNIMPLEMENTED: i32 = 12;
 pub(crate) const UNAVAILABLE: i32 = 14;
 pub(crate) const DATA_LOSS: i32 = 15;
 
-/// etcd's own.
+/// The errors that etcd defines, with its exact messages.
 impl Error {
     pub const EMPTY_KEY: Error = Error::new(INVALID_ARGUMENT, "etcdserver: key is not provided");
     pub const KEY_NOT_FOUND: Error = Error::new(INVALID_ARGUMENT, "etcdserver: key not found");
@@ -62,8 +64,10 @@ impl Error {
         Error::new(UNIMPLEMENTED, "RangeStream does not support revision filters");
 }
 
+/// The errors that are specific to Skerry.
 impl Error {
-    /// The replica cannot serve now: it does not lead, is busy, or is not here. [`crate::Etcd::execute`] tries again.
+    /// The replica cannot serve the request now, because it is not the leader, is busy, or is not on this store.
+    /// [`crate::Etcd::execute`] retries after this error.
     pub const REFUSED: Error = Error::new(UNAVAILABLE, "etcdserver: leader changed");
     /// The caller's [`crate::host::MemoryAllowance`] does not cover the response.
     pub const RESPONSE_TOO_LARGE: Error = Error::new(
@@ -84,7 +88,7 @@ impl Error {
     /// [`crate::Etcd::execute_streaming`] must pass the whole call to the leader.
     pub const NEEDS_RELAY: Error =
         Error::new(UNAVAILABLE, "skerry: only the tenant's leader can send this response");
-    /// Defragment waits for this to end.
+    /// Compacted rows are still being removed. A Defragment request is retried until they are gone.
     pub const COMPACTING: Error =
         Error::new(UNAVAILABLE, "skerry: a compaction is still removing rows");
     pub const TOO_MANY_KEYS: Error = Error::new(
@@ -104,7 +108,8 @@ impl Error {
     pub const TENANT_LOADING: Error =
         Error::new(UNAVAILABLE, "skerry: this etcd tenant is still being restored or imported");
 
-    /// Converts an error in reading the response of a committed write, which must not mean *certainly not done*.
+    /// Converts an error that occurred while reading the response of a committed write. The client must not conclude
+    /// from it that the write had no effect.
     pub fn after_write(self) -> Error {
         if self == Error::MESSAGE_TOO_LARGE { Error::RESPONSE_LOST } else { Error::TIMEOUT }
     }
@@ -120,6 +125,7 @@ impl From<skerry_raftstore::Error> for Error {
     }
 }
 
+/// Fails with `error` unless `condition` holds.
 pub(crate) fn require(condition: bool, error: Error) -> Result<()> {
     if condition { Ok(()) } else { Err(error) }
 }

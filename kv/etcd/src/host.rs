@@ -20,23 +20,25 @@ use skerry_raftstore::message::RegionView;
 
 use crate::error::{Error, Result};
 
-/// One for each store.
+/// The services of one store, shared by all tenants.
 pub struct Host {
-    /// Clients see it as the member's id.
+    /// Clients see this as the etcd member id.
     pub store_id: StoreId,
     pub config: Config,
     pub replicas: Arc<dyn Replicas>,
     pub cluster: Arc<dyn Cluster>,
     pub runtime: Arc<dyn HostRuntime>,
-    /// The highest revision and compaction that other stores have acknowledged through this one. Empty at first.
+    /// For each tenant, the highest revision and the highest compacted revision that this store has passed on to
+    /// clients in forwarded responses. Initially empty.
     pub acknowledged: Mutex<BTreeMap<TenantId, (i64, i64)>>,
 }
 
-/// Limits and times. Few are settings, but tests make them small.
+/// Limits and timeouts. Few of them are user settings, but tests lower them.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
+    /// The maximum encoded size of a client's request.
     pub request_bytes_max: usize,
-    /// The same for a restore or an import, whose keys may have been written under another limit.
+    /// The maximum size of a request of a restore or an import, whose keys may have been written under another limit.
     pub load_bytes_max: usize,
     /// A batch takes no further change once it has this size.
     pub batch_bytes: usize,
@@ -45,33 +47,35 @@ pub struct Config {
     pub request_timeout: Duration,
     /// A lease with at least this TTL keeps its deadline when the leader changes. Others start anew.
     pub long_lease_ttl_min: Duration,
-    /// The most time that such a lease gains then. With `None` it starts anew too.
+    /// The most time that a long lease gains when the leader changes. With `None`, long leases restart like short ones.
     pub lease_checkpoint_interval: Option<Duration>,
     /// How long compacted rows stay, so that watches which keep up are not canceled.
     pub removal_delay: Duration,
-    /// Of one tenant.
+    /// The maximum number of leases of one tenant.
     pub leases_max: usize,
-    /// For the leases of all tenants that this store leads.
+    /// The memory for the leases of all tenants that this store leads.
     pub leases_bytes: usize,
-    /// For the events that watchers have yet to get and for the index of old events, of all tenants together.
+    /// The memory for unsent watch events and for the index of old events, shared by all tenants.
     pub watch_cache_bytes: usize,
-    /// For the values that were read last, of all tenants together.
+    /// The memory for recently read values, shared by all tenants.
     pub value_cache_bytes: usize,
     /// The largest encoded response.
     pub response_bytes_max: usize,
-    /// For the pairs of one large response that are being sorted. More pairs take several passes over their range.
+    /// The memory for sorting the pairs of one large response. If they need more, the range is read in several passes.
     pub sort_bytes: usize,
     /// The rows that a long read visits before it gives up its thread.
     pub slice_rows: usize,
 }
 
-/// The longest time after which the tenant's clock is saved while something waits for it.
+/// The longest interval between two saves of the tenant's clock, while leases or retention depend on that clock.
 pub(crate) const CLOCK_INTERVAL_MAX: Duration = Duration::from_secs(300);
 
-/// The longest time for reading, and again for sending a response. Its view keeps the engine from freeing disk space.
+/// The time limit for reading a response, and separately for sending it. The response holds a view, which keeps the
+/// engine from freeing disk space.
 pub const READ_TIME_MAX: Duration = Duration::from_secs(3_600);
 
-/// A batch that is nearly full takes one more key, which is in up to four rows.
+/// Returns the largest request size that raft entries of this size allow. An entry must hold a nearly full batch and
+/// one more key, which appears in up to four rows.
 pub fn request_bytes_max_for_entry(entry_bytes_max: usize) -> usize {
     entry_bytes_max / 16 * 3
 }
@@ -98,17 +102,19 @@ impl Config {
         }
     }
 
-    /// The most memory of a Range that is built although it could be streamed, and of a forwarded response.
+    /// The size above which a Range response is streamed instead of buffered. It also limits forwarded responses.
     pub(crate) fn buffered_range_bytes_max(&self) -> usize {
         2 * self.batch_bytes
     }
 
-    /// The same for a transaction or a write. It is lower, because their built pairs stay while the rest is streamed.
+    /// The size above which the response of a transaction or a write is streamed. It is lower than for a Range, because
+    /// the buffered pairs stay in memory while the rest is streamed.
     pub(crate) fn buffered_txn_bytes_max(&self) -> usize {
         self.batch_bytes / 4
     }
 
-    /// The size of a piece of a streamed response, unless one pair is larger. A client that does not read holds one.
+    /// The size of a chunk of a streamed response, unless one pair is larger. A stalled client holds one
+    /// chunk in memory.
     pub(crate) fn chunk_bytes(&self) -> usize {
         self.batch_bytes / 3
     }
@@ -129,7 +135,7 @@ pub enum Consistency {
     Serializable,
 }
 
-/// What a replica believes of its raft group.
+/// The state of a raft group as one replica knows it, which may be out of date.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RaftStatus {
     pub leader: Option<StoreId>,
@@ -137,7 +143,7 @@ pub struct RaftStatus {
     pub applied_index: u64,
 }
 
-/// This store's replicas of the regions that are exactly a tenant's.
+/// This store's replicas of the regions that each hold exactly one tenant.
 pub trait Replicas: Send + Sync {
     /// Returns `None` if there is no replica here. Reads no engine, and does not wake the region.
     fn status(&self, tenant: TenantId) -> Option<RaftStatus>;
@@ -161,10 +167,10 @@ pub trait Replicas: Send + Sync {
 
 /// The scheduler and the other stores.
 pub trait Cluster: Send + Sync {
-    /// Whether a promoted standby has taken this cluster's place, so that clients may only read.
+    /// Whether a promoted standby has replaced this cluster, so that clients may only read.
     fn is_replaced(&self) -> bool;
 
-    /// The scheduler's record, if this store has heard of it.
+    /// Returns the scheduler's record of the tenant, if this store has received it.
     fn tenant(&self, tenant: TenantId) -> Option<Arc<Tenant>>;
 
     /// Makes one attempt to have [`crate::Etcd::execute_locally`] run on the store that leads the tenant. Fails with
@@ -177,10 +183,10 @@ pub trait Cluster: Send + Sync {
     ) -> BoxFuture<'_, Result<Response>>;
 }
 
-/// A tenant's blocking work waits only for that of the same lane.
+/// A queue for blocking work. A tenant's work waits only for other work in the same lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
-    /// Ranges. Clients may ask for any number, and each may take seconds.
+    /// Range requests. Clients may send any number of them, and each may take seconds.
     Scans,
     /// The sequencer, new events and single rows. As in etcd, no read holds up writes or leases.
     Urgent,
@@ -192,7 +198,8 @@ pub enum Lane {
 pub trait HostRuntime: Runtime {
     fn random(&self) -> u64;
 
-    /// Runs `work` on a thread that may wait for the disk, in the tenant's fair turn. Drops it if the store stops.
+    /// Runs `work` on a thread that may wait for the disk, scheduled fairly among tenants. Drops `work` if
+    /// the store stops.
     fn spawn_blocking(&self, tenant: TenantId, lane: Lane, work: Box<dyn FnOnce() + Send>);
 }
 
@@ -201,7 +208,7 @@ pub trait HostRuntime: Runtime {
 pub type MemoryAllowance = Arc<dyn Fn(usize) -> bool + Send + Sync>;
 
 impl Host {
-    /// [`Host::read_in_lane`] for [`Lane::Urgent`].
+    /// Runs `read` with [`Host::read_in_lane`], in [`Lane::Urgent`].
     pub fn read<T: Send + 'static>(
         &self,
         tenant: TenantId,
@@ -223,6 +230,7 @@ impl Host {
         }
     }
 
+    /// Runs `read` on a blocking thread, unless the caller has gone by the time that a thread is free.
     pub async fn read_blocking<T: Send + 'static>(
         &self,
         tenant: TenantId,
@@ -235,6 +243,7 @@ impl Host {
                 let _ = sender.send(read());
             }
         };
+
         self.runtime.spawn_blocking(tenant, lane, Box::new(work));
         receiver.await.unwrap_or(Err(Error::REFUSED))
     }
@@ -265,7 +274,8 @@ impl Host {
         timeout_at(&*self.runtime, deadline, future)
     }
 
-    /// When a request that begins now must have read its rows. That is early enough for its client to learn why not.
+    /// Returns the clock, and the time by which a request that begins now must have read its rows. That is before the
+    /// request times out, so that the client learns the reason for a failure.
     pub(crate) fn read_deadline(&self) -> (Arc<dyn HostRuntime>, Duration) {
         (self.runtime.clone(), self.runtime.now() + self.config.request_timeout * 7 / 8)
     }
@@ -275,6 +285,7 @@ impl Host {
         self.replicas.status(tenant).is_some_and(|status| status.leader == Some(self.store_id))
     }
 
+    /// Returns a response header that names this store as the member.
     pub fn header(&self, tenant: TenantId, revision: i64, term: Term) -> ResponseHeader {
         ResponseHeader {
             cluster_id: self.cluster.tenant(tenant).map_or(0, |record| record.cluster_id),

@@ -5,9 +5,9 @@
 //!   would keep Kubernetes' one-hour leases alive for ever.
 //! * A lease that has expired leaves this memory first, and is then revoked in the same term.
 //!
-//! **Invariant.** No lease ends early. A leader sees all keep-alives of its term. Those of earlier terms were answered
-//! after a leader's view, and so were sent before it began to count. Checked by `scripts_give_what_they_gave`, and by
-//! the simulator's model.
+//! **Invariant.** No lease ends early. A leader sees all keep-alives of its term. Those of earlier terms were
+//! acknowledged after leadership was confirmed, and so were sent before the new leader began to count. Checked by
+//! `scripts_give_what_they_gave`, and by the simulator's model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,10 +22,10 @@ use crate::rows::LeaseRow;
 
 /// The memory of a lease in [`LeaseDeadlines`].
 const LEASE_BYTES: usize = 130;
-/// A tenant may always have this many, whatever other leaders have moved here.
+/// A tenant may always have this many leases, however many the other tenants on this store have.
 const LEASES_MIN: usize = 100;
 
-/// One tenant's part in the count of a store's leases.
+/// One tenant's share of the leases that a store has memory for. Dropping it releases the share.
 pub(crate) struct LeaseQuota {
     store_count: Arc<AtomicUsize>,
     tenant_count: usize,
@@ -36,16 +36,21 @@ impl LeaseQuota {
         LeaseQuota { store_count, tenant_count: 0 }
     }
 
-    pub(crate) fn set_count(&mut self, own: usize) {
-        self.store_count.fetch_add(own.wrapping_sub(self.tenant_count), Relaxed);
-        self.tenant_count = own;
+    /// Sets the number of the tenant's leases, and adjusts the store's total.
+    pub(crate) fn set_count(&mut self, count: usize) {
+        // With wrapping arithmetic, the addition also handles a decrease.
+        self.store_count.fetch_add(count.wrapping_sub(self.tenant_count), Relaxed);
+        self.tenant_count = count;
     }
 
-    /// Returns how many more it may grant: up to half of what the others leave, so something is left for the next.
+    /// Returns how many more leases the tenant may grant. It may use half of the capacity that other tenants leave
+    /// free, so that some remains for the next tenant.
     pub(crate) fn remaining(&self, config: &Config) -> usize {
-        let left = (config.leases_bytes / LEASE_BYTES + self.tenant_count)
-            .saturating_sub(self.store_count.load(Relaxed));
-        config.leases_max.min((left / 2).max(LEASES_MIN)).saturating_sub(self.tenant_count)
+        let store_capacity = config.leases_bytes / LEASE_BYTES;
+        let available =
+            (store_capacity + self.tenant_count).saturating_sub(self.store_count.load(Relaxed));
+        let tenant_capacity = (available / 2).max(LEASES_MIN).min(config.leases_max);
+        tenant_capacity.saturating_sub(self.tenant_count)
     }
 }
 
@@ -55,9 +60,10 @@ impl Drop for LeaseQuota {
     }
 }
 
+/// The deadlines of one tenant's leases, indexed by id and by time.
 #[derive(Default)]
 pub(crate) struct LeaseDeadlines {
-    /// The term in which they were loaded, and are valid.
+    /// The term in which the deadlines were loaded. They are valid only in that term.
     term: Option<Term>,
     /// Each lease's TTL in seconds, and its deadline.
     by_id: BTreeMap<i64, (u64, Duration)>,
@@ -65,7 +71,8 @@ pub(crate) struct LeaseDeadlines {
 }
 
 impl LeaseDeadlines {
-    /// Every lease gets at least an election timeout, in which its holder finds the new leader.
+    /// Computes the deadlines for a new leader. `clock_ms` is the time `now` on the tenant's clock. Every lease that
+    /// has not expired gets at least an election timeout, in which its holder can find the new leader.
     pub(crate) fn load(
         rows: &[LeaseRow],
         term: Term,
@@ -75,14 +82,14 @@ impl LeaseDeadlines {
     ) -> LeaseDeadlines {
         let mut deadlines = LeaseDeadlines { term: Some(term), ..LeaseDeadlines::default() };
         for row in rows {
-            let left = match config.lease_checkpoint_interval.and(row.deadline_ms) {
+            let remaining = match config.lease_checkpoint_interval.and(row.deadline_ms) {
                 Some(deadline_ms) if deadline_ms <= clock_ms => Duration::ZERO,
                 Some(deadline_ms) => {
                     Duration::from_millis(deadline_ms - clock_ms).max(config.election_timeout)
                 }
                 None => Duration::from_secs(row.ttl_s) + config.election_timeout,
             };
-            deadlines.set(row.id, row.ttl_s, now + left);
+            deadlines.set(row.id, row.ttl_s, now + remaining);
         }
         deadlines
     }
@@ -92,18 +99,19 @@ impl LeaseDeadlines {
     }
 
     pub(crate) fn get(&self, id: i64) -> Option<Duration> {
-        Some(self.by_id.get(&id)?.1)
+        self.by_id.get(&id).map(|(_, deadline)| *deadline)
     }
 
     pub(crate) fn earliest(&self) -> Option<Duration> {
-        Some(self.by_time.first()?.0)
+        self.by_time.first().map(|(deadline, _)| *deadline)
     }
 
     pub(crate) fn renew(&mut self, id: i64, ttl_s: u64, now: Duration) {
         self.set(id, ttl_s, now + Duration::from_secs(ttl_s));
     }
 
-    /// Renews a lease after a leader's view of `term`, and returns its TTL. On `None` the sequencer must decide.
+    /// Renews a lease after leadership in `term` was confirmed, and returns its TTL. Returns `None` if the sequencer
+    /// must handle the keep-alive: the lease is long or unknown, or the deadlines are of another term.
     pub(crate) fn keep_alive(
         &mut self,
         id: i64,
@@ -111,11 +119,15 @@ impl LeaseDeadlines {
         now: Duration,
         config: &Config,
     ) -> Option<u64> {
-        let (ttl_s, _) = *self.by_id.get(&id).filter(|_| self.term == Some(term))?;
-        // A long one too, or it could expire while its keep-alive waits for the sequencer.
+        if self.term != Some(term) {
+            return None;
+        }
+        let (ttl_s, _) = *self.by_id.get(&id)?;
+
+        // A long lease is renewed here too, or it could expire while its keep-alive waits for the sequencer.
         self.renew(id, ttl_s, now);
         planted!(LongKeepAliveNotSaved, return Some(ttl_s));
-        (!config.is_long_lease(ttl_s)).then_some(ttl_s)
+        if config.is_long_lease(ttl_s) { None } else { Some(ttl_s) }
     }
 
     pub(crate) fn remove(&mut self, id: i64) {
@@ -124,6 +136,7 @@ impl LeaseDeadlines {
         }
     }
 
+    /// Removes the lease with the earliest deadline and returns its id, if it has expired.
     pub(crate) fn take_expired(&mut self, now: Duration) -> Option<i64> {
         let (_, id) = *self.by_time.first().filter(|(deadline, _)| *deadline <= now)?;
         self.remove(id);
@@ -155,13 +168,13 @@ mod tests {
         let grants = vec![Request::LeaseGrant(LeaseGrantRequest { id: 0, ttl: 50 }); 400];
         assert_eq!(fixture.execute_all(grants).iter().flatten().count(), 300);
 
-        let in_all = Arc::<AtomicUsize>::default();
+        let store_count = Arc::<AtomicUsize>::default();
         let fill = |()| {
-            let mut share = LeaseQuota::new(in_all.clone());
+            let mut share = LeaseQuota::new(store_count.clone());
             share.set_count(share.remaining(&fixture.etcd.host.config));
             share
         };
-        assert_eq!([(); 5].map(fill).map(|it| it.tenant_count), [300, 150, 100, 100, 100]);
-        assert_eq!(in_all.load(Relaxed), 0);
+        assert_eq!([(); 5].map(fill).map(|share| share.tenant_count), [300, 150, 100, 100, 100]);
+        assert_eq!(store_count.load(Relaxed), 0);
     }
 }

@@ -1,10 +1,10 @@
-//! etcd's data model on Skerry's regions. A *tenant* is what its clients take for one etcd cluster.
+//! etcd's data model on Skerry's regions. A *tenant* appears to its clients as one etcd cluster.
 //!
 //! 1. Each tenant is one region that never splits. Its keys, their history and its leases are `rows` there.
 //! 2. A `sequencer` at the region's leader evaluates writes in order, with one batch in flight. So revisions are
 //!    dense, as in etcd, and replicas apply plain puts and deletes.
 //! 3. Any replica serves reads and watches, from a view. No index lives in memory.
-//! 4. [`Etcd`] decides where a request runs, and retries what was certainly not done.
+//! 4. [`Etcd`] decides where a request runs, and retries the attempts that certainly had no effect.
 //!
 //! Layers, from the bottom:
 //!
@@ -19,7 +19,7 @@
 //! | `validate`, `lease` | checks that need no data; the deadlines of leases |
 //! | `scan` | a scan of keys that can pause |
 //! | `compare`, `listing` | the compares of a transaction; the pairs that an operation returns |
-//! | `large_response` | encodes a large response in pieces |
+//! | `large_response` | encodes a large response in chunks |
 //! | `txn`, `writer` | from a request to its response and steps; from steps to rows |
 //! | `reads`, `compaction` | requests that change nothing; removes old versions |
 //! | `batch` | computes one raft entry |

@@ -15,27 +15,28 @@ macro_rules! planted {
 }
 pub(crate) use planted;
 
+/// The bugs that can be planted in this crate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Planted {
     /// A batch is written without the term of its view.
     BatchWithoutTerm,
     /// The sequencer stops waiting for a slow batch, and goes on in the same term.
     SecondBatchInFlight,
-    /// A failed compare is answered before the batch whose rows it has seen is committed.
+    /// The response to a failed compare is sent before the batch whose rows the compare has seen is committed.
     FailedCompareAnsweredEarly,
-    /// The sequencer takes further requests after its view.
+    /// The sequencer adds requests to a batch after it has taken the batch's view.
     ViewOlderThanRequests,
     /// A put is sent again after its outcome was unknown.
     UnknownWriteRetried,
     /// A read sees the rows of a revision that is not finished.
     StateRowIgnored,
-    /// The rest of a long revision is dropped unless the leader remembers where it goes on.
+    /// The rest of a long revision is dropped unless the leader has the resume key in memory.
     PendingStepsForgotten,
     /// Compaction removes the deletes of the compacted revision itself.
     DeleteAtCompactionRemoved,
     /// Compaction removes the head of a deleted key that was written again.
     NewerHeadRemoved,
-    /// A keep-alive is answered without confirming leadership.
+    /// A keep-alive is acknowledged without confirming leadership.
     KeepAliveAtDeposedLeader,
     /// A replica that leads again revokes leases by the deadlines of its earlier term.
     DeadlinesSurviveTerm,
@@ -45,9 +46,9 @@ pub enum Planted {
     LongKeepAliveNotSaved,
     /// A put leaves its key attached to the old lease.
     KeyStaysAttached,
-    /// A progress request is answered while a watcher of the stream still lacks events.
+    /// A progress response is sent while a watcher of the stream still has unsent events.
     ProgressOvertakesEvents,
-    /// A watcher that has read the log on its own goes on one revision too late.
+    /// A watcher that has caught up from the log continues one revision too late.
     WatcherRejoinsLate,
     /// A segment of the log's index claims the row after its last one too.
     SegmentEndsLate,

@@ -1,7 +1,7 @@
-//! Linearizable views at a follower, for `store`. As in etcd, a tenant has one request for a read index in flight, and
-//! the reads that arrive meanwhile share the next.
+//! Linearizable views at a follower. As in etcd, a tenant has one read index request in flight, and the reads that
+//! arrive meanwhile share the next one.
 //!
-//! **Invariant.** No read gets a view that was asked for before it arrived. Checked by
+//! **Invariant.** No read gets a view that was requested before the read arrived. Checked by
 //! `reads_at_a_follower_share_the_next_read_index`.
 
 use std::collections::BTreeMap;
@@ -17,39 +17,49 @@ use crate::host::{Consistency, Host};
 
 type Waiters = Vec<oneshot::Sender<Result<RegionView>>>;
 
-/// A tenant has an entry for as long as its task runs.
+/// Batches the read index requests of each tenant on a store.
 #[derive(Clone, Default)]
-pub(crate) struct ReadIndexBatcher(Arc<Mutex<BTreeMap<TenantId, Waiters>>>);
+pub(crate) struct ReadIndexBatcher {
+    /// The reads that wait for the next request. A tenant has an entry for as long as its task runs.
+    waiters: Arc<Mutex<BTreeMap<TenantId, Waiters>>>,
+}
 
 impl ReadIndexBatcher {
+    /// Returns a linearizable view. Starts the tenant's task if it is not running.
     pub(crate) async fn view(&self, host: &Arc<Host>, tenant: TenantId) -> Result<RegionView> {
         let (sender, view) = oneshot::channel();
         {
-            let mut all = self.0.lock();
-            let waiting = all.entry(tenant).or_insert_with(|| {
+            let mut tenants = self.waiters.lock();
+            let waiters = tenants.entry(tenant).or_insert_with(|| {
                 host.runtime.spawn(Box::pin(self.clone().run(host.clone(), tenant)));
                 Vec::new()
             });
-            // The port bounds only the reads whose clients still wait.
-            if waiting.len() == waiting.capacity() {
-                waiting.retain(|it| !it.is_canceled());
+
+            // Admission control bounds only the reads whose clients still wait, so drop the others before
+            // the list grows.
+            if waiters.len() == waiters.capacity() {
+                waiters.retain(|waiter| !waiter.is_canceled());
             }
-            waiting.push(sender);
+            waiters.push(sender);
         }
         view.await.unwrap_or(Err(Error::REFUSED))
     }
 
+    /// Requests one view after another, until no read is waiting.
     async fn run(self, host: Arc<Host>, tenant: TenantId) {
-        while let Some(waiting) = self.take_waiters(tenant) {
+        while let Some(waiters) = self.take_waiters(tenant) {
             let view = host.replicas.view(tenant, Consistency::Linearizable).await;
-            waiting.into_iter().for_each(|it| drop(it.send(view.clone())));
+            for waiter in waiters {
+                let _ = waiter.send(view.clone());
+            }
         }
     }
 
+    /// Takes the waiting reads. If there are none, removes the tenant's entry, so that the next read starts a new task.
     fn take_waiters(&self, tenant: TenantId) -> Option<Waiters> {
-        let mut all = self.0.lock();
-        let waiting = all.remove(&tenant).filter(|it| !it.is_empty())?;
-        all.insert(tenant, Vec::new());
-        Some(waiting)
+        let mut tenants = self.waiters.lock();
+        let waiters = tenants.remove(&tenant).filter(|waiters| !waiters.is_empty())?;
+        tenants.insert(tenant, Vec::new());
+        Some(waiters)
     }
 }

@@ -21,7 +21,8 @@ use crate::rows::{
 };
 use crate::value_cache::{ReplicaKey, ValueCache};
 
-/// Converts etcd's `key` and `range_end`.
+/// Converts etcd's `key` and `range_end` to a range. An empty `range_end` selects only `key`, and a single zero byte
+/// selects all keys from `key` on.
 pub fn key_range(key: &Bytes, range_end: &Bytes) -> KeyRange {
     let end = match &range_end[..] {
         [] => key_after(key),
@@ -31,6 +32,7 @@ pub fn key_range(key: &Bytes, range_end: &Bytes) -> KeyRange {
     KeyRange { start: key.clone(), end }
 }
 
+/// Returns the smallest key that is greater than `key`.
 pub fn key_after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
@@ -39,9 +41,9 @@ pub fn key_after(key: &[u8]) -> Bytes {
 pub struct TenantReader {
     pub state: TenantState,
     pub(crate) rows: TenantRows,
-    /// A compare and the put after it need the same head.
+    /// The key and the head that were read last, because a compare and the put after it need the same head.
     pub(crate) last_head: RefCell<Option<(Bytes, Option<KeyVersion>)>>,
-    /// Only for a reader whose rows are all committed.
+    /// The store's value cache. It may be set only if all rows of this reader are committed.
     pub(crate) cache: Option<(Arc<ValueCache>, ReplicaKey)>,
 }
 
@@ -67,14 +69,14 @@ pub(crate) struct Entry {
 }
 
 impl TenantReader {
-    /// Reads the state row.
+    /// Opens the tenant in `view`, and reads its state row.
     pub fn new(view: Arc<dyn View>, tenant: TenantId) -> Result<TenantReader> {
         let rows = TenantRows::new(view, tenant);
         let state = rows.get(RowKind::State, &[])?.unwrap_or_default();
         Ok(TenantReader { state, rows, last_head: RefCell::default(), cache: None })
     }
 
-    /// Returns a reader of the same moment, which later writes of this one's batch do not change.
+    /// Returns a copy of this reader that does not see the later writes of its batch.
     pub(crate) fn fork(&self) -> TenantReader {
         TenantReader {
             state: self.state.clone(),
@@ -109,6 +111,7 @@ impl TenantReader {
         if from.revision < self.state.removing {
             return Err(Error::COMPACTED);
         }
+
         self.scan_log(from, self.state.revision, |LogRow { version, key, value, .. }| {
             visit(Change { position: version.position, kv: version.key_value(key, value), version })
         })
@@ -131,10 +134,15 @@ impl TenantReader {
         self.rows.scan(&range, 0, |_, row| visit(row))
     }
 
+    /// Converts a change to a watch event. It has no `prev_kv` if the change created the key, or if compaction may have
+    /// removed the previous version.
     pub fn event(&self, change: &Change, with_prev_kv: bool) -> Result<Event> {
-        let before = change.position.revision - 1;
-        let is_wanted = with_prev_kv && change.version.number != 1 && before >= self.state.removing;
-        let previous = if is_wanted { self.entry_at(change.version, before)? } else { None };
+        let previous_revision = change.position.revision - 1;
+        let needs_previous =
+            with_prev_kv && change.version.number != 1 && previous_revision >= self.state.removing;
+        let previous =
+            if needs_previous { self.entry_at(change.version, previous_revision)? } else { None };
+
         Ok(Event {
             r#type: if change.is_delete() { EventType::Delete } else { EventType::Put }.into(),
             kv: Some(change.kv.clone()),
@@ -154,7 +162,7 @@ impl TenantReader {
         })
     }
 
-    /// Returns all leases, with no less time than they have left.
+    /// Returns all leases. Their remaining time may be overestimated, but never underestimated.
     pub fn leases(&self) -> Result<Vec<Lease>> {
         let remaining_s =
             |deadline_ms: u64| deadline_ms.saturating_sub(self.state.clock_ms).div_ceil(1000);
@@ -166,7 +174,8 @@ impl TenantReader {
         Ok(self.lease_rows()?.into_iter().map(lease).collect())
     }
 
-    /// Returns the revision that a request means, if it can be read.
+    /// Returns the revision at which to read: the current one unless `revision` is positive. Fails if `revision` is
+    /// compacted or in the future.
     pub(crate) fn resolve_revision(&self, revision: i64) -> Result<i64> {
         match revision {
             ..=0 => Ok(self.state.revision),
@@ -196,18 +205,21 @@ impl TenantReader {
         revision: i64,
         mut visit: impl FnMut(&[u8], KeyVersion) -> VisitResult,
     ) -> Result<()> {
+        // A range of exactly one key needs only a point lookup.
         if range.end.strip_suffix(&[0]) == Some(&range.start) {
-            return self
-                .head(&range.start)?
-                .map_or(CONTINUE, |head| visit(&range.start, head))
-                .map(drop);
+            if let Some(head) = self.head(&range.start)? {
+                let _ = visit(&range.start, head)?;
+            }
+            return Ok(());
         }
+
         self.rows.scan(range, revision, visit)
     }
 
     /// Follows a key's chain back to `revision`.
     pub(crate) fn entry_at(&self, mut version: KeyVersion, revision: i64) -> Result<Option<Entry>> {
         let mut value = None;
+
         // This also stops before the delete that precedes the key's creation, which compaction may have removed.
         while version.existed_at(revision) != Some(false) {
             if version.position.revision <= revision {
@@ -237,23 +249,34 @@ impl TenantReader {
         skip.or(version.previous).map(|position| self.log_row(position)).transpose()
     }
 
+    /// Returns the newest version of `key`, which may be a delete.
     pub(crate) fn head(&self, key: &Bytes) -> Result<Option<KeyVersion>> {
-        let mut last = self.last_head.borrow_mut();
-        match &*last {
-            Some((last_key, head)) if last_key == key => self.rows.count_read(0).map(|()| *head),
-            _ => Ok(last.insert((key.clone(), self.rows.get(RowKind::Head, key)?)).1),
+        let mut last_head = self.last_head.borrow_mut();
+        if let Some((last_key, head)) = &*last_head
+            && last_key == key
+        {
+            self.rows.count_read(0)?;
+            return Ok(*head);
         }
+
+        let head = self.rows.get(RowKind::Head, key)?;
+        *last_head = Some((key.clone(), head));
+        Ok(head)
     }
 
+    /// Returns the value of a put: from the entry itself, from the cache, or from the log.
     pub(crate) fn value(&self, entry: &Entry) -> Result<Bytes> {
         if let Some(value) = &entry.value {
             return Ok(value.clone());
         }
+
         let position = entry.version.position;
         let Some((cache, replica)) = &self.cache else { return Ok(self.log_row(position)?.value) };
         if let Some(value) = cache.get(*replica, position) {
-            return self.rows.count_read(value.len()).map(|()| value);
+            self.rows.count_read(value.len())?;
+            return Ok(value);
         }
+
         let LogRow { key, value, .. } = self.log_row(position)?;
         cache.insert(*replica, position, value.clone(), key.len() + value.len());
         Ok(value)
@@ -265,7 +288,7 @@ impl TenantReader {
 
     fn log_row(&self, position: LogPosition) -> Result<LogRow> {
         let row = self.rows.get(RowKind::Log, &position.key())?;
-        row.ok_or_else(|| self.rows.corrupted(format!("the log lacks {position:?}")))
+        row.ok_or_else(|| self.rows.corrupted(format!("the log has no row at {position:?}")))
     }
 
     /// Visits the log from `from` to the end of `revision`.

@@ -27,33 +27,34 @@ use crate::scan::{OwnWrites, Scan};
 use crate::txn::Evaluation;
 use crate::value_cache::ValueCache;
 
-/// The release of etcd whose API this is. Kubernetes turns features on by it.
+/// The etcd release whose API is implemented. Kubernetes enables features according to this version.
 pub const VERSION: &str = "3.7.0";
 
 /// Returns the view that `request` needs. [`Consistency::Leader`] stands for the sequencer.
 pub(crate) fn required_consistency(request: &Request) -> Consistency {
-    let of = |is_serializable| {
-        if is_serializable { Consistency::Serializable } else { Consistency::Linearizable }
-    };
     match request {
-        Request::Range(range) => of(range.serializable),
-        Request::Txn(txn) => {
-            let mut ops = txn.success.iter().chain(&txn.failure).peekable();
-            // Compares alone must not see the past.
-            let has_ops = ops.peek().is_some();
-            let is_serializable = ops.try_fold(has_ops, |all, op| match &op.request {
-                Some(Op::RequestRange(range)) => Some(all && range.serializable),
-                _ => None,
-            });
-            is_serializable.map_or(Consistency::Leader, of)
-        }
+        Request::Range(range) if range.serializable => Consistency::Serializable,
+        Request::Range(_) => Consistency::Linearizable,
+        Request::Txn(txn) => txn_consistency(txn),
         Request::Status(_) | Request::HashKv(_) => Consistency::Serializable,
         Request::Defragment(_) => Consistency::Linearizable,
         _ => Consistency::Leader,
     }
 }
 
-/// Whether `request` may change keys, leases or the history. A new kind of request does, until it is listed here.
+/// Returns the view that a transaction needs. It skips the sequencer only if all its operations are Ranges.
+fn txn_consistency(txn: &TxnRequest) -> Consistency {
+    // A transaction that has only compares must not see stale data.
+    let mut is_serializable = !txn.success.is_empty() || !txn.failure.is_empty();
+    for op in txn.success.iter().chain(&txn.failure) {
+        let Some(Op::RequestRange(range)) = &op.request else { return Consistency::Leader };
+        is_serializable &= range.serializable;
+    }
+
+    if is_serializable { Consistency::Serializable } else { Consistency::Linearizable }
+}
+
+/// Whether `request` may change keys, leases or the history. Any kind of request that is not listed counts as a write.
 pub fn is_write(request: &Request) -> bool {
     match request {
         Request::Range(_)
@@ -76,7 +77,7 @@ fn has_write(txn: &TxnRequest) -> bool {
     })
 }
 
-/// One request, between two of its slices.
+/// The state of a read-only request between two of its slices.
 pub(crate) struct ReadTask {
     host: Arc<Host>,
     counts: Arc<CountCache>,
@@ -84,9 +85,11 @@ pub(crate) struct ReadTask {
     term: Term,
     request: Arc<Request>,
     memory: ResponseMemory,
-    /// How far a Range, a Txn or a HashKV has come.
+    /// The progress of a Range.
     listing: Option<Listing>,
+    /// The progress of the compares of a Txn.
     comparison: CompareEvaluator,
+    /// The progress of a HashKV, with the hash so far.
     hashing: Option<(Scan, u32)>,
 }
 
@@ -102,11 +105,13 @@ impl ReadTask {
     ) -> Result<ReadTask> {
         let mut reader = TenantReader::new(view.view.clone(), tenant)?;
         reader.check_open(host.cluster.tenant(tenant).as_deref())?;
-        // A hash is to show what is on the disk.
+
+        // HashKV bypasses the value cache, because it must reflect the data on disk.
         if !matches!(**request, Request::HashKv(_)) {
             let peer_id = view.region.peer_on_store(host.store_id).map_or(0, |peer| peer.id);
             reader.cache = Some((values.clone(), (tenant, peer_id, view.term.get())));
         }
+
         // A transaction that cannot defer its listings reads them all in one slice.
         if matches!(**request, Request::Txn(_)) && memory.streamed.is_none() {
             reader.rows.deadline = Some(host.read_deadline());
@@ -145,7 +150,7 @@ impl ReadTask {
                 require(state.removed >= state.compacted, Error::COMPACTING)?;
                 Some(Outcome::Buffered(Response::Defragment(Default::default())))
             }
-            _ => unreachable!("it goes to the sequencer"),
+            _ => unreachable!("all other requests go to the sequencer"),
         };
 
         if let Some(outcome) = &mut outcome {
@@ -155,6 +160,7 @@ impl ReadTask {
         Ok(outcome)
     }
 
+    /// Runs one slice of a Range. A listing that does not fit into memory becomes a large response.
     fn range(&mut self, request: &RangeRequest) -> Result<Option<Outcome>> {
         let ReadTask { host, reader, memory, .. } = self;
         let mut listing = match self.listing.take() {
@@ -187,6 +193,7 @@ impl ReadTask {
         }
     }
 
+    /// Runs one slice of a transaction's compares. Once they are decided, evaluates the selected branch.
     fn txn(&mut self, request: &TxnRequest) -> Result<Option<Outcome>> {
         let Some(succeeded) = self.comparison.advance(&self.reader, &request.compare)? else {
             return Ok(None);
@@ -197,7 +204,8 @@ impl ReadTask {
         evaluation.outcome(Response::Txn(response)).map(Some)
     }
 
-    /// Covers the keys at one revision. So it is the same on all replicas, but is not etcd's number.
+    /// Runs one slice of a HashKV. The hash covers the keys at one revision, so it is equal on all replicas, but
+    /// differs from the hash that etcd computes.
     fn hash(&mut self, revision: i64) -> Result<Option<HashKvResponse>> {
         let reader = &self.reader;
         let hash_revision = reader.resolve_revision(revision)?;
@@ -225,10 +233,16 @@ impl ReadTask {
 
 fn status(host: &Host, tenant: TenantId, state: &TenantState) -> StatusResponse {
     let raft = host.replicas.status(tenant).unwrap_or_default();
-    let alarms = state.alarms.iter().map(|it| {
-        format!("memberID:{} alarm:{}", it.member_id, AlarmType::as_str_name(&it.alarm()))
-    });
-    // Never 0: etcdctl divides by it.
+    let mut errors = Vec::new();
+    if raft.leader.is_none() {
+        errors.push(Error::NO_LEADER.to_string());
+    }
+    for member in &state.alarms {
+        let alarm = AlarmType::as_str_name(&member.alarm());
+        errors.push(format!("memberID:{} alarm:{alarm}", member.member_id));
+    }
+
+    // The size must not be 0, because etcdctl divides by it.
     let bytes = state.bytes.max(OVERHEAD_BYTES) as i64;
     StatusResponse {
         version: VERSION.into(),
@@ -240,13 +254,7 @@ fn status(host: &Host, tenant: TenantId, state: &TenantState) -> StatusResponse 
         raft_term: raft.term.get(),
         raft_index: raft.applied_index,
         raft_applied_index: raft.applied_index,
-        errors: raft
-            .leader
-            .is_none()
-            .then(|| Error::NO_LEADER.to_string())
-            .into_iter()
-            .chain(alarms)
-            .collect(),
+        errors,
         downgrade_info: Some(Default::default()),
         ..StatusResponse::default()
     }

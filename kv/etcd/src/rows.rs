@@ -8,7 +8,7 @@
 //! | log | `l`, revision, ordinal | [`LogRow`]: one put or delete, and the only copy of its value |
 //! | pending | `p` | [`PendingSteps`]: the rest of a revision that takes several batches |
 //! | record | `r` | a copy of the scheduler's record |
-//! | state | `s` | [`State`] |
+//! | state | `s` | [`TenantState`] |
 //!
 //! The versions of a key form a chain, from its head back through the log. An empty region is a tenant at revision 1.
 //!
@@ -36,17 +36,18 @@ use crate::error::{Error, Result};
 use crate::host::HostRuntime;
 
 const FAMILY: ColumnFamily = ColumnFamily::Raw;
-/// The data space, the region's start and the [`RowKind`].
+/// The length of the prefix of a row's key: the data space, the region's start and the [`RowKind`].
 const PREFIX_BYTES: usize = 20;
-/// What a version counts against the quota besides its key and value, and what a lease counts.
+/// The bytes charged to the quota for each lease, and for each version in addition to its key and value.
 pub(crate) const OVERHEAD_BYTES: u64 = 100;
 /// The most that a row's framing adds to a raft entry.
 const FRAMING_BYTES: usize = 24;
-/// The rows that a request may read on a network thread, and between two looks at its deadline.
+/// The number of rows that a request may read on a network thread, and between two checks of its deadline.
 const CHECK_INTERVAL_ROWS: usize = 512;
 /// A value of this size costs as much as a further row.
 const BYTES_PER_ROW: usize = 4 << 10;
 
+/// The byte that identifies the kind of a row in its key.
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
 pub(crate) enum RowKind {
@@ -59,7 +60,7 @@ pub(crate) enum RowKind {
     State = b's',
 }
 
-/// A place in the log: a revision, and the number of a change within it, from 0.
+/// A position in the log: a revision, and the number of a change within it, from 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Message)]
 pub struct LogPosition {
     #[prost(int64, tag = 1)]
@@ -78,29 +79,32 @@ impl LogPosition {
         LogPosition { ordinal: self.ordinal + 1, ..self }
     }
 
+    /// Returns the key of the log row. Keys sort in the order of their positions.
     pub(crate) fn key(self) -> [u8; 16] {
         ((self.revision as u128) << 64 | u128::from(self.ordinal)).to_be_bytes()
     }
 }
 
+/// The state row, which every batch rewrites.
 #[derive(Clone, PartialEq, Message)]
 pub struct TenantState {
-    /// The newest whole revision.
+    /// The newest revision that is completely written.
     #[prost(int64, tag = 1, default = 1)]
     pub revision: i64,
     /// Reads and new watches below this revision fail.
     #[prost(sint64, tag = 2, default = "-1")]
     pub compacted: i64,
-    /// At most `compacted`. All events from this revision on are in the log, and those after it with their `prev_kv`.
+    /// The revision up to which compacted rows may be removed, which is at most `compacted`. All events from this
+    /// revision on are in the log, and those after it have their `prev_kv`.
     #[prost(int64, tag = 3)]
     pub removing: i64,
     /// The last value of `removing` whose removal has ended.
     #[prost(int64, tag = 4)]
     pub removed: i64,
-    /// Where the removal goes on.
+    /// The position at which the removal of compacted rows continues.
     #[prost(message, optional, tag = 5)]
     pub(crate) next_to_remove: Option<LogPosition>,
-    /// What counts against the quota: the puts in the log, and the leases.
+    /// The size that counts against the quota: the puts in the log, and the leases.
     #[prost(uint64, tag = 6)]
     pub bytes: u64,
     /// Whether there is a pending row.
@@ -113,18 +117,19 @@ pub struct TenantState {
     /// never gains any, and no wall clock moves it.
     #[prost(uint64, tag = 9)]
     pub(crate) clock_ms: u64,
-    /// For automatic compaction, the oldest first.
+    /// The revisions that automatic compaction will compact to, oldest first.
     #[prost(message, repeated, tag = 10)]
     pub(crate) samples: Vec<RevisionSample>,
     #[prost(message, repeated, tag = 11)]
     pub alarms: Vec<AlarmMember>,
-    /// The size of the write that has raised the alarm NOSPACE, which ends once it would fit.
+    /// The size of the write that raised the NOSPACE alarm. The alarm is cleared once that write would fit.
     #[prost(uint64, tag = 12)]
     pub(crate) refused_bytes: u64,
-    /// A restore or an import has ended.
+    /// Whether a restore or an import has completed.
     #[prost(bool, tag = 13)]
     pub is_loaded: bool,
-    /// The tenant was deleted, and this is its only row. It stops the stores that have not heard of that.
+    /// Whether the tenant was deleted. The state row then remains as a tombstone, so that stores which have not learned
+    /// of the deletion stop serving the tenant.
     #[prost(bool, tag = 14)]
     pub is_deleted: bool,
     /// The previous value of `compacted`, for HashKV.
@@ -133,25 +138,27 @@ pub struct TenantState {
 }
 
 impl TenantState {
+    /// Raises the compacted revision to `revision`. The rows are removed later.
     pub(crate) fn compact(&mut self, revision: i64) {
         if revision > self.compacted {
-            (self.compacted_before, self.compacted) = (self.compacted, revision);
+            self.compacted_before = self.compacted;
+            self.compacted = revision;
         }
     }
 
     pub fn has_alarm(&self, alarm: AlarmType) -> bool {
-        self.alarms.iter().any(|it| it.alarm() == alarm)
+        self.alarms.iter().any(|member| member.alarm() == alarm)
     }
 
     pub fn is_over_quota(&self) -> bool {
         self.refused_bytes > 0
     }
 
-    /// Returns the gravest alarm that only a client can end.
+    /// Returns the most severe of the alarms that only a client can clear.
     pub fn raised_alarm(&self) -> AlarmType {
         let alarms = self.alarms.iter().map(AlarmMember::alarm);
         alarms
-            .filter(|it| *it != AlarmType::Nospace || !self.is_over_quota())
+            .filter(|alarm| *alarm != AlarmType::Nospace || !self.is_over_quota())
             .max()
             .unwrap_or_default()
     }
@@ -180,16 +187,18 @@ pub(crate) struct KeyVersion {
     pub(crate) lease: i64,
     #[prost(uint64, tag = 5)]
     pub(crate) value_bytes: u64,
+    /// The position of the key's previous version.
     #[prost(message, optional, tag = 6)]
     pub(crate) previous: Option<LogPosition>,
     /// An earlier version, up to [`SKIP_MAX`] back, so that old revisions of a hot key are found quickly.
     #[prost(message, optional, tag = 7)]
     pub(crate) skip: Option<LogPosition>,
-    /// The versions in between.
+    /// The number of versions between `skip` and this one.
     #[prost(uint32, tag = 8)]
     skipped: u32,
 }
 
+/// The most versions that [`KeyVersion::skip`] jumps over.
 const SKIP_MAX: u32 = 255;
 
 impl KeyVersion {
@@ -222,7 +231,7 @@ impl KeyVersion {
         }
     }
 
-    /// Returns the only version of a key that comes from elsewhere.
+    /// Returns the version of a restored or imported key, which has no history.
     pub(crate) fn from_loaded(kv: &KeyValue, ordinal: u64) -> KeyVersion {
         KeyVersion {
             position: LogPosition { revision: kv.mod_revision, ordinal },
@@ -248,14 +257,17 @@ impl KeyVersion {
             return Some(true);
         }
 
-        // A delete follows a put. A put that gets here with such a predecessor has created the key.
+        // Only a put can precede a delete, so the key existed before a delete. A put that gets here and whose
+        // predecessor is at or before `revision` has created the key, so the key did not exist.
         match self.previous {
-            Some(previous) => (previous.revision <= revision).then_some(!self.is_put()),
+            Some(previous) if previous.revision <= revision => Some(!self.is_put()),
+            Some(_) => None,
             None => Some(false),
         }
     }
 
-    /// Deletes are free, so that deleting and compacting always brings a tenant below its quota.
+    /// Returns the bytes that this version counts against the quota. Deletes are free, so that deleting and compacting
+    /// always brings a tenant below its quota.
     pub(crate) fn quota_bytes(&self, key: &[u8]) -> u64 {
         if self.is_put() { OVERHEAD_BYTES + key.len() as u64 + self.value_bytes } else { 0 }
     }
@@ -266,6 +278,7 @@ impl KeyVersion {
     }
 }
 
+/// One put or delete in the log.
 #[derive(Message)]
 pub(crate) struct LogRow {
     #[prost(message, required, tag = 1)]
@@ -288,13 +301,14 @@ pub(crate) struct LogKey {
     pub(crate) key: Bytes,
 }
 
+/// The stored form of a lease.
 #[derive(Clone, Copy, Message)]
 pub(crate) struct LeaseRow {
     #[prost(int64, tag = 1)]
     pub(crate) id: i64,
     #[prost(uint64, tag = 2)]
     pub(crate) ttl_s: u64,
-    /// On the tenant's clock. Only a long lease has one, and each of its keep-alives writes it.
+    /// The deadline on the tenant's clock. Only a long lease has one, and each of its keep-alives rewrites it.
     #[prost(uint64, optional, tag = 3)]
     pub(crate) deadline_ms: Option<u64>,
 }
@@ -309,8 +323,10 @@ pub(crate) enum WriteStep {
     /// Creates or renews a lease.
     #[prost(message, tag = 3)]
     Grant(Lease),
+    /// Deletes the lease with this id, and its keys.
     #[prost(int64, tag = 4)]
     Revoke(i64),
+    /// Adds a restored or imported key, with its original revisions.
     #[prost(message, tag = 5)]
     Load(KeyValue),
     /// Ends a load, at this revision.
@@ -319,17 +335,19 @@ pub(crate) enum WriteStep {
     /// Replaces or deletes a loaded key, and leaves no history.
     #[prost(message, tag = 7)]
     Replace(KeyValue),
-    /// Removes all that was loaded. It is alone in its batch.
+    /// Removes all loaded data. This step is alone in its batch.
     #[prost(message, tag = 8)]
     Clear(()),
 }
 
+/// The steps of a request that did not fit into its batch. Later batches continue them.
 #[derive(Message)]
 pub(crate) struct PendingSteps {
     #[prost(message, repeated, tag = 1)]
     pub(crate) steps: Vec<StoredStep>,
 }
 
+/// Wraps a [`WriteStep`], because protobuf cannot repeat a `oneof`.
 #[derive(Message)]
 pub(crate) struct StoredStep {
     #[prost(oneof = "WriteStep", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
@@ -340,7 +358,7 @@ pub(crate) struct StoredStep {
 pub(crate) trait Row: Message + Default {
     const KIND: RowKind;
 
-    /// The revision from which on no read needs the row.
+    /// Returns the first revision at which reads no longer need the row.
     fn obsolete_from(&self) -> Option<i64> {
         None
     }
@@ -370,7 +388,7 @@ impl Row for () {
     const KIND: RowKind = RowKind::Attachment;
 }
 
-/// What the visitor of a scan returns.
+/// The result of a scan's visitor, which decides whether the scan continues.
 pub(crate) type VisitResult = Result<ControlFlow<()>>;
 pub(crate) const CONTINUE: VisitResult = Ok(ControlFlow::Continue(()));
 pub(crate) const STOP: VisitResult = Ok(ControlFlow::Break(()));
@@ -383,11 +401,13 @@ pub(crate) fn stop_if(is_done: bool) -> VisitResult {
 pub(crate) struct TenantRows {
     view: Arc<dyn View>,
     pub(crate) tenant: TenantId,
-    /// `None` for a deleted row.
+    /// The rows of the batch that is being built. The value of a deleted row is `None`.
     written: BTreeMap<Bytes, Option<Bytes>>,
-    /// At least the size of their raft entry.
+    /// An upper bound on the size of `written` in a raft entry.
     pub(crate) written_bytes: usize,
+    /// Whether the batch deletes all keys and leases.
     is_cleared: bool,
+    /// The number of rows read so far. A large value counts as several rows.
     pub(crate) read_count: Cell<usize>,
     /// The value of `read_count` at which a [`crate::scan::Scan`] pauses.
     slice_end: Cell<usize>,
@@ -397,20 +417,19 @@ pub(crate) struct TenantRows {
 
 impl TenantRows {
     pub(crate) fn new(view: Arc<dyn View>, tenant: TenantId) -> TenantRows {
-        let (written, read_count) = Default::default();
         TenantRows {
             view,
             tenant,
-            written,
+            written: BTreeMap::new(),
             written_bytes: 0,
             is_cleared: false,
-            read_count,
+            read_count: Cell::new(0),
             slice_end: Cell::new(usize::MAX),
             deadline: None,
         }
     }
 
-    /// Returns the same rows, which later writes to these do not change.
+    /// Returns a copy that is not affected by later writes to `self`.
     pub(crate) fn fork(&self) -> TenantRows {
         TenantRows {
             written: self.written.clone(),
@@ -448,15 +467,20 @@ impl TenantRows {
         if range.is_empty() {
             return Ok(());
         }
+
+        // A range without an end stops at the first key of the next kind of row.
         let start = self.data_key(T::KIND as u8, &range.start);
         let end = self.data_key(T::KIND as u8 + u8::from(range.end.is_empty()), &range.end);
         let mut written = self.written.range::<Bytes, _>(&start..&end).peekable();
+
         // Locks and queues leave many deleted keys behind, which this cursor learns to skip.
-        let subject = ScanTarget::Keys(FAMILY);
+        let target = ScanTarget::Keys(FAMILY);
         let range = KeyRange { start, end };
-        let mut stored = SkippingCursor::new(&*self.view, subject, &range, revision as u64, false);
+        let mut stored = SkippingCursor::new(&*self.view, target, &range, revision as u64, false);
         let mut is_valid = stored.seek_to_start()?;
+
         loop {
+            // Merge in the batch's rows up to the cursor's key. A row with that very key hides the stored row.
             let mut is_replaced = false;
             while let Some((key, value)) =
                 written.next_if(|(key, _)| !is_valid || &key[..] <= stored.key())
@@ -472,6 +496,8 @@ impl TenantRows {
             if !is_valid {
                 return Ok(());
             }
+
+            // The cursor learns about the view, so a stored row is marked even if the batch hides it.
             self.count_read(stored.value().len())?;
             let row: T = self.decode(stored.value())?;
             match row.obsolete_from() {
@@ -499,6 +525,7 @@ impl TenantRows {
         self.written_bytes += FRAMING_BYTES + 2 * PREFIX_BYTES;
     }
 
+    /// Returns the written rows and the new state row as one write batch.
     pub(crate) fn into_batch(self, state: &TenantState) -> WriteBatch {
         let mut batch = WriteBatch::new();
         let state_key = self.data_key(RowKind::State as u8, &[]);
@@ -508,6 +535,7 @@ impl TenantRows {
             let end = self.data_key(RowKind::Pending as u8, &[]);
             batch.delete_range(FAMILY, KeyRange::new(self.data_key(0, &[]), end));
         }
+
         for (key, value) in self.written {
             match value {
                 Some(value) => batch.put(FAMILY, key, value),
@@ -518,6 +546,7 @@ impl TenantRows {
         batch
     }
 
+    /// Returns the error for a row of this tenant that is missing or invalid.
     pub(crate) fn corrupted(&self, reason: String) -> Error {
         skerry_raftstore::Error::corrupted(
             CorruptionKind::Record,
@@ -531,12 +560,17 @@ impl TenantRows {
     pub(crate) fn count_read(&self, bytes: usize) -> Result<()> {
         #[cfg(test)]
         crate::tests::fixture::ROWS_READ.with(|count| count.update(|count| count + 1));
-        let before = self.read_count.replace(self.read_count.get() + 1 + bytes / BYTES_PER_ROW);
+
+        let count_before =
+            self.read_count.replace(self.read_count.get() + 1 + bytes / BYTES_PER_ROW);
+
+        // A long read must leave the network thread. Reporting a cache miss has it repeated on a blocking thread.
         if self.read_count.get() >= CHECK_INTERVAL_ROWS && cache_only::is_enabled() {
             return Err(cache_only::record_miss().into());
         }
+
         let is_check_due =
-            before / CHECK_INTERVAL_ROWS != self.read_count.get() / CHECK_INTERVAL_ROWS;
+            count_before / CHECK_INTERVAL_ROWS != self.read_count.get() / CHECK_INTERVAL_ROWS;
         match &self.deadline {
             Some((runtime, deadline)) if is_check_due && runtime.now() > *deadline => {
                 Err(Error::TOO_MANY_KEYS)
@@ -565,6 +599,7 @@ impl TenantRows {
     }
 }
 
+/// Returns the key of the row that attaches `key` to `lease`.
 pub(crate) fn attachment_key(lease: i64, key: &[u8]) -> Vec<u8> {
     [&lease.to_be_bytes(), key].concat()
 }

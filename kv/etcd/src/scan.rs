@@ -20,15 +20,15 @@ const WRITE_BYTES: usize = 384;
 /// The earlier writes of a transaction, which its later operations see.
 #[derive(Default)]
 pub(crate) struct OwnWrites {
-    /// Each has its value, and is newer than any deleted range around it.
+    /// Every entry has its value, and is newer than any deleted range that contains its key.
     pub(crate) puts: BTreeMap<Bytes, Entry>,
     pub(crate) deleted: RangeSet,
 }
 
 impl OwnWrites {
     pub(crate) fn delete(&mut self, range: KeyRange) {
-        for key in self.puts_in(&range).map(|(key, _)| key.clone()).into_iter().collect::<Vec<_>>()
-        {
+        let overwritten_keys: Vec<_> = self.puts_in(&range).map(|(key, _)| key.clone()).collect();
+        for key in overwritten_keys {
             self.puts.remove(&key);
         }
         self.deleted.insert(range);
@@ -53,18 +53,17 @@ impl OwnWrites {
 
 /// A key that a scan has found. It need not exist at the scan's revision.
 pub(crate) enum Candidate<'a> {
-    Stored {
-        reader: &'a TenantReader,
-        head: KeyVersion,
-        revision: i64,
-    },
+    /// A stored key that the transaction has not written.
+    Stored { reader: &'a TenantReader, head: KeyVersion, revision: i64 },
+    /// The transaction has put the key.
     OwnPut(&'a Entry),
     /// The transaction has deleted the stored key.
     OwnDelete,
 }
 
 impl Candidate<'_> {
-    /// At a past revision this is much cheaper than [`Candidate::entry`].
+    /// Whether the key exists at the scan's revision. At a past revision this is much cheaper than
+    /// [`Candidate::entry`].
     pub(crate) fn exists(&self) -> Result<bool> {
         match *self {
             Candidate::Stored { reader, head, revision } => reader.exists_at(head, revision),
@@ -73,6 +72,7 @@ impl Candidate<'_> {
         }
     }
 
+    /// Returns the key's put at the scan's revision, if the key exists then.
     pub(crate) fn entry(&self) -> Result<Option<Entry>> {
         match *self {
             Candidate::Stored { reader, head, revision } => reader.entry_at(head, revision),
@@ -108,7 +108,7 @@ impl Scan {
     pub(crate) fn advance(
         &mut self,
         reader: &TenantReader,
-        own: &OwnWrites,
+        own_writes: &OwnWrites,
         mut visit: impl FnMut(&[u8], Candidate) -> VisitResult,
     ) -> Result<()> {
         let Some(range) = self.remaining.take() else { return Ok(()) };
@@ -117,9 +117,8 @@ impl Scan {
 
         let mut has_visited = false;
         let mut visit_or_pause = |key: &[u8], candidate: Candidate| {
-            if (has_visited && reader.rows.is_slice_exhausted())
-                || visit(key, candidate)?.is_break()
-            {
+            let must_pause = has_visited && reader.rows.is_slice_exhausted();
+            if must_pause || visit(key, candidate)?.is_break() {
                 self.remaining = Some(KeyRange::new(key.to_vec(), range.end.clone()));
                 return STOP;
             }
@@ -128,7 +127,7 @@ impl Scan {
         };
 
         // The transaction's puts are merged into the stored keys, so that each key is visited once.
-        let mut puts = own.puts_in(&range).peekable();
+        let mut puts = own_writes.puts_in(&range).peekable();
         let mut is_paused = false;
         reader.scan_heads(&range, revision, |key, head| {
             while let Some((put_key, entry)) = puts.next_if(|(put_key, _)| &put_key[..] < key) {
@@ -141,7 +140,7 @@ impl Scan {
 
             let candidate = match puts.next_if(|(put_key, _)| &put_key[..] == key) {
                 Some((_, entry)) => Candidate::OwnPut(entry),
-                None if own.deleted.contains(key) => Candidate::OwnDelete,
+                None if own_writes.deleted.contains(key) => Candidate::OwnDelete,
                 None => Candidate::Stored { reader, head, revision },
             };
             let flow = visit_or_pause(key, candidate)?;
@@ -149,6 +148,7 @@ impl Scan {
             Ok(flow)
         })?;
 
+        // The remaining puts come after the last stored key.
         while !is_paused && let Some((key, entry)) = puts.next() {
             reader.rows.count_read(0)?;
             is_paused = visit_or_pause(key, Candidate::OwnPut(entry))?.is_break();

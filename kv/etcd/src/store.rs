@@ -33,12 +33,14 @@ use crate::sequencer::Sequencers;
 use crate::validate::{self, validate};
 use crate::value_cache::ValueCache;
 
-/// The pauses between attempts.
+/// The bounds of the backoff between two attempts of a request.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
-/// The pairs in the first chunk of a RangeStream. Later ones follow the size of the pairs.
+/// The number of pairs in the first chunk of a RangeStream. Later chunks adapt to the size of the pairs.
 const FIRST_CHUNK_PAIRS: i64 = 16;
 const CHUNK_PAIRS_MAX: i64 = 4_096;
+/// The largest factor by which the number of pairs in a chunk grows or shrinks in one step.
+const CHUNK_RESIZE_FACTOR: i64 = 4;
 
 /// etcd's API on one store, for all tenants.
 pub struct Etcd {
@@ -58,9 +60,13 @@ enum ServeProgress {
 
 impl Etcd {
     pub fn new(host: Arc<Host>) -> Arc<Etcd> {
-        let (sequencers, read_indexes, count_cache) = Default::default();
-        let value_cache = Arc::new(ValueCache::new(host.config.value_cache_bytes));
-        Arc::new(Etcd { host, sequencers, read_indexes, count_cache, value_cache })
+        Arc::new(Etcd {
+            sequencers: Sequencers::default(),
+            read_indexes: ReadIndexBatcher::default(),
+            count_cache: Arc::default(),
+            value_cache: Arc::new(ValueCache::new(host.config.value_cache_bytes)),
+            host,
+        })
     }
 
     /// Validates a client's request, serves or forwards it, and retries refusals. Fills the whole header.
@@ -71,34 +77,38 @@ impl Etcd {
         allowance: MemoryAllowance,
     ) -> Result<Response> {
         self.check_request(&request)?;
+
         let request = Arc::new(request);
         let memory = ResponseMemory { buffered: allowance.clone(), streamed: None };
-        let served = self.serve_with_retries(tenant, &request, &memory).await?;
-        let response = self.finish_read(tenant, served, None).await?.into_buffered();
+        let progress = self.serve_with_retries(tenant, &request, &memory).await?;
+        let response = self.finish_read(tenant, progress, None).await?.into_buffered();
+
+        // A physical compaction returns only after its rows are removed, which is what Defragment waits for.
         if matches!(&*request, Request::Compact(compact) if compact.physical) {
             let removed =
                 Box::pin(self.execute(tenant, Request::Defragment(Default::default()), allowance))
                     .await;
-            // No other error would be true: the compaction has happened.
+
+            // The compaction has happened, and any other error would claim that the request had no effect.
             removed.map_err(|_| Error::TIMEOUT)?;
         }
         Ok(response)
     }
 
-    /// Like [`Etcd::execute`] for any request but a compaction, but a large response is left to be read in pieces.
-    /// `streamed` covers the memory that it takes until then. Fails with [`Error::NEEDS_RELAY`] if only another store has
-    /// the view for it.
+    /// Like [`Etcd::execute`], but leaves a large response to be read in chunks. It must not be used for a compaction.
+    /// `streamed_allowance` covers the memory that the response holds until it is read. Fails with
+    /// [`Error::NEEDS_RELAY`] if only another store has the view for the response.
     pub async fn execute_streaming(
         &self,
         tenant: TenantId,
         request: Request,
         allowance: MemoryAllowance,
-        kept: MemoryAllowance,
+        streamed_allowance: MemoryAllowance,
     ) -> Result<Outcome> {
         self.check_request(&request)?;
-        let memory = ResponseMemory { buffered: allowance, streamed: Some(kept) };
-        let served = self.serve_with_retries(tenant, &Arc::new(request), &memory).await?;
-        self.finish_read(tenant, served, None).await
+        let memory = ResponseMemory { buffered: allowance, streamed: Some(streamed_allowance) };
+        let progress = self.serve_with_retries(tenant, &Arc::new(request), &memory).await?;
+        self.finish_read(tenant, progress, None).await
     }
 
     /// Makes one attempt on this store, for a forwarded request.
@@ -110,23 +120,24 @@ impl Etcd {
     ) -> Result<Response> {
         self.check_request(&request)?;
         let deadline = self.host.runtime.now() + self.host.config.request_timeout;
+
         // The sender must learn before its timeout that a read is long, so that it can relay the call instead.
         let (_, read_deadline) = self.host.read_deadline();
 
         let memory = ResponseMemory { buffered: allowance, streamed: None };
         let serving = self.serve(tenant, Arc::new(request), memory);
-        let served = self.host.timeout_at(deadline, serving).await.ok_or(Error::TIMEOUT)??;
-        Ok(self.finish_read(tenant, served, Some(read_deadline)).await?.into_buffered())
+        let progress = self.host.timeout_at(deadline, serving).await.ok_or(Error::TIMEOUT)??;
+        Ok(self.finish_read(tenant, progress, Some(read_deadline)).await?.into_buffered())
     }
 
     /// Runs the remaining slices of a read, until `deadline` or for [`READ_TIME_MAX`].
     async fn finish_read(
         &self,
         tenant: TenantId,
-        served: ServeProgress,
+        progress: ServeProgress,
         deadline: Option<Duration>,
     ) -> Result<Outcome> {
-        let read = match served {
+        let read = match progress {
             ServeProgress::Done(outcome) => return Ok(outcome),
             ServeProgress::Reading(read) => read,
         };
@@ -138,9 +149,10 @@ impl Etcd {
         Ok(outcome)
     }
 
-    /// Call it after [`crate::host::Replicas::status`] has begun or ceased to name this store as leader, has a new
-    /// term, or the tenant's record has changed. The leader then expires leases, compacts, or removes the data of a
-    /// deleted tenant. It does not block, and may be called on any thread.
+    /// Wakes the tenant's sequencer, which expires leases, compacts, or removes the data of a deleted tenant.
+    ///
+    /// Call it after [`crate::host::Replicas::status`] shows that this store has gained or lost leadership or has a new
+    /// term, and after the tenant's record has changed. It does not block, and may be called on any thread.
     pub fn wake(&self, tenant: TenantId) {
         self.sequencers.wake(&self.host, tenant);
     }
@@ -154,6 +166,8 @@ impl Etcd {
         Ok(())
     }
 
+    /// Serves or forwards a request until it succeeds, fails for good, or times out. After an unknown outcome, only a
+    /// request that is safe to repeat is retried.
     async fn serve_with_retries(
         &self,
         tenant: TenantId,
@@ -169,25 +183,27 @@ impl Etcd {
                 Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_)
             );
         planted!(UnknownWriteRetried if matches!(**request, Request::Put(_)), let may_repeat = true);
+
         let mut deadline = host.runtime.now() + host.config.request_timeout;
         while host.runtime.now() < deadline {
             let attempt = pin!(async {
                 let status = host.replicas.status(tenant);
-                let leads = status.is_some_and(|status| status.leader == Some(host.store_id));
-                if leads || (is_read && status.is_some()) {
+                let is_leader = status.is_some_and(|status| status.leader == Some(host.store_id));
+                if is_leader || (is_read && status.is_some()) {
                     match self.serve(tenant, request.clone(), memory.clone()).await {
-                        // This follower may be installing a snapshot for minutes.
-                        Err(error) if error == Error::REFUSED && !leads => {}
+                        // This follower may be installing a snapshot for minutes, so try the leader.
+                        Err(error) if error == Error::REFUSED && !is_leader => {}
                         result => return result,
                     }
                 }
                 let response = self.forward(tenant, request, memory).await?;
                 Ok(ServeProgress::Done(Outcome::Buffered(response)))
             });
+
             match host.timeout_at(deadline, attempt).await.ok_or(Error::TIMEOUT)? {
                 Err(error)
                     if error == Error::REFUSED || (error == Error::TIMEOUT && may_repeat) => {}
-                // That takes as long as it takes.
+                // Removing compacted rows may take arbitrarily long, so the timeout starts again.
                 Err(error) if error == Error::COMPACTING => {
                     deadline = host.runtime.now() + host.config.request_timeout
                 }
@@ -198,6 +214,7 @@ impl Etcd {
         Err(Error::TIMEOUT)
     }
 
+    /// Makes one attempt to run a request on the leader's store.
     async fn forward(
         &self,
         tenant: TenantId,
@@ -213,7 +230,8 @@ impl Etcd {
         Ok(response)
     }
 
-    /// Both stores hold all of a forwarded response in memory, so a large one is relayed instead.
+    /// Forwards a request, but fails with [`Error::NEEDS_RELAY`] if its response is large or slow. Both stores would
+    /// hold all of a forwarded response in memory.
     async fn forward_if_small(
         &self,
         tenant: TenantId,
@@ -233,7 +251,8 @@ impl Etcd {
         })
     }
 
-    /// Makes the header of another store's response this member's, and notes its revision for [`Host::recent_view`].
+    /// Puts this member's id into the header of another store's response, and records its revision for
+    /// [`Host::recent_view`].
     pub fn on_forwarded_response(
         &self,
         tenant: TenantId,
@@ -241,12 +260,15 @@ impl Etcd {
         header: &mut ResponseHeader,
     ) {
         header.member_id = self.host.store_id.get();
+
         let compacted = if let Request::Compact(compact) = request { compact.revision } else { -1 };
         let mut acknowledged = self.host.acknowledged.lock();
-        let known = acknowledged.entry(tenant).or_insert((0, -1));
-        *known = (known.0.max(header.revision), known.1.max(compacted));
+        let (revision_max, compacted_max) = acknowledged.entry(tenant).or_insert((0, -1));
+        *revision_max = header.revision.max(*revision_max);
+        *compacted_max = compacted.max(*compacted_max);
     }
 
+    /// Makes one attempt to serve a request from this store's replica. A read runs only its first slice here.
     async fn serve(
         &self,
         tenant: TenantId,
@@ -258,6 +280,7 @@ impl Etcd {
         {
             return Ok(ServeProgress::Done(Outcome::Buffered(Response::LeaseKeepAlive(response))));
         }
+
         let view = match reads::required_consistency(&request) {
             Consistency::Leader => {
                 let outcome = self.sequencers.submit(&self.host, tenant, request, memory).await?;
@@ -269,9 +292,11 @@ impl Etcd {
             Consistency::Linearizable => {
                 self.host.replicas.view(tenant, Consistency::Linearizable).await?
             }
+
             // Boxed, so that the futures of other requests need no space for it.
             Consistency::Serializable => Box::pin(self.host.recent_view(tenant)).await?,
         };
+
         let host = self.host.clone();
         let counts = self.count_cache.clone();
         let values = self.value_cache.clone();
@@ -279,14 +304,16 @@ impl Etcd {
             .read_in_lane(tenant, Lane::Scans, move || {
                 let mut read =
                     ReadTask::new(&host, &counts, &values, tenant, &view, &request, &memory)?;
-                Ok(read
-                    .advance()?
-                    .map_or_else(|| ServeProgress::Reading(Box::new(read)), ServeProgress::Done))
+                match read.advance()? {
+                    Some(outcome) => Ok(ServeProgress::Done(outcome)),
+                    None => Ok(ServeProgress::Reading(Box::new(read))),
+                }
             })
             .await
     }
 
     /// Renews a short lease without waiting for the sequencer, which may be busy for longer than the lease lasts.
+    /// Returns `None` if the request must go to the sequencer after all.
     async fn keep_alive(
         &self,
         tenant: TenantId,
@@ -296,9 +323,12 @@ impl Etcd {
         let consistency = Consistency::Leader;
         planted!(KeepAliveAtDeposedLeader, let consistency = Consistency::Serializable);
         let Some(deadlines) = self.sequencers.deadlines(tenant) else { return Ok(None) };
+
+        // Confirm leadership first: a new leader would not know of a renewal at a deposed one.
         let view = host.replicas.view(tenant, consistency).await?;
         let renewed = deadlines.lock().keep_alive(id, view.term, host.runtime.now(), &host.config);
         let Some(ttl_s) = renewed else { return Ok(None) };
+
         let revision = host
             .read(tenant, move || Ok(TenantReader::new(view.view.clone(), tenant)?.state.revision))
             .await?;
@@ -309,8 +339,8 @@ impl Etcd {
         }))
     }
 
-    /// Whether the response to this RangeStream is that of a Range, in one chunk: etcd accepts a sort target without
-    /// an order, and pages cannot follow it. [`Etcd::execute_streaming`] serves such a request at any size.
+    /// Whether this RangeStream must be served like a Range, in one chunk. etcd accepts a sort target without a sort
+    /// order, and pages cannot follow such a sort. [`Etcd::execute_streaming`] serves such a request at any size.
     pub fn is_single_chunk(request: &RangeRequest) -> bool {
         needs_sorting(request) && request.sort_order() == SortOrder::None && !has_filters(request)
     }
@@ -325,15 +355,17 @@ impl Etcd {
     ) -> BoxStream<'static, Result<RangeResponse>> {
         let remaining = if request.limit > 0 { request.limit } else { i64::MAX };
         let page = RangeRequest { limit: FIRST_CHUNK_PAIRS, ..request };
-        let chunks = RangeStreamState { etcd: self, tenant, page, remaining, first: None };
+        let chunks = RangeStreamState { etcd: self, tenant, page, remaining, first_page: None };
+
         let next = async |(mut chunks, mut allowance): (
             RangeStreamState,
             Box<dyn FnMut() -> MemoryAllowance + Send>,
         )| {
-            match chunks.remaining {
-                0 => Ok(None),
-                _ => Ok(Some((chunks.next(allowance()).await?, (chunks, allowance)))),
+            if chunks.remaining == 0 {
+                return Ok(None);
             }
+            let chunk = chunks.next(allowance()).await?;
+            Ok(Some((chunk, (chunks, allowance))))
         };
         stream::try_unfold((chunks, Box::new(allowance) as _), next).boxed()
     }
@@ -343,62 +375,70 @@ impl Etcd {
 struct RangeStreamState {
     etcd: Arc<Etcd>,
     tenant: TenantId,
+    /// The request for the next page.
     page: RangeRequest,
-    /// The pairs that the client still wants.
+    /// The number of pairs that the client still wants. It starts at `i64::MAX` if there is no limit.
     remaining: i64,
     /// The first page without its pairs. Its header and count go into the last chunk.
-    first: Option<RangeResponse>,
+    first_page: Option<RangeResponse>,
 }
 
 impl RangeStreamState {
+    /// Reads the next chunk, and prepares the request for the one after it.
     async fn next(&mut self, allowance: MemoryAllowance) -> Result<RangeResponse> {
         validate::check_range(&self.page)?;
         let is_sorted = needs_sorting(&self.page);
         require(!is_sorted || self.page.sort_order() == SortOrder::None, Error::STREAM_SORTED)?;
         require(!has_filters(&self.page), Error::STREAM_FILTERED)?;
+
         if Etcd::is_single_chunk(&self.page) {
-            (self.page.limit, self.remaining) =
-                (if self.remaining == i64::MAX { 0 } else { self.remaining }, 0);
+            self.page.limit = if self.remaining == i64::MAX { 0 } else { self.remaining };
+            self.remaining = 0;
             let range = Request::Range(self.page.clone());
             return match self.etcd.execute(self.tenant, range, allowance).await? {
                 Response::Range(response) => Ok(response),
                 _ => Err(Error::CORRUPT),
             };
         }
+
         self.page.limit = self.page.limit.min(self.remaining);
         let mut response = self.read_page(allowance).await?;
         let bytes = response.encoded_len() as i64;
         let chunk_bytes = self.etcd.host.config.batch_bytes as i64;
         let kvs = std::mem::take(&mut response.kvs);
         let more = response.more;
-        let first = self.first.get_or_insert(response);
+
+        let first_page = self.first_page.get_or_insert(response);
         self.remaining = if more { self.remaining - self.page.limit } else { 0 };
         let Some(last) = kvs.last().filter(|_| self.remaining > 0) else {
-            return Ok(RangeResponse { kvs, more, ..*first });
+            return Ok(RangeResponse { kvs, more, ..*first_page });
         };
+
+        // All pages read the revision of the first. The limit is scaled so that a page has about `chunk_bytes`.
         if self.page.revision <= 0 {
-            self.page.revision = first.header.unwrap_or_default().revision;
+            self.page.revision = first_page.header.unwrap_or_default().revision;
         }
         self.page.key = key_after(&last.key);
         self.page.limit = (self.page.limit * chunk_bytes / bytes)
-            .clamp(1, (4 * self.page.limit).min(CHUNK_PAIRS_MAX));
+            .clamp(1, (CHUNK_RESIZE_FACTOR * self.page.limit).min(CHUNK_PAIRS_MAX));
         Ok(RangeResponse { kvs, ..RangeResponse::default() })
     }
 
-    /// Lowers the page's limit if its pairs are much larger than those before.
+    /// Reads one page. Retries with a lower limit if its pairs are much larger than those of the previous page.
     async fn read_page(&mut self, allowance: MemoryAllowance) -> Result<RangeResponse> {
         loop {
-            let is_least = self.page.limit == 1;
+            let is_single_pair = self.page.limit == 1;
             let allowance = allowance.clone();
             let bytes_max = 3 * self.etcd.host.config.batch_bytes;
             let allowance =
-                Arc::new(move |bytes| (is_least || bytes <= bytes_max) && allowance(bytes));
+                Arc::new(move |bytes| (is_single_pair || bytes <= bytes_max) && allowance(bytes));
+
             match self.etcd.execute(self.tenant, Request::Range(self.page.clone()), allowance).await
             {
                 Ok(Response::Range(response)) => return Ok(response),
                 Ok(_) => return Err(Error::CORRUPT),
-                Err(error) if error == Error::RESPONSE_TOO_LARGE && !is_least => {
-                    self.page.limit = (self.page.limit / 4).max(1)
+                Err(error) if error == Error::RESPONSE_TOO_LARGE && !is_single_pair => {
+                    self.page.limit = (self.page.limit / CHUNK_RESIZE_FACTOR).max(1)
                 }
                 Err(error) => return Err(error),
             }
@@ -407,18 +447,23 @@ impl RangeStreamState {
 }
 
 impl Host {
-    /// Returns a local view. A forwarded write is acknowledged before this replica has applied it, whereas etcd's
-    /// clients expect to find their writes on the same member. So it waits for those, unless there is no leader.
+    /// Returns a local view that has the writes which this store has acknowledged, unless there is no leader.
+    ///
+    /// A forwarded write is acknowledged before this replica has applied it, but etcd's clients expect to read their
+    /// own writes on the same member.
     pub async fn recent_view(&self, tenant: TenantId) -> Result<RegionView> {
         let acknowledged = self.acknowledged.lock().get(&tenant).copied();
         let local = self.replicas.view(tenant, Consistency::Serializable).await?;
         let Some((revision, compacted)) = acknowledged else { return Ok(local) };
+
         let view = local.view.clone();
         let state =
             self.read(tenant, move || Ok(TenantReader::new(view.clone(), tenant)?.state)).await?;
         if state.revision >= revision && state.compacted >= compacted {
             return Ok(local);
         }
+
+        // The replica is behind. A linearizable view waits for it to catch up, but needs a leader.
         let deadline = self.runtime.now() + self.config.election_timeout;
         let confirmed =
             self.timeout_at(deadline, self.replicas.view(tenant, Consistency::Linearizable)).await;

@@ -1,4 +1,5 @@
-//! Evaluates Range, Put, DeleteRange and Txn: computes the response, and the [`WriteStep`]s that `writer` turns into rows.
+//! Evaluates Range, Put, DeleteRange and Txn: computes the response, and the [`WriteStep`]s that `writer`
+//! turns into rows.
 //!
 //! All compares, nested ones too, see the tenant as it was before the request. Its operations see its earlier writes.
 //! A deleted range is noted as a range, so memory grows only with the request and its response.
@@ -33,18 +34,21 @@ pub(crate) struct Evaluation<'a> {
     host: &'a Arc<Host>,
     pub(crate) reader: &'a TenantReader,
     memory: &'a ResponseMemory,
+    /// The memory of the buffered part of the response so far.
     response_bytes: Cell<usize>,
     own_writes: OwnWrites,
     /// The rows that listings may still read before they are deferred.
     rows_left: usize,
-    /// The number of Ranges, Puts and DeleteRanges that are evaluated.
+    /// The number of Ranges, Puts and DeleteRanges that have been evaluated.
     operation_count: usize,
-    /// The deferred listings with the numbers of their operations, and their memory.
+    /// The deferred listings, each with the number of its operation.
     deferred: Vec<(usize, Listing)>,
+    /// The memory of the deferred listings.
     deferred_bytes: usize,
     has_deferred_lease_keys: bool,
+    /// The changes to write if the whole request succeeds.
     pub(crate) steps: Vec<WriteStep>,
-    /// What the steps add to the tenant's size.
+    /// The bytes that the steps add to the tenant's size.
     pub(crate) quota_bytes: u64,
 }
 
@@ -70,11 +74,12 @@ impl<'a> Evaluation<'a> {
         }
     }
 
+    /// Evaluates the compares of a transaction, and then the branch that they select.
     pub(crate) fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse> {
         // Compares decide what is written, so they cannot be deferred.
         self.reader.rows.begin_slice(usize::MAX);
         let succeeded = CompareEvaluator::default().advance(self.reader, &request.compare)?;
-        self.branch(request, succeeded.expect("the slice has no end"))
+        self.branch(request, succeeded.expect("an unlimited slice never pauses"))
     }
 
     /// Evaluates the operations that the result of the compares selects.
@@ -84,13 +89,16 @@ impl<'a> Evaluation<'a> {
         for op in branch.iter().flat_map(|op| &op.request) {
             let response = match op {
                 Op::RequestRange(range) => {
-                    // As in etcd, only here does a negative revision count as an old one.
+                    // As in etcd, a negative revision counts as compacted only inside a transaction.
                     require(
                         range.revision == 0 || range.revision >= self.reader.state.compacted,
                         Error::COMPACTED,
                     )?;
-                    let listed = self.list(range.clone())?.unwrap_or_default();
-                    OpResponse::ResponseRange(RangeResponse { header: self.header(), ..listed })
+                    let range_response = self.list(range.clone())?.unwrap_or_default();
+                    OpResponse::ResponseRange(RangeResponse {
+                        header: self.header(),
+                        ..range_response
+                    })
                 }
                 Op::RequestPut(put) => OpResponse::ResponsePut(self.put(put)?),
                 Op::RequestDeleteRange(delete) => {
@@ -98,7 +106,9 @@ impl<'a> Evaluation<'a> {
                 }
                 Op::RequestTxn(txn) => OpResponse::ResponseTxn(self.txn(txn)?),
             };
-            self.operation_count += usize::from(!matches!(op, Op::RequestTxn(_)));
+            if !matches!(op, Op::RequestTxn(_)) {
+                self.operation_count += 1;
+            }
             responses.push(ResponseOp { response: Some(response) });
         }
         Ok(TxnResponse { header: Some(ResponseHeader::default()), succeeded, responses })
@@ -107,7 +117,8 @@ impl<'a> Evaluation<'a> {
     pub(crate) fn put(&mut self, request: &PutRequest) -> Result<PutResponse> {
         let PutRequest { key, lease, ignore_value, ignore_lease, .. } = request;
         require(*lease == 0 || self.reader.lease(*lease)?.is_some(), Error::LEASE_NOT_FOUND)?;
-        // Validation allows no earlier put of the key.
+
+        // Validation rules out an earlier put of the key in this request, so only its deletes can hide the head.
         let head = self
             .reader
             .head(key)?
@@ -116,22 +127,21 @@ impl<'a> Evaluation<'a> {
 
         let mut prev_kv = None;
         if request.prev_kv {
-            let listed = self.list(RangeRequest { key: key.clone(), ..Default::default() })?;
-            prev_kv = listed.and_then(|mut listed| listed.kvs.pop());
+            let range_response =
+                self.list(RangeRequest { key: key.clone(), ..Default::default() })?;
+            prev_kv = range_response.and_then(|mut range_response| range_response.kvs.pop());
         }
-        let value = match head.filter(|_| *ignore_value) {
-            Some(version) => {
+
+        let value = match head {
+            Some(version) if *ignore_value => {
                 self.reserve(PAIR_BYTES + key.len() + version.value_bytes as usize)?;
                 self.reader.value(&Entry { version, value: None })?
             }
-            None => request.value.clone(),
+            _ => request.value.clone(),
         };
 
-        let version = KeyVersion::put(
-            head,
-            LogPosition::revision_start(self.reader.state.revision + 1),
-            request,
-        );
+        let position = LogPosition::revision_start(self.reader.state.revision + 1);
+        let version = KeyVersion::put(head, position, request);
         self.quota_bytes += version.quota_bytes(key);
         self.own_writes.puts.insert(key.clone(), Entry { version, value: Some(value) });
         self.steps.push(WriteStep::Put(request.clone()));
@@ -142,7 +152,7 @@ impl<'a> Evaluation<'a> {
         &mut self,
         request: &DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse> {
-        let listed = self.list(RangeRequest {
+        let range_response = self.list(RangeRequest {
             key: request.key.clone(),
             range_end: request.range_end.clone(),
             count_only: !request.prev_kv,
@@ -150,10 +160,10 @@ impl<'a> Evaluation<'a> {
         })?;
 
         // Deleting nothing takes no revision. So even a deferred listing is read up to its first key.
-        let has_keys = match &listed {
-            Some(listed) => listed.count > 0,
+        let has_keys = match &range_response {
+            Some(range_response) => range_response.count > 0,
             None => {
-                let (_, listing) = self.deferred.last_mut().expect("it was just deferred");
+                let (_, listing) = self.deferred.last_mut().expect("the listing was just deferred");
                 let mut is_counted = false;
                 while !is_counted && listing.summary().count == 0 {
                     self.reader.rows.begin_slice(self.host.config.slice_rows);
@@ -167,7 +177,7 @@ impl<'a> Evaluation<'a> {
             self.steps.push(WriteStep::Delete(request.clone()));
         }
 
-        let RangeResponse { count, kvs, .. } = listed.unwrap_or_default();
+        let RangeResponse { count, kvs, .. } = range_response.unwrap_or_default();
         Ok(DeleteRangeResponse { header: self.header(), deleted: count, prev_kvs: kvs })
     }
 
@@ -186,6 +196,7 @@ impl<'a> Evaluation<'a> {
             lacks_memory.set(!(self.memory.buffered)(bytes));
             !lacks_memory.get()
         };
+
         let rows_before = rows.read_count.get();
         rows.begin_slice(self.rows_left);
         let progress = listing.build(self.reader, &fits)?;
@@ -198,7 +209,8 @@ impl<'a> Evaluation<'a> {
                 Ok(Some(response))
             }
             ListingProgress::Paused | ListingProgress::TooLarge => {
-                self.defer(listing).map(|()| None)
+                self.defer(listing)?;
+                Ok(None)
             }
         }
     }
@@ -247,13 +259,13 @@ impl<'a> Evaluation<'a> {
         })))
     }
 
-    /// Reserves all that a [`LargeResponse`] would keep. That includes the rows of earlier requests in the batch.
+    /// Reserves the memory that a [`LargeResponse`] would hold, including the rows of earlier requests in the batch.
     fn reserve_streamed(&self) -> Result<()> {
-        let kept = self.memory.streamed.as_ref().ok_or(Error::RESPONSE_TOO_LARGE)?;
-        let outline_bytes =
+        let allowance = self.memory.streamed.as_ref().ok_or(Error::RESPONSE_TOO_LARGE)?;
+        let skeleton_bytes =
             self.response_bytes.get() + self.operation_count * size_of::<ResponseOp>();
-        let bytes = outline_bytes + self.deferred_bytes + self.reader.rows.written_bytes;
-        require(kept(bytes), Error::TOO_MANY_REQUESTS)
+        let bytes = skeleton_bytes + self.deferred_bytes + self.reader.rows.written_bytes;
+        require(allowance(bytes), Error::TOO_MANY_REQUESTS)
     }
 
     /// Fails unless the response may grow by `bytes`.
@@ -262,7 +274,8 @@ impl<'a> Evaluation<'a> {
         require((self.memory.buffered)(self.response_bytes.get()), Error::RESPONSE_TOO_LARGE)
     }
 
-    /// Inside a transaction, a header has only the revision: the next one, from the first change on.
+    /// Returns the header of an operation inside a transaction. It has only the revision, which is the next revision
+    /// once the transaction has changed a key.
     fn header(&self) -> Option<ResponseHeader> {
         let revision = self.reader.state.revision + i64::from(!self.steps.is_empty());
         Some(ResponseHeader { revision, ..ResponseHeader::default() })

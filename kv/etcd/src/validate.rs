@@ -8,21 +8,24 @@ use skerry_proto::etcdpb::Load;
 use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use skerry_proto::etcdserverpb::request_op::Request as Op;
-use skerry_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use skerry_proto::etcdserverpb::{KeyValue, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use skerry_raftstore::engine::KeyRange;
 
 use crate::error::{Error, Result, require};
 use crate::host::Config;
 use crate::reader::key_range;
 
-/// The longest list of a transaction, together with those of the transactions around it.
+/// The maximum number of compares or operations in a list of a transaction. The longest list of each enclosing
+/// transaction counts towards it.
 const OPS_MAX: usize = 128;
+/// etcd's limit on the TTL of a lease.
 const TTL_S_MAX: i64 = 9_000_000_000;
-/// Leaves room to count on.
+/// The bound on loaded revisions and versions. It is low enough that later writes cannot overflow them.
 const REVISION_MAX: i64 = 1 << 62;
-/// A key that a put could write must fit into a load, with its revisions and its lease.
+/// The extra size allowed for a load, so that any key that a put could write fits with its revisions and its lease.
 const LOAD_EXTRA_BYTES: usize = 128;
 
+/// Checks that a request is well formed and within the size limits.
 pub(crate) fn validate(request: &Request, config: &Config) -> Result<()> {
     let mut bytes_max = config.request_bytes_max;
     match request {
@@ -43,6 +46,7 @@ pub(crate) fn validate(request: &Request, config: &Config) -> Result<()> {
         }
         _ => {}
     }
+
     require(request.encoded_len() <= bytes_max, Error::REQUEST_TOO_LARGE)
 }
 
@@ -66,32 +70,46 @@ fn check_put(request: &PutRequest) -> Result<()> {
 fn check_txn(TxnRequest { compare, success, failure }: &TxnRequest, ops_max: usize) -> Result<()> {
     let longest = compare.len().max(success.len()).max(failure.len());
     require(longest <= ops_max, Error::TOO_MANY_OPS)?;
-    compare.iter().try_for_each(|compare| check_key(&compare.key))?;
-    success.iter().chain(failure).try_for_each(|op| match &op.request {
-        Some(Op::RequestRange(request)) => check_range(request),
-        Some(Op::RequestPut(request)) => check_put(request),
-        Some(Op::RequestDeleteRange(request)) => check_key(&request.key),
-        Some(Op::RequestTxn(request)) => check_txn(request, ops_max - longest),
-        None => Err(Error::KEY_NOT_FOUND),
-    })
+
+    for comparison in compare {
+        check_key(&comparison.key)?;
+    }
+    for op in success.iter().chain(failure) {
+        match &op.request {
+            Some(Op::RequestRange(request)) => check_range(request)?,
+            Some(Op::RequestPut(request)) => check_put(request)?,
+            Some(Op::RequestDeleteRange(request)) => check_key(&request.key)?,
+            Some(Op::RequestTxn(request)) => check_txn(request, ops_max - longest)?,
+            None => return Err(Error::KEY_NOT_FOUND),
+        }
+    }
+    Ok(())
 }
 
+/// Checks a request of a restore or an import. It may have keys or changes but not both, and `clear` must stand alone.
 fn check_load(load: &Load) -> Result<()> {
     let Load { leases, kvs, revision, changes, clear } = load;
-    kvs.iter().chain(changes).try_for_each(|kv| check_key(&kv.key))?;
-    let mut numbers = (kvs.iter().chain(changes.iter().filter(|kv| kv.version != 0)))
-        .flat_map(|kv| [kv.create_revision, kv.mod_revision, kv.version])
-        .chain(changes.iter().map(|kv| kv.mod_revision));
-    let is_valid = numbers.all(|number| (1..REVISION_MAX).contains(&number))
+    for kv in kvs.iter().chain(changes) {
+        check_key(&kv.key)?;
+    }
+
+    let in_range = |number: i64| (1..REVISION_MAX).contains(&number);
+    let is_valid_put = |kv: &KeyValue| {
+        in_range(kv.create_revision) && in_range(kv.mod_revision) && in_range(kv.version)
+    };
+    let is_valid_delete =
+        |kv: &KeyValue| kv.version == 0 && kv.lease == 0 && in_range(kv.mod_revision);
+
+    let is_valid = kvs.iter().all(is_valid_put)
+        && changes.iter().all(|kv| is_valid_put(kv) || is_valid_delete(kv))
         && (0..REVISION_MAX).contains(revision)
         && (kvs.is_empty() || changes.is_empty())
-        && changes.iter().all(|kv| kv.version != 0 || kv.lease == 0)
         && (!clear || *load == Load { clear: true, ..Load::default() })
         && leases.iter().all(|lease| lease.id != 0 && (1..=TTL_S_MAX).contains(&lease.ttl_s));
     require(is_valid, Error::INVALID_LOAD)
 }
 
-/// What a branch of a transaction may write.
+/// The keys and ranges that a branch of a transaction may write.
 #[derive(Default)]
 struct WriteSet<'a> {
     puts: BTreeSet<&'a Bytes>,
@@ -99,8 +117,8 @@ struct WriteSet<'a> {
 }
 
 impl<'a> WriteSet<'a> {
-    /// Fails if a key may be put twice, or put and deleted. Like etcd, it allows a delete without an end, and one in a
-    /// later nested transaction.
+    /// Collects the writes of a branch. Fails if a key may be put twice, or both put and deleted. As in etcd, a put
+    /// does not conflict with a delete of an unbounded range, or with a delete in a later nested transaction.
     fn from_branch(branch: &'a [RequestOp]) -> Result<WriteSet<'a>> {
         let mut writes = WriteSet::default();
         let mut nested = Vec::new();
@@ -118,15 +136,21 @@ impl<'a> WriteSet<'a> {
                 _ => {}
             }
         }
+
         for [success, failure] in nested {
-            // Only one of the two runs.
-            success.puts.union(&failure.puts).try_for_each(|key| writes.put(key))?;
+            // Only one of the two branches runs, so both may put the same key.
+            for key in success.puts.union(&failure.puts) {
+                writes.put(key)?;
+            }
             let deletes = success.deletes.0.into_values().chain(failure.deletes.0.into_values());
             for range in deletes {
                 writes.deletes.insert(range);
             }
         }
-        puts.into_iter().try_for_each(|key| writes.put(key))?;
+
+        for key in puts {
+            writes.put(key)?;
+        }
         Ok(writes)
     }
 
@@ -135,7 +159,8 @@ impl<'a> WriteSet<'a> {
     }
 }
 
-/// Disjoint ranges, by their starts. With nesting, a transaction can have a hundred thousand.
+/// A set of disjoint key ranges, indexed by their starts. A transaction with nesting can have a hundred
+/// thousand ranges.
 #[derive(Default)]
 pub(crate) struct RangeSet(BTreeMap<Bytes, KeyRange>);
 
@@ -148,18 +173,20 @@ impl RangeSet {
         self.0.len()
     }
 
-    /// Returns the ranges that have a key of `check_range`.
+    /// Returns the ranges that overlap `range`.
     pub(crate) fn overlapping(&self, range: &KeyRange) -> RangeSet {
         let later = self.0.range(range.start.clone()..).map(|(_, later)| later);
         let inside = later.take_while(|later| range.contains(&later.start));
-        let all = self.range_containing(&range.start).into_iter().chain(inside);
-        RangeSet(all.map(|found| (found.start.clone(), found.clone())).collect())
+        let overlaps = self.range_containing(&range.start).into_iter().chain(inside);
+        RangeSet(overlaps.map(|overlap| (overlap.start.clone(), overlap.clone())).collect())
     }
 
+    /// Adds a range, and merges it with the ranges that it overlaps.
     pub(crate) fn insert(&mut self, mut new: KeyRange) {
         if new.is_empty() {
             return;
         }
+
         if let Some(old) = self.range_containing(&new.start) {
             new.start = old.start.clone();
         }

@@ -1,5 +1,5 @@
-//! The values that a store's ranges have read last, for `reader`. They lie scattered over the log, so each would cost a
-//! lookup in the engine.
+//! An LRU cache of the values that Range requests have read on a store. Values are scattered over the log, so without
+//! the cache each would cost a lookup in the engine.
 //!
 //! **Invariant.** Nothing needs invalidating: a replica never has two values at one position. Checked by
 //! `a_value_is_found_only_for_its_replica_and_while_there_is_room`.
@@ -11,14 +11,15 @@ use skerry_proto::etcd::TenantId;
 
 use crate::rows::LogPosition;
 
-/// So that threads seldom wait for each other.
+/// The cache is sharded so that threads seldom wait for each other.
 const SHARDS: usize = 16;
 /// The memory of an entry, besides its row.
 const ENTRY_BYTES: usize = 256;
-/// Sending a larger value costs much more than looking it up.
+/// Larger rows are not cached, because sending their values costs much more than looking them up.
 const ROW_BYTES_MAX: usize = 16 << 10;
 
-/// A tenant, and the id and term of its replica here. After a forced recovery, revisions come again with other values.
+/// A tenant, with the peer id and the term of its replica on this store. The tenant alone is not enough: after a forced
+/// recovery, revisions are reused for other values.
 pub(crate) type ReplicaKey = (TenantId, u64, u64);
 
 pub(crate) struct ValueCache {
@@ -27,8 +28,14 @@ pub(crate) struct ValueCache {
 }
 
 struct Shard {
-    /// Each with its memory.
-    values: LruCache<(ReplicaKey, LogPosition), (Bytes, usize)>,
+    values: LruCache<(ReplicaKey, LogPosition), CachedValue>,
+    /// The memory of all values in the shard.
+    bytes: usize,
+}
+
+struct CachedValue {
+    value: Bytes,
+    /// The memory of the entry, including the row that `value` is a slice of.
     bytes: usize,
 }
 
@@ -39,10 +46,11 @@ impl ValueCache {
     }
 
     pub(crate) fn get(&self, replica: ReplicaKey, position: LogPosition) -> Option<Bytes> {
-        Some(self.shard(position).lock().values.get(&(replica, position))?.0.clone())
+        let mut shard = self.shard(position).lock();
+        shard.values.get(&(replica, position)).map(|cached| cached.value.clone())
     }
 
-    /// `value` is a slice of its row, and keeps all `row_bytes`.
+    /// Caches `value`. It is a slice of its row, and therefore keeps all `row_bytes` allocated.
     pub(crate) fn insert(
         &self,
         replica: ReplicaKey,
@@ -53,14 +61,17 @@ impl ValueCache {
         if row_bytes > ROW_BYTES_MAX {
             return;
         }
+
         let mut shard = self.shard(position).lock();
         let bytes = ENTRY_BYTES + row_bytes;
-        let replaced = shard.values.put((replica, position), (value, bytes));
-        shard.bytes = shard.bytes + bytes - replaced.map_or(0, |(_, bytes)| bytes);
+        let replaced = shard.values.put((replica, position), CachedValue { value, bytes });
+        shard.bytes += bytes;
+        shard.bytes -= replaced.map_or(0, |cached| cached.bytes);
+
         while shard.bytes > self.shard_bytes_max
-            && let Some((_, (_, bytes))) = shard.values.pop_lru()
+            && let Some((_, evicted)) = shard.values.pop_lru()
         {
-            shard.bytes -= bytes;
+            shard.bytes -= evicted.bytes;
         }
     }
 

@@ -22,8 +22,8 @@ use crate::host::Config;
 use crate::planted::planted;
 use crate::reader::{Entry, TenantReader, key_range};
 use crate::rows::{
-    KeyVersion, LeaseRow, LogPosition, LogRow, OVERHEAD_BYTES, PendingSteps, RowKind, StoredStep,
-    WriteStep, attachment_key, stop_if,
+    KeyVersion, LeaseRow, LogPosition, LogRow, OVERHEAD_BYTES, PendingSteps, RowKind, STOP,
+    StoredStep, WriteStep, attachment_key, stop_if,
 };
 
 /// Builds one batch. Its reader sees what it has written.
@@ -35,6 +35,7 @@ pub(crate) struct BatchWriter {
 }
 
 impl BatchWriter {
+    /// Whether the batch accepts no further step.
     pub(crate) fn is_full(&self) -> bool {
         self.reader.state.has_pending || self.free_bytes() == 0
     }
@@ -43,11 +44,13 @@ impl BatchWriter {
         self.config.batch_bytes.saturating_sub(self.reader.rows.written_bytes)
     }
 
+    /// Continues the steps that an earlier batch has left in the pending row.
     pub(crate) fn resume(&mut self) -> Result<()> {
         let TenantReader { rows, state, .. } = &mut self.reader;
         let pending: Option<PendingSteps> = rows.get(RowKind::Pending, &[])?;
         let pending = pending.ok_or_else(|| rows.corrupted("the pending row is missing".into()))?;
         planted!(PendingStepsForgotten if self.resume_key.is_empty(), let pending = PendingSteps::default());
+
         state.has_pending = false;
         self.write(pending.steps.into_iter().flat_map(|stored| stored.step).collect())?;
         if !self.reader.state.has_pending {
@@ -56,12 +59,14 @@ impl BatchWriter {
         Ok(())
     }
 
+    /// Writes the steps of one request. Those that do not fit into the batch are saved in the pending row.
     pub(crate) fn write(&mut self, mut steps: VecDeque<WriteStep>) -> Result<()> {
         // The keys of a load have their own revisions.
         let takes_revision = matches!(
             steps.front(),
             Some(WriteStep::Put(_) | WriteStep::Delete(_) | WriteStep::Revoke(_))
         );
+
         while let Some(step) = steps.front() {
             if self.is_full() {
                 let steps = steps.into_iter().map(|step| StoredStep { step: Some(step) }).collect();
@@ -74,14 +79,17 @@ impl BatchWriter {
                 self.resume_key.clear();
             }
         }
+
+        // Raising the revision makes all changes visible at once. Steps that have changed no key take no revision.
         let state = &mut self.reader.state;
         if takes_revision && state.ordinal > 0 {
-            (state.revision, state.ordinal) = (state.revision + 1, 0);
+            state.revision += 1;
+            state.ordinal = 0;
         }
         Ok(())
     }
 
-    /// Does as much of `step` as fits, and returns whether that was all.
+    /// Applies as much of `step` as fits into the batch. Returns whether the step is complete.
     fn apply_step(&mut self, step: &WriteStep) -> Result<bool> {
         match step {
             WriteStep::Put(put) => self.put(put)?,
@@ -94,12 +102,18 @@ impl BatchWriter {
             WriteStep::Replace(kv) => self.replace(kv)?,
             WriteStep::Clear(()) => {
                 self.reader.rows.clear();
-                (self.reader.state.revision, self.reader.state.bytes) = (1, 0);
+                self.reader.state.revision = 1;
+                self.reader.state.bytes = 0;
             }
             WriteStep::Open(revision) => {
+                // Loaded keys have no history, so the tenant starts fully compacted.
                 let state = &mut self.reader.state;
-                [state.revision, state.compacted, state.removing, state.removed] = [*revision; 4];
-                (state.ordinal, state.is_loaded) = (0, true);
+                state.revision = *revision;
+                state.compacted = *revision;
+                state.removing = *revision;
+                state.removed = *revision;
+                state.ordinal = 0;
+                state.is_loaded = true;
             }
         }
         Ok(true)
@@ -107,16 +121,18 @@ impl BatchWriter {
 
     fn put(&mut self, put: &PutRequest) -> Result<()> {
         let head = self.reader.head(&put.key)?;
-        let value = match head.filter(|_| put.ignore_value) {
-            Some(version) => self.reader.value(&Entry { version, value: None })?,
-            None => put.value.clone(),
+        let value = match head {
+            Some(version) if put.ignore_value => {
+                self.reader.value(&Entry { version, value: None })?
+            }
+            _ => put.value.clone(),
         };
         self.append(put.key.clone(), head, KeyVersion::put(head, self.next_position(), put), value);
         Ok(())
     }
 
     fn load(&mut self, kv: &KeyValue) -> Result<()> {
-        // A part of a load may come twice.
+        // A load request may be retried, so the key may be here already.
         if self.reader.head(&kv.key)?.is_none() {
             let state = &mut self.reader.state;
             state.revision = state.revision.max(kv.mod_revision);
@@ -126,31 +142,41 @@ impl BatchWriter {
         Ok(())
     }
 
+    /// Replaces a loaded key without leaving history. A `kv` with version 0 deletes the key.
     fn replace(&mut self, kv: &KeyValue) -> Result<()> {
         let head = self.reader.head(&kv.key)?;
         let TenantReader { state, rows, last_head, .. } = &mut self.reader;
         state.revision = state.revision.max(kv.mod_revision);
+
         if let Some(head) = head {
             last_head.take();
             rows.delete(RowKind::Head, &kv.key);
             rows.delete(RowKind::Log, &head.position.key());
             state.bytes = state.bytes.saturating_sub(head.quota_bytes(&kv.key));
         }
-        if let Some(lease) = head.map(|it| it.lease).filter(|it| ![0, kv.lease].contains(it)) {
+
+        if let Some(KeyVersion { lease, .. }) = head
+            && lease != 0
+            && lease != kv.lease
+        {
             rows.delete(RowKind::Attachment, &attachment_key(lease, &kv.key));
             let mut has_keys = false;
             self.reader.scan_lease_keys(lease, &[], |_| {
                 has_keys = true;
-                stop_if(true)
+                STOP
             })?;
-            // The log has no revokes, so the leases of a standby would pile up.
+
+            // The log does not record revokes, so a standby drops a lease with its last key. Otherwise
+            // leases would pile up.
             if !has_keys {
                 self.revoke(lease)?;
             }
         }
+
         if kv.version > 0 { self.load(kv) } else { Ok(()) }
     }
 
+    /// Deletes as many keys of `range` as fit into the batch. Returns whether all are deleted.
     fn delete_range(&mut self, mut range: KeyRange) -> Result<bool> {
         range.start = range.start.max(self.resume_key.clone());
         let mut keys = KeysToDelete::new(self.free_bytes());
@@ -160,10 +186,12 @@ impl BatchWriter {
         Ok(self.delete(keys))
     }
 
+    /// Creates or renews a lease.
     fn grant(&mut self, lease: &Lease) -> Result<()> {
         if self.reader.lease(lease.id)?.is_none() {
             self.reader.state.bytes += OVERHEAD_BYTES;
         }
+
         let ttl_s = lease.ttl_s as u64;
         let remaining_s = lease.remaining_s.clamp(0, lease.ttl_s) as u64;
         let deadline_ms = self
@@ -171,6 +199,7 @@ impl BatchWriter {
             .is_long_lease(ttl_s)
             .then_some(self.reader.state.clock_ms + 1000 * remaining_s);
         planted!(LeaseDeadlineNotSaved, let deadline_ms = None);
+
         self.reader.rows.put(
             RowKind::Lease,
             &lease.id.to_be_bytes(),
@@ -179,13 +208,15 @@ impl BatchWriter {
         Ok(())
     }
 
+    /// Deletes as many keys of a lease as fit into the batch, and finally the lease. Returns whether the lease is gone.
     fn revoke(&mut self, lease: i64) -> Result<bool> {
         let mut keys = KeysToDelete::new(self.free_bytes());
         self.reader.scan_lease_keys(lease, &self.resume_key, |key| {
             stop_if(!keys.add(key, self.reader.rows.get(RowKind::Head, key)?))
         })?;
         let is_done = self.delete(keys);
-        // Last, so that every visible key has its lease.
+
+        // The lease is deleted last, so that every visible key has its lease.
         if is_done {
             self.reader.rows.delete(RowKind::Lease, &lease.to_be_bytes());
             self.reader.state.bytes = self.reader.state.bytes.saturating_sub(OVERHEAD_BYTES);
@@ -193,7 +224,7 @@ impl BatchWriter {
         Ok(is_done)
     }
 
-    /// Returns whether no key is left.
+    /// Deletes `keys`, and records where to resume. Returns whether the step has no further keys.
     fn delete(&mut self, keys: KeysToDelete) -> bool {
         for (key, head) in keys.heads {
             self.append(key, head, KeyVersion::delete(head, self.next_position()), Bytes::new());
@@ -206,6 +237,7 @@ impl BatchWriter {
     fn append(&mut self, key: Bytes, head: Option<KeyVersion>, version: KeyVersion, value: Bytes) {
         let TenantReader { state, rows, last_head, .. } = &mut self.reader;
         let head = head.unwrap_or_default();
+
         let old_lease = head.lease;
         planted!(KeyStaysAttached if version.is_put(), let old_lease = 0);
         if old_lease != version.lease && old_lease != 0 {
@@ -214,8 +246,10 @@ impl BatchWriter {
         if old_lease != version.lease && version.lease != 0 {
             rows.put(RowKind::Attachment, &attachment_key(version.lease, &key), &());
         }
+
         state.ordinal += 1;
         state.bytes += version.quota_bytes(&key);
+
         last_head.take();
         rows.put(RowKind::Head, &key, &version);
         let row = LogRow { version, previous_bytes: head.quota_bytes(&key), key, value };
@@ -227,29 +261,30 @@ impl BatchWriter {
     }
 }
 
-/// As many keys as there is room to delete.
+/// Collects as many keys as the batch has space to delete.
 struct KeysToDelete {
     heads: Vec<(Bytes, Option<KeyVersion>)>,
     free_bytes: usize,
-    /// The first key without room.
+    /// The first key that did not fit.
     next: Option<Bytes>,
 }
 
 impl KeysToDelete {
-    /// A delete writes up to three rows. Each has the key, and on average less than this.
+    /// The estimated size of a row besides its key. A delete writes up to three rows, which are smaller on average.
     const ROW_BYTES: usize = 96;
 
     fn new(free_bytes: usize) -> KeysToDelete {
         KeysToDelete { heads: Vec::new(), free_bytes, next: None }
     }
 
-    /// Returns whether there was room.
+    /// Adds a key if it fits, and returns whether it did.
     fn add(&mut self, key: &[u8], head: Option<KeyVersion>) -> bool {
         let key = Bytes::copy_from_slice(key);
         if self.free_bytes == 0 {
             self.next = Some(key);
             return false;
         }
+
         self.free_bytes = self.free_bytes.saturating_sub(3 * (key.len() + Self::ROW_BYTES));
         self.heads.push((key, head));
         true

@@ -40,7 +40,7 @@ impl Fixture {
         let fixture = Fixture::new();
         fixture.execute(Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 50 })).unwrap();
         let puts = (0..count)
-            .map(|it| Request::Put(PutRequest { lease: 1, ..put(format!("{it:04}"), "v") }));
+            .map(|index| Request::Put(PutRequest { lease: 1, ..put(format!("{index:04}"), "v") }));
         assert!(fixture.execute_all(puts).iter().all(Result::is_ok));
         fixture
     }
@@ -88,7 +88,7 @@ fn waiting_requests_share_a_batch_and_see_each_other() {
 fn a_batch_is_filled_to_about_its_size() {
     let fixture = Fixture::with(|config| Config { batch_bytes: 8_000, ..config });
     // Each writes its key twice, and a few hundred bytes in all.
-    fixture.execute_all((0..200).map(|it| Request::Put(put(format!("{it:050}"), ""))));
+    fixture.execute_all((0..200).map(|index| Request::Put(put(format!("{index:050}"), ""))));
     let batches = fixture.world().write_count;
     assert!((4..=12).contains(&batches), "{batches} batches");
 }
@@ -143,7 +143,10 @@ fn a_long_lease_does_not_expire_while_its_keep_alive_waits_behind_a_batch() {
     let slow = fixture.etcd.execute(TENANT, Request::Put(put("a", "")), unlimited());
     assert!(fixture.at_once(std::pin::pin!(slow)).is_none());
     let renewed = fixture.execute(Request::LeaseKeepAlive(LeaseKeepAliveRequest { id: 1 }));
-    assert!(matches!(renewed, Ok(Response::LeaseKeepAlive(it)) if it.ttl == 60), "{renewed:?}");
+    assert!(
+        matches!(renewed, Ok(Response::LeaseKeepAlive(lease)) if lease.ttl == 60),
+        "{renewed:?}"
+    );
 }
 
 #[test]
@@ -157,7 +160,7 @@ fn a_new_leader_adds_at_most_the_checkpoint_interval_to_a_long_lease() {
         let found = fixture
             .execute(Request::LeaseTimeToLive(LeaseTimeToLiveRequest { id: 1, keys: false }));
         assert!(
-            matches!(&found, Ok(Response::LeaseTimeToLive(it)) if left_s.contains(&it.ttl)),
+            matches!(&found, Ok(Response::LeaseTimeToLive(lease)) if left_s.contains(&lease.ttl)),
             "{found:?}"
         );
     }
@@ -324,7 +327,9 @@ fn an_old_version_of_a_hot_key_takes_few_reads() {
 #[test]
 fn the_chunks_of_a_stream_are_small_and_add_up_to_the_range() {
     let fixture = Fixture::filled(100);
-    fixture.execute_all((0..30).map(|it| Request::Put(put(format!("large{it}"), vec![0; 5_000]))));
+    fixture.execute_all(
+        (0..30).map(|index| Request::Put(put(format!("large{index}"), vec![0; 5_000]))),
+    );
     for limit in [0, 1, 16, 110, 130, 500] {
         let request = RangeRequest { limit, ..everything() };
         let whole = fixture.range(request.clone());
@@ -377,10 +382,9 @@ fn replayed_changes_leave_no_history_and_a_repeated_load_undoes_nothing() {
     assert_eq!(change("x", 9, 1, 7), Ok(201));
     assert_eq!(load(Load { clear: true, ..Load::default() }), Ok(0));
     let changes = [("a", 2, 1, 7), ("b", 3, 1, 7), ("a", 4, 0, 0), ("a", 2, 1, 7), ("b", 5, 2, 0)];
-    assert_eq!(
-        changes.map(|it| change(it.0, it.1, it.2, it.3).unwrap()),
-        [201, 302, 201, 201, 101]
-    );
+    let sizes = changes
+        .map(|(key, revision, version, lease)| change(key, revision, version, lease).unwrap());
+    assert_eq!(sizes, [201, 302, 201, 201, 101]);
     assert_eq!(change("c", 6, 1, 8), Err(Error::LEASE_NOT_FOUND));
     assert_eq!(change("c", 6, 0, 7), Err(Error::INVALID_LOAD));
     assert_eq!(
@@ -396,13 +400,13 @@ fn replayed_changes_leave_no_history_and_a_repeated_load_undoes_nothing() {
 fn a_load_keeps_revisions_and_leases_and_is_served_only_whole() {
     let fixture = Fixture::with(|config| Config { request_bytes_max: 256, ..config });
     let load = |load: &Load| fixture.execute(Request::Load(load.clone())).err();
-    let kv = |it: i64| KeyValue {
-        key: format!("{it:03}").into(),
+    let kv = |index: i64| KeyValue {
+        key: format!("{index:03}").into(),
         create_revision: 5,
-        mod_revision: 7 + it % 2,
+        mod_revision: 7 + index % 2,
         version: 2,
         value: "v".into(),
-        lease: it % 2,
+        lease: index % 2,
     };
     let leases = vec![Lease { id: 1, ttl_s: 3_600, remaining_s: 30 }];
     let part = Load { leases, kvs: (0..400).map(kv).collect(), ..Load::default() };
@@ -441,8 +445,9 @@ fn a_load_keeps_revisions_and_leases_and_is_served_only_whole() {
 fn a_range_set_holds_the_keys_of_its_ranges() {
     let mut random = skerry_base::random::Rng::new(1);
     for _ in 0..300 {
-        let mut bound =
-            || Some(random.below(12) as u8).filter(|it| *it > 0).into_iter().collect::<Vec<_>>();
+        let mut bound = || {
+            Some(random.below(12) as u8).filter(|byte| *byte > 0).into_iter().collect::<Vec<_>>()
+        };
         let ranges = [(); 5].map(|()| KeyRange::new(bound(), bound()));
         let mut set = RangeSet::default();
         for range in ranges.iter() {

@@ -164,10 +164,12 @@ impl Runner {
             "if" => self.open.last_mut().unwrap().0.compare.push(words.compare()),
             "else" => self.open.last_mut().unwrap().1 = true,
             "wait" => fixture.wait(Duration::from_secs(number)),
-            "elect" => (0..number.max(1)).for_each(|_| {
-                fixture.wait(Duration::from_secs(words.number("every") as u64));
-                fixture.elect();
-            }),
+            "elect" => {
+                for _ in 0..number.max(1) {
+                    fixture.wait(Duration::from_secs(words.number("every") as u64));
+                    fixture.elect();
+                }
+            }
             "set" => {
                 let mut world = fixture.world();
                 let number = words.at(1).parse().unwrap();
@@ -243,39 +245,48 @@ fn pairs<'a>(kvs: impl IntoIterator<Item = &'a KeyValue>) -> String {
                 value.escape_ascii()
             )
         };
-    format!("[{}]", Vec::from_iter(kvs.into_iter().map(show)).join(" "))
+    format!("[{}]", kvs.into_iter().map(show).collect::<Vec<_>>().join(" "))
 }
 
 fn show(mut response: Response) -> String {
     let revision = response.header_mut().unwrap().revision;
     let text = match response {
-        Response::Range(it) => {
-            format!("{} of {}{}", pairs(&it.kvs), it.count, if it.more { ", more" } else { "" })
+        Response::Range(range) => {
+            format!(
+                "{} of {}{}",
+                pairs(&range.kvs),
+                range.count,
+                if range.more { ", more" } else { "" }
+            )
         }
-        Response::Put(it) => format!("put {}", pairs(&it.prev_kv)),
-        Response::DeleteRange(it) => format!("deleted {} {}", it.deleted, pairs(&it.prev_kvs)),
-        Response::Txn(it) => it.responses.into_iter().fold(it.succeeded.to_string(), |text, op| {
-            let line = show(match op.response.unwrap() {
-                OpResponse::ResponseRange(it) => Response::Range(it),
-                OpResponse::ResponsePut(it) => Response::Put(it),
-                OpResponse::ResponseDeleteRange(it) => Response::DeleteRange(it),
-                OpResponse::ResponseTxn(it) => Response::Txn(it),
-            });
-            text + &format!("\n{line}").replace('\n', "\n  ")
-        }),
-        Response::LeaseGrant(it) => format!("lease {} for {} s", it.id, it.ttl),
-        Response::LeaseKeepAlive(it) => format!("lease {} for {} s", it.id, it.ttl),
-        Response::LeaseTimeToLive(it) => {
-            format!("{} of {} s {:?}", it.ttl, it.granted_ttl, it.keys)
+        Response::Put(put) => format!("put {}", pairs(&put.prev_kv)),
+        Response::DeleteRange(delete) => {
+            format!("deleted {} {}", delete.deleted, pairs(&delete.prev_kvs))
         }
-        Response::LeaseLeases(it) => {
-            format!("{:?}", Vec::from_iter(it.leases.iter().map(|it| it.id)))
+        Response::Txn(txn) => {
+            txn.responses.into_iter().fold(txn.succeeded.to_string(), |text, op| {
+                let line = show(match op.response.unwrap() {
+                    OpResponse::ResponseRange(range) => Response::Range(range),
+                    OpResponse::ResponsePut(put) => Response::Put(put),
+                    OpResponse::ResponseDeleteRange(delete) => Response::DeleteRange(delete),
+                    OpResponse::ResponseTxn(txn) => Response::Txn(txn),
+                });
+                text + &format!("\n{line}").replace('\n', "\n  ")
+            })
         }
-        Response::Alarm(it) => {
-            format!("{:?}", Vec::from_iter(it.alarms.iter().map(AlarmMember::alarm)))
+        Response::LeaseGrant(lease) => format!("lease {} for {} s", lease.id, lease.ttl),
+        Response::LeaseKeepAlive(lease) => format!("lease {} for {} s", lease.id, lease.ttl),
+        Response::LeaseTimeToLive(lease) => {
+            format!("{} of {} s {:?}", lease.ttl, lease.granted_ttl, lease.keys)
         }
-        Response::Status(it) => {
-            format!("{} of {} bytes {:?}", it.db_size, it.db_size_quota, it.errors)
+        Response::LeaseLeases(list) => {
+            format!("{:?}", list.leases.iter().map(|lease| lease.id).collect::<Vec<_>>())
+        }
+        Response::Alarm(list) => {
+            format!("{:?}", list.alarms.iter().map(AlarmMember::alarm).collect::<Vec<_>>())
+        }
+        Response::Status(status) => {
+            format!("{} of {} bytes {:?}", status.db_size, status.db_size_quota, status.errors)
         }
         _ => "done".to_string(),
     };
