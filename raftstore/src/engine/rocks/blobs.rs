@@ -25,8 +25,7 @@ use rocksdb::ColumnFamily as Handle;
 use rocksdb::properties::LIVE_SST_FILES_SIZE;
 
 use super::RocksEngine;
-use super::statistics::{LIVE_BLOB_FILES_SIZE, int_property};
-use super::view::family_handle;
+use super::view::{family_handle, int_property};
 use crate::engine::{ColumnFamily, Engine, KEYS_END, KeyRange, Operation, WriteBatch};
 use crate::planted::planted;
 use crate::{Error, Result};
@@ -43,6 +42,8 @@ const GARBAGE_DIVISOR: u64 = 4;
 const GARBAGE_DIVISOR_WHEN_FULL: u64 = 32;
 /// The size of the writes that record existing values.
 const BATCH_BYTES: usize = 1 << 20;
+/// The RocksDB property for the total size of a family's blob files, including their garbage.
+pub(super) const LIVE_BLOB_FILES_SIZE: &str = "rocksdb.live-blob-file-size";
 
 #[derive(Default)]
 pub(super) struct BlobState {

@@ -22,8 +22,7 @@ use rocksdb::properties::LIVE_SST_FILES_SIZE;
 use rocksdb::{ErrorKind, ReadOptions};
 
 use super::RocksEngine;
-use super::statistics::int_property;
-use super::view::{family_handle, tombstones_skipped};
+use super::view::{family_handle, int_property, tombstones_skipped};
 use crate::Result;
 use crate::engine::{ColumnFamily, KeyRange, Operation, WriteBatch};
 

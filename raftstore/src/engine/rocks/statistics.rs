@@ -1,18 +1,17 @@
 //! RocksDB statistics, for `/metrics` and for diagnosing slow writes.
 
+use rocksdb::DB;
 use rocksdb::properties::{
     ACTUAL_DELAYED_WRITE_RATE, BACKGROUND_ERRORS, CUR_SIZE_ALL_MEM_TABLES, ESTIMATE_NUM_KEYS,
     ESTIMATE_PENDING_COMPACTION_BYTES, IS_WRITE_STOPPED, NUM_RUNNING_COMPACTIONS,
     NUM_RUNNING_FLUSHES, PropName, TOTAL_SST_FILES_SIZE, num_files_at_level,
 };
-use rocksdb::{CStrLike, DB};
 
+use super::blobs::LIVE_BLOB_FILES_SIZE;
 use super::options::SharedMemory;
-use super::view::family_handle;
+use super::view::int_property;
+use crate::Result;
 use crate::engine::ColumnFamily;
-use crate::{Error, Result};
-
-pub(super) const LIVE_BLOB_FILES_SIZE: &str = "rocksdb.live-blob-file-size";
 
 /// The engine at one moment. Cheap enough for every scrape: counters that RocksDB keeps anyway.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,14 +74,4 @@ fn family_statistics(database: &DB, family: ColumnFamily) -> Result<FamilyStatis
         pending_compaction_bytes: number(ESTIMATE_PENDING_COMPACTION_BYTES)?,
         estimated_keys: number(ESTIMATE_NUM_KEYS)?,
     })
-}
-
-pub(super) fn int_property(
-    database: &DB,
-    family: ColumnFamily,
-    name: impl CStrLike,
-) -> Result<u64> {
-    let value = database.property_int_value_cf(family_handle(database, family), name);
-    let value = value.map_err(|error| Error::engine("a property", database.path(), error))?;
-    Ok(value.unwrap_or(0))
 }

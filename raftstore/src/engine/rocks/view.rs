@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use rocksdb::{
-    ColumnFamily as Handle, DB, DBRawIterator, ErrorKind, ReadOptions, ReadTier, Snapshot,
+    CStrLike, ColumnFamily as Handle, DB, DBRawIterator, ErrorKind, ReadOptions, ReadTier, Snapshot,
 };
 use self_cell::self_cell;
 use skerry_base::time::fatal;
@@ -65,6 +65,17 @@ impl GetOptions {
 
 pub(super) fn family_handle(database: &DB, family: ColumnFamily) -> &Handle {
     database.cf_handle(family.name()).expect("every family was opened with the database")
+}
+
+/// Reads an integer property of `family`. Returns 0 if RocksDB has no value for it.
+pub(super) fn int_property(
+    database: &DB,
+    family: ColumnFamily,
+    name: impl CStrLike,
+) -> Result<u64> {
+    let value = database.property_int_value_cf(family_handle(database, family), name);
+    let value = value.map_err(|error| Error::engine("a property", database.path(), error))?;
+    Ok(value.unwrap_or(0))
 }
 
 /// What a read does when a block fails its checksum.
