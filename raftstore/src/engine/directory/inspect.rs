@@ -1,11 +1,11 @@
-//! Looks at a data directory without opening or changing it, for a process that searches for its data.
+//! Identifies a data directory without opening or changing it. A process uses this to search for its data.
 
 use std::fs::{self, File, TryLockError};
 use std::path::Path;
 
 use super::{DirectoryKind, LOCK, MANIFEST, Manifest, owner_of};
 
-/// What a used directory holds. A field is `None` if the files that record it are missing or unreadable.
+/// The owner of a used directory. A field is `None` if the files that record it are missing or unreadable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DirectoryInfo {
     pub kind: Option<DirectoryKind>,
@@ -14,14 +14,17 @@ pub struct DirectoryInfo {
 
 /// Returns `None` unless `path` is a data directory that has been part of a cluster, or the remains of one.
 pub fn inspect(path: &Path) -> Option<DirectoryInfo> {
-    let file = path.join(MANIFEST);
-    let manifest = fs::read(&file).ok().and_then(|bytes| Manifest::decode(&bytes, &file).ok());
+    let manifest_path = path.join(MANIFEST);
+    let manifest = fs::read(&manifest_path)
+        .ok()
+        .and_then(|bytes| Manifest::decode(&bytes, &manifest_path).ok());
     if let Some(Manifest { kind, identity, .. }) = manifest {
         // Without a cluster id, the first start has not finished, and nothing was acknowledged.
-        return identity
-            .cluster_id
-            .map(|id| DirectoryInfo { kind: Some(kind), cluster_id: Some(id) });
+        let cluster_id = identity.cluster_id?;
+        return Some(DirectoryInfo { kind: Some(kind), cluster_id: Some(cluster_id) });
     }
+
+    // The manifest is missing or unreadable, but a store also records its cluster in the owner files.
     if let Some((cluster_id, _)) = owner_of(path) {
         return Some(DirectoryInfo {
             kind: Some(DirectoryKind::Store),
@@ -30,10 +33,10 @@ pub fn inspect(path: &Path) -> Option<DirectoryInfo> {
     }
 
     let has_engine = path.join(LOCK).exists() && path.join("data/CURRENT").exists();
-    (file.exists() || has_engine).then_some(DirectoryInfo { kind: None, cluster_id: None })
+    (manifest_path.exists() || has_engine).then_some(DirectoryInfo { kind: None, cluster_id: None })
 }
 
-/// Whether a process has the directory open. The test holds the lock for a moment, so it must not be used to poll.
+/// Whether a process has the directory open. This check briefly takes the lock, so it must not be used to poll.
 pub fn is_locked(path: &Path) -> bool {
     let lock = File::open(path.join(LOCK));
     lock.is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))

@@ -15,7 +15,7 @@ use crate::{Error, Result};
 const HEADER: &str =
     "# What this directory holds. Read at every start of skerry; not to be edited.\n";
 
-/// The content of the file.
+/// The decoded contents of a manifest file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
     /// The newest format that the directory may hold ([`crate::engine::format`]).
@@ -27,7 +27,7 @@ pub struct Manifest {
     pub identity: DirectoryIdentity,
 }
 
-/// The lines of the file, in order. Ids are decimal strings: TOML's integers end at 2^63.
+/// The TOML form of a [`Manifest`]. Ids are decimal strings, because TOML's integers end at 2^63.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 struct ManifestFile {
@@ -52,8 +52,9 @@ enum DataEngineKind {
 }
 
 impl Manifest {
+    /// Returns the contents of the file, including the checksum line.
     pub(super) fn encode(&self) -> Vec<u8> {
-        let lines = ManifestFile {
+        let fields = ManifestFile {
             format_version: self.format,
             kind: self.kind,
             mode: self.mode,
@@ -63,10 +64,11 @@ impl Manifest {
             store_id: self.identity.store_id.map(|id| id.to_string()),
             api_version: self.identity.api_version,
         };
-        let lines = toml::to_string(&lines).expect("strings and small numbers fit into TOML");
-        let guarded = format!("{HEADER}{lines}");
-        let checksum = checksum_line(guarded.as_bytes());
-        format!("{guarded}{checksum}").into_bytes()
+        let fields = toml::to_string(&fields).expect("strings and small numbers fit into TOML");
+
+        let body = format!("{HEADER}{fields}");
+        let checksum = checksum_line(body.as_bytes());
+        format!("{body}{checksum}").into_bytes()
     }
 
     /// Decodes the file's contents. `path` is used in errors.
@@ -74,33 +76,44 @@ impl Manifest {
         let corrupted = |reason: &str| {
             Error::corrupted_file(
                 path,
-                format!("{reason}; put the file back from a copy of this directory"),
+                format!("{reason}; restore the file from a copy of this directory"),
             )
         };
-        let text = std::str::from_utf8(bytes).map_err(|_| corrupted("it is not text"))?;
-        let guarded = text.rfind("checksum = ").map_or(text, |start| &text[..start]);
-        let is_intact = text.strip_prefix(guarded) == Some(&checksum_line(guarded.as_bytes()));
-        // A later version may have other fields, or do without this checksum. A wrong one means corruption.
-        if is_intact || guarded == text {
+
+        let text = std::str::from_utf8(bytes).map_err(|_| corrupted("it is not valid UTF-8"))?;
+        let body = text.rfind("checksum = ").map_or(text, |start| &text[..start]);
+        let is_intact = text.strip_prefix(body) == Some(&checksum_line(body.as_bytes()));
+
+        // Check the version first, because a later one may have other fields or no checksum. But if the checksum is
+        // wrong, the version cannot be trusted either.
+        let has_checksum = body != text;
+        if is_intact || !has_checksum {
             check_version(text, path)?;
         }
         if !is_intact {
-            return Err(corrupted("it was cut short or changed after it was written"));
+            return Err(corrupted("it was truncated or modified after it was written"));
         }
-        let lines: ManifestFile = toml::from_str(guarded)
-            .map_err(|error| unknown_contents_error(path, error.message()))?;
-        let id = |text: Option<String>| match text.map(|digits| digits.parse()) {
-            Some(Err(_)) => Err(corrupted("an id in it is not a number")),
+
+        let fields: ManifestFile =
+            toml::from_str(body).map_err(|error| unknown_contents_error(path, error.message()))?;
+        let parse_id = |text: Option<String>| match text.map(|digits| digits.parse()) {
+            Some(Err(_)) => Err(corrupted("it contains an id that is not a number")),
             Some(Ok(id)) => Ok(Some(id)),
             None => Ok(None),
         };
         let identity = DirectoryIdentity {
-            cluster_id: id(lines.cluster_id)?,
-            store_id: id(lines.store_id)?,
-            api_version: lines.api_version,
+            cluster_id: parse_id(fields.cluster_id)?,
+            store_id: parse_id(fields.store_id)?,
+            api_version: fields.api_version,
         };
-        let ManifestFile { format_version: format, kind, mode, log_engine: log, .. } = lines;
-        Ok(Manifest { format, kind, mode, log, identity })
+
+        Ok(Manifest {
+            format: fields.format_version,
+            kind: fields.kind,
+            mode: fields.mode,
+            log: fields.log_engine,
+            identity,
+        })
     }
 }
 
@@ -108,6 +121,7 @@ impl Manifest {
 fn check_version(text: &str, path: &Path) -> Result<()> {
     let table: Option<toml::Table> = text.parse().ok();
     let version = table.as_ref().and_then(|table| table.get("format-version")?.as_integer());
+
     match version.map(|version| u32::try_from(version).unwrap_or(u32::MAX)) {
         Some(old) if format::is_too_old(old) => Err(Error::DirectoryMismatch {
             path: directory_of(path),
@@ -124,7 +138,7 @@ fn check_version(text: &str, path: &Path) -> Result<()> {
         }),
         None => Err(Error::corrupted_file(
             path,
-            "it names no format version; put the file back from a copy of this directory",
+            "it has no format version; restore the file from a copy of this directory",
         )),
     }
 }
@@ -144,8 +158,8 @@ fn directory_of(path: &Path) -> std::path::PathBuf {
     path.parent().unwrap_or(path).to_path_buf()
 }
 
-fn checksum_line(guarded: &[u8]) -> String {
-    format!("checksum = \"{:08x}\"\n", crc32fast::hash(guarded))
+fn checksum_line(body: &[u8]) -> String {
+    format!("checksum = \"{:08x}\"\n", crc32fast::hash(body))
 }
 
 #[cfg(test)]

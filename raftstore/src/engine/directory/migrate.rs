@@ -8,7 +8,7 @@
 //! 4. replace the manifest, which is the commit point;
 //! 5. remove the old log, now or at the next start.
 //!
-//! Raft and data are untouched: a log means the same in either engine.
+//! Raft and the data engine are not involved, because both log engines store the same entries and states.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,21 +24,23 @@ use crate::{CorruptionKind, Error, Result};
 /// Bytes of entries copied per batch. Bounds memory use.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// The configuration of both engines.
+/// Opens a raft log in either engine.
 pub(super) struct LogOpener<'a> {
     pub(super) raft_engine: &'a RaftEngineConfig,
     pub(super) rocks: &'a RocksConfig,
 }
 
 impl LogOpener<'_> {
+    /// Opens the log of the given kind in `directory`, creating it if needed.
     pub(super) fn open(
         &self,
         directory: &DataDirectory,
         kind: LogEngineKind,
     ) -> Result<Arc<dyn LogEngine>> {
         let path = directory.log_path(kind);
-        let raft = directory.path().join("raft");
-        files::create_directory(&raft).map_err(|error| io_error(&raft, error))?;
+        let parent = directory.path().join("raft");
+        files::create_directory(&parent).map_err(|error| io_error(&parent, error))?;
+
         Ok(match kind {
             LogEngineKind::RaftEngine => Arc::new(RaftEngineLog::open(&path, self.raft_engine)?),
             LogEngineKind::Rocksdb => Arc::new(RocksLog::open(&path, self.rocks)?),
@@ -62,30 +64,33 @@ pub(super) enum MigrationStage {
     Removed,
 }
 
-/// Called at each boundary. An error aborts the migration there.
+/// A callback for each [`MigrationStage`]. An error aborts the migration at that stage.
 pub(super) type StageHook<'a> = &'a mut dyn FnMut(MigrationStage) -> Result<()>;
 
-/// Opens the log in the configured engine.
+/// Opens the log in the configured engine, after migrating it there if necessary.
 pub(super) fn open(
     directory: &DataDirectory,
     opener: &LogOpener<'_>,
-    at: StageHook<'_>,
+    on_stage: StageHook<'_>,
 ) -> Result<Arc<dyn LogEngine>> {
     let current = directory.manifest().log;
-    let wanted = LogEngineKind::from_config(opener.raft_engine);
-    let other = match current {
+    let configured = LogEngineKind::from_config(opener.raft_engine);
+    let unused = match current {
         LogEngineKind::RaftEngine => LogEngineKind::Rocksdb,
         LogEngineKind::Rocksdb => LogEngineKind::RaftEngine,
         LogEngineKind::None => {
             panic!("{} belongs to a store without a log", directory.path().display())
         }
     };
-    remove(&directory.log_path(other))?;
+
+    // A log that the manifest does not name is an unfinished copy, or the original of a finished migration.
+    remove(&directory.log_path(unused))?;
     check_log_exists(directory, current)?;
-    if wanted != current {
-        migrate_log(directory, opener, wanted, at)?;
+
+    if configured != current {
+        migrate_log(directory, opener, configured, on_stage)?;
     }
-    opener.open(directory, wanted)
+    opener.open(directory, configured)
 }
 
 fn remove(path: &Path) -> Result<()> {
@@ -100,55 +105,65 @@ fn check_log_exists(directory: &DataDirectory, kind: LogEngineKind) -> Result<()
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => true,
         Err(error) => return Err(io_error(&path, error)),
     };
-    if directory.manifest().identity == DirectoryIdentity::default() || !is_empty {
+    let is_new_store = directory.manifest().identity == DirectoryIdentity::default();
+    if is_new_store || !is_empty {
         return Ok(());
     }
+
     Err(Error::corrupted_file(
         &path,
         format!(
-            "the raft log is missing although {MANIFEST} says that the directory was used; put it back \
-             from a copy, or let the cluster replace this store by a new one"
+            "the raft log is missing although {MANIFEST} says that the directory was used; restore it \
+             from a copy, or let the cluster replace this store with a new one"
         ),
     ))
 }
 
+/// Moves the log from the engine that the manifest names to the `configured` one.
 fn migrate_log(
     directory: &DataDirectory,
     opener: &LogOpener<'_>,
-    wanted: LogEngineKind,
-    at: StageHook<'_>,
+    configured: LogEngineKind,
+    on_stage: StageHook<'_>,
 ) -> Result<()> {
     let mut manifest = directory.manifest();
     let old_path = directory.log_path(manifest.log);
     let old = opener.open(directory, manifest.log)?;
-    let new = opener.open(directory, wanted)?;
+    let new = opener.open(directory, configured)?;
+
     for region in old.regions()? {
-        copy_region(&*old, &*new, region, at)?;
+        copy_region(&*old, &*new, region, on_stage)?;
     }
     new.write(Vec::new(), Durability::Synced)?;
-    at(MigrationStage::Copied)?;
+    on_stage(MigrationStage::Copied)?;
+
     verify(&*old, &*new)?;
-    at(MigrationStage::Verified)?;
+    on_stage(MigrationStage::Verified)?;
+
+    // Replacing the manifest is the commit point. Until then, a restart uses the old log and discards the new one.
     drop(new);
     drop(old);
-    manifest.log = wanted;
+    manifest.log = configured;
     directory.replace_manifest(manifest)?;
-    at(MigrationStage::Switched)?;
+    on_stage(MigrationStage::Switched)?;
+
     remove(&old_path)?;
-    at(MigrationStage::Removed)
+    on_stage(MigrationStage::Removed)
 }
 
+/// Copies one region's state and entries, without syncing.
 fn copy_region(
     old: &dyn LogEngine,
     new: &dyn LogEngine,
     region: u64,
-    at: StageHook<'_>,
+    on_stage: StageHook<'_>,
 ) -> Result<()> {
     if let Some(state) = old.state(region)? {
         let batch = vec![LogOperation::State(region, state)];
         new.write(batch, Durability::Buffered)?;
-        at(MigrationStage::BatchWritten)?;
+        on_stage(MigrationStage::BatchWritten)?;
     }
+
     let Some(bounds) = old.bounds(region)? else { return Ok(()) };
     let mut next = bounds.first;
     while next <= bounds.last {
@@ -156,7 +171,7 @@ fn copy_region(
         next += entries.len() as u64;
         let batch = vec![LogOperation::Append(region, entries)];
         new.write(batch, Durability::Buffered)?;
-        at(MigrationStage::BatchWritten)?;
+        on_stage(MigrationStage::BatchWritten)?;
     }
     Ok(())
 }
@@ -174,17 +189,19 @@ fn verify(old: &dyn LogEngine, new: &dyn LogEngine) -> Result<()> {
     if new.regions()? != regions {
         return Err(differs("its regions".to_string()));
     }
+
     for region in regions {
         let bounds = old.bounds(region)?;
         if new.bounds(region)? != bounds || new.state(region)? != old.state(region)? {
             return Err(differs(format!("the bounds or the state of region {region}")));
         }
+
         let Some(bounds) = bounds else { continue };
         let mut next = bounds.first;
         while next <= bounds.last {
             let expected = old.entries(region, next, bounds.last + 1, BATCH_BYTES_MAX)?;
-            let found = new.entries(region, next, next + expected.len() as u64, usize::MAX)?;
-            if found != expected {
+            let actual = new.entries(region, next, next + expected.len() as u64, usize::MAX)?;
+            if actual != expected {
                 return Err(differs(format!("an entry of region {region} at or after {next}")));
             }
             next += expected.len() as u64;

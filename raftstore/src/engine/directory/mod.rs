@@ -62,7 +62,7 @@ pub enum DirectoryKind {
     Store,
 }
 
-/// Whether others hold the same data.
+/// Whether the directory's data is replicated through raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReplicationMode {
@@ -89,7 +89,7 @@ impl LogEngineKind {
         if config.enable { LogEngineKind::RaftEngine } else { LogEngineKind::Rocksdb }
     }
 
-    /// The name of its directory below `raft/`.
+    /// Returns the name of the engine's directory below `raft/`.
     fn directory_name(self) -> &'static str {
         match self {
             LogEngineKind::None => unreachable!("a directory without a log has no log directory"),
@@ -152,12 +152,14 @@ impl DataDirectory {
         create(path)?;
         let lock = lock(path)?;
         release_reserve_if_full(path)?;
-        let file = path.join(MANIFEST);
-        let manifest = match fs::read(&file) {
-            Ok(bytes) => Manifest::decode(&bytes, &file)?,
+
+        let manifest_path = path.join(MANIFEST);
+        let manifest = match fs::read(&manifest_path) {
+            Ok(bytes) => Manifest::decode(&bytes, &manifest_path)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => init_manifest(path, purpose)?,
-            Err(error) => return Err(io_error(&file, error)),
+            Err(error) => return Err(io_error(&manifest_path, error)),
         };
+
         check_purpose(path, &manifest, purpose)?;
         prepare_data(path, &manifest)?;
         owner::check(path, &manifest.identity)?;
@@ -182,27 +184,30 @@ impl DataDirectory {
     /// opened without the engine's files.
     pub fn ensure_identity(&self, identity: DirectoryIdentity) -> Result<()> {
         let mut manifest = self.manifest();
-        let known = manifest.identity;
+        let recorded = manifest.identity;
         let merged = DirectoryIdentity {
-            cluster_id: self.reconcile(known.cluster_id, identity.cluster_id, |known, wanted| {
+            cluster_id: self.reconcile(recorded.cluster_id, identity.cluster_id, |recorded, requested| {
                 format!(
-                    "it belongs to cluster {known}, the scheduler says {wanted}; start the scheduler of \
+                    "it belongs to cluster {recorded}, the scheduler says {requested}; start the scheduler of \
                      that cluster, or choose another --data-dir"
                 )
             })?,
-            store_id: self.reconcile(known.store_id, identity.store_id, |known, wanted| {
-                format!("it belongs to store {known}, not to store {wanted}; choose another --data-dir")
+            store_id: self.reconcile(recorded.store_id, identity.store_id, |recorded, requested| {
+                format!("it belongs to store {recorded}, not to store {requested}; choose another --data-dir")
             })?,
-            api_version: self.reconcile(known.api_version, identity.api_version, |known, wanted| {
+            api_version: self.reconcile(recorded.api_version, identity.api_version, |recorded, requested| {
                 format!(
-                    "it was bootstrapped with API version {known} and that cannot change to {wanted}; \
-                     start with --api-version {known}, or choose another --data-dir"
+                    "it was bootstrapped with API version {recorded} and that cannot change to {requested}; \
+                     start with --api-version {recorded}, or choose another --data-dir"
                 )
             })?,
         };
-        if merged == known {
+
+        if merged == recorded {
             return Ok(());
         }
+
+        // The owner files come first, so that they exist once the manifest has an identity.
         owner::write(&self.path, &merged)?;
         manifest.identity = merged;
         self.replace_manifest(manifest)
@@ -211,23 +216,26 @@ impl DataDirectory {
     /// Records that the directory may hold `format` from now on, so that older programs refuse it. Never lowers it.
     pub fn raise_format(&self, format: u32) -> Result<()> {
         let manifest = self.manifest();
-        if (manifest.format + 1..=format::NEWEST).contains(&format) {
-            self.replace_manifest(Manifest { format, ..manifest })
-        } else {
-            Ok(())
+        if format <= manifest.format || format > format::NEWEST {
+            return Ok(());
         }
+        self.replace_manifest(Manifest { format, ..manifest })
     }
 
     /// Deletes all data of a store whose replicas were removed from their regions. It joins as a new store at its next
     /// start. Until the last step the directory is refused as corrupted, and still names its owner.
     pub fn wipe(path: &Path, purpose: DirectoryPurpose) -> Result<()> {
         let _lock = lock(path)?;
-        let removed = files::remove_file(&path.join("data/CURRENT"))
-            .and_then(|()| files::remove_directory(&path.join("raft")))
-            .and_then(|()| files::remove_directory(&path.join("snapshots")));
-        removed.map_err(|error| io_error(path, error))?;
-        // The next `open` discards the rest of `data/`.
-        write_first_manifest(path, purpose).map(drop)
+
+        // Removing `CURRENT` first makes `open` refuse a directory that is only partly wiped.
+        files::remove_file(&path.join("data/CURRENT")).map_err(|error| io_error(path, error))?;
+        for name in ["raft", "snapshots"] {
+            files::remove_directory(&path.join(name)).map_err(|error| io_error(path, error))?;
+        }
+
+        // The new manifest has no identity, so the next `open` discards the rest of `data/`.
+        write_first_manifest(path, purpose)?;
+        Ok(())
     }
 
     /// Opens the raft log in the configured engine, first migrating it from the other one if needed. Only for
@@ -249,18 +257,21 @@ impl DataDirectory {
         let manifest = self.manifest();
         let log = LogEngineKind::from_config(raft_engine);
         assert_eq!(manifest.log, LogEngineKind::None, "an existing log must not be replaced");
+
         let leftover = self.path.join("raft");
         files::remove_directory(&leftover).map_err(|error| io_error(&leftover, error))?;
         migrate::LogOpener { raft_engine, rocks }.open(self, log)?;
         owner::write(&self.path, &manifest.identity)?;
+
         self.replace_manifest(Manifest { mode: ReplicationMode::Replicated, log, ..manifest })
     }
 
-    /// Where the log of `kind` lives.
+    /// Returns the directory of the raft log in the engine `kind`.
     fn log_path(&self, kind: LogEngineKind) -> PathBuf {
         self.path.join("raft").join(kind.directory_name())
     }
 
+    /// Durably replaces the manifest file, and then the copy in memory.
     fn replace_manifest(&self, manifest: Manifest) -> Result<()> {
         write_manifest(&self.path, &manifest)?;
         *self.manifest.lock() = manifest;
@@ -270,15 +281,15 @@ impl DataDirectory {
     /// Merges a recorded and a requested value, failing if they conflict.
     fn reconcile<T: Copy + PartialEq>(
         &self,
-        known: Option<T>,
-        wanted: Option<T>,
-        contradiction: impl FnOnce(T, T) -> String,
+        recorded: Option<T>,
+        requested: Option<T>,
+        describe_conflict: impl FnOnce(T, T) -> String,
     ) -> Result<Option<T>> {
-        match (known, wanted) {
-            (Some(known), Some(wanted)) if known != wanted => {
-                Err(mismatch(&self.path, contradiction(known, wanted)))
+        match (recorded, requested) {
+            (Some(recorded), Some(requested)) if recorded != requested => {
+                Err(mismatch(&self.path, describe_conflict(recorded, requested)))
             }
-            (known, wanted) => Ok(known.or(wanted)),
+            (recorded, requested) => Ok(recorded.or(requested)),
         }
     }
 }
@@ -286,35 +297,43 @@ impl DataDirectory {
 /// Creates the directory and checks that it is writable.
 fn create(path: &Path) -> Result<()> {
     files::create_directory(path).map_err(|error| io_error(path, error))?;
-    let listed = fs::read_dir(path).and_then(|mut entries| entries.next().transpose());
-    listed.map_err(|error| io_error(path, error))?;
-    let probe = files::temporary_path(&path.join(MANIFEST));
-    let probed = || File::create(&probe).and_then(|_| fs::remove_file(&probe));
-    let probed = match probed() {
+    let first_entry = fs::read_dir(path).and_then(|mut entries| entries.next().transpose());
+    first_entry.map_err(|error| io_error(path, error))?;
+
+    let probe_path = files::temporary_path(&path.join(MANIFEST));
+    let probe = || File::create(&probe_path).and_then(|_| fs::remove_file(&probe_path));
+    let result = match probe() {
         // Safe without the lock: another process running here only loses its reserve, which it recreates.
-        Err(error) if is_full(&error) => ReserveFile::new(path).release().and_then(|()| probed()),
-        probed => probed,
+        Err(error) if is_full(&error) => ReserveFile::new(path).release().and_then(|()| probe()),
+        result => result,
     };
-    probed.map_err(|error| io_error(path, error))
+    result.map_err(|error| io_error(path, error))
 }
 
 /// Releases the reserve if it exceeds the free space, because engines write while opening.
 fn release_reserve_if_full(path: &Path) -> Result<()> {
     let reserve = ReserveFile::new(path);
-    let made = DiskStats::for_path(path)
-        .and_then(|disk| if disk.free < reserve.size() { reserve.release() } else { Ok(()) });
-    made.map_err(|error| io_error(path, error))
+    let disk = DiskStats::for_path(path).map_err(|error| io_error(path, error))?;
+    if disk.free < reserve.size() {
+        reserve.release().map_err(|error| io_error(path, error))?;
+    }
+    Ok(())
 }
 
 /// Takes the lock. The operating system releases it however the process exits.
 fn lock(path: &Path) -> Result<File> {
-    let name = path.join(LOCK);
-    let opened = OpenOptions::new().create(true).truncate(false).write(true).open(&name);
-    let file = opened.map_err(|error| io_error(&name, error))?;
+    let lock_path = path.join(LOCK);
+    let file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(&lock_path)
+        .map_err(|error| io_error(&lock_path, error))?;
+
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(Error::DirectoryLocked(path.to_path_buf())),
-        Err(TryLockError::Error(error)) => Err(io_error(&name, error)),
+        Err(TryLockError::Error(error)) => Err(io_error(&lock_path, error)),
     }
 }
 
@@ -329,6 +348,7 @@ fn init_manifest(path: &Path, purpose: DirectoryPurpose) -> Result<Manifest> {
     write_first_manifest(path, purpose)
 }
 
+/// Writes and returns a manifest that has no identity and no data format yet.
 fn write_first_manifest(path: &Path, purpose: DirectoryPurpose) -> Result<Manifest> {
     let DirectoryPurpose { kind, mode, log } = purpose;
     let manifest = Manifest {
@@ -347,19 +367,21 @@ fn write_manifest(directory: &Path, manifest: &Manifest) -> Result<()> {
     files::replace_file(&file, &manifest.encode()).map_err(|error| io_error(&file, error))
 }
 
+/// Refuses a directory that belongs to another kind of process, or lacks the raft log that `purpose` needs.
 fn check_purpose(path: &Path, manifest: &Manifest, purpose: DirectoryPurpose) -> Result<()> {
     let name = |kind| match kind {
         DirectoryKind::Scheduler => "a scheduler",
         DirectoryKind::Store => "a store",
     };
     if manifest.kind != purpose.kind {
-        let is = name(manifest.kind);
-        let wanted = name(purpose.kind);
+        let actual = name(manifest.kind);
+        let expected = name(purpose.kind);
         return Err(mismatch(
             path,
-            format!("it belongs to {is}, not to {wanted}; choose another --data-dir"),
+            format!("it belongs to {actual}, not to {expected}; choose another --data-dir"),
         ));
     }
+
     if purpose.log != LogEngineKind::None && manifest.log == LogEngineKind::None {
         return Err(mismatch(path, "it has no raft log; choose another --data-dir".to_string()));
     }
@@ -373,15 +395,17 @@ fn prepare_data(path: &Path, manifest: &Manifest) -> Result<()> {
     if data.join("CURRENT").try_exists().map_err(|error| io_error(&data, error))? {
         return Ok(());
     }
+
     if manifest.identity == DirectoryIdentity::default() {
-        let anew = files::remove_directory(&data).and_then(|()| files::create_directory(&data));
-        return anew.map_err(|error| io_error(&data, error));
+        files::remove_directory(&data).map_err(|error| io_error(&data, error))?;
+        return files::create_directory(&data).map_err(|error| io_error(&data, error));
     }
+
     let current = data.join("CURRENT");
     Err(Error::corrupted_file(
         &data,
         format!(
-            "{} is missing although {MANIFEST} says that the directory was used; put it back from a copy, \
+            "{} is missing although {MANIFEST} says that the directory was used; restore it from a copy, \
              or choose another --data-dir",
             current.display()
         ),

@@ -3,19 +3,19 @@
 //! The manifest identifies a whole directory, but cannot reveal a subdirectory copied from another store, which holds
 //! replicas of the same regions. The store would then serve the other's data, or vote a second time in its name.
 //!
-//! Owner files are written before the manifest gets its identity. A subdirectory without one is therefore as old as the
-//! directory, and gets the file when next opened.
+//! Owner files are written before the manifest gets its identity. A subdirectory without one therefore predates owner
+//! files, and gets one when it is next opened.
 //!
-//! One flipped bit can turn a store's id into another's. A checksum would make the file unreadable for the version
-//! before, so there is a copy beside it instead: a foreign subdirectory brings both files, and corruption hits only
-//! one.
+//! One flipped bit can turn a store's id into another's. A checksum would make the file unreadable for older versions,
+//! so there is a copy beside it instead: in another store's subdirectory both files differ, while corruption changes
+//! only one.
 //!
-//! What it does not do: the version before writes no copy. If its files are copied *over* this store's, and the two ids
-//! differ in one digit, that is taken for corruption too.
+//! What it does not do: older versions write no copy. If the files of such a store are copied *over* this store's, and
+//! the two ids differ in one digit, that is mistaken for corruption.
 
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::{DirectoryIdentity, files, io_error, mismatch};
 use crate::Result;
@@ -29,9 +29,9 @@ const SUBDIRECTORIES: [&str; 2] = ["data", "raft"];
 /// Writes the owner file and its copy into each subdirectory that exists.
 pub(super) fn write(directory: &Path, identity: &DirectoryIdentity) -> Result<()> {
     let Some(line) = owner_line(identity) else { return Ok(()) };
-    for part in SUBDIRECTORIES.map(|part| directory.join(part)).iter().filter(|part| part.exists())
-    {
-        for file in [OWNER_FILE, OWNER_COPY_FILE].map(|name| part.join(name)) {
+
+    for subdirectory in existing_subdirectories(directory) {
+        for file in owner_files(&subdirectory) {
             files::replace_file(&file, line.as_bytes()).map_err(|error| io_error(&file, error))?;
         }
     }
@@ -41,22 +41,29 @@ pub(super) fn write(directory: &Path, identity: &DirectoryIdentity) -> Result<()
 /// Refuses another store's subdirectories, and replaces owner files that are missing or corrupted.
 pub(super) fn check(directory: &Path, identity: &DirectoryIdentity) -> Result<()> {
     let Some(line) = owner_line(identity) else { return Ok(()) };
-    let mut is_whole = true;
-    for part in SUBDIRECTORIES.map(|part| directory.join(part)).iter().filter(|part| part.exists())
-    {
-        let files = [OWNER_FILE, OWNER_COPY_FILE].map(|name| part.join(name));
-        let found = [read(&files[0])?, read(&files[1])?];
-        let is_right = |bytes: &Option<Vec<u8>>| bytes.as_deref() == Some(line.as_bytes());
-        let has_witness = found.iter().any(is_right);
-        for (file, bytes) in files.iter().zip(&found).filter(|(_, bytes)| !is_right(bytes)) {
-            is_whole = false;
-            let Some(bytes) = bytes.as_ref().filter(|it| !is_corrupted(it, &line, has_witness))
-            else {
+
+    let mut needs_repair = false;
+    for subdirectory in existing_subdirectories(directory) {
+        let paths = owner_files(&subdirectory);
+        let contents = [read(&paths[0])?, read(&paths[1])?];
+        let is_correct = |bytes: &Option<Vec<u8>>| bytes.as_deref() == Some(line.as_bytes());
+        let has_correct_copy = contents.iter().any(is_correct);
+
+        for (file, bytes) in paths.iter().zip(&contents) {
+            if is_correct(bytes) {
                 continue;
-            };
+            }
+
+            // A missing or corrupted file is rewritten below, unless another file turns out to be foreign.
+            needs_repair = true;
+            let Some(bytes) = bytes else { continue };
+            if is_corrupted(bytes, &line, has_correct_copy) {
+                continue;
+            }
+
             let reason = format!(
-                "{} says {:?} and the manifest {:?}: it was put here from another directory; put back what belongs \
-                 here, or choose another --data-dir",
+                "{} says {:?} but the manifest says {:?}: it comes from another directory; restore this store's own \
+                 files, or choose another --data-dir",
                 file.display(),
                 String::from_utf8_lossy(bytes).trim_end(),
                 line.trim_end()
@@ -64,19 +71,37 @@ pub(super) fn check(directory: &Path, identity: &DirectoryIdentity) -> Result<()
             return Err(mismatch(directory, reason));
         }
     }
-    if is_whole { Ok(()) } else { write(directory, identity) }
+
+    if needs_repair {
+        write(directory, identity)?;
+    }
+    Ok(())
 }
 
-/// Whether `found` is a corrupted form of `owner_line`. `has_witness` says that the other file beside it is right.
-fn is_corrupted(found: &[u8], line: &str, has_witness: bool) -> bool {
-    let differences = found.iter().zip(line.as_bytes()).filter(|(a, b)| a != b).count();
-    let is_close = found.len() == line.len() && differences == 1;
-    match parse(found) {
-        Some(_) => is_close && has_witness,
-        None => is_close || has_witness,
+fn existing_subdirectories(directory: &Path) -> impl Iterator<Item = PathBuf> {
+    SUBDIRECTORIES.map(|name| directory.join(name)).into_iter().filter(|path| path.exists())
+}
+
+/// Returns the paths of a subdirectory's owner file and its copy.
+fn owner_files(subdirectory: &Path) -> [PathBuf; 2] {
+    [subdirectory.join(OWNER_FILE), subdirectory.join(OWNER_COPY_FILE)]
+}
+
+/// Whether `actual` is a corrupted form of the `expected` line, as opposed to another store's file. `has_correct_copy`
+/// says that the other owner file in the same subdirectory is correct.
+fn is_corrupted(actual: &[u8], expected: &str, has_correct_copy: bool) -> bool {
+    let differences = actual.iter().zip(expected.as_bytes()).filter(|(a, b)| a != b).count();
+    let differs_in_one_byte = actual.len() == expected.len() && differences == 1;
+
+    // A well-formed line may really be another store's, so it takes both signs to count as corruption.
+    if parse(actual).is_some() {
+        differs_in_one_byte && has_correct_copy
+    } else {
+        differs_in_one_byte || has_correct_copy
     }
 }
 
+/// Returns the contents of a file, or `None` if it does not exist.
 fn read(file: &Path) -> Result<Option<Vec<u8>>> {
     match fs::read(file) {
         Ok(bytes) => Ok(Some(bytes)),
@@ -87,18 +112,23 @@ fn read(file: &Path) -> Result<Option<Vec<u8>>> {
 
 /// Returns the cluster id and store id that the subdirectories agree on. Works even if the manifest is corrupted.
 pub fn owner_of(directory: &Path) -> Option<(u64, u64)> {
-    let read = |part: &&str| parse(&fs::read(directory.join(part).join(OWNER_FILE)).ok()?);
-    let mut named = SUBDIRECTORIES.iter().filter_map(read);
-    named.next().filter(|first| named.all(|other| other == *first))
+    let mut owners = SUBDIRECTORIES.iter().filter_map(|name| {
+        let line = fs::read(directory.join(name).join(OWNER_FILE)).ok()?;
+        parse(&line)
+    });
+
+    let first = owners.next()?;
+    owners.all(|other| other == first).then_some(first)
 }
 
+/// Returns the cluster id and store id in an owner file, or `None` if the file is malformed.
 fn parse(line: &[u8]) -> Option<(u64, u64)> {
     let ids = std::str::from_utf8(line).ok()?.strip_prefix("store ")?.strip_suffix('\n')?;
     let (store, cluster) = ids.split_once(" of cluster ")?;
     cluster.parse().ok().zip(store.parse().ok())
 }
 
-/// The file's contents, or `None` until the store has an id.
+/// Returns the contents of the owner file for `identity`, or `None` until the store has an id.
 fn owner_line(identity: &DirectoryIdentity) -> Option<String> {
     let (cluster, store) = identity.cluster_id.zip(identity.store_id)?;
     Some(format!("store {store} of cluster {cluster}\n"))

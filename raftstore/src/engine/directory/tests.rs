@@ -162,7 +162,7 @@ fn engines_without_a_manifest_and_a_manifest_without_engines_are_refused() {
 }
 
 #[test]
-fn a_first_start_that_was_interrupted_begins_anew() {
+fn a_first_start_that_was_interrupted_begins_again() {
     let root = tempfile::tempdir().expect("a directory");
     drop(DataDirectory::open(root.path(), STORE).expect("opens"));
     let half_made = root.path().join("data/MANIFEST-000001");
@@ -364,8 +364,9 @@ fn files_that_cannot_be_looked_at_are_not_corrupted() {
         let link = root.path().join(name);
         let _ = fs::remove_file(&link);
         std::os::unix::fs::symlink(&link, &link).expect("a link");
-        let opened = DataDirectory::open(root.path(), purpose)
-            .and_then(|it| it.open_log(&with_log(true), &RocksConfig::default()).map(drop));
+        let opened = DataDirectory::open(root.path(), purpose).and_then(|directory| {
+            directory.open_log(&with_log(true), &RocksConfig::default()).map(drop)
+        });
         assert!(matches!(opened, Err(Error::DirectoryUnusable { .. })), "{name}: {opened:?}");
     }
 }
