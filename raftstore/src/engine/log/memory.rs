@@ -15,16 +15,18 @@ use super::{LogBounds, LogEngine, LogOperation, out_of_bounds_error};
 use crate::Result;
 use crate::engine::Durability;
 
-/// A log without a disk.
+/// A [`LogEngine`] that keeps everything in memory.
 #[derive(Debug, Default)]
 pub struct MemoryLog {
     content: Mutex<Content>,
 }
 
+/// The logs of all regions, by region id.
+///
 /// **Invariant.** `visible` is `durable` with all of `unsynced` applied.
 #[derive(Debug, Default)]
 struct Content {
-    /// What readers see.
+    /// The state that readers see.
     visible: BTreeMap<u64, RegionLog>,
     /// The state that survives any crash.
     durable: BTreeMap<u64, RegionLog>,
@@ -34,12 +36,16 @@ struct Content {
 
 #[derive(Clone, Debug, Default)]
 struct RegionLog {
-    /// By index; consecutive.
+    /// The entries by index, without gaps.
     entries: BTreeMap<u64, Entry>,
     state: Option<RaftLocalState>,
 }
 
 impl RegionLog {
+    fn is_empty(&self) -> bool {
+        self.state.is_none() && self.entries.is_empty()
+    }
+
     fn bounds(&self) -> Option<LogBounds> {
         let (first, _) = self.entries.first_key_value()?;
         let (last, _) = self.entries.last_key_value()?;
@@ -52,7 +58,7 @@ impl MemoryLog {
         MemoryLog::default()
     }
 
-    /// How many batches were written and not synced since.
+    /// Returns the number of batches written since the last sync.
     pub fn unsynced_batches(&self) -> usize {
         self.content.lock().unsynced.len()
     }
@@ -66,6 +72,7 @@ impl MemoryLog {
             "{surviving} of {} batches cannot survive",
             batches.len()
         );
+
         batches.truncate(surviving);
         for batch in &batches {
             apply(&mut content.durable, batch);
@@ -73,6 +80,7 @@ impl MemoryLog {
         content.visible = content.durable.clone();
     }
 
+    /// Calls `read` with the visible log of `region`, if there is one.
     fn with_region<T>(&self, region: u64, read: impl FnOnce(&RegionLog) -> T) -> Option<T> {
         self.content.lock().visible.get(&region).map(read)
     }
@@ -81,21 +89,26 @@ impl MemoryLog {
 impl LogEngine for MemoryLog {
     fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
         let mut content = self.content.lock();
+
+        // Validate the whole batch before applying any of it.
         let current = |region| content.visible.get(&region).and_then(RegionLog::bounds);
-        let mut outlook = PendingBounds::new(&current);
+        let mut pending_bounds = PendingBounds::new(&current);
         let mut bytes = 0;
         for operation in &batch {
             match operation {
                 LogOperation::Append(region, entries) => {
-                    outlook.append(*region, entries);
+                    pending_bounds.append(*region, entries);
                     bytes +=
                         entries.iter().map(|entry| u64::from(entry.compute_size())).sum::<u64>();
                 }
-                LogOperation::CompactTo(region, index) => drop(outlook.compact(*region, *index)),
-                LogOperation::Clean(region) => outlook.clean(*region),
+                LogOperation::CompactTo(region, index) => {
+                    pending_bounds.compact(*region, *index);
+                }
+                LogOperation::Clean(region) => pending_bounds.clean(*region),
                 LogOperation::State(..) => bytes += size_of::<RaftLocalState>() as u64,
             }
         }
+
         apply(&mut content.visible, &batch);
         content.unsynced.push(batch);
         if durability == Durability::Synced {
@@ -107,7 +120,7 @@ impl LogEngine for MemoryLog {
     }
 
     fn state(&self, region: u64) -> Result<Option<RaftLocalState>> {
-        Ok(self.with_region(region, |region| region.state.clone()).flatten())
+        Ok(self.with_region(region, |log| log.state.clone()).flatten())
     }
 
     fn bounds(&self, region: u64) -> Result<Option<LogBounds>> {
@@ -115,40 +128,36 @@ impl LogEngine for MemoryLog {
     }
 
     fn entry(&self, region: u64, index: u64) -> Result<Option<Entry>> {
-        Ok(self.with_region(region, |region| region.entries.get(&index).cloned()).flatten())
+        Ok(self.with_region(region, |log| log.entries.get(&index).cloned()).flatten())
     }
 
     fn entries(&self, region: u64, low: u64, high: u64, bytes_max: usize) -> Result<Vec<Entry>> {
         if low >= high {
             return Ok(Vec::new());
         }
+
         let content = self.content.lock();
         let bounds = content.visible.get(&region).and_then(RegionLog::bounds);
-        let is_inside = bounds.is_some_and(|bounds| low >= bounds.first && high <= bounds.last + 1);
-        if !is_inside {
+        if !bounds.is_some_and(|bounds| bounds.covers(low, high)) {
             return Err(out_of_bounds_error(region, low, high, bounds));
         }
+
+        let mut entries = Vec::new();
         let mut bytes = 0;
-        let fits = |entry: &&Entry| {
+        for (_, entry) in content.visible[&region].entries.range(low..high) {
             let is_first = bytes == 0;
             bytes += entry.compute_size() as usize;
-            is_first || bytes <= bytes_max
-        };
-        let region = &content.visible[&region];
-        Ok(region
-            .entries
-            .range(low..high)
-            .map(|(_, entry)| entry)
-            .take_while(fits)
-            .cloned()
-            .collect())
+            if bytes > bytes_max && !is_first {
+                break;
+            }
+            entries.push(entry.clone());
+        }
+        Ok(entries)
     }
 
     fn regions(&self) -> Result<Vec<u64>> {
         let content = self.content.lock();
-        let has_anything =
-            |region: &RegionLog| region.state.is_some() || !region.entries.is_empty();
-        let regions = content.visible.iter().filter(|(_, region)| has_anything(region));
+        let regions = content.visible.iter().filter(|(_, log)| !log.is_empty());
         Ok(regions.map(|(id, _)| *id).collect())
     }
 
@@ -162,21 +171,23 @@ fn apply(regions: &mut BTreeMap<u64, RegionLog>, batch: &[LogOperation]) {
     for operation in batch {
         match operation {
             LogOperation::Append(region, entries) => {
-                let region = regions.entry(*region).or_default();
+                let log = regions.entry(*region).or_default();
                 if let Some(first) = entries.first() {
-                    region.entries.split_off(&first.index);
+                    log.entries.split_off(&first.index);
                 }
-                region.entries.extend(entries.iter().map(|entry| (entry.index, entry.clone())));
+                log.entries.extend(entries.iter().map(|entry| (entry.index, entry.clone())));
             }
             LogOperation::State(region, state) => {
                 regions.entry(*region).or_default().state = Some(state.clone());
             }
             LogOperation::CompactTo(region, index) => {
-                if let Some(region) = regions.get_mut(region) {
-                    region.entries = region.entries.split_off(index);
+                if let Some(log) = regions.get_mut(region) {
+                    log.entries = log.entries.split_off(index);
                 }
             }
-            LogOperation::Clean(region) => drop(regions.remove(region)),
+            LogOperation::Clean(region) => {
+                regions.remove(region);
+            }
         }
     }
 }

@@ -1,8 +1,7 @@
-//! The raft log: entries and raft state of many regions, in one engine with one write for all of them.
+//! The raft log engine, which stores the entries and raft state of all regions. One write can cover many regions.
 //!
-//! [`raft_engine`] is the default, [`rocks`] the alternative (`[raft-engine] enable = false`), [`memory`]
-//! the one that simulations crash. All three run the same golden scripts, and a mirror test runs two side
-//! by side.
+//! [`raft_engine`] is the default, [`rocks`] is the alternative (`[raft-engine] enable = false`), and [`memory`] is for
+//! simulations. All three run the same golden scripts, and a mirror test compares two of them side by side.
 //!
 //! # The contract
 //!
@@ -32,16 +31,16 @@ pub mod rocks;
 #[cfg(test)]
 mod tests;
 
-/// One change to a region's log. A *batch* is a list of them. Regions are plain numbers here, as on disk.
+/// One change to a region's log. The first field is the region id. A *batch* is a list of operations.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogOperation {
-    /// Adds entries (contract, 2).
+    /// Adds consecutive entries, after truncating the log from the index of the first one.
     Append(u64, Vec<Entry>),
     /// Replaces the raft state.
     State(u64, RaftLocalState),
-    /// Deletes entries below the index (contract, 3).
+    /// Deletes the entries below the given index.
     CompactTo(u64, u64),
-    /// Deletes the region (contract, 4).
+    /// Deletes the region's entries and state.
     Clean(u64),
 }
 
@@ -54,7 +53,14 @@ pub struct LogBounds {
     pub last: u64,
 }
 
-/// The log engine. See the contract above; shared by all threads, written by one.
+impl LogBounds {
+    /// Whether all entries in `low..high` are within the bounds.
+    fn covers(self, low: u64, high: u64) -> bool {
+        low >= self.first && high <= self.last + 1
+    }
+}
+
+/// The log engine, read by all threads and written by one. Implementations must follow the [contract](self).
 pub trait LogEngine: Send + Sync {
     /// Applies `batch` atomically. Returns the bytes written, for the write amplification in `/metrics`.
     fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64>;
@@ -62,7 +68,7 @@ pub trait LogEngine: Send + Sync {
     /// The raft state of a region, if it has one.
     fn state(&self, region: u64) -> Result<Option<RaftLocalState>>;
 
-    /// The oldest and newest entry of a region, if there is any.
+    /// Returns the indexes of a region's oldest and newest entry, or `None` if it has no entries.
     fn bounds(&self, region: u64) -> Result<Option<LogBounds>>;
 
     /// Returns the entry at `index`, or `None` if it was compacted or never existed.
@@ -80,16 +86,18 @@ pub trait LogEngine: Send + Sync {
     fn purge(&self) -> Result<Vec<u64>>;
 }
 
-/// The error of [`LogEngine::entries`] for a range that is not fully present. Either the caller asked for compacted
+/// The error of [`LogEngine::entries`] for a range that is not fully present. Either the caller requested compacted
 /// entries, or acknowledged entries were lost.
 fn out_of_bounds_error(region: u64, low: u64, high: u64, bounds: Option<LogBounds>) -> Error {
     let present = match bounds {
         Some(LogBounds { first, last }) => format!("{first}..={last}"),
         None => "none".to_string(),
     };
-    Error::corrupted(
-        CorruptionKind::RaftLog { region_id: region },
-        format!("the raft log of region {region}"),
-        format!("entries {low}..{high} are needed and {present} are present"),
-    )
+    corrupted(region, &format!("entries {low}..{high} are needed and {present} are present"))
+}
+
+/// Returns the error for corruption in the log of `region`.
+fn corrupted(region: u64, reason: &str) -> Error {
+    let what = format!("the raft log of region {region}");
+    Error::corrupted(CorruptionKind::RaftLog { region_id: region }, what, reason)
 }

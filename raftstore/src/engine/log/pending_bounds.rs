@@ -12,8 +12,9 @@ use super::LogBounds;
 
 /// Each region's bounds as they will be after the operations recorded so far.
 pub(super) struct PendingBounds<'a> {
-    /// The bounds before the batch.
+    /// Returns a region's bounds before the batch.
     current: &'a dyn Fn(u64) -> Option<LogBounds>,
+    /// The new bounds of the regions that the batch has changed so far. `None` means that a region has no entries.
     changed: BTreeMap<u64, Option<LogBounds>>,
 }
 
@@ -23,6 +24,7 @@ impl<'a> PendingBounds<'a> {
         PendingBounds { current, changed: BTreeMap::new() }
     }
 
+    /// Returns a region's bounds after the recorded operations, or `None` if it will have no entries.
     pub(super) fn bounds(&self, region: u64) -> Option<LogBounds> {
         self.changed.get(&region).copied().unwrap_or_else(|| (self.current)(region))
     }
@@ -32,15 +34,16 @@ impl<'a> PendingBounds<'a> {
     pub(super) fn append(&mut self, region: u64, entries: &[Entry]) -> Range<u64> {
         let (Some(head), Some(tail)) = (entries.first(), entries.last()) else { return 0..0 };
         for pair in entries.windows(2) {
-            let before = pair[0].index;
-            let after = pair[1].index;
+            let previous = pair[0].index;
+            let next = pair[1].index;
             assert!(
-                after == before + 1,
-                "raft log of region {region}: entry {after} was appended right behind {before}"
+                next == previous + 1,
+                "raft log of region {region}: entry {next} was appended directly after {previous}"
             );
         }
+
         let mut first = head.index;
-        let mut cut = 0..0;
+        let mut truncated = 0..0;
         if let Some(bounds) = self.bounds(region) {
             assert!(
                 head.index >= bounds.first && head.index <= bounds.last + 1,
@@ -50,22 +53,23 @@ impl<'a> PendingBounds<'a> {
                 bounds.last
             );
             first = bounds.first;
-            cut = tail.index + 1..bounds.last + 1;
+            truncated = tail.index + 1..bounds.last + 1;
         }
+
         self.changed.insert(region, Some(LogBounds { first, last: tail.index }));
-        cut
+        truncated
     }
 
     /// Records a compaction of the entries below `index`. Returns the indexes it deletes.
     pub(super) fn compact(&mut self, region: u64, index: u64) -> Range<u64> {
         let Some(bounds) = self.bounds(region) else { return 0..0 };
-        let forgotten = bounds.first..index.min(bounds.last + 1);
-        if !forgotten.is_empty() {
-            let first = forgotten.end;
-            let rest = (first <= bounds.last).then_some(LogBounds { first, ..bounds });
-            self.changed.insert(region, rest);
+        let deleted = bounds.first..index.min(bounds.last + 1);
+        if !deleted.is_empty() {
+            let first = deleted.end;
+            let remaining = (first <= bounds.last).then_some(LogBounds { first, ..bounds });
+            self.changed.insert(region, remaining);
         }
-        forgotten
+        deleted
     }
 
     /// Records the deletion of a whole region.
@@ -93,24 +97,27 @@ mod tests {
 
     #[test]
     fn parts_of_a_batch_see_each_other() {
-        let mut outlook = PendingBounds::new(&five_to_nine);
+        let mut pending_bounds = PendingBounds::new(&five_to_nine);
         // Nothing is truncated, so the returned range is empty.
-        assert!(outlook.append(1, &entries(10..=12)).is_empty());
-        assert_eq!(outlook.append(1, &entries(7..=8)), 9..13);
-        assert_eq!(outlook.compact(1, 8), 5..8);
-        assert_eq!(outlook.bounds(1), Some(LogBounds { first: 8, last: 8 }));
-        outlook.clean(1);
-        assert_eq!(outlook.append(1, &entries([40])), 0..0);
-        assert_eq!(outlook.into_changed(), [(1, Some(LogBounds { first: 40, last: 40 }))].into());
+        assert!(pending_bounds.append(1, &entries(10..=12)).is_empty());
+        assert_eq!(pending_bounds.append(1, &entries(7..=8)), 9..13);
+        assert_eq!(pending_bounds.compact(1, 8), 5..8);
+        assert_eq!(pending_bounds.bounds(1), Some(LogBounds { first: 8, last: 8 }));
+        pending_bounds.clean(1);
+        assert_eq!(pending_bounds.append(1, &entries([40])), 0..0);
+        assert_eq!(
+            pending_bounds.into_changed(),
+            [(1, Some(LogBounds { first: 40, last: 40 }))].into()
+        );
     }
 
     #[test]
     fn compaction_below_and_beyond_the_log() {
-        let mut outlook = PendingBounds::new(&five_to_nine);
-        assert!(outlook.compact(1, 5).is_empty());
-        assert_eq!(outlook.bounds(1), five_to_nine(1));
-        assert_eq!(outlook.compact(1, 1_000), 5..10);
-        assert_eq!(outlook.bounds(1), None);
+        let mut pending_bounds = PendingBounds::new(&five_to_nine);
+        assert!(pending_bounds.compact(1, 5).is_empty());
+        assert_eq!(pending_bounds.bounds(1), five_to_nine(1));
+        assert_eq!(pending_bounds.compact(1, 1_000), 5..10);
+        assert_eq!(pending_bounds.bounds(1), None);
     }
 
     #[test]
@@ -126,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "region 1: entry 12 was appended right behind 10")]
+    #[should_panic(expected = "region 1: entry 12 was appended directly after 10")]
     fn entries_that_are_not_consecutive_panic() {
         PendingBounds::new(&five_to_nine).append(1, &entries([10, 12]));
     }

@@ -22,20 +22,24 @@ use rocksdb::{DB, DBCompressionType, DBRecoveryMode, Options, ReadOptions, Write
 use skerry_proto::raft_serverpb::RaftLocalState;
 
 use super::pending_bounds::PendingBounds;
-use super::{LogBounds, LogEngine, LogOperation, out_of_bounds_error};
+use super::{LogBounds, LogEngine, LogOperation, corrupted, out_of_bounds_error};
 use crate::config::RocksConfig;
 use crate::engine::{Durability, files, torn_manifest, torn_wal};
-use crate::{CorruptionKind, Error, Result};
+use crate::{Error, Result};
 
+/// The length of the region id and the kind, with which every key begins.
+const KEY_PREFIX_BYTES: usize = size_of::<u64>() + 1;
+
+// The kinds of keys.
 const STATE: u8 = 0x01;
 const ENTRY: u8 = 0x02;
 /// Sorts after every kind of key, and so marks the end of a region.
 const REGION_END: u8 = 0x03;
 
-/// The log on RocksDB.
+/// A [`LogEngine`] that is backed by a dedicated RocksDB instance.
 pub struct RocksLog {
     database: DB,
-    /// Regions with entries. Updated after the database, while holding `writer`.
+    /// The bounds of each region that has entries. Updated after the database, while holding `writer`.
     bounds: RwLock<BTreeMap<u64, LogBounds>>,
     /// Serialises writers, so that the bounds cannot change between validating a batch and writing it.
     writer: Mutex<()>,
@@ -51,14 +55,16 @@ impl RocksLog {
                 open_database(&options, staging).map(drop)
             })?;
         }
+
         // Creation is atomic, so an existing directory without files has lost them, and must not start empty.
         options.create_if_missing(false);
         let database = open_database(&options, directory)?;
         let log = RocksLog { database, bounds: RwLock::default(), writer: Mutex::default() };
+
         let mut bounds = BTreeMap::new();
         for region in log.regions()? {
-            if let Some(found) = log.find_bounds(region)? {
-                bounds.insert(region, found);
+            if let Some(region_bounds) = log.find_bounds(region)? {
+                bounds.insert(region, region_bounds);
             }
         }
         *log.bounds.write() = bounds;
@@ -72,11 +78,11 @@ impl RocksLog {
     /// Looks for the first and the last entry of a region on disk.
     fn find_bounds(&self, region: u64) -> Result<Option<LogBounds>> {
         let mut iterator = self.database.raw_iterator_opt(region_read_options(region));
-        let index = |key: Option<&[u8]>| key.and_then(index_of);
         iterator.seek(entry_key(region, 0));
-        let first = index(iterator.key());
+        let first = iterator.key().and_then(index_of);
         iterator.seek_for_prev(entry_key(region, u64::MAX));
-        let last = index(iterator.key());
+        let last = iterator.key().and_then(index_of);
+
         iterator.status().map_err(|error| self.engine_error("reading the raft log", error))?;
         Ok(first.zip(last).map(|(first, last)| LogBounds { first, last }))
     }
@@ -84,19 +90,19 @@ impl RocksLog {
     /// Records an operation in `pending_bounds` and adds it to the RocksDB batch.
     fn add_to_batch(
         operation: &LogOperation,
-        outlook: &mut PendingBounds<'_>,
+        pending_bounds: &mut PendingBounds<'_>,
         target: &mut rocksdb::WriteBatch,
     ) -> Result<()> {
-        let mut forget = |region: u64, indexes: std::ops::Range<u64>| {
+        let mut delete_entries = |region: u64, indexes: std::ops::Range<u64>| {
             if !indexes.is_empty() {
-                let start = indexes.start;
-                let end = indexes.end;
-                target.delete_range(entry_key(region, start), entry_key(region, end));
+                target
+                    .delete_range(entry_key(region, indexes.start), entry_key(region, indexes.end));
             }
         };
+
         match operation {
             LogOperation::Append(region, entries) => {
-                forget(*region, outlook.append(*region, entries));
+                delete_entries(*region, pending_bounds.append(*region, entries));
                 for entry in entries {
                     let value = entry.write_to_bytes().map_err(|error| Error::Engine {
                         operation: "encoding a raft entry",
@@ -109,10 +115,10 @@ impl RocksLog {
                 target.put(state_key(*region), state.encode_to_vec());
             }
             LogOperation::CompactTo(region, index) => {
-                forget(*region, outlook.compact(*region, *index));
+                delete_entries(*region, pending_bounds.compact(*region, *index));
             }
             LogOperation::Clean(region) => {
-                outlook.clean(*region);
+                pending_bounds.clean(*region);
                 target.delete_range(state_key(*region), region_end(*region));
             }
         }
@@ -126,24 +132,28 @@ impl RocksLog {
 
 impl LogEngine for RocksLog {
     fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
-        // A writer panics only while it checks its batch, before it changes anything.
         let _writer = self.writer.lock();
+
+        // An invalid batch panics here, before anything has changed.
         let current = |region| self.current_bounds(region);
-        let mut outlook = PendingBounds::new(&current);
+        let mut pending_bounds = PendingBounds::new(&current);
         let mut target = rocksdb::WriteBatch::default();
         for operation in &batch {
-            RocksLog::add_to_batch(operation, &mut outlook, &mut target)?;
+            RocksLog::add_to_batch(operation, &mut pending_bounds, &mut target)?;
         }
+
         let bytes = target.size_in_bytes() as u64;
         let mut options = WriteOptions::default();
         options.set_sync(durability == Durability::Synced);
         self.database
             .write_opt(target, &options)
             .map_err(|error| self.engine_error("writing the raft log", error))?;
+
+        // Publish the bounds last, so that they never include an entry that is not yet written.
         let mut bounds = self.bounds.write();
-        for (region, changed) in outlook.into_changed() {
-            match changed {
-                Some(changed) => bounds.insert(region, changed),
+        for (region, new_bounds) in pending_bounds.into_changed() {
+            match new_bounds {
+                Some(new_bounds) => bounds.insert(region, new_bounds),
                 None => bounds.remove(&region),
             };
         }
@@ -151,11 +161,15 @@ impl LogEngine for RocksLog {
     }
 
     fn state(&self, region: u64) -> Result<Option<RaftLocalState>> {
-        let value = self.database.get_pinned(state_key(region));
-        let value = value.map_err(|error| self.engine_error("reading a raft state", error))?;
+        let value = self
+            .database
+            .get_pinned(state_key(region))
+            .map_err(|error| self.engine_error("reading a raft state", error))?;
         let Some(value) = value else { return Ok(None) };
-        let decoded = RaftLocalState::decode(&value[..]);
-        decoded.map(Some).map_err(|error| corrupted(region, &format!("its state: {error}")))
+
+        let state = RaftLocalState::decode(&value[..])
+            .map_err(|error| corrupted(region, &format!("invalid raft state: {error}")))?;
+        Ok(Some(state))
     }
 
     fn bounds(&self, region: u64) -> Result<Option<LogBounds>> {
@@ -163,8 +177,10 @@ impl LogEngine for RocksLog {
     }
 
     fn entry(&self, region: u64, index: u64) -> Result<Option<Entry>> {
-        let value = self.database.get_pinned(entry_key(region, index));
-        let value = value.map_err(|error| self.engine_error("reading a raft entry", error))?;
+        let value = self
+            .database
+            .get_pinned(entry_key(region, index))
+            .map_err(|error| self.engine_error("reading a raft entry", error))?;
         value.map(|value| decode_entry(region, index, &value)).transpose()
     }
 
@@ -172,10 +188,12 @@ impl LogEngine for RocksLog {
         if low >= high {
             return Ok(Vec::new());
         }
+
         let bounds = self.current_bounds(region);
-        if !bounds.is_some_and(|bounds| low >= bounds.first && high <= bounds.last + 1) {
+        if !bounds.is_some_and(|bounds| bounds.covers(low, high)) {
             return Err(out_of_bounds_error(region, low, high, bounds));
         }
+
         let mut entries = Vec::new();
         let mut bytes = 0;
         let mut iterator = self.database.raw_iterator_opt(region_read_options(region));
@@ -190,6 +208,7 @@ impl LogEngine for RocksLog {
             if index_of(key) != Some(index) {
                 return Err(corrupted(region, &format!("entry {index} is missing")));
             }
+
             bytes += value.len();
             if bytes > bytes_max && !entries.is_empty() {
                 break;
@@ -205,8 +224,7 @@ impl LogEngine for RocksLog {
         let mut iterator = self.database.raw_iterator();
         iterator.seek_to_first();
         while let Some(key) = iterator.key() {
-            let region = region_of(key);
-            let region = region.ok_or_else(|| corrupted(0, "a key that is not a raft log key"))?;
+            let region = region_of(key).ok_or_else(|| corrupted(0, "invalid raft log key"))?;
             regions.push(region);
             iterator.seek(region_end(region));
         }
@@ -221,8 +239,8 @@ impl LogEngine for RocksLog {
 }
 
 impl Drop for RocksLog {
-    /// A clean stop leaves everything in table files, where every block has a checksum and corruption cannot
-    /// be mistaken for the end of a log. Nothing is lost if it fails.
+    /// Flushes the log into table files, where every block has a checksum and corruption cannot be mistaken for the end
+    /// of the WAL. Nothing is lost if the flush fails.
     fn drop(&mut self) {
         if !std::thread::panicking() {
             let _ = self.database.flush();
@@ -230,9 +248,11 @@ impl Drop for RocksLog {
     }
 }
 
+/// Repairs the effects of a power loss, and opens the database. A missing file counts as corruption.
 fn open_database(options: &Options, directory: &Path) -> Result<DB> {
     torn_manifest::truncate_torn_tail(directory)?;
     torn_wal::truncate_at_first_hole(directory)?;
+
     DB::open(options, directory).map_err(|error| {
         let reason = error.to_string();
         if reason.contains("does not exist") || reason.contains("No such file") {
@@ -248,6 +268,7 @@ fn options(config: &RocksConfig) -> Options {
     // As in the data engine: recover up to the first torn record, and fail if a synced WAL is missing or short.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_track_and_verify_wals_in_manifest(true);
+
     options.set_write_buffer_size(config.write_buffer_size.as_usize());
     options.set_max_background_jobs(i32::try_from(config.background_jobs_max).unwrap_or(i32::MAX));
     options.set_target_file_size_base(config.target_file_size.bytes());
@@ -257,6 +278,7 @@ fn options(config: &RocksConfig) -> Options {
     // The log is much smaller than the data, so a fraction of the limit keeps all its files open.
     options.set_max_open_files(i32::try_from(config.open_files_max / 4).unwrap_or(i32::MAX));
     options.set_compression_type(DBCompressionType::Lz4);
+
     options.set_keep_log_file_num(2);
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
@@ -278,7 +300,7 @@ fn state_key(region: u64) -> Vec<u8> {
 }
 
 fn entry_key(region: u64, index: u64) -> Vec<u8> {
-    let mut key = Vec::with_capacity(17);
+    let mut key = Vec::with_capacity(KEY_PREFIX_BYTES + size_of::<u64>());
     key.extend_from_slice(&region.to_be_bytes());
     key.push(ENTRY);
     key.extend_from_slice(&index.to_be_bytes());
@@ -292,18 +314,20 @@ fn region_end(region: u64) -> Vec<u8> {
     key
 }
 
+/// Returns the region id in a key, or `None` if the key is too short.
 fn region_of(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(*key.first_chunk()?))
 }
 
+/// Returns the index in an entry key, or `None` for any other key.
 fn index_of(key: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(key.get(9..)?.try_into().ok()?))
+    Some(u64::from_be_bytes(key.get(KEY_PREFIX_BYTES..)?.try_into().ok()?))
 }
 
 /// Decodes the entry stored under `index`, and checks that its index matches.
 fn decode_entry(region: u64, index: u64, bytes: &[u8]) -> Result<Entry> {
-    let entry = Entry::parse_from_bytes(bytes);
-    let entry = entry.map_err(|error| corrupted(region, &format!("entry {index}: {error}")))?;
+    let entry = Entry::parse_from_bytes(bytes)
+        .map_err(|error| corrupted(region, &format!("entry {index}: {error}")))?;
     if entry.index != index {
         return Err(corrupted(
             region,
@@ -313,14 +337,10 @@ fn decode_entry(region: u64, index: u64, bytes: &[u8]) -> Result<Entry> {
     Ok(entry)
 }
 
-fn corrupted(region: u64, reason: &str) -> Error {
-    let what = format!("the raft log of region {region}");
-    Error::corrupted(CorruptionKind::RaftLog { region_id: region }, what, reason)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::CorruptionKind;
     use crate::engine::log::tests::copy_as_killed;
 
     /// An entry that takes 512 bytes in the WAL, so that records end exactly at the first block boundary.
@@ -360,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_lost_its_files_is_corrupted_and_does_not_begin_anew() {
+    fn a_log_that_lost_its_files_is_corrupted_and_does_not_begin_again() {
         let root = tempfile::tempdir().expect("a directory");
         let directory = root.path().join("log");
         drop(RocksLog::open(&directory, &RocksConfig::small()).expect("opens"));

@@ -13,7 +13,7 @@ use skerry_base::time::entropy;
 use crate::engine::files;
 use crate::{Error, Result};
 
-/// Name of the record that a clean stop leaves: one line for each queue, *file length checksum*.
+/// The name of the file that a clean stop writes. It has one line per queue: the newest file's name, length and CRC.
 const CLEAN_STOP: &str = "clean-stop";
 
 /// File extensions of the crate's two queues: appended entries, and old entries it has rewritten.
@@ -23,6 +23,24 @@ const QUEUES: [&str; 2] = ["raftlog", "rewrite"];
 const FILE_NUMBERS_PER_LOG: u64 = 1_000_000;
 /// How many such ranges fit in a file name.
 const FILE_NUMBER_RANGES: u64 = 1_000_000_000;
+
+/// One line of the clean-stop record: a file as it was when the log was closed.
+struct RecordedFile<'a> {
+    name: &'a str,
+    length: u64,
+    checksum: u32,
+}
+
+impl<'a> RecordedFile<'a> {
+    fn parse(line: &'a str) -> Option<RecordedFile<'a>> {
+        let mut words = line.split(' ');
+        Some(RecordedFile {
+            name: words.next()?,
+            length: words.next()?.parse().ok()?,
+            checksum: u32::from_str_radix(words.next()?, 16).ok()?,
+        })
+    }
+}
 
 /// Creates a log directory. `open_and_close` must have the crate initialise a log in the given path.
 ///
@@ -34,10 +52,11 @@ pub(super) fn create(
 ) -> Result<()> {
     files::create_directory_atomically(directory, |staging| {
         open_and_close(staging)?;
-        let first = (1 + entropy() % FILE_NUMBER_RANGES) * FILE_NUMBERS_PER_LOG;
+
+        let first_number = (1 + entropy() % FILE_NUMBER_RANGES) * FILE_NUMBERS_PER_LOG;
         for queue in QUEUES {
             let from = file_name(1, queue);
-            let to = file_name(first, queue);
+            let to = file_name(first_number, queue);
             fs::rename(staging.join(from), staging.join(to))
                 .map_err(|error| Error::directory(staging, error))?;
         }
@@ -51,15 +70,16 @@ pub(super) fn check(directory: &Path) -> Result<()> {
         let numbers = file_numbers(directory, queue)?;
         let Some(first) = numbers.first() else {
             let missing = directory.join(format!("*.{queue}"));
-            return Err(corrupted(&missing, "there is no such file left"));
+            return Err(corrupted(&missing, "all files of this kind are missing"));
         };
-        for (expected, found) in (*first..).zip(&numbers) {
-            if expected != *found {
+        for (expected, actual) in (*first..).zip(&numbers) {
+            if expected != *actual {
                 let missing = directory.join(file_name(expected, queue));
-                return Err(corrupted(&missing, "the file is missing between its neighbours"));
+                return Err(corrupted(&missing, "the file is missing from the middle of the log"));
             }
         }
     }
+
     check_clean_stop(directory)
 }
 
@@ -78,11 +98,12 @@ pub(super) fn record_clean_stop(directory: &Path) -> Result<()> {
         let (length, checksum) = size_and_checksum(&directory.join(&name))?;
         lines.push_str(&format!("{name} {length} {checksum:08x}\n"));
     }
+
     let record = directory.join(CLEAN_STOP);
     files::replace_file(&record, lines.as_bytes()).map_err(|error| Error::directory(&record, error))
 }
 
-/// Every file of the log, older before newer within a queue.
+/// Lists all files of the log, oldest first within each queue.
 pub(super) fn list(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for queue in QUEUES {
@@ -92,6 +113,7 @@ pub(super) fn list(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
+/// Fails if a file has changed since the last clean stop. After a crash there is no record, and nothing to check.
 fn check_clean_stop(directory: &Path) -> Result<()> {
     let record = directory.join(CLEAN_STOP);
     let text = match fs::read_to_string(&record) {
@@ -99,35 +121,33 @@ fn check_clean_stop(directory: &Path) -> Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(Error::directory(&record, error)),
     };
-    let mut recorded = Vec::new();
-    for line in text.lines() {
-        let unreadable = || corrupted(&record, "a line of it is not: file length checksum");
-        let mut words = line.split(' ');
-        let name = words.next().ok_or_else(unreadable)?;
-        let length: Option<u64> = words.next().and_then(|word| word.parse().ok());
-        let checksum = words.next().and_then(|word| u32::from_str_radix(word, 16).ok());
-        let measured = length.zip(checksum).ok_or_else(unreadable)?;
-        recorded.push((name, measured));
-    }
-    for (name, (length, checksum)) in recorded {
+
+    let recorded_files: Option<Vec<_>> = text.lines().map(RecordedFile::parse).collect();
+    let Some(recorded_files) = recorded_files else {
+        return Err(corrupted(&record, "expected a file name, length and checksum on each line"));
+    };
+
+    for RecordedFile { name, length, checksum } in recorded_files {
         let path = directory.join(name);
         if !path.exists() {
-            return Err(corrupted(&path, "the file was there when the log was closed"));
+            return Err(corrupted(&path, "the file has disappeared since the log was closed"));
         }
-        let (found, found_checksum) = size_and_checksum(&path)?;
-        if found != length {
-            let reason =
-                format!("it had {length} bytes when the log was closed and has {found} now");
+
+        let (actual_length, actual_checksum) = size_and_checksum(&path)?;
+        if actual_length != length {
+            let reason = format!(
+                "it had {length} bytes when the log was closed and has {actual_length} now"
+            );
             return Err(corrupted(&path, &reason));
         }
-        if found_checksum != checksum {
-            return Err(corrupted(&path, "its bytes changed since the log was closed"));
+        if actual_checksum != checksum {
+            return Err(corrupted(&path, "its contents have changed since the log was closed"));
         }
     }
     Ok(())
 }
 
-/// Length and checksum of a file.
+/// Returns the length and CRC-32 of a file.
 fn size_and_checksum(path: &Path) -> Result<(u64, u32)> {
     // A log file is only a few dozen megabytes, so read it whole.
     let bytes = fs::read(path).map_err(|error| Error::directory(path, error))?;
@@ -141,8 +161,11 @@ fn file_numbers(directory: &Path, queue: &str) -> Result<Vec<u64>> {
     for entry in entries {
         let name = entry.map_err(|error| Error::directory(directory, error))?.file_name();
         let stem = name.to_str().and_then(|name| name.strip_suffix(queue)?.strip_suffix('.'));
-        numbers.extend(stem.and_then(|digits| digits.parse::<u64>().ok()));
+        if let Some(number) = stem.and_then(|digits| digits.parse::<u64>().ok()) {
+            numbers.push(number);
+        }
     }
+
     numbers.sort_unstable();
     Ok(numbers)
 }
@@ -153,7 +176,7 @@ fn file_name(number: u64, queue: &str) -> String {
 
 fn corrupted(path: &Path, reason: &str) -> Error {
     let reason = format!(
-        "{reason}; put the log back from a copy, or let the cluster replace this store by a new one"
+        "{reason}; restore the log from a copy, or let the cluster replace this store with a new one"
     );
     Error::corrupted_file(path, reason)
 }

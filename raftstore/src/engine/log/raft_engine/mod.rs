@@ -30,10 +30,10 @@ use raft_engine::{Command, Config, MessageExt, ReadableSize, RecoveryMode};
 use skerry_proto::raft_serverpb::RaftLocalState;
 
 use super::pending_bounds::PendingBounds;
-use super::{LogBounds, LogEngine, LogOperation, out_of_bounds_error};
+use super::{LogBounds, LogEngine, LogOperation, corrupted, out_of_bounds_error};
 use crate::config::RaftEngineConfig;
 use crate::engine::Durability;
-use crate::{CorruptionKind, Error, Result};
+use crate::{Error, Result};
 
 mod log_files;
 
@@ -41,10 +41,10 @@ mod log_files;
 const STATE_KEY: &[u8] = b"state";
 /// Key of the index of the oldest entry (8 bytes, big-endian).
 const FIRST_INDEX_KEY: &[u8] = b"oldest";
-/// A region that does not exist, for writes that are only there to be synced.
+/// An unused region id, for writes whose only purpose is to force a sync.
 const NO_REGION: u64 = 0;
 
-/// Tells the crate how entries are numbered.
+/// Gives raft-engine the type of our entries, and access to their index.
 struct EntryFormat;
 
 impl MessageExt for EntryFormat {
@@ -55,7 +55,7 @@ impl MessageExt for EntryFormat {
     }
 }
 
-/// The log on raft-engine.
+/// A [`LogEngine`] that is backed by raft-engine.
 pub struct RaftEngineLog {
     engine: raft_engine::Engine,
     /// Serialises writers, so that the bounds cannot change between validating a batch and writing it. Holds the
@@ -72,8 +72,11 @@ impl RaftEngineLog {
         if !directory.exists() {
             log_files::create(directory, |staging| open_engine(staging, config).map(drop))?;
         }
+
+        // Check the files before raft-engine opens them, because it would silently truncate a corrupted one.
         log_files::check(directory)?;
         log_files::remove_clean_stop(directory)?;
+
         let engine = open_engine(directory, config)?;
         let log = RaftEngineLog {
             engine,
@@ -89,17 +92,18 @@ impl RaftEngineLog {
     fn redo_compactions(&self) -> Result<()> {
         let mut batch = raft_engine::LogBatch::default();
         for region in self.engine.raft_groups() {
-            let oldest =
+            let stored_index =
                 self.engine.get(region, FIRST_INDEX_KEY).and_then(|bytes| bytes.try_into().ok());
-            let index = oldest.map_or(0, u64::from_be_bytes);
+            let index = stored_index.map_or(0, u64::from_be_bytes);
             if self.engine.first_index(region).is_some_and(|first| first < index) {
                 batch.add_command(region, Command::Compact { index });
             }
         }
-        let written = self.engine.write(&mut batch, false);
-        written
-            .map(drop)
-            .map_err(|error| engine_error("opening the raft log", &self.directory, error))
+
+        self.engine
+            .write(&mut batch, false)
+            .map_err(|error| engine_error("opening the raft log", &self.directory, error))?;
+        Ok(())
     }
 
     fn current_bounds(&self, region: u64) -> Option<LogBounds> {
@@ -111,14 +115,16 @@ impl RaftEngineLog {
     /// Records an operation in `pending_bounds` and adds it to the crate's batch.
     fn add_to_batch(
         operation: &LogOperation,
-        outlook: &mut PendingBounds<'_>,
+        pending_bounds: &mut PendingBounds<'_>,
         target: &mut raft_engine::LogBatch,
     ) -> raft_engine::Result<()> {
         match operation {
             LogOperation::Append(region, entries) => {
-                let was_empty = outlook.bounds(*region).is_none();
-                outlook.append(*region, entries);
-                if let Some(first) = entries.first().filter(|_| was_empty) {
+                let was_empty = pending_bounds.bounds(*region).is_none();
+                pending_bounds.append(*region, entries);
+
+                // Record where the log now starts, for `redo_compactions`.
+                if was_empty && let Some(first) = entries.first() {
                     target.put(
                         *region,
                         FIRST_INDEX_KEY.to_vec(),
@@ -131,22 +137,22 @@ impl RaftEngineLog {
                 target.put(*region, STATE_KEY.to_vec(), state.encode_to_vec())
             }
             LogOperation::CompactTo(region, index) => {
-                if outlook.compact(*region, *index).is_empty() {
+                if pending_bounds.compact(*region, *index).is_empty() {
                     return Ok(());
                 }
                 target.add_command(*region, Command::Compact { index: *index });
                 target.put(*region, FIRST_INDEX_KEY.to_vec(), index.to_be_bytes().to_vec())
             }
             LogOperation::Clean(region) => {
-                outlook.clean(*region);
+                pending_bounds.clean(*region);
                 target.add_command(*region, Command::Clean);
                 Ok(())
             }
         }
     }
 
-    /// Calls `read_with_retry`, retrying once: a purge may move an entry and remove its file between the index lookup and the
-    /// read.
+    /// Calls `read`, and retries once if it fails: a purge may move an entry and remove its file between the index
+    /// lookup and the read.
     fn read_with_retry<T>(
         &self,
         read: impl Fn() -> raft_engine::Result<T>,
@@ -157,27 +163,32 @@ impl RaftEngineLog {
 
 impl LogEngine for RaftEngineLog {
     fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
-        let mut spare = self.writer.lock();
+        let mut spare_batch = self.writer.lock();
         let current = |region| self.current_bounds(region);
-        let mut outlook = PendingBounds::new(&current);
-        let mut target = spare.take().unwrap_or_default();
-        let failed = |error| engine_error("writing the raft log", &self.directory, error);
+        let mut pending_bounds = PendingBounds::new(&current);
+        let mut target = spare_batch.take().unwrap_or_default();
+        let write_error = |error| engine_error("writing the raft log", &self.directory, error);
         for operation in &batch {
-            RaftEngineLog::add_to_batch(operation, &mut outlook, &mut target).map_err(failed)?;
+            RaftEngineLog::add_to_batch(operation, &mut pending_bounds, &mut target)
+                .map_err(write_error)?;
         }
-        let synced = durability == Durability::Synced;
-        if synced && target.is_empty() {
+
+        // raft-engine does not sync for an empty batch, so add a record that changes nothing.
+        let must_sync = durability == Durability::Synced;
+        if must_sync && target.is_empty() {
             target.delete(NO_REGION, STATE_KEY.to_vec());
         }
-        let bytes = self.engine.write(&mut target, synced).map_err(failed)?;
-        *spare = Some(target);
+
+        let bytes = self.engine.write(&mut target, must_sync).map_err(write_error)?;
+        *spare_batch = Some(target);
         Ok(bytes as u64)
     }
 
     fn state(&self, region: u64) -> Result<Option<RaftLocalState>> {
         let Some(bytes) = self.engine.get(region, STATE_KEY) else { return Ok(None) };
-        let decoded = RaftLocalState::decode(&bytes[..]);
-        decoded.map(Some).map_err(|error| corrupted(region, &format!("its state: {error}")))
+        let state = RaftLocalState::decode(&bytes[..])
+            .map_err(|error| corrupted(region, &format!("invalid raft state: {error}")))?;
+        Ok(Some(state))
     }
 
     fn bounds(&self, region: u64) -> Result<Option<LogBounds>> {
@@ -193,35 +204,42 @@ impl LogEngine for RaftEngineLog {
         if low >= high {
             return Ok(Vec::new());
         }
+
         let bounds = self.current_bounds(region);
-        if !bounds.is_some_and(|bounds| low >= bounds.first && high <= bounds.last + 1) {
+        if !bounds.is_some_and(|bounds| bounds.covers(low, high)) {
             return Err(out_of_bounds_error(region, low, high, bounds));
         }
-        let fetched = self.read_with_retry(|| {
+
+        let result = self.read_with_retry(|| {
             let mut entries = Vec::new();
-            let engine = &self.engine;
-            engine
-                .fetch_entries_to::<EntryFormat>(region, low, high, Some(bytes_max), &mut entries)
-                .map(|_| entries)
+            self.engine.fetch_entries_to::<EntryFormat>(
+                region,
+                low,
+                high,
+                Some(bytes_max),
+                &mut entries,
+            )?;
+            Ok(entries)
         });
-        fetched.map_err(|error| corrupted(region, &format!("entries {low}..{high}: {error}")))
+        result.map_err(|error| corrupted(region, &format!("entries {low}..{high}: {error}")))
     }
 
     fn regions(&self) -> Result<Vec<u64>> {
         // The crate also lists regions that have neither entries nor state.
-        let has_anything = |region: &u64| {
+        let has_entries_or_state = |region: &u64| {
             self.current_bounds(*region).is_some() || self.engine.get(*region, STATE_KEY).is_some()
         };
         let mut regions = self.engine.raft_groups();
-        regions.retain(has_anything);
+        regions.retain(has_entries_or_state);
         regions.sort_unstable();
         Ok(regions)
     }
 
     fn purge(&self) -> Result<Vec<u64>> {
-        let purged = self.engine.purge_expired_files();
-        let mut regions =
-            purged.map_err(|error| engine_error("purging the raft log", &self.directory, error))?;
+        let mut regions = self
+            .engine
+            .purge_expired_files()
+            .map_err(|error| engine_error("purging the raft log", &self.directory, error))?;
         regions.sort_unstable();
         Ok(regions)
     }
@@ -234,8 +252,8 @@ struct CleanStopGuard {
 
 impl Drop for CleanStopGuard {
     fn drop(&mut self) {
-        // Without a record the next start treats this as a crash, which is right after a panic and does no
-        // harm if writing it failed.
+        // Without the record, the next start assumes a crash. That is correct after a panic, and harmless if writing
+        // the record fails.
         if !std::thread::panicking() {
             let _ = log_files::record_clean_stop(&self.directory);
         }
@@ -245,8 +263,9 @@ impl Drop for CleanStopGuard {
 fn open_engine(directory: &Path, config: &RaftEngineConfig) -> Result<raft_engine::Engine> {
     let path = directory.to_str().ok_or_else(|| Error::DirectoryUnusable {
         path: directory.to_path_buf(),
-        reason: "raft-engine needs a path that is UTF-8".to_string(),
+        reason: "raft-engine requires a UTF-8 path".to_string(),
     })?;
+
     let options = Config {
         dir: path.to_string(),
         // After a crash the end of the newest file may be torn. Anywhere else it is corruption.
@@ -258,40 +277,37 @@ fn open_engine(directory: &Path, config: &RaftEngineConfig) -> Result<raft_engin
         enable_log_recycle: false,
         ..Config::default()
     };
+
     raft_engine::Engine::open(options).map_err(|error| {
-        let at_fault = log_files::list(directory).ok().and_then(|files| first_unreadable(&files));
-        engine_error("opening the raft log", at_fault.as_deref().unwrap_or(directory), error)
+        let bad_file = log_files::list(directory).ok().and_then(|files| first_unreadable(&files));
+        engine_error("opening the raft log", bad_file.as_deref().unwrap_or(directory), error)
     })
 }
 
-/// The first file with a record that cannot be read, for the message: the crate does not say.
+/// Returns the first file with an unreadable record. raft-engine's own errors do not name the file.
 fn first_unreadable(files: &[PathBuf]) -> Option<PathBuf> {
-    let is_whole = |path: &PathBuf| {
+    let is_readable = |path: &PathBuf| {
         let records = <raft_engine::Engine>::dump(path);
         records.is_ok_and(|mut records| records.all(|record| record.is_ok()))
     };
-    files.iter().find(|path| !is_whole(path)).cloned()
+    files.iter().find(|path| !is_readable(path)).cloned()
 }
 
 /// Classifies an error from the crate as a full disk, corruption or an engine failure.
 fn engine_error(operation: &'static str, path: &Path, error: raft_engine::Error) -> Error {
-    use raft_engine::Error as Crate;
+    use raft_engine::Error as RaftEngineError;
     let reason = error.to_string();
     // The crate reports a full disk with this text, and drops the OS error.
     if reason.contains("nospace") {
         return Error::DiskFull { path: path.to_path_buf(), reason };
     }
+
     match error {
-        Crate::Corruption(_) | Crate::Codec(_) | Crate::Protobuf(_) => {
-            Error::corrupted_engine(path, &reason)
-        }
+        RaftEngineError::Corruption(_)
+        | RaftEngineError::Codec(_)
+        | RaftEngineError::Protobuf(_) => Error::corrupted_engine(path, &reason),
         _ => Error::engine(operation, path, reason),
     }
-}
-
-fn corrupted(region: u64, reason: &str) -> Error {
-    let what = format!("the raft log of region {region}");
-    Error::corrupted(CorruptionKind::RaftLog { region_id: region }, what, reason)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::*;
+use crate::CorruptionKind;
 use crate::engine::log::tests::{copy_as_killed, entry, small_files};
 
 /// A log with a region of `count` entries, each synced, in files of 4 KiB.
@@ -153,7 +154,7 @@ fn corruption_inside_an_entry_is_an_error_when_it_is_read() {
 }
 
 #[test]
-fn a_log_that_was_not_finished_being_made_is_made_anew() {
+fn a_log_that_was_not_finished_being_made_is_made_again() {
     let root = tempfile::tempdir().expect("a directory");
     let staging = root.path().join("log.new");
     fs::create_dir(&staging).expect("create");
