@@ -66,9 +66,11 @@ proptest! {
     fn a_skipping_scan_finds_what_a_plain_one_does(
         steps in prop::collection::vec((0..16_u8, 0..12_u16, 0..6_u8, any::<usize>()), 300),
     ) {
-        let (engine, cache) = (MemoryEngine::new(), EmptyRangeCache::new(0));
+        let engine = MemoryEngine::new();
+        let cache = EmptyRangeCache::new(0);
         let view = || Viewed(engine.view(), Some(cache.for_view()));
-        let (mut views, mut writes) = (vec![view()], Vec::new());
+        let mut views = vec![view()];
+        let mut writes = Vec::new();
         for (action, number, time, pick) in steps {
             match action {
                 0 | 1 => {
