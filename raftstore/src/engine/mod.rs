@@ -53,7 +53,7 @@ mod torn_wal;
 /// prefix from [`keys`] or a letter, so no client key can reach it.
 pub const KEYS_END: &[u8] = &[0xFF; 8];
 
-/// Bytes at the end of a key of family `write` that are its timestamp.
+/// The length of the timestamp at the end of each key of family `write`.
 const TIMESTAMP_BYTES: usize = 8;
 
 /// One ordered map of the data engine.
@@ -103,12 +103,12 @@ impl std::fmt::Display for ColumnFamily {
     }
 }
 
-/// A half-open range of keys. An empty `end` is no upper bound.
+/// A half-open range of keys. An empty `end` means that there is no upper bound.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyRange {
-    /// The first key inside.
+    /// The inclusive lower bound.
     pub start: Bytes,
-    /// The first key outside, or empty.
+    /// The exclusive upper bound, or empty if there is none.
     pub end: Bytes,
 }
 
@@ -118,7 +118,7 @@ impl KeyRange {
         KeyRange { start: start.into(), end: end.into() }
     }
 
-    /// Whether `key` lies inside.
+    /// Whether `key` is in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])
     }
@@ -128,7 +128,7 @@ impl KeyRange {
         if self.end.is_empty() { KEYS_END } else { &self.end }
     }
 
-    /// Whether no key can lie inside.
+    /// Whether the range contains no possible key.
     pub fn is_empty(&self) -> bool {
         !self.end.is_empty() && self.start >= self.end
     }
@@ -143,7 +143,7 @@ impl From<KeyBounds<'_>> for KeyRange {
     }
 }
 
-/// What must be true when a write returns (contract, 4).
+/// The failures that a write survives once it has returned (rule 4 of the [contract](self)).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
     /// In the engine and the operating system: survives `kill -9`.
@@ -163,11 +163,12 @@ pub enum Operation {
     DeleteRange(ColumnFamily, KeyRange),
 }
 
-/// Changes that happen together or not at all, in order. Keys and values are shared, not copied: bytes
-/// that came off the wire go into the engine with one copy.
+/// A list of changes that are applied atomically and in order. Keys and values are reference-counted, so bytes from the
+/// network are copied only once, into the engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteBatch {
     operations: Vec<Operation>,
+    /// The total size of the keys and values in `operations`.
     bytes: usize,
 }
 
@@ -179,7 +180,7 @@ impl WriteBatch {
     /// Sets `key` to `value`.
     pub fn put(&mut self, family: ColumnFamily, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         let key = key.into();
-        assert!(!key.starts_with(KEYS_END), "key {key:?} is above the end of all keys");
+        assert!(!key.starts_with(KEYS_END), "key {key:?} must sort before KEYS_END");
         self.push(Operation::Put(family, key, value.into()));
     }
 
@@ -212,11 +213,12 @@ impl WriteBatch {
         self.operations.is_empty()
     }
 
-    /// Bytes of keys and values, for limits on how much is merged into one write.
+    /// Returns the total size of all keys and values. Callers use it to limit how much they merge into one write.
     pub fn byte_size(&self) -> usize {
         self.bytes
     }
 
+    /// Appends one change.
     pub fn push(&mut self, operation: Operation) {
         self.bytes += match &operation {
             Operation::Put(_, key, value) => key.len() + value.len(),
@@ -227,12 +229,12 @@ impl WriteBatch {
     }
 }
 
-/// The data engine. See the contract above; shared by all threads.
+/// The data engine, shared by all threads. Implementations must follow the [contract](self).
 pub trait Engine: Send + Sync {
     /// The newest value of `key`, without taking a view.
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>>;
 
-    /// A consistent view of this moment.
+    /// Returns a consistent view of the current state.
     fn view(&self) -> Arc<dyn View>;
 
     /// Applies `batch` atomically. An empty batch with [`Durability::Synced`] still makes everything
@@ -272,7 +274,7 @@ pub trait Engine: Send + Sync {
     }
 
     /// The approximate size of `range` in table files: compressed, and including overwritten and deleted pairs. Reads
-    /// no pairs. The resolution is a few blocks per file. Blobs count uncompressed, from their write on.
+    /// no pairs. The resolution is a few blocks per file. Blobs count uncompressed, as soon as they are written.
     fn table_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64>;
 
     /// The size of the pairs in `range` that are still in memtables. Scans them all.
@@ -282,9 +284,9 @@ pub trait Engine: Send + Sync {
     fn checkpoint(&self, path: &Path) -> Result<()>;
 }
 
-/// A consistent read view of one moment (contract, 5).
+/// A read-only snapshot of all families at one point in time (rule 5 of the [contract](self)).
 pub trait View: Send + Sync {
-    /// The value of `key` at that moment.
+    /// Returns the value that `key` had when the view was taken.
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>>;
 
     /// Returns a cursor bounded to `range`. It is invalid until the first seek.
@@ -342,7 +344,7 @@ pub trait Cursor {
     /// The current value. Panics if the cursor is invalid.
     fn value(&self) -> &[u8];
 
-    /// A counter that grows during a move by the number of tombstones that it passes.
+    /// Returns a counter of skipped tombstones. Only the difference between before and after a move is meaningful.
     fn tombstones_skipped(&self) -> u64 {
         0
     }
@@ -354,7 +356,7 @@ pub trait TableWriter: Send {
     /// first pair.
     fn delete_range(&mut self, range: &KeyRange) -> Result<()>;
 
-    /// Adds a pair; keys ascend strictly.
+    /// Adds a pair. Keys must be in strictly ascending order.
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()>;
 
     /// Syncs and closes the file. Returns its size in bytes.

@@ -39,12 +39,13 @@ const UNSYNCED_BYTES_MAX: usize = 64 << 20;
 #[derive(Default)]
 pub struct MemoryEngine {
     state: RwLock<State>,
-    /// Takes even a single dead key, so that small simulations use it.
+    /// Caches even the range of a single dead key, so that small simulations exercise the cache.
     empty_ranges: Arc<EmptyRangeCache>,
 }
 
 #[derive(Default)]
 struct State {
+    /// The state that readers see.
     newest: Families,
     /// The state that survives any crash.
     durable: Families,
@@ -55,7 +56,7 @@ struct State {
     simulated: Option<SimulatedCondition>,
 }
 
-/// A condition that only a real engine reaches.
+/// A condition of a real engine that tests can make this one report.
 #[cfg(test)]
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum SimulatedCondition {
@@ -72,7 +73,7 @@ impl MemoryEngine {
         MemoryEngine::default()
     }
 
-    /// The engine that [`Engine::checkpoint`] wrote into `directory`.
+    /// Opens the checkpoint that [`Engine::checkpoint`] wrote into `directory`.
     pub fn open_checkpoint(directory: &Path) -> Result<MemoryEngine> {
         let mut families = Families::default();
         for family in ColumnFamily::ALL {
@@ -95,6 +96,7 @@ impl MemoryEngine {
         let state = self.state.read();
         let batches = state.unsynced.len();
         assert!(surviving <= batches, "{surviving} of {batches} unsynced batches cannot survive");
+
         let mut families = state.durable.clone();
         for batch in &state.unsynced[..surviving] {
             families.apply(batch);
@@ -107,9 +109,10 @@ impl MemoryEngine {
         MemoryEngine::from_families(self.state.read().newest.clone())
     }
 
+    /// Makes the engine report `condition`, or behave normally again if it is `None`.
     #[cfg(test)]
-    pub(crate) fn simulate(&self, pretense: Option<SimulatedCondition>) {
-        self.state.write().simulated = pretense;
+    pub(crate) fn simulate(&self, condition: Option<SimulatedCondition>) {
+        self.state.write().simulated = condition;
     }
 
     fn from_families(families: Families) -> MemoryEngine {
@@ -119,6 +122,7 @@ impl MemoryEngine {
 }
 
 impl State {
+    /// Makes all writes so far durable.
     fn sync(&mut self) {
         self.durable = self.newest.clone();
         self.unsynced.clear();
@@ -186,9 +190,10 @@ impl Engine for MemoryEngine {
     }
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
-        let _writing = self.empty_ranges.begin_write(&batch);
+        let _write_guard = self.empty_ranges.begin_write(&batch);
         let mut state = self.state.write();
         state.newest.apply(&batch);
+
         if durability == Durability::Synced {
             state.sync();
         } else if !batch.is_empty() {
@@ -204,10 +209,13 @@ impl Engine for MemoryEngine {
     fn destroy_range(&self, family: ColumnFamily, range: &KeyRange) -> Result<()> {
         let mut batch = WriteBatch::new();
         batch.delete_range(family, range.clone());
-        let _writing = self.empty_ranges.begin_write(&batch);
+        let _write_guard = self.empty_ranges.begin_write(&batch);
         let mut state = self.state.write();
+
+        // Like RocksDB's files, whole chunks are dropped durably. The deletion of the rest can be lost in a crash.
         let (start, end) = state.durable.bounds(family, range);
         state.durable.family_mut(family).remove_whole_chunks(start, end);
+
         state.newest.apply(&batch);
         state.unsynced.push(batch);
         Ok(())
@@ -218,9 +226,11 @@ impl Engine for MemoryEngine {
     }
 
     fn ingest(&self, family: ColumnFamily, tables: &[PathBuf]) -> Result<()> {
-        let _writing = self.empty_ranges.begin_ingest(family, &[KeyRange::default()]);
-        // All are read before the first is added: a corrupted one leaves the engine as it was.
+        let _write_guard = self.empty_ranges.begin_ingest(family, &[KeyRange::default()]);
+
+        // Read all tables before adding any, so that a corrupted one leaves the engine unchanged.
         let tables = tables.iter().map(|path| Table::read(path)).collect::<Result<Vec<_>>>()?;
+
         let mut state = self.state.write();
         for table in tables {
             state.newest.ingest(family, table);
@@ -229,17 +239,18 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    /// There are no files, so all pairs count here, at their actual size.
     #[cfg(test)]
     fn is_behind_with_compaction(&self, _: ColumnFamily) -> Result<bool> {
         Ok(self.state.read().simulated == Some(SimulatedCondition::BehindWithCompaction))
     }
 
+    /// This engine has no files, so all pairs count as table data, at their actual size.
     fn table_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         #[cfg(test)]
         if self.state.read().simulated == Some(SimulatedCondition::LargerThanAnyDisk) {
             return Ok(1 << 50);
         }
+
         let families = self.state.read().newest.clone();
         let (start, end) = families.bounds(family, range);
         let pairs = families.family(family).range(start, end);
@@ -253,6 +264,7 @@ impl Engine for MemoryEngine {
     fn checkpoint(&self, path: &Path) -> Result<()> {
         let families = self.state.read().newest.clone();
         std::fs::create_dir(path).map_err(|error| Error::engine("checkpoint", path, error))?;
+
         for family in ColumnFamily::ALL {
             let mut writer = MemoryTableWriter::create(&checkpoint_file(path, family))?;
             let map = families.family(family);
@@ -261,8 +273,8 @@ impl Engine for MemoryEngine {
             }
             writer.close()?;
         }
-        let synced = std::fs::File::open(path).and_then(|directory| directory.sync_all());
-        synced.map_err(|error| Error::engine("checkpoint", path, error))
+
+        super::files::sync_directory(path).map_err(|error| Error::engine("checkpoint", path, error))
     }
 }
 
@@ -270,7 +282,7 @@ fn checkpoint_file(directory: &Path, family: ColumnFamily) -> PathBuf {
     directory.join(format!("{family}.table"))
 }
 
-/// The state of one moment.
+/// A view of a [`MemoryEngine`]: a copy-on-write clone of its maps.
 struct MemoryView {
     empty_ranges: EmptyRangeView,
     families: Families,
@@ -291,6 +303,7 @@ impl View for MemoryView {
     }
 }
 
+/// A cursor over a range of one family in a [`MemoryView`].
 struct MemoryCursor<'a> {
     map: &'a OrderedMap,
     /// The first pair of the range.
@@ -315,11 +328,11 @@ impl MemoryCursor<'_> {
     }
 
     fn position(&self) -> Position {
-        self.current.expect("a cursor was used that stands nowhere")
+        self.current.expect("the cursor is not positioned on a key")
     }
 
     fn pair(&self) -> &(Bytes, Bytes) {
-        self.map.pair(self.position()).expect("a cursor stands only on pairs")
+        self.map.pair(self.position()).expect("a valid cursor points to a pair")
     }
 }
 
@@ -349,10 +362,12 @@ impl Cursor for MemoryCursor<'_> {
     }
 
     fn key(&self) -> &[u8] {
-        &self.pair().0
+        let (key, _) = self.pair();
+        key
     }
 
     fn value(&self) -> &[u8] {
-        &self.pair().1
+        let (_, value) = self.pair();
+        value
     }
 }

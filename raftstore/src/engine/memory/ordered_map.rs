@@ -1,16 +1,16 @@
 //! A copy-on-write ordered map. Clones are cheap, and so are the memory engine's views.
 //!
-//! Pairs lie in chunks of at most [`CHUNK_PAIRS_MAX`], and both the list of chunks and each chunk
-//! are behind an `Arc`. A copy shares everything. The first change after a copy duplicates the list
-//! of chunks (one pointer for about a hundred pairs) and each touched chunk; changes without a copy
-//! in between duplicate nothing. A `BTreeMap` behind an `Arc` would duplicate every pair instead.
+//! Pairs are stored in chunks of at most [`CHUNK_PAIRS_MAX`]. The list of chunks and each chunk are behind an `Arc`, so
+//! a clone shares everything. The first change after a clone copies the list (one pointer per about a hundred pairs)
+//! and the affected chunk. Further changes to that chunk copy nothing until the next clone. A `BTreeMap` behind an
+//! `Arc` would copy every pair instead.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// Pairs in a chunk: small enough to copy in a microsecond or two, large enough to keep the list
-/// short.
+/// The maximum number of pairs in a chunk: small enough to copy in a microsecond or two, and large enough to keep the
+/// list of chunks short.
 const CHUNK_PAIRS_MAX: usize = 128;
 
 /// A key and its value.
@@ -34,8 +34,8 @@ pub(super) struct OrderedMap {
 impl OrderedMap {
     /// The value of `key`.
     pub(super) fn get(&self, key: &[u8]) -> Option<&Bytes> {
-        let (found, value) = self.pair(self.at_or_after(key))?;
-        (found == key).then_some(value)
+        let (stored_key, value) = self.pair(self.at_or_after(key))?;
+        (stored_key == key).then_some(value)
     }
 
     /// The position of the first key at or after `key`.
@@ -90,38 +90,41 @@ impl OrderedMap {
 
     /// Sets `key` to `value`.
     pub(super) fn insert(&mut self, key: Bytes, value: Bytes) {
-        let mut place = self.at_or_after(&key);
+        let mut position = self.at_or_after(&key);
         let chunks = Arc::make_mut(&mut self.chunks);
-        if place.chunk == chunks.len() {
+        if position.chunk == chunks.len() {
             // The key is the largest. Append it to the last chunk, so that ascending inserts fill that chunk.
             let Some(last) = chunks.last() else {
                 chunks.push(Arc::new(vec![(key, value)]));
                 return;
             };
-            place = Position { chunk: chunks.len() - 1, offset: last.len() };
+            position = Position { chunk: chunks.len() - 1, offset: last.len() };
         }
-        let chunk = Arc::make_mut(&mut chunks[place.chunk]);
-        match chunk.get_mut(place.offset) {
-            Some(pair) if pair.0 == key => pair.1 = value,
-            _ => chunk.insert(place.offset, (key, value)),
+
+        let chunk = Arc::make_mut(&mut chunks[position.chunk]);
+        match chunk.get_mut(position.offset) {
+            Some((stored_key, stored_value)) if *stored_key == key => *stored_value = value,
+            _ => chunk.insert(position.offset, (key, value)),
         }
+
         if chunk.len() > CHUNK_PAIRS_MAX {
-            let upper = chunk.split_off(CHUNK_PAIRS_MAX / 2);
-            chunks.insert(place.chunk + 1, Arc::new(upper));
+            let upper_half = chunk.split_off(CHUNK_PAIRS_MAX / 2);
+            chunks.insert(position.chunk + 1, Arc::new(upper_half));
         }
     }
 
     /// Removes `key`, if it is there.
     pub(super) fn remove(&mut self, key: &[u8]) {
-        let place = self.at_or_after(key);
-        if self.pair(place).is_none_or(|(found, _)| found != key) {
+        let position = self.at_or_after(key);
+        if self.pair(position).is_none_or(|(stored_key, _)| stored_key != key) {
             return;
         }
+
         let chunks = Arc::make_mut(&mut self.chunks);
-        if chunks[place.chunk].len() == 1 {
-            chunks.remove(place.chunk);
+        if chunks[position.chunk].len() == 1 {
+            chunks.remove(position.chunk);
         } else {
-            Arc::make_mut(&mut chunks[place.chunk]).remove(place.offset);
+            Arc::make_mut(&mut chunks[position.chunk]).remove(position.offset);
         }
     }
 
@@ -130,16 +133,19 @@ impl OrderedMap {
         if start >= end {
             return;
         }
+
         let chunks = Arc::make_mut(&mut self.chunks);
         if start.chunk == end.chunk {
             Arc::make_mut(&mut chunks[start.chunk]).drain(start.offset..end.offset);
         } else {
+            // Trim the chunks at both ends first, because removing those in between shifts the indexes.
             Arc::make_mut(&mut chunks[start.chunk]).truncate(start.offset);
             if end.offset > 0 {
                 Arc::make_mut(&mut chunks[end.chunk]).drain(..end.offset);
             }
             chunks.drain(start.chunk + 1..end.chunk);
         }
+
         chunks.retain(|chunk| !chunk.is_empty());
     }
 
@@ -151,12 +157,13 @@ impl OrderedMap {
         }
     }
 
-    /// The first position whose key `passes`. In key order, the predicate must be false and then true.
-    fn first_where(&self, passes: impl Fn(&[u8]) -> bool) -> Position {
-        let ends_before = |chunk: &Arc<Vec<Pair>>| chunk.last().is_none_or(|(key, _)| !passes(key));
+    /// Returns the first position whose key satisfies `predicate`, which must also hold for all later keys.
+    fn first_where(&self, predicate: impl Fn(&[u8]) -> bool) -> Position {
+        let ends_before =
+            |chunk: &Arc<Vec<Pair>>| chunk.last().is_none_or(|(key, _)| !predicate(key));
         let chunk = self.chunks.partition_point(ends_before);
         let offset = match self.chunks.get(chunk) {
-            Some(pairs) => pairs.partition_point(|(key, _)| !passes(key)),
+            Some(pairs) => pairs.partition_point(|(key, _)| !predicate(key)),
             None => 0,
         };
         Position { chunk, offset }

@@ -1,4 +1,4 @@
-//! The memory engine's table file: written in key order, checked whole by a CRC when it is read.
+//! The memory engine's table file format. A file is written in key order, and verified by one CRC when it is read.
 //!
 //! ```text
 //! "skrytab1"                                          8 bytes
@@ -24,10 +24,12 @@ use crate::{Error, Result};
 
 const MAGIC: &[u8] = b"skrytab1";
 const CRC_BYTES: usize = 4;
+
+// The kinds of records.
 const DELETE_RANGE: u8 = 1;
 const PAIR: u8 = 2;
 
-/// Writes one file.
+/// Writes one table file.
 pub(super) struct MemoryTableWriter {
     path: PathBuf,
     file: BufWriter<File>,
@@ -36,7 +38,7 @@ pub(super) struct MemoryTableWriter {
     size: u64,
     /// Records written so far.
     records: u64,
-    /// The key that the next one must exceed.
+    /// The last key written. The next key must be greater.
     last_key: Option<Vec<u8>>,
 }
 
@@ -55,24 +57,23 @@ impl MemoryTableWriter {
         Ok(writer)
     }
 
-    /// Syncs and closes the file, which may be empty.
+    /// Appends the checksum, then syncs and closes the file, which may have no records. Returns its size in bytes.
     pub(super) fn close(mut self) -> Result<u64> {
         let crc = self.hasher.clone().finalize();
         self.append(&crc.to_be_bytes())?;
+
         let file =
             self.file.into_inner().map_err(|error| table_error(&self.path, error.error()))?;
         file.sync_all().map_err(|error| table_error(&self.path, error))?;
         Ok(self.size)
     }
 
+    /// Appends a record. Its two parts are a key and a value, or the start and end of a range.
     fn record(&mut self, kind: u8, first: &[u8], second: &[u8]) -> Result<()> {
-        let length = |part: &[u8]| {
-            let length =
-                u32::try_from(part.len()).map_err(|_| table_error(&self.path, "part too long"));
-            length.map(u32::to_le_bytes)
-        };
-        let first_length = length(first)?;
-        let second_length = length(second)?;
+        let too_long = |_| table_error(&self.path, "a key or value is too long");
+        let first_length = u32::try_from(first.len()).map_err(too_long)?.to_le_bytes();
+        let second_length = u32::try_from(second.len()).map_err(too_long)?.to_le_bytes();
+
         self.records += 1;
         self.append(&[kind])?;
         self.append(&first_length)?;
@@ -81,6 +82,7 @@ impl MemoryTableWriter {
         self.append(second)
     }
 
+    /// Appends bytes to the file, and includes them in its checksum.
     fn append(&mut self, bytes: &[u8]) -> Result<()> {
         self.hasher.update(bytes);
         self.size += bytes.len() as u64;
@@ -95,10 +97,11 @@ impl TableWriter for MemoryTableWriter {
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
-        assert!(!key.starts_with(KEYS_END), "key {key:?} is above the end of all keys");
+        assert!(!key.starts_with(KEYS_END), "key {key:?} must sort before KEYS_END");
         if self.last_key.as_deref().is_some_and(|last| key <= last) {
             return Err(table_error(&self.path, "keys of a table must ascend"));
         }
+
         let last = self.last_key.get_or_insert_default();
         last.clear();
         last.extend_from_slice(key);
@@ -113,45 +116,62 @@ impl TableWriter for MemoryTableWriter {
     }
 }
 
-/// What a table file holds.
+/// The reason why a table file cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+enum DecodeError {
+    #[error("it is not a table file")]
+    NotATable,
+    #[error("its checksum is wrong")]
+    WrongChecksum,
+    #[error("it is truncated")]
+    Truncated,
+    #[error("it has a record of an unknown kind")]
+    UnknownRecord,
+}
+
+/// The decoded contents of a table file.
 #[derive(Debug, Default)]
 pub(super) struct Table {
-    /// To be removed before the pairs are added.
+    /// The range to delete before the pairs are added.
     pub(super) deleted: Option<KeyRange>,
-    /// In ascending order of keys.
+    /// The pairs, in ascending key order.
     pub(super) pairs: Vec<Pair>,
 }
 
 impl Table {
-    /// Reads and checks a file; keys and values share its one buffer.
+    /// Reads and verifies a file. All keys and values share one buffer.
     pub(super) fn read(path: &Path) -> Result<Table> {
         let bytes = std::fs::read(path).map_err(|error| table_error(path, error))?;
         Table::decode(bytes.into()).map_err(|reason| Error::corrupted_file(path, reason))
     }
 
-    fn decode(mut bytes: Bytes) -> std::result::Result<Table, &'static str> {
+    fn decode(mut bytes: Bytes) -> std::result::Result<Table, DecodeError> {
         if bytes.len() < MAGIC.len() + CRC_BYTES || !bytes.starts_with(MAGIC) {
-            return Err("it is not a table file");
+            return Err(DecodeError::NotATable);
         }
+
         let mut crc = bytes.split_off(bytes.len() - CRC_BYTES);
         if crc.get_u32() != crc32fast::hash(&bytes) {
-            return Err("its checksum is wrong");
+            return Err(DecodeError::WrongChecksum);
         }
+
         bytes.advance(MAGIC.len());
         let mut table = Table::default();
         while bytes.has_remaining() {
-            let kind = bytes.try_get_u8().map_err(|_| "it ends early")?;
-            let first = bytes.try_get_u32_le().map_err(|_| "it ends early")? as usize;
-            let second = bytes.try_get_u32_le().map_err(|_| "it ends early")? as usize;
-            if bytes.remaining() < first + second {
-                return Err("it ends early");
+            let kind = bytes.try_get_u8().map_err(|_| DecodeError::Truncated)?;
+            let first_length = bytes.try_get_u32_le().map_err(|_| DecodeError::Truncated)? as usize;
+            let second_length =
+                bytes.try_get_u32_le().map_err(|_| DecodeError::Truncated)? as usize;
+            if bytes.remaining() < first_length + second_length {
+                return Err(DecodeError::Truncated);
             }
-            let first = bytes.split_to(first);
-            let second = bytes.split_to(second);
+
+            let first = bytes.split_to(first_length);
+            let second = bytes.split_to(second_length);
             match kind {
                 DELETE_RANGE => table.deleted = Some(KeyRange::new(first, second)),
                 PAIR => table.pairs.push((first, second)),
-                _ => return Err("it has a record of an unknown kind"),
+                _ => return Err(DecodeError::UnknownRecord),
             }
         }
         Ok(table)
@@ -159,7 +179,7 @@ impl Table {
 }
 
 fn table_error(path: &Path, error: impl std::fmt::Display) -> Error {
-    Error::engine("a table file", path, error)
+    Error::engine("accessing a table file", path, error)
 }
 
 #[cfg(test)]

@@ -2,12 +2,12 @@
 //!
 //! RocksDB neither knows the size of the blobs in a key range, nor frees them without further writes. So:
 //!
-//! 1. For each large value, the column family [`SIZES_FAMILY`] has the same key with padding: a fixed part of the value's
-//!    length. RocksDB's size of a range there, multiplied, is the size of the range's blobs.
-//! 2. Deletes add up the bytes of the blobs that they hit. Once these are many, a *pass* compacts all tables of the
-//!    family in steps. That drops the references, and so tells RocksDB of the garbage.
-//! 3. Only while a quarter of all bytes is such garbage is RocksDB's blob garbage collection on, and passes repeat.
-//!    Each compaction then moves the live values out of the oldest blob files.
+//! 1. For each large value, the column family [`SIZES_FAMILY`] has the same key with padding that is [`SCALE`] times
+//!    shorter than the value. RocksDB's size of a range there, times [`SCALE`], is the size of the range's blobs.
+//! 2. A counter adds up the bytes of deleted blobs. Once it is high, a *pass* compacts all tables of the family in
+//!    steps. That drops the references to those blobs, so RocksDB counts them as garbage.
+//! 3. While more than a quarter of all bytes is such garbage, RocksDB's blob garbage collection is enabled and passes
+//!    repeat. Each compaction then moves the live values out of the oldest blob files.
 //!
 //! **Invariant.** No read depends on [`SIZES_FAMILY`]: a wrong entry only makes an estimate wrong. Checked by
 //! `wrong_sizes_change_no_read`.
@@ -30,43 +30,55 @@ use crate::engine::{ColumnFamily, Engine, KEYS_END, KeyRange, Operation, WriteBa
 use crate::planted::planted;
 use crate::{Error, Result};
 
-/// Its keys have a timestamp, so a short value does not replace a long one.
+/// The only family with blob files. Its keys have a timestamp, so a short value never overwrites a long one.
 pub(super) const FAMILY: ColumnFamily = ColumnFamily::Default;
-/// Exists from the first start with blob files on. Once it is complete, [`KEYS_END`] has the count of step 2.
+/// The family that tracks blob sizes. It is created at the first start with blob files enabled. Once it covers all
+/// existing values, the key [`KEYS_END`] holds the counter of deleted blob bytes.
 pub(super) const SIZES_FAMILY: &str = "blob-sizes";
+/// Values of at least this size are stored as blobs.
 pub(super) const BLOB_BYTES_MIN: usize = 32 << 10;
-/// The bytes of a value for one byte of padding.
+/// The number of value bytes that one byte of padding represents.
 pub(super) const SCALE: usize = 128;
-/// Garbage is collected when it is one part in this many; and the same on a full disk.
+/// Garbage is collected when it exceeds the size of the family divided by this number.
 const GARBAGE_DIVISOR: u64 = 4;
+/// Replaces [`GARBAGE_DIVISOR`] while the disk is full.
 const GARBAGE_DIVISOR_WHEN_FULL: u64 = 32;
-/// The size of the writes that record existing values.
+/// The batch size for recording the sizes of existing values.
 const BATCH_BYTES: usize = 1 << 20;
 /// The RocksDB property for the total size of a family's blob files, including their garbage.
 pub(super) const LIVE_BLOB_FILES_SIZE: &str = "rocksdb.live-blob-file-size";
 
+/// The in-memory state of blob garbage collection.
 #[derive(Default)]
 pub(super) struct BlobState {
-    /// The bytes that were deleted and that no finished pass has seen.
+    /// The bytes of deleted blobs that no finished pass has covered yet.
     deleted_bytes: AtomicU64,
     gc: Mutex<BlobGc>,
 }
 
 #[derive(Default)]
 struct BlobGc {
-    /// The share of the blob files, oldest first, that compactions empty.
+    /// The fraction of the blob files, oldest first, out of which compactions move the live values.
     age_cutoff: f64,
-    /// Where the running pass goes on, and the deleted bytes when it began.
-    pass: Option<(Bytes, u64)>,
+    pass: Option<Pass>,
+}
+
+/// A pass over the family's tables that is in progress.
+struct Pass {
+    /// The key at which the next step starts.
+    next_key: Bytes,
+    /// The value of [`BlobState::deleted_bytes`] when the pass began.
+    deleted_bytes: u64,
 }
 
 impl RocksEngine {
     /// Returns [`SIZES_FAMILY`] if `family` may have blobs.
     pub(super) fn blob_sizes(&self, family: ColumnFamily) -> Option<&Handle> {
-        (family == FAMILY).then(|| self.database.cf_handle(SIZES_FAMILY)).flatten()
+        if family == FAMILY { self.database.cf_handle(SIZES_FAMILY) } else { None }
     }
 
-    /// Loads the count. The first start reads all values, because compactions will turn the old ones into blobs too.
+    /// Loads the counter of deleted blob bytes. If there is none yet, records the sizes of all existing values, because
+    /// compactions will turn those into blobs too.
     pub(super) fn open_blobs(&self) -> Result<()> {
         let Some(sizes) = self.blob_sizes(FAMILY) else { return Ok(()) };
         let stored = self
@@ -74,6 +86,7 @@ impl RocksEngine {
             .get_cf(sizes, KEYS_END)
             .map_err(|error| self.engine_error("get", error))?;
         planted!(DeletedBlobsForgotten if stored.is_some(), return Ok(()));
+
         match stored.as_ref().and_then(|bytes| bytes.first_chunk()) {
             Some(count) => self.blobs.deleted_bytes.store(u64::from_be_bytes(*count), Relaxed),
             None => self.record_range_blobs(FAMILY, &KeyRange::default())?,
@@ -81,59 +94,68 @@ impl RocksEngine {
         Ok(())
     }
 
+    /// Estimates the uncompressed size of the blobs in `range`.
     pub(super) fn blob_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         let Some(sizes) = self.blob_sizes(family) else { return Ok(0) };
-        Ok(SCALE as u64
-            * (self.size_in_tables(sizes, range) + self.size_in_memtables(sizes, range)?))
+        let padding_bytes =
+            self.size_in_tables(sizes, range) + self.size_in_memtables(sizes, range)?;
+        Ok(SCALE as u64 * padding_bytes)
     }
 
-    /// Steps 1 and 2 for `batch`. The changes go into `target`, to be written with it.
+    /// Records the sizes of the blobs that `batch` adds, and counts the bytes that it deletes. The changes are added to
+    /// `target`, so that they are written atomically with the batch.
     pub(super) fn record_batch_blobs(
         &self,
         batch: &WriteBatch,
         target: &mut rocksdb::WriteBatch,
     ) -> Result<()> {
         let Some(sizes) = self.blob_sizes(FAMILY) else { return Ok(()) };
-        let mut added = BTreeSet::new();
-        let mut deleted = 0;
+
+        let mut added_keys = BTreeSet::new();
+        let mut deleted_bytes = 0;
         for operation in batch.operations() {
             match operation {
                 Operation::Put(FAMILY, key, value) if value.len() >= BLOB_BYTES_MIN => {
                     target.put_cf(sizes, key, padding(value));
-                    added.insert(key);
+                    added_keys.insert(key);
                 }
                 Operation::Delete(FAMILY, key) => {
-                    // Tombstones for short values would count as padding.
-                    let found = self
+                    // Delete only entries that exist. Tombstones for short values would count as padding.
+                    let stored_padding = self
                         .database
                         .get_pinned_cf(sizes, key)
                         .map_err(|error| self.engine_error("get", error))?;
-                    if found.is_some() || added.contains(key) {
+                    if stored_padding.is_some() || added_keys.contains(key) {
                         target.delete_cf(sizes, key);
-                        deleted += found.map_or(0, |padding| (SCALE * padding.len()) as u64);
+                        deleted_bytes +=
+                            stored_padding.map_or(0, |padding| (SCALE * padding.len()) as u64);
                     }
                 }
                 Operation::DeleteRange(FAMILY, range) if !range.is_empty() => {
                     target.delete_range_cf(sizes, &range.start[..], range.end_or_max());
-                    deleted += self.blob_size(FAMILY, range)?;
+                    deleted_bytes += self.blob_size(FAMILY, range)?;
                 }
                 _ => {}
             }
         }
-        if deleted > 0 {
-            self.count_deleted(sizes, deleted, target);
+
+        if deleted_bytes > 0 {
+            self.count_deleted(sizes, deleted_bytes, target);
         }
         Ok(())
     }
 
-    /// Steps 1 and 2 for a range whose values came in no batch. Durable.
+    /// Durably rebuilds the size entries of `range` by scanning it, for values that were ingested or that predate blob
+    /// files. The blobs previously recorded there count as deleted.
     pub(super) fn record_range_blobs(&self, family: ColumnFamily, range: &KeyRange) -> Result<()> {
         let Some(sizes) = self.blob_sizes(family) else { return Ok(()) };
+
         let mut batch = rocksdb::WriteBatch::default();
-        let replaced = self.blob_size(family, range)?;
-        if replaced > 0 {
+        let replaced_bytes = self.blob_size(family, range)?;
+        if replaced_bytes > 0 {
             batch.delete_range_cf(sizes, &range.start[..], range.end_or_max());
         }
+
         let write = |batch| {
             self.database
                 .write_opt(batch, &self.synced)
@@ -151,88 +173,109 @@ impl RocksEngine {
             }
             is_valid = cursor.next()?;
         }
-        self.count_deleted(sizes, replaced, &mut batch);
+
+        self.count_deleted(sizes, replaced_bytes, &mut batch);
         write(batch)
     }
 
+    /// Adds `bytes` to the counter of deleted blob bytes, and puts its new value into `target`.
     fn count_deleted(&self, sizes: &Handle, bytes: u64, target: &mut rocksdb::WriteBatch) {
-        target.put_cf(
-            sizes,
-            KEYS_END,
-            (self.blobs.deleted_bytes.fetch_add(bytes, Relaxed) + bytes).to_be_bytes(),
-        );
+        let total = self.blobs.deleted_bytes.fetch_add(bytes, Relaxed) + bytes;
+        target.put_cf(sizes, KEYS_END, total.to_be_bytes());
     }
 
     /// Runs one step of a pass if one is due, blocking until it is done. Returns the bytes that it has freed.
     pub fn gc_blobs(&self, is_disk_full: bool) -> Result<u64> {
         let Some(sizes) = self.blob_sizes(FAMILY) else { return Ok(0) };
-        let mut collection = self.blobs.gc.lock();
-        let property = |name: &str| int_property(&self.database, FAMILY, name);
-        let tables = property(LIVE_SST_FILES_SIZE.as_str())?;
-        let blobs = property(LIVE_BLOB_FILES_SIZE)?;
-        let garbage = property("rocksdb.live-blob-file-garbage-size")?;
-        let part = if is_disk_full { GARBAGE_DIVISOR_WHEN_FULL } else { GARBAGE_DIVISOR };
+        let mut gc = self.blobs.gc.lock();
 
-        // A pass rewrites all tables, so it moves as many bytes of blobs too. Those need as much free space.
-        let live = blobs.saturating_sub(garbage);
-        let moved = tables.min(live / part).max(self.config.level_base_size.bytes());
-        let has_garbage = garbage > (tables + blobs) / part;
+        let property = |name: &str| int_property(&self.database, FAMILY, name);
+        let table_bytes = property(LIVE_SST_FILES_SIZE.as_str())?;
+        let blob_bytes = property(LIVE_BLOB_FILES_SIZE)?;
+        let garbage_bytes = property("rocksdb.live-blob-file-garbage-size")?;
+        let divisor = if is_disk_full { GARBAGE_DIVISOR_WHEN_FULL } else { GARBAGE_DIVISOR };
+
+        // A pass rewrites all tables anyway, so let it move as many bytes of blobs. The amount is capped, because the
+        // moved blobs need free space.
+        let live_bytes = blob_bytes.saturating_sub(garbage_bytes);
+        let bytes_to_move =
+            table_bytes.min(live_bytes / divisor).max(self.config.level_base_size.bytes());
+        let has_garbage = garbage_bytes > (table_bytes + blob_bytes) / divisor;
         planted!(LiveBlobsNeverMoved, let has_garbage = false);
         let age_cutoff =
-            if has_garbage { age_cutoff_for(self.database.path(), moved)? } else { 0.0 };
+            if has_garbage { age_cutoff_for(self.database.path(), bytes_to_move)? } else { 0.0 };
+
         let values = family_handle(&self.database, FAMILY);
-        if age_cutoff != collection.age_cutoff {
+        if age_cutoff != gc.age_cutoff {
             let option = ("blob_garbage_collection_age_cutoff", &*age_cutoff.to_string());
             self.database
                 .set_options_cf(values, &[option])
-                .map_err(|error| self.engine_error("an option", error))?;
-            collection.age_cutoff = age_cutoff;
+                .map_err(|error| self.engine_error("changing options", error))?;
+            gc.age_cutoff = age_cutoff;
         }
 
-        // Without moves, a pass costs only the tables. So it is due long before the deleted blobs are worth moves.
-        let deleted = self.blobs.deleted_bytes.load(Relaxed);
-        let is_due = has_garbage || deleted > (tables + blobs / 4) / part;
-        let Some((start, seen)) =
-            collection.pass.take().or(is_due.then(|| (Bytes::new(), deleted)))
-        else {
-            return Ok(0);
+        // A pass that moves no blobs only rewrites the tables. So it is due long before enough has been deleted to
+        // justify moving blobs.
+        let deleted_bytes = self.blobs.deleted_bytes.load(Relaxed);
+        let is_due = has_garbage || deleted_bytes > (table_bytes + blob_bytes / 4) / divisor;
+        let pass = match gc.pass.take() {
+            Some(pass) => pass,
+            None if is_due => Pass { next_key: Bytes::new(), deleted_bytes },
+            None => return Ok(0),
         };
-        let range = self.spans.compaction_range_from(FAMILY, start);
+
+        let range = self.spans.compaction_range_from(FAMILY, pass.next_key);
         self.compact(values, &range.start, range.end_or_max());
-        if seen > 0 {
+        if pass.deleted_bytes > 0 {
             self.compact(sizes, &range.start, range.end_or_max());
         }
+
         if range.end.is_empty() {
-            let left = self.blobs.deleted_bytes.fetch_sub(seen, Relaxed) - seen;
-            // A compaction returns no error. If it has met corruption, the next write fails.
-            self.database.put_cf(sizes, KEYS_END, left.to_be_bytes()).map_err(|error| {
+            // The pass is finished. It may have missed the deletes since its start, so those stay in the counter.
+            let total = self.blobs.deleted_bytes.fetch_sub(pass.deleted_bytes, Relaxed);
+            let remaining = total - pass.deleted_bytes;
+            // A compaction returns no error. If it has found corruption, the next write fails.
+            self.database.put_cf(sizes, KEYS_END, remaining.to_be_bytes()).map_err(|error| {
                 self.corruption_policy.handle_error("write", self.database.path(), error)
             })?;
         } else {
-            collection.pass = Some((range.end, seen));
+            gc.pass = Some(Pass { next_key: range.end, deleted_bytes: pass.deleted_bytes });
         }
-        Ok(blobs.saturating_sub(property(LIVE_BLOB_FILES_SIZE)?))
+
+        Ok(blob_bytes.saturating_sub(property(LIVE_BLOB_FILES_SIZE)?))
     }
 }
 
-/// Returns the share of the blob files, by their number, that takes in the oldest `bytes` and at least one file.
+/// Returns the age cutoff that selects the oldest blob files up to a total size of `bytes`, but at least one file.
+/// RocksDB defines the cutoff as a fraction of the number of files.
 pub(super) fn age_cutoff_for(directory: &Path, bytes: u64) -> Result<f64> {
     let entries =
         std::fs::read_dir(directory).map_err(|error| Error::directory(directory, error))?;
-    let files: BTreeSet<_> = entries
+    let files: BTreeSet<(u64, u64)> = entries
         .flatten()
         .filter_map(|entry| {
             let number: u64 = entry.file_name().to_str()?.strip_suffix(".blob")?.parse().ok()?;
-            Some((number, entry.metadata().ok()?.len()))
+            let size = entry.metadata().ok()?.len();
+            Some((number, size))
         })
         .collect();
-    let fitting = files
-        .iter()
-        .scan(bytes, |left, (_, size)| left.checked_sub(*size).map(|rest| *left = rest));
-    // RocksDB rounds down.
-    Ok(((fitting.count().max(1) as f64 + 0.5) / files.len() as f64).min(1.0))
+
+    let mut remaining_bytes = bytes;
+    let mut selected_files: usize = 0;
+    for &(_, size) in &files {
+        if size > remaining_bytes {
+            break;
+        }
+        remaining_bytes -= size;
+        selected_files += 1;
+    }
+
+    // Add half a file, because RocksDB rounds down.
+    let cutoff = (selected_files.max(1) as f64 + 0.5) / files.len() as f64;
+    Ok(cutoff.min(1.0))
 }
 
+/// Returns the value that represents `value` in [`SIZES_FAMILY`].
 fn padding(value: &[u8]) -> Vec<u8> {
     vec![0; value.len() / SCALE]
 }

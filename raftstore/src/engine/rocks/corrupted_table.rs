@@ -3,6 +3,7 @@
 //! RocksDB can drop only whole key ranges, and only below level 0. A file on level 0 usually has keys of all regions
 //! anyway.
 
+use rocksdb::LiveFile;
 use skerry_proto::metapb::Region;
 
 use super::RocksEngine;
@@ -16,13 +17,14 @@ use crate::{Error, Result};
 pub struct CorruptedTable {
     name: String,
     family: ColumnFamily,
-    /// Its first and last key.
+    /// The smallest key in the table.
     first: Vec<u8>,
+    /// The largest key in the table.
     last: Vec<u8>,
 }
 
 impl CorruptedTable {
-    /// The name of its file.
+    /// Returns the table's file name.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -39,40 +41,51 @@ impl CorruptedTable {
 impl RocksEngine {
     /// Returns the table at `path`, if it belongs to this engine and can be dropped.
     pub fn corrupted_table(&self, path: &str) -> Result<Option<CorruptedTable>> {
-        let files = self.database.live_files().map_err(|error| self.engine_error("list", error))?;
         let directory = self.database.path().display().to_string();
-        let named = files.into_iter().find(|file| path == format!("{directory}{}", file.name));
-        Ok(named.filter(|file| file.level > 0).and_then(|file| {
-            // RocksDB would not count the blobs of a dropped table as garbage.
-            let mut families =
-                ColumnFamily::DATA.into_iter().filter(|family| self.blob_sizes(*family).is_none());
-            let family = families.find(|family| family.name() == file.column_family_name)?;
-            let name = file.name.trim_start_matches('/').to_string();
-            Some(CorruptedTable { name, family, first: file.start_key?, last: file.end_key? })
-        }))
+        let file =
+            self.live_files()?.into_iter().find(|file| path == format!("{directory}{}", file.name));
+        Ok(file.and_then(|file| self.droppable_table(file)))
+    }
+
+    /// Describes `file` if it can be dropped: it is below level 0, and in a family of user data without blob files.
+    fn droppable_table(&self, file: LiveFile) -> Option<CorruptedTable> {
+        let family = ColumnFamily::DATA
+            .into_iter()
+            .find(|family| family.name() == file.column_family_name)?;
+
+        // RocksDB would not count the blobs of a dropped table as garbage.
+        if file.level <= 0 || self.blob_sizes(family).is_some() {
+            return None;
+        }
+
+        Some(CorruptedTable {
+            name: file.name.trim_start_matches('/').to_string(),
+            family,
+            first: file.start_key?,
+            last: file.end_key?,
+        })
     }
 
     /// Whether the table at `path` belonged to this engine, which no longer has it.
     pub fn has_dropped(&self, path: &str) -> Result<bool> {
-        let files = self.database.live_files().map_err(|error| self.engine_error("list", error))?;
+        let files = self.live_files()?;
         let directory = format!("{}/", self.database.path().display());
         Ok(path.starts_with(&directory) && !files.iter().any(|file| path.ends_with(&file.name)))
     }
 
-    /// Older values of the table's keys may show again, so all regions that it touches must have been given up.
+    /// Drops `table`. Older values of its keys may reappear, so the store must have given up all its replicas that
+    /// overlap the table.
     pub fn drop_table(&self, table: &CorruptedTable) -> Result<()> {
         let handle = family_handle(&self.database, table.family);
-        let dropped = self.database.delete_file_in_range_cf(handle, &table.first, &table.last);
-        dropped.map_err(|error| self.engine_error("dropping a table", error))?;
-        let files = self.database.live_files().map_err(|error| self.engine_error("list", error))?;
-        if files.iter().any(|file| file.name.ends_with(&table.name)) {
-            // A compaction is reading it, and is bound to fail.
-            Err(Error::corrupted_file(
-                &self.database.path().join(&table.name),
-                "it cannot be dropped",
-            ))
-        } else {
-            Ok(())
+        self.database
+            .delete_file_in_range_cf(handle, &table.first, &table.last)
+            .map_err(|error| self.engine_error("dropping a table", error))?;
+
+        // RocksDB keeps a file that a compaction is reading. That compaction is bound to fail.
+        if self.live_files()?.iter().any(|file| file.name.ends_with(&table.name)) {
+            let path = self.database.path().join(&table.name);
+            return Err(Error::corrupted_file(&path, "it cannot be dropped"));
         }
+        Ok(())
     }
 }

@@ -19,7 +19,7 @@ use skerry_base::time::Clock;
 
 use crate::engine::keys::DataSpace;
 
-/// How to tell that a stored value of family `raw` has expired.
+/// The clock and the decoder that determine whether a stored value of family `raw` has expired.
 #[derive(Clone)]
 pub struct RawExpiry {
     /// The source of wall-clock time.
@@ -59,7 +59,9 @@ impl CompactionFilterFactory for ExpiryFilterFactory {
     }
 }
 
+/// The filter of one compaction.
 pub(super) struct ExpiryFilter {
+    /// The time at which the compaction started, in Unix seconds.
     now_seconds: u64,
     expiry_seconds: fn(&[u8]) -> Option<u64>,
 }
@@ -69,6 +71,7 @@ impl CompactionFilter for ExpiryFilter {
         if DataSpace::Reserved.contains(key) {
             return CompactionDecision::Keep;
         }
+
         match (self.expiry_seconds)(value) {
             Some(expiry) if expiry < self.now_seconds => CompactionDecision::Remove,
             _ => CompactionDecision::Keep,

@@ -29,13 +29,13 @@ use rocksdb::checkpoint::Checkpoint;
 use rocksdb::properties::{ESTIMATE_PENDING_COMPACTION_BYTES, PropName, num_files_at_level};
 use rocksdb::{
     BottommostLevelCompaction, ColumnFamily as Handle, ColumnFamilyDescriptor, CompactOptions, DB,
-    ErrorKind, FlushOptions, Options, Range, ReadOptions, ReadTier, WriteOptions,
+    ErrorKind, FlushOptions, LiveFile, Options, Range, ReadOptions, ReadTier, WriteOptions,
 };
 
 pub use self::corrupted_table::CorruptedTable;
 pub use self::expiry::RawExpiry;
 pub use self::statistics::{FamilyStatistics, Statistics};
-use self::view::{CorruptionPolicy, OpenViews, RocksView, family_handle, get};
+use self::view::{CorruptionPolicy, OpenViews, RocksView, family_handle, get, int_property};
 use super::empty_ranges::EmptyRangeCache;
 use super::{
     ColumnFamily, Durability, Engine, KeyRange, Operation, TableWriter, View, WriteBatch,
@@ -61,21 +61,28 @@ mod view;
 /// RocksDB's maximum overhead per batch operation: its kind, its family and two lengths.
 const OPERATION_OVERHEAD_BYTES: usize = 16;
 
-/// A scan passes this many dead keys about as quickly as it jumps over them a few times.
+/// Runs of up to this many dead keys are not cached: stepping over them costs about as much as a few seeks.
 const EMPTY_RANGE_STEPS_MIN: u64 = 64;
+
+/// RocksDB starts to compact level 0 when it has this many files.
+const LEVEL0_COMPACTION_FILES: u32 = 4;
 
 /// The data engine on RocksDB.
 pub struct RocksEngine {
     database: Arc<DB>,
+    /// The configuration at the time of opening, scaled for the size of the disk.
     config: RocksConfig,
     shared: options::SharedMemory,
     open_views: Arc<OpenViews>,
     empty_ranges: Arc<EmptyRangeCache>,
+    /// Tracks which key ranges have enough garbage to be compacted.
     spans: compaction_check::Spans,
     blobs: blobs::BlobState,
     raw_expiry: Option<RawExpiry>,
     get_options: view::GetOptions,
+    /// The options for writes with [`Durability::Buffered`].
     buffered: WriteOptions,
+    /// The options for writes with [`Durability::Synced`].
     synced: WriteOptions,
     corruption_policy: CorruptionPolicy,
 }
@@ -94,24 +101,31 @@ impl RocksEngine {
         let disk =
             DiskStats::for_path(directory).map_err(|error| Error::directory(directory, error))?;
         let config = &config.clone().scaled_for_disk(disk.capacity);
-        let fresh = is_fresh(directory)?;
+
+        // Repair the effects of a power loss before RocksDB reads the files.
+        let is_new = is_fresh(directory)?;
         torn_manifest::truncate_torn_tail(directory)?;
         torn_wal::truncate_at_first_hole(directory)?;
+
         let shared = options::SharedMemory::new(config);
-        let database_options = options::database(config, &shared, fresh);
+        let database_options = options::database(config, &shared, is_new);
         let existing =
-            if fresh { Vec::new() } else { existing_families(directory, &database_options)? };
+            if is_new { Vec::new() } else { existing_families(directory, &database_options)? };
+
+        // Blobs remain after blob files are disabled, so their sizes must still be tracked.
         let has_blobs =
             config.enable_blob_files || existing.iter().any(|name| name == blobs::SIZES_FAMILY);
-        let sizes = has_blobs.then(|| {
+        let sizes_family = has_blobs.then(|| {
             ColumnFamilyDescriptor::new(blobs::SIZES_FAMILY, options::blob_sizes(config, &shared))
         });
         let families = ColumnFamily::ALL.into_iter().map(|family| {
             let options = options::family(config, family, Some(&shared), raw_expiry.as_ref());
             ColumnFamilyDescriptor::new(family.name(), options)
         });
-        let database = DB::open_cf_descriptors(&database_options, directory, families.chain(sizes))
-            .map_err(|error| open_error(directory, &error))?;
+        let database =
+            DB::open_cf_descriptors(&database_options, directory, families.chain(sizes_family))
+                .map_err(|error| open_error(directory, &error))?;
+
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
         let engine = RocksEngine {
@@ -143,32 +157,39 @@ impl RocksEngine {
     pub fn close(&self, timeout: Duration) -> Result<()> {
         self.open_views.wait_until_empty(timeout)?;
         self.sync()?;
+
         let handles = ColumnFamily::ALL.map(|family| family_handle(&self.database, family));
         let handles: Vec<_> = handles.into_iter().chain(self.blob_sizes(blobs::FAMILY)).collect();
-        let flushed = self.database.flush_cfs_opt(&handles, &FlushOptions::default());
-        flushed.map_err(|error| self.engine_error("flush", error))?;
+        self.database
+            .flush_cfs_opt(&handles, &FlushOptions::default())
+            .map_err(|error| self.engine_error("flush", error))?;
+
         self.database.cancel_all_background_work(true);
         Ok(())
     }
 
-    /// Takes the sizes of the block cache and the write buffers, and the limits that stall writers. Blocks on the disk.
+    /// Applies the settings that can change online: the sizes of the block cache and the write buffers, and the limits
+    /// that stall writers. Blocks on disk I/O.
     pub fn reconfigure(&self, config: &RocksConfig) -> Result<()> {
         let directory = self.database.path();
         let disk =
             DiskStats::for_path(directory).map_err(|error| Error::directory(directory, error))?;
         let config = config.clone().scaled_for_disk(disk.capacity);
+
         self.shared.block_cache.clone().set_capacity(config.block_cache_size.as_usize());
         self.shared.write_buffers.set_buffer_size(config.write_buffers_total_size.as_usize());
-        ColumnFamily::ALL.into_iter().try_for_each(|family| {
+
+        for family in ColumnFamily::ALL {
             let options = options::online(&config, family);
             let options = options.each_ref().map(|(name, value)| (*name, value.as_str()));
-            let changed =
-                self.database.set_options_cf(family_handle(&self.database, family), &options);
-            changed.map_err(|error| self.engine_error("changing options", error))
-        })
+            self.database
+                .set_options_cf(family_handle(&self.database, family), &options)
+                .map_err(|error| self.engine_error("changing options", error))?;
+        }
+        Ok(())
     }
 
-    /// Numbers for `/metrics`.
+    /// Returns the engine's current statistics, for `/metrics`.
     pub fn statistics(&self) -> Result<Statistics> {
         statistics::collect(&self.database, &self.shared, self.open_views.count())
     }
@@ -183,16 +204,18 @@ impl RocksEngine {
     #[cfg(test)]
     pub(crate) fn compact_fully(&self, family: ColumnFamily) {
         let handle = family_handle(&self.database, family);
-        let all = None::<&[u8]>;
+        let unbounded = None::<&[u8]>;
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-        self.database.compact_range_cf_opt(handle, all, all, &options);
+        self.database.compact_range_cf_opt(handle, unbounded, unbounded, &options);
     }
 
+    /// Syncs the WAL, which makes all earlier writes durable.
     fn sync(&self) -> Result<()> {
         self.database.flush_wal(true).map_err(|error| self.engine_error("sync", error))
     }
 
+    /// Writes `batch`, and updates the blob sizes, the cache of empty ranges and the delete counts to match.
     fn write_batch(&self, batch: &WriteBatch, options: &WriteOptions) -> Result<()> {
         let overhead = batch.operations().len() * OPERATION_OVERHEAD_BYTES;
         let mut target = rocksdb::WriteBatch::with_capacity_bytes(batch.byte_size() + overhead);
@@ -214,7 +237,8 @@ impl RocksEngine {
             }
         }
         self.record_batch_blobs(batch, &mut target)?;
-        let _writing = self.empty_ranges.begin_write(batch);
+
+        let _write_guard = self.empty_ranges.begin_write(batch);
         self.database
             .write_opt(target, options)
             .map_err(|error| self.engine_error("write", error))?;
@@ -222,8 +246,8 @@ impl RocksEngine {
         Ok(())
     }
 
-    /// RocksDB uses the index of files that straddle an end of the range, and counts files inside it whole. Memtables
-    /// are excluded.
+    /// Estimates the size of `range` in table files, without memtables. RocksDB uses the index of files that straddle
+    /// an end of the range, and counts the files inside it in full.
     fn size_in_tables(&self, family: &Handle, range: &KeyRange) -> u64 {
         if range.is_empty() {
             return 0;
@@ -233,24 +257,26 @@ impl RocksEngine {
         sizes.iter().sum()
     }
 
-    /// The scan is bounded by the size of the memtables.
+    /// Measures the size of `range` in the memtables by scanning them. Their size bounds the cost.
     fn size_in_memtables(&self, family: &Handle, range: &KeyRange) -> Result<u64> {
         if range.is_empty() {
             return Ok(0);
         }
+
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Memtable);
         options.set_total_order_seek(true);
         options.set_iterate_lower_bound(&range.start[..]);
         options.set_iterate_upper_bound(range.end_or_max());
         let mut iterator = self.database.raw_iterator_cf_opt(family, options);
+
         let mut size = 0;
         iterator.seek_to_first();
         while let Some((key, value)) = iterator.item() {
             size += (key.len() + value.len()) as u64;
             iterator.next();
         }
-        iterator.status().map_err(|error| self.engine_error("buffered size", error))?;
+        iterator.status().map_err(|error| self.engine_error("scanning the memtables", error))?;
         Ok(size)
     }
 
@@ -263,6 +289,11 @@ impl RocksEngine {
         self.database.compact_range_cf_opt(family, Some(first), Some(last), &options);
     }
 
+    /// Lists the table files of all families.
+    fn live_files(&self) -> Result<Vec<LiveFile>> {
+        self.database.live_files().map_err(|error| self.engine_error("listing table files", error))
+    }
+
     fn engine_error(&self, operation: &'static str, error: rocksdb::Error) -> Error {
         Error::engine(operation, self.database.path(), error)
     }
@@ -270,13 +301,8 @@ impl RocksEngine {
 
 impl Engine for RocksEngine {
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        get(
-            &self.database,
-            family,
-            key,
-            self.get_options.for_snapshot(None),
-            self.corruption_policy,
-        )
+        let options = self.get_options.for_snapshot(None);
+        get(&self.database, family, key, options, self.corruption_policy)
     }
 
     fn view(&self) -> Arc<dyn View> {
@@ -302,16 +328,18 @@ impl Engine for RocksEngine {
         if range.is_empty() {
             return Ok(());
         }
+
         let last = key_below(range.end_or_max());
         // RocksDB would not count the blobs of a dropped table as garbage.
         let has_blobs = self.blob_sizes(family).is_some();
         planted!(TableWithBlobsDropped, let has_blobs = false);
         if range.start[..] <= last[..] && !has_blobs {
             let handle = family_handle(&self.database, family);
-            let dropped =
-                self.database.delete_file_in_range_cf(handle, &range.start[..], &last[..]);
-            dropped.map_err(|error| self.engine_error("dropping files of a range", error))?;
+            self.database
+                .delete_file_in_range_cf(handle, &range.start[..], &last[..])
+                .map_err(|error| self.engine_error("dropping files of a range", error))?;
         }
+
         // Cover the rest: files that extend beyond the range, level 0 and memtables. This must come after dropping
         // files, because the tombstone must outlive everything it hides.
         let mut batch = WriteBatch::new();
@@ -334,34 +362,36 @@ impl Engine for RocksEngine {
         tables: &[PathBuf],
         ranges: &[KeyRange],
     ) -> Result<()> {
+        // Ingested tables are durable at once, so earlier writes must not be lost after them.
         self.sync()?;
         if tables.is_empty() {
             return Ok(());
         }
-        let _writing = self.empty_ranges.begin_ingest(family, ranges);
+
+        let _write_guard = self.empty_ranges.begin_ingest(family, ranges);
         table::ingest(&self.database, family, tables)?;
+
         planted!(IngestedBlobsNotSized, return Ok(()));
-        ranges.iter().try_for_each(|range| self.record_range_blobs(family, range))
+        for range in ranges {
+            self.record_range_blobs(family, range)?;
+        }
+        Ok(())
     }
 
     fn is_behind_with_compaction(&self, family: ColumnFamily) -> Result<bool> {
-        let number = |name: &PropName| {
-            let value =
-                self.database.property_int_value_cf(family_handle(&self.database, family), name);
-            value
-                .map(Option::unwrap_or_default)
-                .map_err(|error| self.engine_error("a property", error))
-        };
-        // With fewer than four files, no compaction of level 0 would ever come.
-        let files_max = (self.config.level0_slowdown_files / 2).max(4);
-        Ok(number(&num_files_at_level(0))? >= u64::from(files_max)
-            || number(ESTIMATE_PENDING_COMPACTION_BYTES)?
-                > self.config.pending_compaction_slowdown_size.bytes() / 2)
+        let property = |name: &PropName| int_property(&self.database, family, name);
+
+        // The limits are half of those at which RocksDB slows writes down. But the file limit must be high enough to
+        // trigger a compaction, or the engine would never catch up.
+        let files_max = (self.config.level0_slowdown_files / 2).max(LEVEL0_COMPACTION_FILES);
+        let pending_bytes_max = self.config.pending_compaction_slowdown_size.bytes() / 2;
+        Ok(property(&num_files_at_level(0))? >= u64::from(files_max)
+            || property(ESTIMATE_PENDING_COMPACTION_BYTES)? > pending_bytes_max)
     }
 
     fn table_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
-        Ok(self.size_in_tables(family_handle(&self.database, family), range)
-            + self.blob_size(family, range)?)
+        let table_bytes = self.size_in_tables(family_handle(&self.database, family), range);
+        Ok(table_bytes + self.blob_size(family, range)?)
     }
 
     fn memtable_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
@@ -369,9 +399,9 @@ impl Engine for RocksEngine {
     }
 
     fn checkpoint(&self, path: &Path) -> Result<()> {
-        let checkpoint = Checkpoint::new(&self.database);
-        let written = checkpoint.and_then(|checkpoint| checkpoint.create_checkpoint(path));
-        written.map_err(|error| self.engine_error("checkpoint", error))
+        Checkpoint::new(&self.database)
+            .and_then(|checkpoint| checkpoint.create_checkpoint(path))
+            .map_err(|error| self.engine_error("checkpoint", error))
     }
 }
 
@@ -379,7 +409,7 @@ impl Engine for RocksEngine {
 fn key_below(end: &[u8]) -> Vec<u8> {
     let mut key = end.to_vec();
     match key.pop() {
-        // The direct predecessor.
+        // Removing a trailing zero gives the direct predecessor.
         Some(0) | None => {}
         // There is no direct predecessor. The range deletion covers the keys between this one and `end`.
         Some(last) => key.extend_from_slice(&[last - 1, 0xFF, 0xFF, 0xFF, 0xFF]),
@@ -392,7 +422,8 @@ fn key_below(end: &[u8]) -> Vec<u8> {
 fn is_fresh(directory: &Path) -> Result<bool> {
     let entries =
         std::fs::read_dir(directory).map_err(|error| Error::directory(directory, error))?;
-    let mut remains = None;
+
+    let mut engine_file = None;
     for entry in entries {
         let name = entry.map_err(|error| Error::directory(directory, error))?.file_name();
         let name = name.to_string_lossy().into_owned();
@@ -400,31 +431,34 @@ fn is_fresh(directory: &Path) -> Result<bool> {
             return Ok(false);
         }
         if name.starts_with("MANIFEST-") || name.ends_with(".sst") || name.ends_with(".log") {
-            remains = Some(name);
+            engine_file = Some(name);
         }
     }
-    match remains {
+
+    match engine_file {
         None => Ok(true),
         Some(name) => Err(Error::corrupted_file(
             directory,
-            format!("the file CURRENT is missing although {name} is there"),
+            format!("the file CURRENT is missing although {name} exists"),
         )),
     }
 }
 
-/// Fails for a family that this version does not know, which would be left out of every write and every view.
+/// Lists the column families in `directory`. Fails if this version does not know one of them, because it would be left
+/// out of every write and every view.
 fn existing_families(directory: &Path, options: &Options) -> Result<Vec<String>> {
     let names = DB::list_cf(options, directory).map_err(|error| open_error(directory, &error))?;
-    let known = |name: &String| {
+    let is_known = |name: &String| {
         name == blobs::SIZES_FAMILY || ColumnFamily::ALL.iter().any(|family| family.name() == name)
     };
-    match names.iter().find(|name| !known(name)) {
+
+    match names.iter().find(|name| !is_known(name)) {
         None => Ok(names),
         Some(name) => Err(Error::DirectoryMismatch {
             path: directory.to_path_buf(),
             reason: format!(
                 "it holds a column family {name:?}, which this version does not know; \
-                 open it with the version that made it"
+                 open it with the version that created it"
             ),
         }),
     }
@@ -434,6 +468,7 @@ fn existing_families(directory: &Path, options: &Options) -> Result<Vec<String>>
 fn open_error(directory: &Path, error: &rocksdb::Error) -> Error {
     let reason = error.to_string();
     let mentions = |part: &str| reason.contains(part);
+
     if mentions("lock file") || mentions("lock hold by current process") {
         return Error::DirectoryLocked(directory.to_path_buf());
     }
@@ -443,9 +478,10 @@ fn open_error(directory: &Path, error: &rocksdb::Error) -> Error {
     {
         return Error::DirectoryUnusable { path: directory.to_path_buf(), reason };
     }
+
     // All required files existed when CURRENT was written, so a missing one is corruption.
-    let missing = mentions("No such file or directory") || mentions("does not exist");
-    if missing || error.kind() == ErrorKind::Corruption {
+    let is_file_missing = mentions("No such file or directory") || mentions("does not exist");
+    if is_file_missing || error.kind() == ErrorKind::Corruption {
         return Error::corrupted_engine(directory, &reason);
     }
     Error::engine("opening the data engine", directory, reason)

@@ -35,8 +35,8 @@ impl SharedMemory {
     pub(super) fn new(config: &RocksConfig) -> SharedMemory {
         SharedMemory {
             block_cache: Cache::new_lru_cache(config.block_cache_size.as_usize()),
-            // Without stalls: near the limit it flushes early, and the ordinary limits slow writers
-            // down.
+            // The manager never stalls writes. It flushes early near its limit, and each family's own limits slow
+            // writers down.
             write_buffers: WriteBufferManager::new_write_buffer_manager(
                 config.write_buffers_total_size.as_usize(),
                 false,
@@ -51,33 +51,36 @@ const RANGE_TOMBSTONES_MAX: &str = "memtable_max_range_deletions=128";
 /// held even while idle.
 const MEMTABLE_BLOOM_RATIO: f64 = 0.02;
 
-/// Options of the database as a whole.
+/// Returns the database-wide options. With `create`, RocksDB creates the database if it is missing.
 pub(super) fn database(config: &RocksConfig, shared: &SharedMemory, create: bool) -> Options {
     let mut options = Options::default();
     options.create_if_missing(create);
     options.create_missing_column_families(true);
+
     options.set_write_buffer_manager(&shared.write_buffers);
     options.set_max_open_files(i32::try_from(config.open_files_max).unwrap_or(i32::MAX));
     options.set_max_background_jobs(i32::try_from(config.background_jobs_max).unwrap_or(i32::MAX));
     options.set_bytes_per_sync(config.bytes_per_sync.bytes());
     options.set_wal_bytes_per_sync(config.wal_bytes_per_sync.bytes());
     options.set_max_total_wal_size(config.wal_total_size_max.bytes());
-    // Recover up to the first torn record, as power loss may leave of unsynced writes. A synced WAL that is missing or
-    // short is an error.
+
+    // Recover up to the first torn record, since a power loss can tear unsynced writes. A synced WAL that is missing or
+    // truncated is an error.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
+
     options.set_keep_log_file_num(INFO_LOG_FILES);
     options.set_max_log_file_size(INFO_LOG_FILE_BYTES);
     options.set_log_level(LogLevel::Info);
-    // Numbers go to `/metrics` (see `statistics`); RocksDB need not keep a history in memory and in
-    // LOG.
+
+    // Statistics are exported through `/metrics`, so RocksDB need not keep their history in memory or in its info log.
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
     options
 }
 
-/// The options of a column family that can change while it is open, by RocksDB's names.
+/// Returns the options of a column family that can change while it is open, under their RocksDB names.
 pub(super) fn online(config: &RocksConfig, family: ColumnFamily) -> [(&'static str, String); 7] {
     let write_buffer = match family {
         // Locks are short-lived: a put and its delete cancel out in the memtable or the next flush. Both are inserts,
@@ -88,6 +91,7 @@ pub(super) fn online(config: &RocksConfig, family: ColumnFamily) -> [(&'static s
         ColumnFamily::Raft => ByteSize(config.write_buffer_size.bytes() / 32),
         _ => config.write_buffer_size,
     };
+
     [
         ("write_buffer_size", write_buffer.bytes()),
         ("arena_block_size", ARENA_BLOCK_BYTES_MAX.min(write_buffer.bytes() / 8)),
@@ -100,8 +104,7 @@ pub(super) fn online(config: &RocksConfig, family: ColumnFamily) -> [(&'static s
     .map(|(name, value)| (name, value.to_string()))
 }
 
-/// Options of one column family; `shared` is left out for table files that are written outside the
-/// tree.
+/// Returns the options of one column family. `shared` is `None` for table files that are written for ingestion.
 pub(super) fn family(
     config: &RocksConfig,
     family: ColumnFamily,
@@ -111,25 +114,24 @@ pub(super) fn family(
     let online = online(config, family).map(|(name, value)| format!("{name}={value};")).concat();
     let mut options = Options::default()
         .get_options_from_string(online + RANGE_TOMBSTONES_MAX)
-        .expect("RocksDB has these options");
+        .expect("RocksDB accepts these option names");
+
     options.set_level_compaction_dynamic_level_bytes(true);
     options.set_target_file_size_base(config.target_file_size.bytes());
     options.set_max_bytes_for_level_base(config.level_base_size.bytes());
     if let Some(size) = config.merge_size_max {
         options.set_max_compaction_bytes(size.bytes());
     }
+
     options.set_compression_per_level(&config.compression_per_level.map(compression));
     options.set_bottommost_compression_type(compression(config.bottommost_compression));
     options.set_block_based_table_factory(&table(config, family, shared));
+
     match family {
-        // Nearly every lookup asks whether one key has any record, or any newer one.
+        // Nearly every lookup is for the versions of a single user key, so the bloom filters ignore the timestamp.
         ColumnFamily::Write => {
-            let domain = Some((|key| key.len() > TIMESTAMP_BYTES) as fn(&[u8]) -> bool);
-            options.set_prefix_extractor(SliceTransform::create(
-                "skerry.user-key",
-                user_key,
-                domain,
-            ));
+            let extractor = SliceTransform::create("skerry.user-key", user_key, Some(has_user_key));
+            options.set_prefix_extractor(extractor);
             options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
         }
         // Every reader and every writer looks for a lock, and hardly ever finds one.
@@ -139,6 +141,7 @@ pub(super) fn family(
         }
         _ => {}
     }
+
     if let (blobs::FAMILY, Some(shared)) = (family, shared) {
         set_blob_files(&mut options, config, shared);
     }
@@ -149,14 +152,14 @@ pub(super) fn family(
     options
 }
 
-/// Not for ingested tables, which hold their values themselves until a compaction moves them.
+/// Configures blob files. Tables for ingestion do not use them: they hold their values until a compaction moves those.
 fn set_blob_files(options: &mut Options, config: &RocksConfig, shared: &SharedMemory) {
     options.set_enable_blob_files(config.enable_blob_files);
     options.set_min_blob_size(blobs::BLOB_BYTES_MIN as u64);
     options.set_blob_file_size(2 * config.write_buffer_size.bytes());
     options.set_blob_compression_type(compression(config.bottommost_compression));
     options.set_blob_cache(&shared.block_cache);
-    // It does nothing until `blobs` raises the cutoff.
+    // Blob garbage collection does nothing until `RocksEngine::gc_blobs` raises the cutoff.
     options.set_enable_blob_gc(true);
     options.set_blob_gc_age_cutoff(0.0);
 }
@@ -167,7 +170,7 @@ pub(super) fn blob_sizes(config: &RocksConfig, shared: &SharedMemory) -> Options
         block_size: ByteSize((blobs::BLOB_BYTES_MIN / blobs::SCALE) as u64),
         compression_per_level: config.compression_per_level.map(|_| Compression::None),
         bottommost_compression: Compression::None,
-        // Every estimate scans the memtable.
+        // Keep the memtable small, because every size estimate scans it.
         write_buffer_size: ByteSize::kib(512),
         level_base_size: ByteSize::mib(4),
         ..config.clone()
@@ -175,12 +178,17 @@ pub(super) fn blob_sizes(config: &RocksConfig, shared: &SharedMemory) -> Options
     family(&config, ColumnFamily::Raw, Some(shared), None)
 }
 
+/// Whether a key of family `write` is long enough for [`user_key`].
+fn has_user_key(key: &[u8]) -> bool {
+    key.len() > TIMESTAMP_BYTES
+}
+
 /// Strips the timestamp from a key of family `write`. That family's bloom filters use this prefix.
 fn user_key(key: &[u8]) -> &[u8] {
     &key[..key.len() - TIMESTAMP_BYTES]
 }
 
-/// Table file options.
+/// Returns the block, index and filter options for a family's table files.
 fn table(
     config: &RocksConfig,
     family: ColumnFamily,
@@ -193,16 +201,18 @@ fn table(
     if config.bloom_filter_bits > 0 {
         table.set_bloom_filter(f64::from(config.bloom_filter_bits), false);
     }
-    // Where they do not all fit into the cache, a read loads 4 KiB of a file's index and filter instead of the whole.
+
+    // Partition the indexes and filters of the large families, so that a cache miss loads only 4 KiB of them.
     if !matches!(family, ColumnFamily::Lock | ColumnFamily::Raft) {
         table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         table.set_partition_filters(true);
     }
+
     match shared {
         Some(shared) => {
             table.set_block_cache(&shared.block_cache);
-            // Indexes and filters count against the cache: otherwise every open file adds memory
-            // that no setting bounds. Those of level 0 are needed by nearly every read and stay.
+            // Indexes and filters count against the cache. Otherwise, every open file would add memory that no setting
+            // bounds. Nearly every read needs those of level 0, so they are pinned.
             table.set_cache_index_and_filter_blocks(true);
             table.set_pin_l0_filter_and_index_blocks_in_cache(true);
         }

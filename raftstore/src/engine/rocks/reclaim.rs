@@ -11,48 +11,48 @@ use rocksdb::LiveFile;
 use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;
 
 use super::RocksEngine;
-use super::view::family_handle;
+use super::view::{family_handle, int_property};
 use crate::Result;
 use crate::engine::ColumnFamily;
 
 impl RocksEngine {
-    /// Runs one step, blocking until it is done. Returns whether there was any work.
+    /// Compacts the file with the highest share of tombstones, or flushes tombstones from the memtables if no file has
+    /// any. Blocks until that is done, and returns whether there was any work.
     pub fn reclaim(&self) -> Result<bool> {
-        let files = self.database.live_files().map_err(|error| self.engine_error("list", error))?;
-        let with_deletions = |family: ColumnFamily| {
-            let name = family.name();
-            let of_it = files.iter().filter(move |file| file.column_family_name == name);
-            of_it.filter(|file| file.num_deletions > 0).map(move |file| (family, file))
-        };
-        let all = ColumnFamily::DATA.into_iter().flat_map(with_deletions);
-        let densest = all.max_by_key(|(_, file)| tombstone_density(file));
-        if let Some((family, file)) = densest {
-            let key = file.start_key.as_deref().unwrap_or_default();
-            self.compact(family_handle(&self.database, family), key, key);
-            return Ok(true);
+        let files = self.live_files()?;
+        let mut candidates = Vec::new();
+        for family in ColumnFamily::DATA {
+            for file in &files {
+                if file.column_family_name == family.name() && file.num_deletions > 0 {
+                    candidates.push((family, file));
+                }
+            }
         }
-        self.flush_deletions()
+
+        let densest = candidates.into_iter().max_by_key(|(_, file)| tombstone_density(file));
+        let Some((family, file)) = densest else { return self.flush_deletions() };
+
+        let key = file.start_key.as_deref().unwrap_or_default();
+        self.compact(family_handle(&self.database, family), key, key);
+        Ok(true)
     }
 
     /// Flushes the memtables that contain tombstones. Returns whether there were any.
     fn flush_deletions(&self) -> Result<bool> {
-        let mut any = false;
+        let mut has_flushed = false;
         for family in ColumnFamily::DATA {
-            let handle = family_handle(&self.database, family);
-            let deletions =
-                self.database.property_int_value_cf(handle, NUM_DELETES_ACTIVE_MEM_TABLE);
-            if deletions.map_err(|error| self.engine_error("a property", error))?.unwrap_or(0) > 0 {
+            if int_property(&self.database, family, NUM_DELETES_ACTIVE_MEM_TABLE)? > 0 {
                 self.database
-                    .flush_cf(handle)
+                    .flush_cf(family_handle(&self.database, family))
                     .map_err(|error| self.engine_error("flush", error))?;
-                any = true;
+                has_flushed = true;
             }
         }
-        Ok(any)
+        Ok(has_flushed)
     }
 }
 
-/// Tombstones per million entries.
+/// Returns the number of tombstones per million entries of `file`.
 fn tombstone_density(file: &LiveFile) -> u64 {
     file.num_deletions.saturating_mul(1_000_000) / file.num_entries.max(1)
 }

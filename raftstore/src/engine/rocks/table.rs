@@ -23,18 +23,18 @@ pub(super) struct RocksTableWriter {
     writer: Writer,
     /// For error messages.
     path: PathBuf,
-    /// Whether something was written.
+    /// Whether a pair or a range deletion has been added.
     has_written: bool,
 }
 
 impl RocksTableWriter {
     pub(super) fn create(options: Options, path: &Path) -> Result<RocksTableWriter> {
-        let opened = Writer::try_new(options, |options| {
+        let result = Writer::try_new(options, |options| {
             let writer = SstFileWriter::create(options);
             writer.open(path)?;
             Ok(writer)
         });
-        let writer = opened.map_err(|error: rocksdb::Error| table_error(path, error))?;
+        let writer = result.map_err(|error: rocksdb::Error| table_error(path, error))?;
         Ok(RocksTableWriter { writer, path: path.to_path_buf(), has_written: false })
     }
 
@@ -56,15 +56,16 @@ impl TableWriter for RocksTableWriter {
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
-        assert!(!key.starts_with(KEYS_END), "key {key:?} is above the end of all keys");
+        assert!(!key.starts_with(KEYS_END), "key {key:?} must sort before KEYS_END");
         self.with_writer(|writer| writer.put(key, value))
     }
 
     fn finish(mut self: Box<Self>) -> Result<u64> {
-        // RocksDB cannot make an empty file, so no engine does.
+        // RocksDB cannot write an empty table, so all engines refuse to.
         if !self.has_written {
             return Err(table_error(&self.path, "a table must not be empty"));
         }
+
         self.with_writer(|writer| writer.finish())?;
         Ok(self.writer.borrow_dependent().file_size())
     }
@@ -76,12 +77,14 @@ pub(super) fn ingest(database: &DB, family: ColumnFamily, tables: &[PathBuf]) ->
     let links: Vec<HardLink> =
         tables.iter().map(|table| HardLink::create(table)).collect::<Result<_>>()?;
     let paths: Vec<&Path> = links.iter().map(|link| link.path.as_path()).collect();
+
     let mut options = IngestExternalFileOptions::default();
     // RocksDB moves our links, which costs nothing, and the originals stay.
     options.set_move_files(true);
     let handle = family_handle(database, family);
-    let ingested = database.ingest_external_file_cf_opts(handle, &options, paths);
-    ingested.map_err(|error| Error::engine("ingest", database.path(), error))
+    database
+        .ingest_external_file_cf_opts(handle, &options, paths)
+        .map_err(|error| Error::engine("ingest", database.path(), error))
 }
 
 /// A hard link to a table file, for RocksDB to consume. Removed on drop if it still exists.
@@ -94,12 +97,14 @@ impl HardLink {
         let mut path = table.as_os_str().to_owned();
         path.push(".ingest");
         let link = HardLink { path: path.into() };
-        // A crash may have left one.
+
+        // A crash may have left a link with this name.
         let _ = std::fs::remove_file(&link.path);
-        let linked = std::fs::hard_link(table, &link.path);
-        // Not every file system has links.
-        let made = linked.or_else(|_| std::fs::copy(table, &link.path).map(|_| ()));
-        made.map_err(|error| table_error(table, error))?;
+
+        // Not every file system supports hard links.
+        if std::fs::hard_link(table, &link.path).is_err() {
+            std::fs::copy(table, &link.path).map_err(|error| table_error(table, error))?;
+        }
         Ok(link)
     }
 }
@@ -111,5 +116,5 @@ impl Drop for HardLink {
 }
 
 fn table_error(path: &Path, error: impl std::fmt::Display) -> Error {
-    Error::engine("a table file", path, error)
+    Error::engine("accessing a table file", path, error)
 }

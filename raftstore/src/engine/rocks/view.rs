@@ -23,7 +23,7 @@ use crate::engine::empty_ranges::EmptyRangeView;
 use crate::engine::{ColumnFamily, Cursor, KeyRange, View, cache_only};
 use crate::{Error, Result};
 
-/// The tombstones that a move may pass on a thread that must not wait: a few hundred microseconds.
+/// The most tombstones that one cursor move may skip in [`cache_only`] mode. That takes a few hundred microseconds.
 const CACHE_ONLY_SKIPS_MAX: u64 = 1_024;
 
 thread_local!(static COUNTERS: PerfContext = {
@@ -46,16 +46,20 @@ fn read_options() -> ReadOptions {
     options
 }
 
-/// The options of gets, with and without [`cache_only`]. Made once, which costs as much as a read from memory.
+/// Reusable options for point reads. Creating options costs as much as a read from memory, so it is done only once.
 #[derive(Default)]
-pub(super) struct GetOptions([OnceLock<ReadOptions>; 2]);
+pub(super) struct GetOptions {
+    blocking: OnceLock<ReadOptions>,
+    cache_only: OnceLock<ReadOptions>,
+}
 
 impl GetOptions {
-    /// `snapshot` must be the same in all calls.
+    /// Returns the options for this thread's [`cache_only`] mode. `snapshot` must be the same in all calls.
     pub(super) fn for_snapshot(&self, snapshot: Option<&Snapshot<'_>>) -> &ReadOptions {
-        self.0[usize::from(cache_only::is_enabled())].get_or_init(|| {
+        let cell = if cache_only::is_enabled() { &self.cache_only } else { &self.blocking };
+        cell.get_or_init(|| {
             let mut options = read_options();
-            for snapshot in snapshot {
+            if let Some(snapshot) = snapshot {
                 options.set_snapshot(snapshot);
             }
             options
@@ -63,6 +67,7 @@ impl GetOptions {
     }
 }
 
+/// Returns RocksDB's handle for `family`.
 pub(super) fn family_handle(database: &DB, family: ColumnFamily) -> &Handle {
     database.cf_handle(family.name()).expect("every family was opened with the database")
 }
@@ -74,7 +79,8 @@ pub(super) fn int_property(
     name: impl CStrLike,
 ) -> Result<u64> {
     let value = database.property_int_value_cf(family_handle(database, family), name);
-    let value = value.map_err(|error| Error::engine("a property", database.path(), error))?;
+    let value =
+        value.map_err(|error| Error::engine("reading a property", database.path(), error))?;
     Ok(value.unwrap_or(0))
 }
 
@@ -83,11 +89,13 @@ pub(super) fn int_property(
 pub(super) enum CorruptionPolicy {
     /// Return an error. Other keys stay readable.
     ReturnError,
-    /// Terminate the process. Other replicas have the data, but clients won't ask them while this store leads.
+    /// Terminate the process. Other replicas have the data, but clients do not use them while this store is the leader.
     Terminate,
 }
 
 impl CorruptionPolicy {
+    /// Converts a RocksDB error, and records it if it is a [`cache_only`] miss. Does not return if the error is
+    /// corruption and the policy is to terminate.
     pub(super) fn handle_error(
         self,
         operation: &'static str,
@@ -97,16 +105,17 @@ impl CorruptionPolicy {
         if error.kind() == ErrorKind::Incomplete && cache_only::is_enabled() {
             return cache_only::record_miss();
         }
+
         let error = Error::engine(operation, path, error);
         if self == CorruptionPolicy::Terminate && matches!(error, Error::Corrupted { .. }) {
             raise_alarm(&error);
-            fatal(&format!("{error}; let the cluster replace this store by a new one"));
+            fatal(&format!("{error}; let the cluster replace this store with a new one"));
         }
         error
     }
 }
 
-/// Copies a value out of RocksDB: the one copy of a read.
+/// Reads the value of `key`, copying it only once.
 pub(super) fn get(
     database: &DB,
     family: ColumnFamily,
@@ -114,16 +123,17 @@ pub(super) fn get(
     options: &ReadOptions,
     corruption: CorruptionPolicy,
 ) -> Result<Option<Bytes>> {
-    let value = database.get_pinned_cf_opt(family_handle(database, family), key, options);
-    let value = value.map_err(|error| corruption.handle_error("get", database.path(), error))?;
+    let value = database
+        .get_pinned_cf_opt(family_handle(database, family), key, options)
+        .map_err(|error| corruption.handle_error("get", database.path(), error))?;
     Ok(value.map(|value| Bytes::copy_from_slice(&value)))
 }
 
-/// A snapshot, and read options that name it.
-struct Moment<'a> {
-    /// Pins every value that was current at the moment.
+/// A RocksDB snapshot, with the options for reading from it.
+struct SnapshotReader<'a> {
+    /// Pins every value that was current when the snapshot was taken.
     snapshot: Snapshot<'a>,
-    /// They hold a plain pointer to the snapshot, so they must not leave this struct.
+    /// These options hold a raw pointer to the snapshot, so they must not outlive this struct.
     options: GetOptions,
 }
 
@@ -131,15 +141,15 @@ self_cell!(
     struct Pinned {
         owner: Arc<DB>,
         #[covariant]
-        dependent: Moment,
+        dependent: SnapshotReader,
     }
 );
 
-/// The state of one moment (contract, 5).
+/// A [`View`] that is backed by a RocksDB snapshot.
 pub(super) struct RocksView {
     pinned: Pinned,
     empty_ranges: EmptyRangeView,
-    /// The registry to leave on drop.
+    /// The registry from which this view removes itself when it is dropped.
     open_views: Arc<OpenViews>,
     /// This view's id in the registry.
     view_id: u64,
@@ -155,7 +165,7 @@ impl RocksView {
         corruption: CorruptionPolicy,
     ) -> RocksView {
         let view_id = open_views.register();
-        let pinned = Pinned::new(database, |database| Moment {
+        let pinned = Pinned::new(database, |database| SnapshotReader {
             snapshot: database.snapshot(),
             options: GetOptions::default(),
         });
@@ -171,14 +181,9 @@ impl Drop for RocksView {
 
 impl View for RocksView {
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        let Moment { snapshot, options } = self.pinned.borrow_dependent();
-        get(
-            self.pinned.borrow_owner(),
-            family,
-            key,
-            options.for_snapshot(Some(snapshot)),
-            self.corruption,
-        )
+        let SnapshotReader { snapshot, options } = self.pinned.borrow_dependent();
+        let options = options.for_snapshot(Some(snapshot));
+        get(self.pinned.borrow_owner(), family, key, options, self.corruption)
     }
 
     fn empty_ranges(&self) -> Option<&EmptyRangeView> {
@@ -206,7 +211,7 @@ impl View for RocksView {
     }
 }
 
-/// What a cursor is for.
+/// The access pattern of a cursor, which determines its read options.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CursorMode {
     /// A general scan across keys.
@@ -220,27 +225,29 @@ enum CursorMode {
 impl RocksView {
     fn cursor_for(
         &self,
-        walk: CursorMode,
+        mode: CursorMode,
         family: ColumnFamily,
         range: &KeyRange,
     ) -> Box<dyn Cursor + '_> {
         let database: &DB = self.pinned.borrow_owner();
         let mut options = read_options();
-        options.set_total_order_seek(walk != CursorMode::Prefix);
-        options.fill_cache(walk != CursorMode::Uncached);
+        options.set_total_order_seek(mode != CursorMode::Prefix);
+        options.fill_cache(mode != CursorMode::Uncached);
+
         // RocksDB does not accept reversed bounds.
         let end = if range.is_empty() { &range.start } else { &range.end };
         options.set_iterate_lower_bound(&range.start[..]);
         if !end.is_empty() {
             options.set_iterate_upper_bound(&end[..]);
         }
+
         let snapshot = &self.pinned.borrow_dependent().snapshot;
         let iterator = snapshot.raw_iterator_cf_opt(family_handle(database, family), options);
         Box::new(RocksCursor { iterator, path: database.path(), corruption: self.corruption })
     }
 }
 
-/// RocksDB enforces the bounds, which lets it skip files and blocks outside them.
+/// A [`Cursor`] over a RocksDB iterator. RocksDB enforces the bounds, which lets it skip files and blocks outside them.
 struct RocksCursor<'a> {
     /// Owns its read options, and with them the bytes of the bounds.
     iterator: DBRawIterator<'a>,
@@ -250,20 +257,20 @@ struct RocksCursor<'a> {
 }
 
 impl RocksCursor<'_> {
-    /// Whether the last movement ended on a pair; an invalid iterator may also mean a failed read.
+    /// Whether the last move ended on a pair. Returns an error if the iterator is invalid because a read failed.
     fn is_valid(&self) -> Result<bool> {
         if self.iterator.valid() {
             return Ok(true);
         }
-        let status = self.iterator.status();
-        status
-            .map(|()| false)
-            .map_err(|error| self.corruption.handle_error("scan", self.path, error))
+        match self.iterator.status() {
+            Ok(()) => Ok(false),
+            Err(error) => Err(self.corruption.handle_error("scan", self.path, error)),
+        }
     }
 
-    /// The binding would silently ignore a move of an invalid iterator.
+    /// Panics if the iterator is invalid. The `rocksdb` crate would silently ignore a move in that state.
     fn assert_valid(&self) {
-        assert!(self.iterator.valid(), "a cursor was moved that stands nowhere");
+        assert!(self.iterator.valid(), "the cursor is not positioned on a key");
     }
 }
 
@@ -305,29 +312,30 @@ impl Cursor for RocksCursor<'_> {
     }
 
     fn key(&self) -> &[u8] {
-        self.iterator.key().expect("a cursor was read that stands nowhere")
+        self.iterator.key().expect("the cursor is not positioned on a key")
     }
 
     fn value(&self) -> &[u8] {
-        self.iterator.value().expect("a cursor was read that stands nowhere")
+        self.iterator.value().expect("the cursor is not positioned on a key")
     }
 }
 
-/// The open views: a ticket for each, with the thread that took it. The mutex covers only a map operation, and is held
+/// Tracks the open views, so that a shutdown can wait for them. The mutex covers only a map operation, and is held
 /// far more briefly than RocksDB's own mutex for the snapshot.
 #[derive(Default)]
 pub(super) struct OpenViews {
     registry: Mutex<ViewRegistry>,
+    /// Notified when the last view is dropped.
     empty: Condvar,
 }
 
 #[derive(Default)]
 struct ViewRegistry {
-    /// The last ticket given out.
+    /// The id of the most recently opened view.
     last_id: u64,
     /// The thread that took each open view. Storing its handle avoids copying its name.
     held: BTreeMap<u64, Thread>,
-    /// A notification is a system call even without a waiter.
+    /// Whether a thread has begun to wait for the views. Until then, no notification is sent.
     is_awaited: bool,
 }
 
@@ -339,15 +347,16 @@ impl OpenViews {
 
     /// Waits until no view is held. After `timeout`, returns an error naming the threads that took the remaining ones.
     pub(super) fn wait_until_empty(&self, timeout: Duration) -> Result<()> {
-        let mut tickets = self.registry.lock();
-        tickets.is_awaited = true;
-        self.empty.wait_while_for(&mut tickets, |tickets| !tickets.held.is_empty(), timeout);
-        if tickets.held.is_empty() {
+        let mut registry = self.registry.lock();
+        registry.is_awaited = true;
+        self.empty.wait_while_for(&mut registry, |registry| !registry.held.is_empty(), timeout);
+        if registry.held.is_empty() {
             return Ok(());
         }
+
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-        for thread in tickets.held.values() {
-            *counts.entry(thread.name().unwrap_or("without a name")).or_default() += 1;
+        for thread in registry.held.values() {
+            *counts.entry(thread.name().unwrap_or("<unnamed>")).or_default() += 1;
         }
         let names: Vec<String> =
             counts.iter().map(|(thread, count)| format!("{count} by thread {thread}")).collect();
@@ -355,19 +364,20 @@ impl OpenViews {
         Err(Error::Engine { operation: "closing the data engine", reason })
     }
 
+    /// Records that the current thread takes a view, and returns the view's id.
     fn register(&self) -> u64 {
         let thread = std::thread::current();
-        let mut tickets = self.registry.lock();
-        tickets.last_id += 1;
-        let ticket = tickets.last_id;
-        tickets.held.insert(ticket, thread);
-        ticket
+        let mut registry = self.registry.lock();
+        registry.last_id += 1;
+        let view_id = registry.last_id;
+        registry.held.insert(view_id, thread);
+        view_id
     }
 
-    fn unregister(&self, ticket: u64) {
-        let mut tickets = self.registry.lock();
-        tickets.held.remove(&ticket);
-        if tickets.is_awaited && tickets.held.is_empty() {
+    fn unregister(&self, view_id: u64) {
+        let mut registry = self.registry.lock();
+        registry.held.remove(&view_id);
+        if registry.is_awaited && registry.held.is_empty() {
             self.empty.notify_all();
         }
     }

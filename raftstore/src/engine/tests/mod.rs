@@ -161,13 +161,13 @@ fn a_cursor_that_stands_nowhere_cannot_be_moved_or_read() {
             let panic = std::panic::catch_unwind(used).expect_err("it must panic");
             let message = panic.downcast_ref::<String>().map(String::as_str);
             let message = message.or(panic.downcast_ref::<&str>().copied()).unwrap_or_default();
-            assert!(message.contains("stands nowhere"), "{message:?}");
+            assert!(message.contains("not positioned on a key"), "{message:?}");
         }
     }
 }
 
 #[test]
-#[should_panic(expected = "above the end of all keys")]
+#[should_panic(expected = "must sort before KEYS_END")]
 fn a_reserved_key_is_never_written() {
     let mut batch = WriteBatch::new();
     batch.put(ColumnFamily::Default, vec![0xFF; 9], "");

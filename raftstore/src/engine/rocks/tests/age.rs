@@ -37,7 +37,9 @@ fn filled(clock: &ManualClock) -> (TempDir, RocksEngine) {
     let home = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(home.path(), &config, Some(expiry)).unwrap();
     write(&engine, |batch| {
-        (0..PAIRS).for_each(|it| batch.put(RAW, key(it), vec![it as u8; 1_000]))
+        for number in 0..PAIRS {
+            batch.put(RAW, key(number), vec![number as u8; 1_000]);
+        }
     });
     engine.compact_fully(RAW);
     (home, engine)
@@ -57,8 +59,8 @@ fn left_after_checks(engine: &RocksEngine) -> u64 {
 #[test]
 fn the_space_of_deleted_pairs_returns_without_further_writes_if_it_is_worth_it() {
     fn every(batch: &mut WriteBatch, step: usize) {
-        for it in (0..PAIRS).step_by(step) {
-            batch.delete(RAW, key(it));
+        for number in (0..PAIRS).step_by(step) {
+            batch.delete(RAW, key(number));
         }
     }
     let cases: [(fn(&mut WriteBatch), _); 4] = [
@@ -79,13 +81,21 @@ fn the_space_of_deleted_pairs_returns_without_further_writes_if_it_is_worth_it()
 #[test]
 fn the_space_of_a_few_large_values_among_many_small_ones_returns() {
     let (home, engine) = filled(&ManualClock::at(1_000));
-    let large = || (100..PAIRS).step_by(500).map(|it| key(it) + "/large");
-    write(&engine, |batch| large().for_each(|key| batch.put(RAW, key, vec![1; 1 << 20])));
+    let large = || (100..PAIRS).step_by(500).map(|number| key(number) + "/large");
+    write(&engine, |batch| {
+        for key in large() {
+            batch.put(RAW, key, vec![1; 1 << 20]);
+        }
+    });
     engine.compact_fully(RAW);
     let tables = files(home.path(), ".sst");
     assert!(left_after_checks(&engine) > 300);
     assert!(files(home.path(), ".sst").is_subset(&tables), "live values were taken for garbage");
-    write(&engine, |batch| large().for_each(|key| batch.delete(RAW, key)));
+    write(&engine, |batch| {
+        for key in large() {
+            batch.delete(RAW, key);
+        }
+    });
     assert!(left_after_checks(&engine) < 200);
 }
 
@@ -111,8 +121,8 @@ fn a_read_from_the_cache_fails_until_another_has_loaded_its_block() {
     let (_home, engine) = filled(&ManualClock::at(1_000));
     let view = engine.view();
     let reads: [&dyn Fn() -> Result<bool>; 3] = [
-        &|| Ok(engine.get(RAW, key(0).as_bytes())?.is_some_and(|it| it.len() == 1_000)),
-        &|| Ok(view.get(RAW, key(100).as_bytes())?.is_some_and(|it| it.len() == 1_000)),
+        &|| Ok(engine.get(RAW, key(0).as_bytes())?.is_some_and(|value| value.len() == 1_000)),
+        &|| Ok(view.get(RAW, key(100).as_bytes())?.is_some_and(|value| value.len() == 1_000)),
         &|| view.cursor(RAW, &KeyRange::default())?.seek(key(200).as_bytes()),
     ];
     for read in reads {
@@ -124,7 +134,11 @@ fn a_read_from_the_cache_fails_until_another_has_loaded_its_block() {
 #[test]
 fn tombstones_are_passed_twice_and_again_only_after_an_ingestion() {
     let (home, engine) = holding(&[]);
-    write(&engine, |batch| (0..2_000).for_each(|it| batch.delete(RAW, key(it))));
+    write(&engine, |batch| {
+        for number in 0..2_000 {
+            batch.delete(RAW, key(number));
+        }
+    });
     let has_pairs = || {
         SkippingCursor::new(&*engine.view(), ScanTarget::Keys(RAW), &KeyRange::default(), 0, false)
             .seek_to_start()

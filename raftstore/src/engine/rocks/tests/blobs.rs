@@ -33,7 +33,7 @@ fn start(home: &TempDir, enable_blob_files: bool) -> RocksEngine {
 fn filled(enable_blob_files: bool) -> (TempDir, RocksEngine) {
     let home = tempfile::tempdir().unwrap();
     let engine = start(&home, enable_blob_files);
-    for number in (0..COUNT).map(|it| it * 37 % COUNT) {
+    for number in (0..COUNT).map(|index| index * 37 % COUNT) {
         age::write(&engine, |batch| batch.put(VALUES, key(number), value(number)));
     }
     engine.compact_fully(VALUES);
@@ -41,15 +41,19 @@ fn filled(enable_blob_files: bool) -> (TempDir, RocksEngine) {
 }
 
 fn delete(engine: &RocksEngine, numbers: std::ops::Range<u64>) {
-    age::write(engine, |batch| numbers.for_each(|it| batch.delete(VALUES, key(it))));
+    age::write(engine, |batch| {
+        for number in numbers {
+            batch.delete(VALUES, key(number));
+        }
+    });
 }
 
 fn ingest(engine: &RocksEngine, range: KeyRange, numbers: std::ops::Range<u64>) {
     let path = engine.database.path().join("table");
     let mut table = engine.table_writer(VALUES, &path).unwrap();
     table.delete_range(&range).unwrap();
-    for it in numbers {
-        table.put(key(it).as_bytes(), &value(it)).unwrap();
+    for number in numbers {
+        table.put(key(number).as_bytes(), &value(number)).unwrap();
     }
     table.finish().unwrap();
     engine.ingest_within(VALUES, &[path], &[range]).unwrap();
@@ -121,8 +125,8 @@ fn a_range_has_the_size_of_its_own_blobs_wherever_they_came_from() {
         ingest(&engine, KeyRange::new(key(200), key(300)), 200..210);
         age::write(&engine, |batch| {
             batch.put(VALUES, key(300), value(0));
-            for it in 300..999 {
-                batch.delete(VALUES, key(it));
+            for number in 300..999 {
+                batch.delete(VALUES, key(number));
             }
         });
         engine.compact_fully(VALUES);
@@ -163,7 +167,7 @@ fn a_blob_file_that_is_changed_short_or_missing_is_corruption() {
         let path = home.path().join(files(home.path(), ".blob").pop_first().unwrap());
         harm(&path, fs::read(&path).unwrap()).unwrap();
         let read = RocksEngine::open(home.path(), &RocksConfig::small(), None).and_then(|engine| {
-            (0..COUNT).try_for_each(|it| engine.get(VALUES, key(it).as_bytes()).map(drop))
+            (0..COUNT).try_for_each(|number| engine.get(VALUES, key(number).as_bytes()).map(drop))
         });
         assert!(matches!(read, Err(Error::Corrupted { .. })), "{read:?}");
     }

@@ -55,8 +55,7 @@ fn copy(from: &Path) -> TempDir {
     let listed = || {
         let paths = files(from, "").into_iter().filter(|path| !path.ends_with("LOCK"));
         paths
-            .map(|path| (fs::metadata(&path).map(|it| it.len()).ok(), path))
-            .into_iter()
+            .map(|path| (fs::metadata(&path).map(|metadata| metadata.len()).ok(), path))
             .collect::<Vec<_>>()
     };
     // An open engine flushes and compacts meanwhile. A copy is of one moment only if no file has changed.
@@ -173,7 +172,7 @@ fn families_that_are_missing_are_made() {
 }
 
 #[test]
-fn every_corrupted_or_missing_part_is_one_clear_error_and_nothing_is_made_anew() {
+fn every_corrupted_or_missing_part_is_one_clear_error_and_nothing_is_made_again() {
     type Harm = fn(&Path);
     let harms: [(&str, Harm); 7] = [
         ("CURRENT", |path| fs::remove_file(path).expect("remove")),
