@@ -8,29 +8,40 @@ use std::cell::Cell;
 
 use crate::Error;
 
+/// Whether the current thread may read from the disk.
 #[derive(Clone, Copy, PartialEq)]
 enum Mode {
+    /// The thread is outside [`run`], so reads may block.
     Off,
+    /// The thread is inside [`run`], and all reads so far were served from memory.
     On,
+    /// The thread is inside [`run`], and at least one read was incomplete.
     Missed,
 }
 
 thread_local!(static MODE: Cell<Mode> = const { Cell::new(Mode::Off) });
 
-/// Returns `None` if one of the reads was incomplete, whatever `read` has made of that error.
+/// Calls `read` with disk access disabled. Returns `None` if any engine read was incomplete, even if `read` has ignored
+/// that error.
 pub fn run<T>(read: impl FnOnce() -> T) -> Option<T> {
-    assert!(MODE.replace(Mode::On) == Mode::Off, "reads from the cache do not nest");
+    let previous_mode = MODE.replace(Mode::On);
+    assert!(previous_mode == Mode::Off, "cache-only reads must not be nested");
+
     let result = read();
-    (MODE.replace(Mode::Off) == Mode::On).then_some(result)
+
+    let is_complete = MODE.replace(Mode::Off) == Mode::On;
+    is_complete.then_some(result)
 }
 
-/// For engines: whether this thread is inside [`run`].
+/// Whether this thread is inside [`run`]. Engines check this before they read.
 pub fn is_enabled() -> bool {
     MODE.get() != Mode::Off
 }
 
-/// For engines: records that a read was incomplete, and returns its error.
+/// Records that a read was incomplete, and returns the error for the engine to pass on.
 pub fn record_miss() -> Error {
-    assert!(MODE.replace(Mode::Missed) != Mode::Off, "this thread may read the disk");
-    Error::Engine { operation: "a read from the cache", reason: "it needs the disk".to_string() }
+    let previous_mode = MODE.replace(Mode::Missed);
+    assert!(previous_mode != Mode::Off, "a cache miss was recorded outside a cache-only read");
+
+    Error::Engine { operation: "a cache-only read", reason: "the data is not cached".to_string() }
 }

@@ -19,9 +19,9 @@ use skerry_base::time::splitmix64;
 
 use super::files;
 
-/// Name of the reserve in a data directory.
+/// The name of the reserve file in a data directory.
 const RESERVE: &str = "reserve";
-/// 64-bit words per write when preallocation is unsupported: 1 MiB.
+/// The number of 64-bit words per write (1 MiB) on file systems that cannot preallocate.
 const WORDS_PER_WRITE: u64 = 1 << 17;
 
 /// A file system's size and free space, in bytes.
@@ -34,13 +34,14 @@ pub struct DiskStats {
 impl DiskStats {
     /// Measures the file system that holds `path`.
     pub fn for_path(path: &Path) -> io::Result<DiskStats> {
-        let found = statvfs(path)?;
-        let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+        let stats = statvfs(path)?;
+
         // Like `df`, leave out reserved blocks. Counted as used, they make an empty disk look full.
-        let reserved = found.f_bfree.saturating_sub(found.f_bavail);
+        let reserved_blocks = stats.f_bfree.saturating_sub(stats.f_bavail);
+        let usable_blocks = stats.f_blocks.saturating_sub(reserved_blocks);
         Ok(DiskStats {
-            capacity: bytes(found.f_blocks.saturating_sub(reserved)),
-            free: bytes(found.f_bavail),
+            capacity: usable_blocks.saturating_mul(stats.f_frsize),
+            free: stats.f_bavail.saturating_mul(stats.f_frsize),
         })
     }
 }
@@ -57,31 +58,33 @@ impl ReserveFile {
         ReserveFile { path: directory.join(RESERVE) }
     }
 
-    /// Its size in bytes, or 0 if it does not exist.
+    /// Returns the size of the reserve in bytes, or 0 if it does not exist.
     pub fn size(&self) -> u64 {
-        fs::metadata(&self.path).map_or(0, |found| found.len())
+        fs::metadata(&self.path).map_or(0, |metadata| metadata.len())
     }
 
     /// Reserves `bytes`, replacing any existing reserve.
     pub fn create(&self, bytes: u64) -> io::Result<()> {
-        let staged = files::temporary_path(&self.path);
         // Check first: an oversized allocation fills the disk before it fails, which affects all other writers.
-        if DiskStats::for_path(self.path.parent().unwrap_or(&self.path))?.free < bytes {
+        let directory = self.path.parent().unwrap_or(&self.path);
+        if DiskStats::for_path(directory)?.free < bytes {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
                 "not enough space for the reserve",
             ));
         }
-        let made = File::create(&staged).and_then(|mut file| {
+
+        let temporary = files::temporary_path(&self.path);
+        let result = File::create(&temporary).and_then(|mut file| {
             preallocate(&mut file, bytes)?;
             file.sync_all()?;
-            fs::rename(&staged, &self.path)
+            fs::rename(&temporary, &self.path)
         });
-        if made.is_err() {
+        if result.is_err() {
             // The partial file may hold the last free blocks.
-            let _ = fs::remove_file(&staged);
+            let _ = fs::remove_file(&temporary);
         }
-        made
+        result
     }
 
     /// Removes the reserve, if it exists.
@@ -96,14 +99,14 @@ impl ReserveFile {
     }
 }
 
-/// Makes an empty file `bytes` long, with blocks for all of them.
+/// Extends an empty file to a length of `bytes`, and allocates all its blocks.
 fn preallocate(file: &mut File, bytes: u64) -> io::Result<()> {
     match fallocate(&*file, FallocateFlags::empty(), 0, bytes) {
-        // The first two are one number on Linux, and two on macOS.
+        // OPNOTSUPP and NOTSUP are the same code on Linux, but differ on macOS.
         Err(error) if [Errno::OPNOTSUPP, Errno::NOTSUP, Errno::NOSYS].contains(&error) => {
             write_random_data(file, bytes)
         }
-        taken => Ok(taken?),
+        result => Ok(result?),
     }
 }
 
@@ -112,10 +115,10 @@ fn write_random_data(file: &mut File, bytes: u64) -> io::Result<()> {
     let mut written = 0;
     while written < bytes {
         let words = (written..written + WORDS_PER_WRITE).map(splitmix64);
-        let piece: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
-        let rest = usize::try_from(bytes - written).unwrap_or(usize::MAX);
-        file.write_all(&piece[..rest.min(piece.len())])?;
-        written += piece.len() as u64;
+        let chunk: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
+        let remaining = usize::try_from(bytes - written).unwrap_or(usize::MAX);
+        file.write_all(&chunk[..remaining.min(chunk.len())])?;
+        written += chunk.len() as u64;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Crash-safe file and directory operations, for files that the store writes outside its engines.
 //!
-//! A name is durable only when its *directory* was synced: syncing a file does not promise that the file
-//! will be found again.
+//! A file name is durable only once its *directory* is synced. Syncing the file itself does not guarantee that the file
+//! still exists after a power loss.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -18,6 +18,7 @@ pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
 pub(crate) fn create_directory(directory: &Path) -> io::Result<()> {
     let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
     let missing: Vec<&Path> = directory.ancestors().take_while(is_missing).collect();
+
     fs::create_dir_all(directory)?;
     for created in missing {
         sync_directory(&parent(created))?;
@@ -25,7 +26,7 @@ pub(crate) fn create_directory(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The directory that holds the name of `path`.
+/// Returns the directory that contains `path`, which is `.` for a bare file name.
 fn parent(path: &Path) -> PathBuf {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent.to_path_buf(),
@@ -33,7 +34,7 @@ fn parent(path: &Path) -> PathBuf {
     }
 }
 
-/// The name under which [`replace_file`] writes before it renames.
+/// Returns the temporary path that [`replace_file`] writes to, before it renames the file to `path`.
 pub(crate) fn temporary_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_os_string();
     name.push(".tmp");
@@ -48,6 +49,7 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes)?;
     file.sync_all()?;
     drop(file);
+
     fs::rename(&temporary, path)?;
     sync_directory(&parent(path))
 }
@@ -58,17 +60,21 @@ pub(crate) fn create_directory_atomically(
     path: &Path,
     fill: impl FnOnce(&Path) -> Result<()>,
 ) -> Result<()> {
-    let failed = |error| Error::directory(path, error);
+    let io_error = |error| Error::directory(path, error);
     let staging = path.with_extension("new");
-    remove_directory(&staging).map_err(failed)?;
-    create_directory(&staging).map_err(failed)?;
+
+    // An interrupted earlier attempt may have left a staging directory.
+    remove_directory(&staging).map_err(io_error)?;
+    create_directory(&staging).map_err(io_error)?;
+
     fill(&staging)?;
-    sync_directory(&staging).map_err(failed)?;
-    fs::rename(&staging, path).map_err(failed)?;
-    sync_directory(&parent(path)).map_err(failed)
+    sync_directory(&staging).map_err(io_error)?;
+
+    fs::rename(&staging, path).map_err(io_error)?;
+    sync_directory(&parent(path)).map_err(io_error)
 }
 
-/// Removes a file durably. No error if it is not there.
+/// Durably removes a file. Succeeds if it does not exist.
 pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Ok(()) => sync_directory(&parent(path)),
@@ -77,7 +83,7 @@ pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes a directory and all in it durably. No error if it is not there.
+/// Durably removes a directory and its contents. Succeeds if it does not exist.
 pub(crate) fn remove_directory(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
         Ok(()) => sync_directory(&parent(path)),

@@ -2,7 +2,7 @@
 //!
 //! | name | bytes | value | family |
 //! | --- | --- | --- | --- |
-//! | data key | `z`, key of the region | what the family says | `default`, `lock`, `write`, `raw` |
+//! | data key | `z`, key of the region | depends on the family | `default`, `lock`, `write`, `raw` |
 //! | named raw key | `x` or `y`, key of the region | a raw value | `raw` |
 //! | row of a reserved range | `w`, start of its region, row | defined by the layer above | `raw` |
 //! | region state | `01 01`, region id (8 bytes) | `raft_serverpb.RegionLocalState` | `raft` |
@@ -41,12 +41,13 @@ pub enum DataSpace {
 }
 
 impl DataSpace {
-    /// Together these cover a region's data in family `raw`.
+    /// All spaces. Together they cover a region's data in family `raw`.
     pub const ALL: [DataSpace; 4] =
         [DataSpace::Main, DataSpace::RawLock, DataSpace::RawWrite, DataSpace::Reserved];
-    /// Those of the raw API, whose values end with an expiry.
+    /// The spaces of the raw API, whose values end with an expiry time.
     pub const RAW: [DataSpace; 3] = [DataSpace::Main, DataSpace::RawLock, DataSpace::RawWrite];
 
+    /// Returns the first byte of all keys in this space.
     pub const fn prefix(self) -> u8 {
         match self {
             DataSpace::Main => b'z',
@@ -62,6 +63,7 @@ impl DataSpace {
         DataSpace::ALL.into_iter().find(|space| space.prefix() == first)
     }
 
+    /// Whether `data_key` belongs to this space.
     pub fn contains(self, data_key: &[u8]) -> bool {
         data_key.first() == Some(&self.prefix())
     }
@@ -76,15 +78,19 @@ impl DataSpace {
 
     /// Converts a half-open range to data keys. An empty `end` means the end of this space, not of the family.
     pub fn range(self, start: &[u8], end: &[u8]) -> (Bytes, Bytes) {
-        let behind = || Bytes::copy_from_slice(&[self.prefix() + 1]);
-        (self.key(start), if end.is_empty() { behind() } else { self.key(end) })
+        let end_key = if end.is_empty() {
+            Bytes::copy_from_slice(&[self.prefix() + 1])
+        } else {
+            self.key(end)
+        };
+        (self.key(start), end_key)
     }
 }
 
-/// First byte of everything the store keeps about itself.
+/// The first byte of all local keys, which hold the store's own metadata.
 const LOCAL_PREFIX: u8 = 0x01;
 
-/// Second byte of local keys.
+// The second byte of a local key is its kind.
 const REGION_STATE: u8 = 0x01;
 const APPLY_STATE: u8 = 0x02;
 const SNAPSHOT_RAFT_STATE: u8 = 0x03;
@@ -94,16 +100,16 @@ const STORE_ADDRESS: u8 = 0x06;
 const DESTROYED: u8 = 0x07;
 const RECENTLY_DESTROYED: u8 = 0x08;
 
-/// How often the store was started.
+/// The key of the number of times that the store has started.
 pub const STORE_INCARNATION: &[u8] = &[LOCAL_PREFIX, INCARNATION];
 
-/// The first region, with which this store has offered to bootstrap the cluster.
+/// The key of the first region, with which this store has offered to bootstrap the cluster.
 pub const PREPARED_FIRST_REGION: &[u8] = &[LOCAL_PREFIX, PREPARED_REGION];
 
-/// When this store last destroyed a range without raft.
+/// The key of the time at which this store last destroyed a range without raft.
 pub const RANGE_DESTROYED_AT: &[u8] = &[LOCAL_PREFIX, DESTROYED];
 
-/// The ranges that this store has recently destroyed without raft.
+/// The key of the list of ranges that this store has recently destroyed without raft.
 pub const DESTROYED_RANGES: &[u8] = &[LOCAL_PREFIX, RECENTLY_DESTROYED];
 
 /// Returns the data key for `key` in the main space.
@@ -116,7 +122,7 @@ pub fn region_key(data_key: &[u8]) -> Option<&[u8]> {
     DataSpace::from_key(data_key).map(|_| &data_key[1..])
 }
 
-/// [`DataSpace::range`] for the main space.
+/// Converts a half-open range to data keys in the main space. An empty `end` means the end of that space.
 pub fn data_range(start: &[u8], end: &[u8]) -> (Bytes, Bytes) {
     DataSpace::Main.range(start, end)
 }
@@ -141,9 +147,11 @@ pub fn store_address(store_id: u64) -> Bytes {
     encode_id_key(STORE_ADDRESS, store_id)
 }
 
+/// Builds the local key of the given kind for a region or store id.
 fn encode_id_key(kind: u8, id: u64) -> Bytes {
-    let mut bytes = Vec::with_capacity(10);
-    bytes.extend_from_slice(&[LOCAL_PREFIX, kind]);
+    let prefix = [LOCAL_PREFIX, kind];
+    let mut bytes = Vec::with_capacity(prefix.len() + size_of::<u64>());
+    bytes.extend_from_slice(&prefix);
     bytes.extend_from_slice(&id.to_be_bytes());
     bytes.into()
 }
@@ -158,6 +166,7 @@ pub fn decode_store_address_key(key: &[u8]) -> Option<u64> {
     decode_id_key(STORE_ADDRESS, key)
 }
 
+/// Returns the id in a local key of the given kind, or `None` for any other key.
 fn decode_id_key(kind: u8, key: &[u8]) -> Option<u64> {
     let id = key.strip_prefix(&[LOCAL_PREFIX, kind])?;
     Some(u64::from_be_bytes(id.try_into().ok()?))
@@ -165,16 +174,16 @@ fn decode_id_key(kind: u8, key: &[u8]) -> Option<u64> {
 
 /// The half-open range of all region-state keys.
 pub fn region_state_range() -> (Bytes, Bytes) {
-    let first = &[LOCAL_PREFIX, REGION_STATE];
-    let behind = &[LOCAL_PREFIX, REGION_STATE + 1];
-    (Bytes::from_static(first), Bytes::from_static(behind))
+    let start = &[LOCAL_PREFIX, REGION_STATE];
+    let end = &[LOCAL_PREFIX, REGION_STATE + 1];
+    (Bytes::from_static(start), Bytes::from_static(end))
 }
 
 /// The half-open range of all address keys.
 pub fn store_address_range() -> (Bytes, Bytes) {
-    let first = &[LOCAL_PREFIX, STORE_ADDRESS];
-    let behind = &[LOCAL_PREFIX, STORE_ADDRESS + 1];
-    (Bytes::from_static(first), Bytes::from_static(behind))
+    let start = &[LOCAL_PREFIX, STORE_ADDRESS];
+    let end = &[LOCAL_PREFIX, STORE_ADDRESS + 1];
+    (Bytes::from_static(start), Bytes::from_static(end))
 }
 
 #[cfg(test)]

@@ -21,10 +21,12 @@ use std::path::{Path, PathBuf};
 
 use crate::{Error, Result};
 
-/// Records are split at block boundaries.
+/// The block size of RocksDB's log format. Records are split at block boundaries.
 const BLOCK: usize = 32 << 10;
-/// Before each record: a checksum, the length and the kind.
+/// The size of a record header: the checksum (4 bytes), the payload length (2 bytes) and the kind (1 byte).
 const HEADER: usize = 7;
+const LENGTH_OFFSET: usize = 4;
+const KIND_OFFSET: usize = 6;
 /// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
 
@@ -34,14 +36,16 @@ pub(crate) fn truncate_torn_tail(directory: &Path) -> Result<()> {
     let Some(path) = current_manifest(directory) else { return Ok(()) };
     let Ok(bytes) = fs::read(&path) else { return Ok(()) };
     let Some(length) = find_torn_record(&bytes) else { return Ok(()) };
-    let cut = || -> std::io::Result<()> {
+
+    let truncate = || -> std::io::Result<()> {
         let file = File::options().write(true).open(&path)?;
         file.set_len(length as u64)?;
         file.sync_all()
     };
-    cut().map_err(|error| Error::directory(&path, error))
+    truncate().map_err(|error| Error::directory(&path, error))
 }
 
+/// Returns the path of the manifest that the file `CURRENT` names.
 fn current_manifest(directory: &Path) -> Option<PathBuf> {
     let name = fs::read_to_string(directory.join("CURRENT")).ok()?;
     Some(directory.join(name.strip_suffix('\n')?))
@@ -52,10 +56,12 @@ fn find_torn_record(bytes: &[u8]) -> Option<usize> {
     let mut position = 0;
     while position < bytes.len() {
         let block_end = (position / BLOCK + 1) * BLOCK;
+        // The writer pads the end of a block if no header fits there.
         if block_end - position < HEADER {
             position = block_end;
             continue;
         }
+
         let end = record_end(bytes, position);
         if !is_valid_record(&bytes[position..end.min(bytes.len())]) {
             return has_zeroed_sector(bytes, position, end).then_some(position);
@@ -67,30 +73,36 @@ fn find_torn_record(bytes: &[u8]) -> Option<usize> {
 
 /// The end of the record at `position`, according to its unverified length.
 fn record_end(bytes: &[u8], position: usize) -> usize {
-    let length = |at: usize| bytes.get(at).copied().unwrap_or(0);
-    let payload = u16::from_le_bytes([length(position + 4), length(position + 5)]);
-    position + HEADER + usize::from(payload)
+    let byte_at = |offset: usize| bytes.get(position + offset).copied().unwrap_or(0);
+    let payload_length = u16::from_le_bytes([byte_at(LENGTH_OFFSET), byte_at(LENGTH_OFFSET + 1)]);
+    position + HEADER + usize::from(payload_length)
 }
 
+/// Whether `record`, which starts with its header, is complete and matches its checksum.
 fn is_valid_record(record: &[u8]) -> bool {
-    let Some((header, _)) = record.split_first_chunk::<HEADER>() else { return false };
-    let [a, b, c, d, low, high, kind] = *header;
-    let complete = record.len() == HEADER + usize::from(u16::from_le_bytes([low, high]));
-    // RocksDB masks checksums, because checksums of checksums are weak.
-    let checksum = crc32c::crc32c(&record[HEADER - 1..]).rotate_right(15).wrapping_add(0xA282_EAD8);
-    kind != 0 && complete && checksum == u32::from_le_bytes([a, b, c, d])
+    let Some((header, payload)) = record.split_first_chunk::<HEADER>() else { return false };
+    let [stored_checksum @ .., length_low, length_high, kind] = *header;
+
+    let is_complete = payload.len() == usize::from(u16::from_le_bytes([length_low, length_high]));
+    let checksum = masked_checksum(&record[KIND_OFFSET..]);
+    kind != 0 && is_complete && checksum == u32::from_le_bytes(stored_checksum)
+}
+
+/// Computes a checksum as RocksDB stores it. It is masked, because a CRC of data that contains CRCs is weak.
+fn masked_checksum(bytes: &[u8]) -> u32 {
+    crc32c::crc32c(bytes).rotate_right(15).wrapping_add(0xA282_EAD8)
 }
 
 /// Whether a sector that overlaps `begin..end` is zeros up to its end, or the end of the file. Bytes before `begin` are
 /// ignored, because an earlier write may have synced them.
 fn has_zeroed_sector(bytes: &[u8], begin: usize, end: usize) -> bool {
-    let mut from = begin;
-    while from < end.min(bytes.len()) {
-        let to = ((from / SECTOR + 1) * SECTOR).min(bytes.len());
-        if bytes[from..to].iter().all(|byte| *byte == 0) {
+    let mut position = begin;
+    while position < end.min(bytes.len()) {
+        let sector_end = ((position / SECTOR + 1) * SECTOR).min(bytes.len());
+        if bytes[position..sector_end].iter().all(|byte| *byte == 0) {
             return true;
         }
-        from = to;
+        position = sector_end;
     }
     false
 }
@@ -199,7 +211,7 @@ mod tests {
 
     fn record(payload: &[u8]) -> Vec<u8> {
         let body = [&[1], payload].concat();
-        let checksum = crc32c::crc32c(&body).rotate_right(15).wrapping_add(0xA282_EAD8);
+        let checksum = masked_checksum(&body);
         let length = u16::try_from(payload.len()).expect("short");
         [&checksum.to_le_bytes()[..], &length.to_le_bytes(), &body].concat()
     }

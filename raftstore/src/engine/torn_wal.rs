@@ -25,9 +25,9 @@ use std::path::{Path, PathBuf};
 use super::files::sync_directory;
 use crate::{Error, Result};
 
-/// Records are split at block boundaries.
+/// The block size of RocksDB's log format. Records are split at block boundaries.
 const BLOCK: usize = 32 << 10;
-/// Before each record: a checksum, the length and the kind.
+/// The size of a record header: the checksum (4 bytes), the payload length (2 bytes) and the kind (1 byte).
 const HEADER: usize = 7;
 
 /// Removes everything from the first hole onwards from the logs in `directory`.
@@ -36,10 +36,13 @@ pub(crate) fn truncate_at_first_hole(directory: &Path) -> Result<()> {
     while let Some(path) = logs.next() {
         let bytes = fs::read(&path).map_err(|error| Error::directory(&path, error))?;
         let Some(length) = find_hole(&bytes) else { continue };
+
+        // Remove the newer logs first. Once the hole is gone, nothing shows that they must not be replayed.
         for newer in logs {
             fs::remove_file(&newer).map_err(|error| Error::directory(&newer, error))?;
         }
         sync_directory(directory).map_err(|error| Error::directory(directory, error))?;
+
         let truncate = || -> std::io::Result<()> {
             let file = File::options().write(true).open(&path)?;
             file.set_len(length as u64)?;
@@ -53,15 +56,22 @@ pub(crate) fn truncate_at_first_hole(directory: &Path) -> Result<()> {
 /// Lists the write-ahead logs, oldest first. An unreadable directory is left for RocksDB to report.
 fn list_logs(directory: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
-    let paths = entries.flatten().map(|entry| entry.path());
-    let number = |path: &PathBuf| -> Option<u64> {
-        let is_log = path.extension().is_some_and(|ending| ending == "log");
-        path.file_stem()?.to_str()?.parse().ok().filter(|_| is_log)
-    };
-    let mut logs: Vec<(u64, PathBuf)> =
-        paths.filter_map(|path| Some((number(&path)?, path))).collect();
+
+    let mut logs = Vec::new();
+    for entry in entries.flatten() {
+        let path = entry.path();
+        if let Some(number) = log_number(&path) {
+            logs.push((number, path));
+        }
+    }
+
     logs.sort();
     logs.into_iter().map(|(_, path)| path).collect()
+}
+
+/// Returns the number in a name such as `000012.log`, or `None` for any other file.
+fn log_number(path: &Path) -> Option<u64> {
+    path.file_name()?.to_str()?.strip_suffix(".log")?.parse().ok()
 }
 
 /// Returns the offset of the first record with zero length and kind, unless the file is all zeros from there.
@@ -74,13 +84,17 @@ fn find_hole(bytes: &[u8]) -> Option<usize> {
             position = block_end;
             continue;
         }
-        let header = bytes.get(position..position + HEADER)?;
-        // RocksDB looks at length and kind alone: a page may begin in the middle of a checksum.
-        if header[4..] == [0, 0, 0] {
+
+        // Like RocksDB, ignore the checksum: a lost page may begin in the middle of it.
+        let [.., length_low, length_high, kind] = *bytes[position..].first_chunk::<HEADER>()?;
+        let payload_length = u16::from_le_bytes([length_low, length_high]);
+        if payload_length == 0 && kind == 0 {
+            // Zeros up to the end of the file are only preallocated space.
             let is_hole = bytes[position..].iter().any(|byte| *byte != 0);
             return is_hole.then_some(position);
         }
-        position += HEADER + usize::from(u16::from_le_bytes([header[4], header[5]]));
+
+        position += HEADER + usize::from(payload_length);
         if position > block_end {
             // The length is impossible, so RocksDB stops here by itself.
             return None;
