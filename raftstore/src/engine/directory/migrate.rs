@@ -8,6 +8,9 @@
 //! 4. replace the manifest, which is the commit point;
 //! 5. remove the old log, now or at the next start.
 //!
+//! **Invariant.** A bad copy is not reported as corruption, which would make healing wipe a store whose log is intact.
+//! Checked by `a_copy_of_the_log_that_differs_is_not_corruption` and `an_unreadable_copy_of_the_log_is_not_corruption`.
+//!
 //! Raft and the data engine are not involved, because both log engines store the same entries and states.
 
 use std::path::Path;
@@ -19,7 +22,7 @@ use crate::engine::Durability;
 use crate::engine::log::raft_engine::RaftEngineLog;
 use crate::engine::log::rocks::RocksLog;
 use crate::engine::log::{LogEngine, LogOperation};
-use crate::{CorruptionKind, Error, Result};
+use crate::{Error, Result};
 
 /// Bytes of entries copied per batch. Bounds memory use.
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -129,12 +132,12 @@ fn migrate_log(
     let mut manifest = directory.manifest();
     let old_path = directory.log_path(manifest.log);
     let old = opener.open(directory, manifest.log)?;
-    let new = opener.open(directory, configured)?;
+    let new = opener.open(directory, configured).map_err(copy_error)?;
 
     for region in old.regions()? {
         copy_region(&*old, &*new, region, on_stage)?;
     }
-    new.write(Vec::new(), Durability::Synced)?;
+    new.write(Vec::new(), Durability::Synced).map_err(copy_error)?;
     on_stage(MigrationStage::Copied)?;
 
     verify(&*old, &*new)?;
@@ -160,7 +163,7 @@ fn copy_region(
 ) -> Result<()> {
     if let Some(state) = old.state(region)? {
         let batch = vec![LogOperation::State(region, state)];
-        new.write(batch, Durability::Buffered)?;
+        new.write(batch, Durability::Buffered).map_err(copy_error)?;
         on_stage(MigrationStage::BatchWritten)?;
     }
 
@@ -170,29 +173,26 @@ fn copy_region(
         let entries = old.entries(region, next, bounds.last + 1, BATCH_BYTES_MAX)?;
         next += entries.len() as u64;
         let batch = vec![LogOperation::Append(region, entries)];
-        new.write(batch, Durability::Buffered)?;
+        new.write(batch, Durability::Buffered).map_err(copy_error)?;
         on_stage(MigrationStage::BatchWritten)?;
     }
     Ok(())
 }
 
 /// Compares both logs in full, and fails if they differ.
-fn verify(old: &dyn LogEngine, new: &dyn LogEngine) -> Result<()> {
-    let differs = |what: String| {
-        Error::corrupted(
-            CorruptionKind::Other,
-            "the copy of the raft log",
-            format!("it differs from the original in {what}; the original is still in use"),
-        )
-    };
+pub(super) fn verify(old: &dyn LogEngine, new: &dyn LogEngine) -> Result<()> {
+    let differs = |what: String| migration_error(&format!("the copy differs in {what}"));
+
     let regions = old.regions()?;
-    if new.regions()? != regions {
+    if new.regions().map_err(copy_error)? != regions {
         return Err(differs("its regions".to_string()));
     }
 
     for region in regions {
         let bounds = old.bounds(region)?;
-        if new.bounds(region)? != bounds || new.state(region)? != old.state(region)? {
+        let new_bounds = new.bounds(region).map_err(copy_error)?;
+        let new_state = new.state(region).map_err(copy_error)?;
+        if new_bounds != bounds || new_state != old.state(region)? {
             return Err(differs(format!("the bounds or the state of region {region}")));
         }
 
@@ -200,7 +200,9 @@ fn verify(old: &dyn LogEngine, new: &dyn LogEngine) -> Result<()> {
         let mut next = bounds.first;
         while next <= bounds.last {
             let expected = old.entries(region, next, bounds.last + 1, BATCH_BYTES_MAX)?;
-            let actual = new.entries(region, next, next + expected.len() as u64, usize::MAX)?;
+            let actual = new
+                .entries(region, next, next + expected.len() as u64, usize::MAX)
+                .map_err(copy_error)?;
             if actual != expected {
                 return Err(differs(format!("an entry of region {region} at or after {next}")));
             }
@@ -208,4 +210,21 @@ fn verify(old: &dyn LogEngine, new: &dyn LogEngine) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Converts an error of the new log. Corruption there only fails the migration, because the original is unaffected.
+fn copy_error(error: Error) -> Error {
+    match error {
+        Error::Corrupted(corruption) => {
+            migration_error(&format!("in the copy, {}", corruption.message))
+        }
+        error => error,
+    }
+}
+
+fn migration_error(problem: &str) -> Error {
+    Error::Engine {
+        operation: "migrating the raft log",
+        reason: format!("{problem}; the original log is unchanged, start again to retry"),
+    }
 }

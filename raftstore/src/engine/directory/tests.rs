@@ -8,6 +8,7 @@ use super::migrate::MigrationStage;
 use super::*;
 use crate::engine::Durability;
 use crate::engine::log::LogOperation;
+use crate::engine::log::memory::MemoryLog;
 
 const STORE: DirectoryPurpose =
     DirectoryPurpose { kind: DirectoryKind::Store, ..DirectoryPurpose::SCHEDULER };
@@ -217,7 +218,7 @@ fn fill(log: &dyn LogEngine) {
 }
 
 fn assert_filled(log: &dyn LogEngine) {
-    let expected = crate::engine::log::memory::MemoryLog::new();
+    let expected = MemoryLog::new();
     fill(&expected);
     assert_eq!(log.regions().expect("regions"), [4, 8, 12]);
     for region in [4, 8, 12] {
@@ -291,6 +292,58 @@ fn a_move_of_the_log_that_is_interrupted_anywhere_loses_nothing() {
     }
     assert!(seen.iter().filter(|boundary| **boundary == BatchWritten).count() >= 5, "{seen:?}");
     assert_eq!(seen[seen.len() - 4..], [Copied, Verified, Switched, Removed]);
+}
+
+#[test]
+fn a_copy_of_the_log_that_differs_is_not_corruption() {
+    let other_entry = Entry { index: 29, term: 4, ..Entry::default() };
+    let changes = [
+        LogOperation::Clean(8),
+        LogOperation::CompactTo(12, 20),
+        LogOperation::Append(12, vec![other_entry]),
+    ];
+    for change in changes {
+        let original = MemoryLog::new();
+        let copy = MemoryLog::new();
+        fill(&original);
+        fill(&copy);
+        migrate::verify(&original, &copy).expect("the logs are equal");
+
+        copy.write(vec![change], Durability::Synced).expect("writes");
+        let error = migrate::verify(&original, &copy).expect_err("the logs differ");
+        assert_eq!(error.corruption_kind(), None, "{error}");
+    }
+}
+
+#[test]
+fn an_unreadable_copy_of_the_log_is_not_corruption() {
+    let root = tempfile::tempdir().expect("a directory");
+    let (directory, log) = open_log(root.path(), false).expect("opens");
+    fill(&*log);
+    drop(log);
+
+    let config = with_log(true);
+    let rocks = RocksConfig::small();
+    let opener = migrate::LogOpener { raft_engine: &config, rocks: &rocks };
+    let copy_path = directory.log_path(LogEngineKind::RaftEngine);
+    let result = migrate::open(&directory, &opener, &mut |stage| {
+        if stage == MigrationStage::Copied {
+            for entry in fs::read_dir(&copy_path).expect("lists") {
+                let path = entry.expect("an entry").path();
+                let mut bytes = fs::read(&path).expect("reads");
+                bytes.fill(0x55);
+                fs::write(&path, bytes).expect("writes");
+            }
+        }
+        Ok(())
+    });
+    let error = result.err().expect("the verification fails");
+    assert_eq!(error.corruption_kind(), None, "{error}");
+    assert_eq!(directory.manifest().log, LogEngineKind::Rocksdb);
+    drop(directory);
+
+    let (_directory, log) = open_log(root.path(), true).expect("the next start migrates");
+    assert_filled(&*log);
 }
 
 #[test]
