@@ -208,7 +208,7 @@ fn the_directory_of_another_store_is_refused() {
                 .store(number)
                 .try_start()
                 .expect_err("an exchanged part is refused");
-            ended.assert_refused(&["skerry-owner", "put back", part]);
+            ended.assert_refused(&["skerry-owner", "restore", part]);
         }
         swap_paths(&other.join(part), &scenario.directory().join(part));
     }
