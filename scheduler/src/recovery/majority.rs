@@ -1,13 +1,13 @@
 //! Plans the recovery of regions that have lost their majority for good. A pure function of the inventories of all
-//! stores that are left; `skerry ctl recover` and the simulator call it again and again, until the plan is empty.
+//! remaining stores; `skerry ctl recover` and the simulator call it repeatedly, until the plan is empty.
 //!
-//! 1. A region *lives* if most voters of its newest known configuration are left. Raft takes care of those.
-//! 2. Every other key goes to the best replica that has it: that of the highest version, then with the newest log. An
-//!    older replica provides only the keys that no better one has.
+//! 1. A region still has a quorum if most voters of its newest known configuration remain. Raft repairs such regions.
+//! 2. Every other key goes to the best replica that has it: the one with the highest version, and then the newest log.
+//!    An older replica provides only the keys that no better one has.
 //! 3. That replica is replaced by a new region on its store alone (`raftstore/src/peer/replace.rs`), at a version far
 //!    above all others. The remaining replicas are destroyed, and the scheduler adds new ones.
 //! 4. Keys that no replica has get an empty region, if the operator asks for that.
-//! 5. Last, the tombstones are marked, so that they end any replica on a lost store that comes back.
+//! 5. Last, the tombstones are marked, so that they destroy any replica on a lost store that comes back.
 //!
 //! **Invariant.** No replica is destroyed while a better use for its data is pending, so the recovery can be
 //! interrupted anywhere. Checked by `recovery_seeds_hold`.
@@ -40,27 +40,29 @@ const HEARTBEAT_LAG_NS_MAX: i64 = 20_000_000_000;
 /// best one that is left, and must not be destroyed because the scheduler knows this newer region.
 pub fn has_live_majority(region: &Region, stores: &[Store]) -> bool {
     let newest = stores.iter().map(|store| store.last_heartbeat).max().unwrap_or(0);
-    let reports =
-        |store: &&Store| newest.saturating_sub(store.last_heartbeat) < HEARTBEAT_LAG_NS_MAX;
+    let is_reporting =
+        |store: &Store| newest.saturating_sub(store.last_heartbeat) < HEARTBEAT_LAG_NS_MAX;
     let is_live =
-        |peer: &&Peer| stores.iter().filter(reports).any(|store| store.id == peer.store_id);
+        |peer: &&Peer| stores.iter().any(|store| store.id == peer.store_id && is_reporting(store));
+
     let voters = region.peers.iter().filter(|peer| !peer.is_learner());
     2 * voters.clone().filter(is_live).count() > voters.count()
 }
 
-/// What is left to do.
+/// The remaining work of a recovery.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RecoveryPlan {
     /// The replicas of regions that have lost their majority, the best first.
     pub survivors: Vec<Survivor>,
-    /// Keys that no replica has, each with a store that has space for them.
+    /// Keys that no replica has, each with the store on which to create an empty region for them.
     pub holes: Vec<(KeyRange, StoreId)>,
-    /// Tombstones of those regions that are not marked yet.
+    /// The tombstones of regions without a majority that are not marked yet.
     unmarked_tombstones: Vec<(StoreId, RegionId)>,
-    /// Regions that must come to rest before anything is done.
+    /// Regions whose replicas may still change. No order is issued while there is one.
     pub unstable_regions: BTreeSet<RegionId>,
 }
 
+/// A remaining replica of a region that has lost its majority.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Survivor {
     pub store: StoreId,
@@ -69,7 +71,25 @@ pub struct Survivor {
     pub provided_ranges: Vec<KeyRange>,
 }
 
-/// A replica or tombstone on a store that is left.
+/// Determines when a survivor is replaced. Lower stages go first, and `false` sorts before `true`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Stage {
+    /// The frozen source of a merge goes after its target, which could otherwise still try to absorb it.
+    is_frozen: bool,
+    /// A replica that provides no keys is kept until the better ones have been rebuilt.
+    provides_nothing: bool,
+}
+
+impl Survivor {
+    fn stage(&self) -> Stage {
+        Stage {
+            is_frozen: self.replica.merge.as_ref().is_some_and(|step| step.target().is_some()),
+            provides_nothing: self.provided_ranges.is_empty(),
+        }
+    }
+}
+
+/// A replica or tombstone on a remaining store.
 #[derive(Clone, Copy)]
 struct StoreReplica<'a> {
     store: StoreId,
@@ -87,7 +107,7 @@ impl StoreReplica<'_> {
     }
 }
 
-/// The inventories, by region.
+/// Derives a [`RecoveryPlan`] from the inventories of the remaining stores, which it indexes by region.
 pub struct RecoveryPlanner<'a> {
     stores: BTreeSet<StoreId>,
     regions: BTreeMap<RegionId, Vec<StoreReplica<'a>>>,
@@ -95,140 +115,171 @@ pub struct RecoveryPlanner<'a> {
 
 impl<'a> RecoveryPlanner<'a> {
     pub fn new(inventories: &'a [Inventory]) -> RecoveryPlanner<'a> {
-        let mut survey = RecoveryPlanner { stores: BTreeSet::new(), regions: BTreeMap::new() };
+        let mut planner = RecoveryPlanner { stores: BTreeSet::new(), regions: BTreeMap::new() };
         for inventory in inventories {
             let store = StoreId::new(inventory.store_id);
-            survey.stores.insert(store);
+            planner.stores.insert(store);
             for replica in &inventory.replicas {
                 let Some(region) = &replica.region else { continue };
-                survey.regions.entry(region.region_id()).or_default().push(StoreReplica {
+                planner.regions.entry(region.region_id()).or_default().push(StoreReplica {
                     store,
                     replica,
                     region,
                 });
             }
         }
-        survey
+        planner
     }
 
-    /// Steps 1 and 2.
+    /// Finds the regions that have lost their majority, and assigns each of their keys to the best remaining replica.
     pub fn plan(&self) -> RecoveryPlan {
         let mut plan = RecoveryPlan::default();
-        let mut free = UnclaimedRanges::all();
-        let mut dead: Vec<StoreReplica<'_>> = Vec::new();
-        // Living regions claim their keys first, so that no stale replica is rebuilt over them.
-        for found in self.regions.values() {
-            match newest_region(found) {
-                Some(region) if self.has_quorum(region) => drop(free.take(region.bounds())),
-                Some(_) => dead.extend(found),
-                // Only its id is known, so it may be the child of a split that is still to be applied.
-                None => {}
+        let mut unclaimed = UnclaimedRanges::all();
+
+        // Regions with a quorum claim their keys first, so that no stale replica is rebuilt over them.
+        let mut without_quorum: Vec<StoreReplica<'_>> = Vec::new();
+        for entries in self.regions.values() {
+            // If only the region's id is known, it may be the child of a split that is still to be applied.
+            let Some(region) = newest_region(entries) else { continue };
+            if self.has_quorum(region) {
+                unclaimed.take(region.bounds());
+            } else {
+                without_quorum.extend(entries);
             }
         }
+
         let (tombstones, mut replicas): (Vec<_>, Vec<_>) =
-            dead.into_iter().partition(StoreReplica::is_tombstone);
-        let unmarked = tombstones.iter().filter(|it| it.replica.state() == State::Tombstone);
-        plan.unmarked_tombstones = unmarked.map(|it| (it.store, it.region.region_id())).collect();
-        // The best first, because each takes the keys that are left. Within a version, logs compare as in an election.
-        replicas.sort_by_key(|it| {
-            Reverse((it.region.epoch().version, it.replica.last_term, it.replica.last_index))
+            without_quorum.into_iter().partition(StoreReplica::is_tombstone);
+        plan.unmarked_tombstones = tombstones
+            .iter()
+            .filter(|tombstone| tombstone.replica.state() == State::Tombstone)
+            .map(|tombstone| (tombstone.store, tombstone.region.region_id()))
+            .collect();
+
+        // Sort the best replica first, because each takes the keys that are still unclaimed. Within a version, logs
+        // compare as in an election.
+        replicas.sort_by_key(|entry| {
+            Reverse((
+                entry.region.epoch().version,
+                entry.replica.last_term,
+                entry.replica.last_index,
+            ))
         });
         planted!(OldestReplicaChosen, replicas.reverse());
-        for found in replicas {
-            let StoreReplica { store, replica, region } = found;
-            // Such a replica may still change, so its place in the order is not final.
-            if replica.leads
+
+        for entry in replicas {
+            let StoreReplica { store, replica, region } = entry;
+            // The rank of a replica that may still change is not final.
+            let may_change = replica.leads
                 || replica.state() == State::Installing
-                || self.has_pending_merge(found)
-            {
+                || self.has_pending_merge(entry);
+            if may_change {
                 plan.unstable_regions.insert(region.region_id());
             }
-            let provided_ranges =
-                if replica.state() == State::Empty { vec![] } else { free.take(region.bounds()) };
+
+            let provided_ranges = if replica.state() == State::Empty {
+                vec![]
+            } else {
+                unclaimed.take(region.bounds())
+            };
             plan.survivors.push(Survivor { store, replica: replica.clone(), provided_ranges });
         }
-        plan.holes = free.0.into_iter().filter_map(|hole| self.store_for(hole)).collect();
+
+        plan.holes = unclaimed.ranges.into_iter().filter_map(|hole| self.store_for(hole)).collect();
         plan
     }
 
-    /// The regions that live, and have no leader yet.
+    /// Returns the regions that have a quorum but no leader yet.
     pub fn leaderless(&self) -> Vec<RegionId> {
-        let is_leaderless = |found: &[StoreReplica<'_>]| {
-            newest_region(found).is_some_and(|it| self.has_quorum(it))
-                && !found.iter().any(|it| it.replica.leads)
+        let is_leaderless = |entries: &[StoreReplica<'_>]| {
+            newest_region(entries).is_some_and(|region| self.has_quorum(region))
+                && !entries.iter().any(|entry| entry.replica.leads)
         };
-        self.regions.iter().filter(|(_, found)| is_leaderless(found)).map(|(id, _)| *id).collect()
+        self.regions
+            .iter()
+            .filter(|(_, entries)| is_leaderless(entries))
+            .map(|(id, _)| *id)
+            .collect()
     }
 
-    /// The version for new regions. `known` is the highest one that the scheduler has heard of.
-    pub fn next_version(&self, known: u64) -> u64 {
-        let versions = self.regions.values().flatten().map(|it| it.region.epoch().version);
-        versions.fold(known, u64::max).saturating_add(VERSION_MARGIN)
+    /// Returns the version for new regions. `known_version` is the highest one that the scheduler has seen.
+    pub fn next_version(&self, known_version: u64) -> u64 {
+        let versions = self.regions.values().flatten().map(|entry| entry.region.epoch().version);
+        versions.fold(known_version, u64::max).saturating_add(VERSION_MARGIN)
     }
 
-    /// Whether a majority is left. A voter that has not been created yet counts, because any candidate creates it.
+    /// Whether the remaining voters of `region` can elect a leader. A voter that has not been created yet counts,
+    /// because any candidate creates it.
     fn has_quorum(&self, region: &Region) -> bool {
-        let found = &self.regions[&region.region_id()];
-        let is_left = |peer: &&Peer| {
+        let entries = &self.regions[&region.region_id()];
+        let remains = |peer: &&Peer| {
             // A higher peer id on the store, or a tombstone, shows that this voter was destroyed.
-            let ends_it = |it: &StoreReplica<'_>| {
-                it.peer_id() > peer.id || it.is_tombstone() && it.peer_id() == peer.id
-            };
-            self.stores.contains(&peer.store())
-                && !found.iter().any(|it| it.store == peer.store() && ends_it(it))
+            let is_destroyed =
+                entries.iter().filter(|entry| entry.store == peer.store()).any(|entry| {
+                    entry.peer_id() > peer.id
+                        || (entry.is_tombstone() && entry.peer_id() == peer.id)
+                });
+            self.stores.contains(&peer.store()) && !is_destroyed
         };
-        let has_majority = |side: PeerRole| {
-            let voters =
-                region.peers.iter().filter(|peer| [PeerRole::Voter, side].contains(&peer.role()));
-            2 * voters.clone().filter(is_left).count() > voters.count()
+        let has_majority = |joint_role: PeerRole| {
+            let voters = region
+                .peers
+                .iter()
+                .filter(|peer| [PeerRole::Voter, joint_role].contains(&peer.role()));
+            2 * voters.clone().filter(remains).count() > voters.count()
         };
-        let has_data = |it: &StoreReplica<'_>| {
-            let votes =
-                region.peers.iter().any(|peer| peer.id == it.peer_id() && !peer.is_learner());
-            votes && matches!(it.replica.state(), State::Whole | State::Installing)
+        let can_lead = |entry: &StoreReplica<'_>| {
+            let is_voter =
+                region.peers.iter().any(|peer| peer.id == entry.peer_id() && !peer.is_learner());
+            is_voter && matches!(entry.replica.state(), State::Whole | State::Installing)
         };
+
         // A joint configuration needs both majorities. Empty replicas can vote, but one with data must lead.
         has_majority(PeerRole::IncomingVoter)
             && has_majority(PeerRole::DemotingVoter)
-            && found.iter().any(has_data)
+            && entries.iter().any(can_lead)
     }
 
-    /// Whether this is a frozen replica that the target on its store may still absorb.
+    /// Whether `source` is frozen for a merge, and the target's replica on the same store may still absorb it.
     fn has_pending_merge(&self, source: StoreReplica<'_>) -> bool {
         let Some(target) = source.replica.merge.as_ref().and_then(|step| step.target()) else {
             return false;
         };
-        let Some(found) = self.regions.get(&target.region_id()) else { return false };
-        let may_absorb = |it: &StoreReplica<'_>| {
-            it.store == source.store && !it.is_tombstone() && it.region.epoch() == target.epoch()
-        };
-        found.iter().any(may_absorb) && newest_region(found).is_some_and(|it| self.has_quorum(it))
+        let Some(target_entries) = self.regions.get(&target.region_id()) else { return false };
+
+        let may_absorb = target_entries.iter().any(|entry| {
+            entry.store == source.store
+                && !entry.is_tombstone()
+                && entry.region.epoch() == target.epoch()
+        });
+        may_absorb && newest_region(target_entries).is_some_and(|region| self.has_quorum(region))
     }
 
-    /// Pairs a hole with the store that has the fewest stale replicas in its way.
+    /// Pairs a hole with the store that has the fewest stale replicas overlapping it.
     fn store_for(&self, hole: KeyRange) -> Option<(KeyRange, StoreId)> {
         let bounds = KeyBounds::new(&hole.start, &hole.end);
-        let all = self.regions.values().flatten();
-        let blocking = all.filter(|it| {
-            it.replica.state() == State::Whole && it.region.bounds().overlaps(&bounds)
+        let overlapping = self.regions.values().flatten().filter(|entry| {
+            entry.replica.state() == State::Whole && entry.region.bounds().overlaps(&bounds)
         });
         let store = self
             .stores
             .iter()
-            .min_by_key(|id| blocking.clone().filter(|it| it.store == **id).count())?;
+            .min_by_key(|id| overlapping.clone().filter(|entry| entry.store == **id).count())?;
         Some((hole.clone(), *store))
     }
 }
 
-/// The newest known form of a region. Of equal epochs a replica's counts, since a tombstone may list one peer more.
-fn newest_region<'a>(found: &[StoreReplica<'a>]) -> Option<&'a Region> {
-    let known = found
+/// Returns the newest metadata among the replicas and tombstones of one region. At equal epochs a replica wins, because
+/// a tombstone may list one peer more.
+fn newest_region<'a>(entries: &[StoreReplica<'a>]) -> Option<&'a Region> {
+    let newest = entries
         .iter()
-        .filter(|it| it.replica.state() != State::Empty && it.region.epoch().version > 0);
-    let age = |it: &&StoreReplica<'_>| {
-        (it.region.epoch().version, it.region.epoch().conf_ver, !it.is_tombstone())
-    };
-    known.max_by_key(age).map(|it| it.region)
+        .filter(|entry| entry.replica.state() != State::Empty && entry.region.epoch().version > 0)
+        .max_by_key(|entry| {
+            let epoch = entry.region.epoch();
+            (epoch.version, epoch.conf_ver, !entry.is_tombstone())
+        })?;
+    Some(newest.region)
 }
 
 impl RecoveryPlan {
@@ -241,8 +292,10 @@ impl RecoveryPlan {
 
     /// How many ids [`RecoveryPlan::orders`] takes at most.
     pub fn ids_needed(&self) -> usize {
-        2 * (self.survivors.iter().map(|it| it.provided_ranges.len()).sum::<usize>()
-            + self.holes.len())
+        let rebuilt_ranges: usize =
+            self.survivors.iter().map(|survivor| survivor.provided_ranges.len()).sum();
+        // Each new region needs an id for itself and one for its only peer.
+        2 * (rebuilt_ranges + self.holes.len())
     }
 
     /// Returns the orders of the first stage that has any. The next survey shows whether they were carried out.
@@ -252,58 +305,57 @@ impl RecoveryPlan {
         version: u64,
         mut ids: impl Iterator<Item = u64>,
     ) -> Vec<(StoreId, Order)> {
-        let mut region = |range: &KeyRange, store: StoreId| {
-            let mut id = || ids.next().expect("the caller has taken enough ids");
+        if !self.unstable_regions.is_empty() {
+            return Vec::new();
+        }
+
+        let mut new_region = |range: &KeyRange, store: StoreId| {
+            let mut next_id = || ids.next().expect("the caller has allocated enough ids");
             Region {
-                id: id(),
+                id: next_id(),
                 start_key: range.start.clone(),
                 end_key: range.end.clone(),
                 region_epoch: Some(RegionEpoch { conf_ver: 1, version }),
-                peers: vec![Peer { id: id(), store_id: store.get(), ..Peer::default() }],
+                peers: vec![Peer { id: next_id(), store_id: store.get(), ..Peer::default() }],
             }
         };
-        // A frozen replica goes after its target, which could otherwise still try to absorb it.
-        let stage = |it: &Survivor| {
-            (it.replica.merge.iter().any(|it| it.target().is_some()), it.provided_ranges.is_empty())
-        };
-        // One stage at a time, so that replicas that provide nothing outlast those that are rebuilt before them.
-        let kinds: Vec<(StoreId, order::Kind)> = match self.survivors.iter().map(stage).min() {
-            _ if !self.unstable_regions.is_empty() => Vec::new(),
-            Some(first) => {
-                let replace = |it: &Survivor| {
-                    let successors =
-                        it.provided_ranges.iter().map(|range| region(range, it.store)).collect();
-                    (
-                        it.store,
-                        order::Kind::Replace(Replacement {
-                            replica: Some(it.replica.clone()),
-                            successors,
-                        }),
-                    )
-                };
-                self.survivors.iter().filter(|it| stage(it) == first).map(replace).collect()
+
+        let mut kinds = Vec::new();
+        if let Some(first_stage) = self.survivors.iter().map(Survivor::stage).min() {
+            for survivor in self.survivors.iter().filter(|survivor| survivor.stage() == first_stage)
+            {
+                let successors = survivor
+                    .provided_ranges
+                    .iter()
+                    .map(|range| new_region(range, survivor.store))
+                    .collect();
+                let replacement =
+                    Replacement { replica: Some(survivor.replica.clone()), successors };
+                kinds.push((survivor.store, order::Kind::Replace(replacement)));
             }
-            None if fills_holes && !self.holes.is_empty() => self
-                .holes
-                .iter()
-                .map(|(hole, store)| (*store, order::Kind::Create(region(hole, *store))))
-                .collect(),
-            None => self
-                .unmarked_tombstones
-                .iter()
-                .map(|(store, id)| (*store, order::Kind::Bury(id.get())))
-                .collect(),
-        };
+        } else if fills_holes && !self.holes.is_empty() {
+            for (hole, store) in &self.holes {
+                kinds.push((*store, order::Kind::Create(new_region(hole, *store))));
+            }
+        } else {
+            for (store, region_id) in &self.unmarked_tombstones {
+                kinds.push((*store, order::Kind::Bury(region_id.get())));
+            }
+        }
+
         kinds.into_iter().map(|(store, kind)| (store, Order { kind: Some(kind) })).collect()
     }
 }
 
-/// The keys that no region has been found for yet, in order.
-struct UnclaimedRanges(Vec<KeyRange>);
+/// The keys that no region or replica has claimed yet.
+struct UnclaimedRanges {
+    /// Disjoint, and in key order.
+    ranges: Vec<KeyRange>,
+}
 
 impl UnclaimedRanges {
     fn all() -> UnclaimedRanges {
-        UnclaimedRanges(vec![KeyRange::default()])
+        UnclaimedRanges { ranges: vec![KeyRange::default()] }
     }
 
     /// Removes and returns the parts that lie within `bounds`.
@@ -312,24 +364,30 @@ impl UnclaimedRanges {
         if bounds.is_empty() {
             return Vec::new();
         }
-        let first = self.0.partition_point(|free| !free.end.is_empty() && free.end <= bounds.start);
-        let count = self.0[first..]
-            .partition_point(|free| bounds.end.is_empty() || free.start < bounds.end);
-        let mut taken = Vec::new();
-        let mut kept = Vec::new();
-        for free in &self.0[first..first + count] {
-            let part: KeyRange =
-                KeyBounds::new(&free.start, &free.end).clamp(&bounds).expect("they overlap").into();
-            if free.start < part.start {
-                kept.push(KeyRange { start: free.start.clone(), end: part.start.clone() });
+
+        let first =
+            self.ranges.partition_point(|range| !range.end.is_empty() && range.end <= bounds.start);
+        let count = self.ranges[first..]
+            .partition_point(|range| bounds.end.is_empty() || range.start < bounds.end);
+
+        let mut claimed = Vec::new();
+        let mut remainders = Vec::new();
+        for range in &self.ranges[first..first + count] {
+            let part: KeyRange = KeyBounds::new(&range.start, &range.end)
+                .clamp(&bounds)
+                .expect("the ranges overlap")
+                .into();
+            if range.start < part.start {
+                remainders.push(KeyRange { start: range.start.clone(), end: part.start.clone() });
             }
-            if compare_ends(&part.end, &free.end).is_lt() {
-                kept.push(KeyRange { start: part.end.clone(), end: free.end.clone() });
+            if compare_ends(&part.end, &range.end).is_lt() {
+                remainders.push(KeyRange { start: part.end.clone(), end: range.end.clone() });
             }
-            taken.push(part);
+            claimed.push(part);
         }
-        self.0.splice(first..first + count, kept);
-        taken
+
+        self.ranges.splice(first..first + count, remainders);
+        claimed
     }
 }
 
@@ -338,9 +396,9 @@ mod tests {
     //! Runs the golden scripts of `scripts/majority`. The simulator carries such plans out, under faults.
     //!
     //! * `stores ID...` names the stores that are left, and forgets all replicas.
-    //! * `replica store=1 region=7 keys="a..m" version=3 conf=5 peers="1,2,3l"` lists one. A peer is named by its store,
-    //!   with `l`, `i` or `d` for a learner, incoming or demoting voter. Further arguments: `log=TERM,INDEX`, `state=...`,
-    //!   `leads=true`, `frozen_for=REGION`.
+    //! * `replica store=1 region=7 keys="a..m" version=3 conf=5 peers="1,2,3l"` adds a replica. A peer is named by its
+    //!   store, with `l`, `i` or `d` for a learner, incoming or demoting voter. Further arguments: `log=TERM,INDEX`,
+    //!   `state=...`, `leads=true`, `frozen_for=REGION`.
     //! * `plan` prints the orders of the next stage; `plan empty` also fills holes.
 
     use std::error::Error;
@@ -367,13 +425,13 @@ mod tests {
                     self.0 = command
                         .args
                         .iter()
-                        .map(|it| it.to_string().parse().map(store))
+                        .map(|argument| argument.to_string().parse().map(store))
                         .collect::<Result<_, _>>()?;
                     Ok(String::new())
                 }
                 "replica" => self.add(command).map(|()| String::new()),
                 "plan" => self.plan(!command.args.is_empty()),
-                other => Err(format!("no command is called {other}").into()),
+                other => Err(format!("unknown command {other}").into()),
             }
         }
     }
@@ -410,14 +468,17 @@ mod tests {
                 }),
                 peers: text("peers", "1,2,3").split(',').map(peer).collect::<Outcome<_>>()?,
             };
-            let inventory =
-                self.0.iter_mut().find(|it| it.store_id == store).ok_or("no such store")?;
+            let inventory = self
+                .0
+                .iter_mut()
+                .find(|inventory| inventory.store_id == store)
+                .ok_or("no such store")?;
             let target: u64 = text("frozen_for", "0").parse()?;
             let target = inventory
                 .replicas
                 .iter()
-                .filter_map(|it| it.region.clone())
-                .find(|it| it.id == target);
+                .filter_map(|replica| replica.region.clone())
+                .find(|region| region.id == target);
             let (term, index) = text("log", "6,10").split_once(',').ok_or("a log is TERM,INDEX")?;
             inventory.replicas.push(Replica {
                 state: State::from_str_name(&text("state", "whole").to_uppercase())
@@ -444,7 +505,10 @@ mod tests {
             for (store, order) in plan.orders(fills_holes, 100, 100..) {
                 match order.kind.ok_or("an empty order")? {
                     order::Kind::Replace(Replacement { replica, successors }) => {
-                        let id = replica.and_then(|it| it.region).unwrap_or_default().region_id();
+                        let id = replica
+                            .and_then(|replica| replica.region)
+                            .unwrap_or_default()
+                            .region_id();
                         match successors.iter().map(keys).collect::<Vec<_>>().join(" ").as_str() {
                             "" => writeln!(text, "{store} drops {id}")?,
                             ranges => writeln!(text, "{store} rebuilds {ranges} from {id}")?,

@@ -37,7 +37,7 @@ async fn a_scheduler_whose_data_is_lost_is_put_together_again_from_what_the_stor
     // One store might know ids that the others do not.
     cluster.store(2).kill();
     let ended = recover_scheduler(&cluster).expect_err("it refuses");
-    ended.assert_failed(&["regions name stores that were not asked", "lost"]);
+    ended.assert_failed(&["regions refer to stores that were not queried", "lost"]);
     cluster.store(2).start();
 
     recover_scheduler(&cluster).expect("all stores are there");
