@@ -1,7 +1,7 @@
 //! Keeps other web sites away from the scheduler's port and the stores' status ports. A browser sends requests for any
 //! site that its user visits, from inside the network and also to loopback, and with its user's TLS certificate.
 //!
-//! | a foreign site | is betrayed by |
+//! | a foreign site | is detected by |
 //! | --- | --- |
 //! | posts to the scheduler, or fetches from it | `Origin`, which a browser adds to every request but GET and HEAD |
 //! | embeds a path as an image, a script or a frame | `Sec-Fetch-Site`; following a link is allowed |
@@ -35,17 +35,19 @@ const BROWSER_HEADERS: [&str; 3] = ["origin", "accept-language", FETCH_SITE];
 struct CrossSiteGuard {
     /// The advertised address.
     address: String,
-    /// `scheduler.allowed-hosts`.
+    /// Further host names, from the setting `scheduler.allowed-hosts`.
     allowed_hosts: Vec<String>,
 }
 
-/// Puts the check in front of `router`, for a server that advertises `address`. It must run before a request is passed
-/// on to the leader, which sees another `Host`.
-pub fn with_cross_site_guard(router: Router, address: &str, allowed: &[String]) -> Router {
-    let guard = CrossSiteGuard { address: address.to_string(), allowed_hosts: allowed.to_vec() };
+/// Puts the check in front of `router`, for a server that advertises `address`. The check must run before a request is
+/// forwarded to the leader, which sees another `Host`.
+pub fn with_cross_site_guard(router: Router, address: &str, allowed_hosts: &[String]) -> Router {
+    let guard =
+        CrossSiteGuard { address: address.to_string(), allowed_hosts: allowed_hosts.to_vec() };
     router.layer(from_fn_with_state(Arc::new(guard), admit))
 }
 
+/// The middleware: rejects a cross-site request with 403, and passes any other request to `next`.
 async fn admit(
     State(guard): State<Arc<CrossSiteGuard>>,
     mut request: Request,
@@ -56,6 +58,7 @@ async fn admit(
             let body = ErrorResponse { error: reason.to_string() };
             return (StatusCode::FORBIDDEN, Json(body)).into_response();
         }
+
         // Otherwise the leader would check the request again, against its own names.
         for name in BROWSER_HEADERS.into_iter().chain(["user-agent"]) {
             request.headers_mut().remove(name);
@@ -65,18 +68,24 @@ async fn admit(
 }
 
 fn is_from_browser(headers: &HeaderMap) -> bool {
-    let has = |name| headers.contains_key(name);
-    // Node's `fetch` names a language and a mode. A browser sends the mode only with the site; no script can add it.
-    has("origin")
-        || has(FETCH_SITE)
-        || has("accept-language") && !has("sec-fetch-mode")
-        || headers.get(header::USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(b"Mozilla/"))
+    // Node's `fetch` sends a language and a fetch mode. A browser sends the mode only together with `Sec-Fetch-Site`,
+    // and no script can add it.
+    let has_browser_language =
+        headers.contains_key("accept-language") && !headers.contains_key("sec-fetch-mode");
+    let has_browser_agent = headers
+        .get(header::USER_AGENT)
+        .is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"));
+
+    headers.contains_key("origin")
+        || headers.contains_key(FETCH_SITE)
+        || has_browser_language
+        || has_browser_agent
 }
 
 /// Why a browser's request is refused.
 #[derive(Debug, thiserror::Error)]
 enum CrossSiteError {
-    #[error("the request names no host")]
+    #[error("the request has no valid Host header")]
     MissingHost,
 
     #[error(
@@ -92,16 +101,19 @@ enum CrossSiteError {
 impl CrossSiteGuard {
     /// Returns the reason to refuse a browser's request, if there is one.
     fn check(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), CrossSiteError> {
-        let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+        let header_value = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
         // HTTP/2 has no `Host`, but an authority in the URI.
-        let target = uri.authority().cloned().or_else(|| text("host")?.parse().ok());
+        let target = uri.authority().cloned().or_else(|| header_value("host")?.parse().ok());
         let target = target.ok_or(CrossSiteError::MissingHost)?;
         if !self.is_own_host(target.host()) {
             return Err(CrossSiteError::UnknownHost(target.host().to_string()));
         }
-        let is_foreign = match (text("origin"), text(FETCH_SITE)) {
+
+        let is_foreign = match (header_value("origin"), header_value(FETCH_SITE)) {
             (Some(origin), _) => !self.is_own_origin(origin, &target),
-            (None, Some("cross-site" | "same-site")) => text(FETCH_DESTINATION) != Some("document"),
+            (None, Some("cross-site" | "same-site")) => {
+                header_value(FETCH_DESTINATION) != Some("document")
+            }
             (None, _) => false,
         };
         if is_foreign { Err(CrossSiteError::ForeignOrigin) } else { Ok(()) }
@@ -114,10 +126,11 @@ impl CrossSiteGuard {
             || self.is_allowed_host(host)
     }
 
-    /// Another port of the same host is another site. A listed name is accepted whatever the target, because a reverse
-    /// proxy may have replaced `Host`.
+    /// Whether a page from `origin` may send requests to `target`. Another port of the same host counts as another
+    /// site. An allowed host is accepted for any target, because a reverse proxy may have replaced `Host`.
     fn is_own_origin(&self, origin: &str, target: &Authority) -> bool {
-        let origin = origin.split_once("://").and_then(|(_, it)| it.parse::<Authority>().ok());
+        let origin =
+            origin.split_once("://").and_then(|(_, authority)| authority.parse::<Authority>().ok());
         origin.is_some_and(|origin| origin == *target || self.is_allowed_host(origin.host()))
     }
 

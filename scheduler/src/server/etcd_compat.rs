@@ -10,7 +10,7 @@ use skerry_proto::etcd::is_etcd_call;
 use skerry_proto::etcdserverpb::cluster_server::Cluster;
 use skerry_proto::etcdserverpb::kv_server::Kv;
 use skerry_proto::etcdserverpb::request_op::Request as Operation;
-use skerry_proto::etcdserverpb::response_op::Response as Done;
+use skerry_proto::etcdserverpb::response_op::Response as OperationResponse;
 use skerry_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, Member, MemberListRequest, MemberListResponse,
     PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest,
@@ -23,7 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
-use super::reply::{Reply, stopping_status, to_status as status_of};
+use super::reply::{Reply, stopping_status, to_status};
 use crate::error::Error;
 use crate::leader_state::LeaderState;
 use crate::leader_state::members::MemberStatus;
@@ -33,11 +33,12 @@ const REVISION: i64 = 1;
 
 /// Whether `path` is a method of etcd's API that a scheduler lacks.
 pub(super) fn is_only_for_stores(path: &str) -> bool {
-    let served = ["/Range", "/Put", "/DeleteRange", "/Txn", "/MemberList"];
-    is_etcd_call(path) && !served.iter().any(|method| path.ends_with(method))
+    let supported_methods = ["/Range", "/Put", "/DeleteRange", "/Txn", "/MemberList"];
+    is_etcd_call(path) && !supported_methods.iter().any(|method| path.ends_with(method))
 }
 
-/// The scheduler has etcd's usual port, so etcd's tools come here by default. Only the leader knows the stores.
+/// Returns a message that points an etcd client to the right port. The scheduler has etcd's usual port, so etcd's tools
+/// connect to it by default. Only the leader knows the stores, so only it can name an address.
 pub(super) fn wrong_port_hint(leader_state: Option<&LeaderState>) -> String {
     let address = leader_state.and_then(|state| {
         let cluster = state.cluster();
@@ -52,6 +53,7 @@ pub(super) fn wrong_port_hint(leader_state: Option<&LeaderState>) -> String {
 #[derive(Clone)]
 pub(super) struct EtcdCompat {
     leader_state: Arc<LeaderState>,
+    /// The advertised address of this scheduler.
     address: String,
 }
 
@@ -69,8 +71,10 @@ impl EtcdCompat {
         })
     }
 
-    fn refusal(&self, error: &Error) -> Status {
-        let status = status_of(error);
+    /// Converts `error` to a status. A request that the scheduler does not support may be meant for a real etcd, so
+    /// its status names the right port.
+    fn status_with_hint(&self, error: &Error) -> Status {
+        let status = to_status(error);
         match error {
             Error::Malformed(_) => Status::new(
                 status.code(),
@@ -81,52 +85,53 @@ impl EtcdCompat {
     }
 
     async fn run_txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
-        let decided =
-            self.leader_state.decide(|cluster, now| cluster.etcd_txn(&request, now)).await;
-        let answer = decided.map_err(|error| self.refusal(&error))?;
-        Ok(TxnResponse { header: self.header(), ..answer })
+        let result = self.leader_state.decide(|cluster, now| cluster.etcd_txn(&request, now)).await;
+        let response = result.map_err(|error| self.status_with_hint(&error))?;
+        Ok(TxnResponse { header: self.header(), ..response })
     }
 
     /// Runs one operation as a transaction and returns its response.
-    async fn run_operation(&self, operation: Operation) -> Result<Option<Done>, Status> {
+    async fn run_operation(
+        &self,
+        operation: Operation,
+    ) -> Result<Option<OperationResponse>, Status> {
         let success = vec![RequestOp { request: Some(operation) }];
-        let answer = self.run_txn(TxnRequest { success, ..TxnRequest::default() }).await?;
-        Ok(answer.responses.into_iter().next().and_then(|it| it.response))
+        let response = self.run_txn(TxnRequest { success, ..TxnRequest::default() }).await?;
+        Ok(response.responses.into_iter().next().and_then(|operation| operation.response))
     }
 }
 
 #[tonic::async_trait]
 impl Cluster for EtcdCompat {
     async fn member_list(&self, _: Request<MemberListRequest>) -> Reply<MemberListResponse> {
-        let members = self.leader_state.members(&self.address).into_iter().map(
-            |MemberStatus { member, is_voter, .. }| Member {
+        let mut members = Vec::new();
+        for MemberStatus { member, is_voter, .. } in self.leader_state.members(&self.address) {
+            members.push(Member {
                 id: member.member_id,
                 name: member.name,
                 peer_ur_ls: member.peer_urls,
                 client_ur_ls: member.client_urls,
                 is_learner: !is_voter,
-            },
-        );
-        let header = self.header();
-        let members = members.collect();
-        Ok(Response::new(MemberListResponse { header, members }))
+            });
+        }
+        Ok(Response::new(MemberListResponse { header: self.header(), members }))
     }
 }
 
 #[tonic::async_trait]
 impl Kv for EtcdCompat {
     async fn range(&self, request: Request<RangeRequest>) -> Reply<RangeResponse> {
-        let found = self.leader_state.cluster().etcd_range(request.get_ref());
-        let found = found.map_err(|error| self.refusal(&error))?;
-        Ok(Response::new(RangeResponse { header: self.header(), ..found }))
+        let result = self.leader_state.cluster().etcd_range(request.get_ref());
+        let response = result.map_err(|error| self.status_with_hint(&error))?;
+        Ok(Response::new(RangeResponse { header: self.header(), ..response }))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Reply<PutResponse> {
         match self.run_operation(Operation::RequestPut(request.into_inner())).await? {
-            Some(Done::ResponsePut(answer)) => {
-                Ok(Response::new(PutResponse { header: self.header(), ..answer }))
+            Some(OperationResponse::ResponsePut(response)) => {
+                Ok(Response::new(PutResponse { header: self.header(), ..response }))
             }
-            _ => Err(Status::internal("a put was answered as something else")),
+            _ => Err(Status::internal("unexpected response type for a put")),
         }
     }
 
@@ -135,10 +140,10 @@ impl Kv for EtcdCompat {
         request: Request<DeleteRangeRequest>,
     ) -> Reply<DeleteRangeResponse> {
         match self.run_operation(Operation::RequestDeleteRange(request.into_inner())).await? {
-            Some(Done::ResponseDeleteRange(answer)) => {
-                Ok(Response::new(DeleteRangeResponse { header: self.header(), ..answer }))
+            Some(OperationResponse::ResponseDeleteRange(response)) => {
+                Ok(Response::new(DeleteRangeResponse { header: self.header(), ..response }))
             }
-            _ => Err(Status::internal("a delete was answered as something else")),
+            _ => Err(Status::internal("unexpected response type for a delete")),
         }
     }
 

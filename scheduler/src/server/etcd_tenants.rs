@@ -1,4 +1,4 @@
-//! `etcdpb.Tenants`: stores fetch the records of etcd's tenants, and report on those that they lead.
+//! `etcdpb.Tenants`: stores fetch the records of all etcd tenants, and report on the tenants that they lead.
 
 use std::sync::Arc;
 
@@ -10,43 +10,58 @@ use skerry_proto::types::StoreId;
 use tonic::Request;
 
 use super::reply::{Reply, check_cluster_id, reply};
-use crate::cluster::Cluster;
 use crate::cluster::etcd_tenants::NewEtcdTenant;
 use crate::leader_state::LeaderState;
 use crate::{Error, Result};
 
-pub(super) struct TenantsService(pub(super) Arc<LeaderState>);
+pub(super) struct TenantsService {
+    leader_state: Arc<LeaderState>,
+}
+
+impl TenantsService {
+    pub(super) fn new(leader_state: Arc<LeaderState>) -> TenantsService {
+        TenantsService { leader_state }
+    }
+}
 
 #[tonic::async_trait]
 impl Tenants for TenantsService {
     async fn sync(&self, request: Request<SyncRequest>) -> Reply<SyncResponse> {
-        check_cluster_id(&self.0, request.get_ref().header.as_ref())?;
-        reply(&self.0, sync(&self.0, request.into_inner()).await, |header, response| SyncResponse {
+        check_cluster_id(&self.leader_state, request.get_ref().header.as_ref())?;
+        let result = sync(&self.leader_state, request.into_inner()).await;
+        reply(&self.leader_state, result, |header, response| SyncResponse {
             header,
             ..response.unwrap_or_default()
         })
     }
 }
 
+/// Records a store's reports, creates the default tenant if the store requests it, and returns the changes to the
+/// tenants since the store's cursor.
 async fn sync(leader_state: &Arc<LeaderState>, request: SyncRequest) -> Result<SyncResponse> {
     let SyncRequest { store_id, cursor, reports, wants_default, .. } = request;
-    let report =
-        |cluster: &mut Cluster, _| Ok(cluster.report_etcd_tenants(StoreId::new(store_id), reports));
-    let report_again = leader_state.decide(report).await?;
+    let report_again = leader_state
+        .decide(|cluster, _| Ok(cluster.report_etcd_tenants(StoreId::new(store_id), reports)))
+        .await?;
+
     let mut default_refusal = String::new();
-    // A restore may be about to create that tenant, and a health probe must not take its name.
     let now = leader_state.now();
     if wants_default && leader_state.cluster().is_restoring(now) {
+        // The restore may be about to create the default tenant, so a health probe must not take its name.
         default_refusal = "a backup is being restored; try again when that has ended".to_string();
     } else if wants_default {
-        let new = NewEtcdTenant { name: DEFAULT_NAME.to_string(), ..NewEtcdTenant::default() };
-        match leader_state.decide(|cluster, _| cluster.create_etcd_tenant(new, entropy())).await {
-            Ok(tenant) => drop(leader_state.split_for_etcd_tenant(TenantId(tenant.id))),
+        let tenant = NewEtcdTenant { name: DEFAULT_NAME.to_string(), ..NewEtcdTenant::default() };
+        match leader_state.decide(|cluster, _| cluster.create_etcd_tenant(tenant, entropy())).await
+        {
+            Ok(tenant) => {
+                leader_state.split_for_etcd_tenant(TenantId(tenant.id));
+            }
             Err(Error::InvalidValue(reason)) => default_refusal = reason,
             Err(Error::EtcdTenantsUnknown) => {}
             Err(error) => return Err(error),
         }
     }
+
     let response = leader_state.cluster().etcd_tenants_since(cursor);
     Ok(SyncResponse { report_again, default_refusal, ..response })
 }

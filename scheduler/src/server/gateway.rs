@@ -1,16 +1,16 @@
-//! The port of a scheduler. It outlives leader states, so that any member answers any client.
+//! The gateway serves a scheduler's port. It outlives leader states, so that every member can serve every client.
 //!
 //! | this member | a request is |
 //! | --- | --- |
 //! | leads | served by the leader state, once leadership is confirmed |
-//! | knows the leader | passed on to it |
-//! | knows no leader | held until there is one, because clients give up quickly or sleep for long after an error |
+//! | knows the leader | forwarded to the leader |
+//! | knows no leader | held until there is one, because clients give up quickly or back off for long after an error |
 //!
 //! A request that certainly had no effect, or is safe to repeat, goes through this table again when the leader changes.
 //! `relay.rs` does the same for each batch on the streams of timestamps and region queries. A store's stream of region
-//! heartbeats is passed on as a whole, and ends when the leader changes. Other streams are served only by the leader.
+//! heartbeats is forwarded as a whole, and ends when the leader changes. Other streams are served only by the leader.
 //!
-//! **Invariant.** A request is passed on only once, and only to a member: no header can choose the target.
+//! **Invariant.** A request is forwarded only once, and only to a member: no header can choose the target.
 //! Checked by `a_request_is_passed_on_only_once_and_only_to_the_leader`.
 
 use std::convert::Infallible;
@@ -67,14 +67,18 @@ const LEADER_ONLY_STREAMS: [&str; 5] =
     [REGION_HEARTBEAT_PATH, "/ReportBuckets", "/SyncRegions", "/AcquireTokenBuckets", "/Watch"];
 const REGION_HEARTBEAT_PATH: &str = "/pdpb.PD/RegionHeartbeat";
 
-/// The longest gRPC request, but for the reports of nodes.
+/// Calls whose paths start with one of these prefixes are safe to repeat.
+const REPEATABLE_PATH_PREFIXES: [&str; 4] =
+    ["/pdpb.", "/gcpb.", "/etcdpb.", "/etcdserverpb.KV/Range"];
+
+/// The size limit of a gRPC request. It does not apply to the reports of nodes.
 const CLIENT_REQUEST_BYTES_MAX: usize = 4 << 20;
 /// The size of each of [`Admission`]'s budgets.
 const BUDGET_BYTES: usize = 128 << 20;
 /// How long shutdown waits for clients to receive their last responses.
 const STOP_GRACE: Duration = Duration::from_secs(3);
 
-/// See the module docs.
+/// Accepts the requests on a scheduler's port, and routes each to the local leader state or to the leading member.
 pub struct Gateway {
     config: SchedulerConfig,
     /// The advertised address.
@@ -83,10 +87,12 @@ pub struct Gateway {
     pub(super) tracker: Arc<LeaderTracker>,
     /// The address of the member that was last known to lead.
     leader_address: Mutex<String>,
+    /// Renders the metrics of other services on this port. See [`Gateway::set_extra_metrics`].
     extra_metrics: OnceLock<Box<dyn Fn() -> String + Send + Sync>>,
 }
 
 impl Gateway {
+    /// Creates a gateway that advertises `address` and knows no leader yet.
     pub fn new(config: SchedulerConfig, address: String, security: Security) -> Arc<Gateway> {
         Arc::new(Gateway {
             config,
@@ -106,35 +112,40 @@ impl Gateway {
     /// Serves requests from `leader_state` until it ends or `until` resolves, and then closes it.
     pub async fn lead(&self, leader_state: &Arc<LeaderState>, until: impl Future<Output = ()>) {
         log_overridden(leader_state);
-        self.tracker.leader.send_replace(Some(Leader::Local(
-            Arc::clone(leader_state),
-            routes(leader_state, &self.address, &self.security),
-        )));
+        let routes = routes(leader_state, &self.address, &self.security);
+        self.tracker.leader.send_replace(Some(Leader::Local(Arc::clone(leader_state), routes)));
+
         tokio::select! {
             () = leader_state.run() => {}
             () = api::record_events(Arc::clone(leader_state), &self.address, self.security.dialer()) => {}
             () = until => {}
         }
+
         self.tracker.leader.send_replace(None);
         // If this fails, the stores report the regions to the next leader.
         let _ = leader_state.save_regions().await;
         leader_state.close().await;
     }
 
-    /// Passes requests on to this member from now on, unless there is a leader state here.
+    /// Forwards requests to the member `member_id` from now on, unless this process has a leader state.
     pub fn follow(&self, member_id: u64, address: &str, channel: Channel) {
         *self.leader_address.lock() = address.to_string();
         self.tracker.leader.send_if_modified(|leader| match leader {
             Some(Leader::Local(..)) => false,
-            Some(Leader::Remote(known, _)) => {
-                let is_new = *known != member_id;
+            Some(Leader::Remote(previous_id, _)) => {
+                // A notification interrupts the forwarded requests, so send none if the leader is the same.
+                let has_changed = *previous_id != member_id;
                 *leader = Some(Leader::Remote(member_id, channel));
-                is_new
+                has_changed
             }
-            None => leader.replace(Leader::Remote(member_id, channel)).is_none(),
+            None => {
+                *leader = Some(Leader::Remote(member_id, channel));
+                true
+            }
         });
     }
 
+    /// Returns the current leader state, if this member leads.
     pub fn leader_state(&self) -> Option<Arc<LeaderState>> {
         let Some(Leader::Local(leader_state, _)) = &*self.tracker.leader.borrow() else {
             return None;
@@ -150,41 +161,42 @@ impl Gateway {
         }
     }
 
+    /// Wakes the task that waits in [`Gateway::leader_refresh_requested`].
     pub fn request_leader_refresh(&self) {
         self.tracker.refresh_requested.notify_one();
     }
 
-    /// Resolves when the members should be asked for their leader.
+    /// Resolves when the known leader may be out of date, so that the caller should query the members.
     pub async fn leader_refresh_requested(&self) {
         self.tracker.refresh_requested.notified().await;
     }
 
-    /// Becomes true when the server begins to stop.
+    /// Returns a flag that becomes true when the server begins to stop.
     pub fn stopping(&self) -> watch::Receiver<bool> {
         self.tracker.stop.subscribe()
     }
 
-    /// Serves clients, and the services in `more`, until `shutdown` resolves. Returns when the last client is answered,
-    /// or a grace period later.
+    /// Serves the scheduler's services and `extra_routes` until `shutdown` resolves. Then returns once the last
+    /// response is sent, or after a grace period.
     pub async fn serve(
         self: &Arc<Self>,
         incoming: impl Stream<Item = std::io::Result<Connection>>,
-        more: Routes,
+        extra_routes: Routes,
         shutdown: impl Future<Output = ()>,
     ) {
         let request_bytes_max =
             self.config.request_size_max.as_usize().min(CLIENT_REQUEST_BYTES_MAX);
         let admission = Admission::new(request_bytes_max, BUDGET_BYTES, "the scheduler's 128 MiB");
 
-        // A bare refusal by role would invite the user of an etcd client to try the admin's certificate.
+        // Without the hint, a permission error would invite the user of an etcd client to try the admin's certificate.
         let gateway = Arc::clone(self);
-        let guard = self.security.auth_layer().with_advice(move |path| {
+        let auth = self.security.auth_layer().with_advice(move |path| {
             is_etcd_call(path)
                 .then(|| etcd_compat::wrong_port_hint(gateway.leader_state().as_deref()))
         });
 
-        let routes = Routes::from(self.router(more)).prepare();
-        let service = guard.layer(admission.layer().layer(routes));
+        let routes = Routes::from(self.router(extra_routes)).prepare();
+        let service = auth.layer(admission.layer().layer(routes));
 
         let stop = async {
             shutdown.await;
@@ -202,26 +214,28 @@ impl Gateway {
         server.serve(incoming, service, stop).await;
     }
 
-    fn router(self: &Arc<Self>, more: Routes) -> Router {
-        let probe = HealthService::new(&["pdpb.PD", "keyspacepb.Keyspace"], self.stopping());
+    /// Builds the routes that do not depend on a leader state. All other requests go to [`Gateway::handle`].
+    fn router(self: &Arc<Self>, extra_routes: Routes) -> Router {
+        let health = HealthService::new(&["pdpb.PD", "keyspacepb.Keyspace"], self.stopping());
         let relay = PdServer::new(Relay(Arc::clone(&self.tracker)))
             .max_decoding_message_size(self.config.request_size_max.as_usize())
             .accept_compressed(CompressionEncoding::Gzip);
+
         let gateway = Arc::clone(self);
         let handle = move |request: Request| {
             let gateway = Arc::clone(&gateway);
             async move {
                 let is_metrics = request.uri().path() == "/metrics";
-                let response = gateway.handle(request).await;
-                Ok::<_, Infallible>(if is_metrics && response.status().is_success() {
-                    gateway.with_own_metrics(response).await
-                } else {
-                    response
-                })
+                let mut response = gateway.handle(request).await;
+                if is_metrics && response.status().is_success() {
+                    response = gateway.with_own_metrics(response).await;
+                }
+                Ok::<_, Infallible>(response)
             }
         };
-        let router = more
-            .add_service(HealthServer::new(probe))
+
+        let router = extra_routes
+            .add_service(HealthServer::new(health))
             .into_axum_router()
             .route_service("/pdpb.PD/Tso", relay.clone())
             .route_service("/pdpb.PD/QueryRegion", relay)
@@ -237,60 +251,64 @@ impl Gateway {
         let (mut head, body) = page.into_parts();
         head.headers.remove(header::CONTENT_LENGTH);
         let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
-        let mut own = self.security.metrics();
-        own.extend(self.extra_metrics.get().map(|metrics| metrics()));
-        Response::from_parts(head, [&body, own.as_bytes()].concat().into())
+        let mut own_metrics = self.security.metrics();
+        if let Some(extra_metrics) = self.extra_metrics.get() {
+            own_metrics.push_str(&extra_metrics());
+        }
+        Response::from_parts(head, [&body, own_metrics.as_bytes()].concat().into())
     }
 
+    /// Serves, forwards or rejects a request, depending on which member leads.
     async fn handle(&self, request: Request) -> Response {
         let path = request.uri().path();
         let is_grpc = is_grpc(request.headers());
         if etcd_compat::is_only_for_stores(path) {
-            return Status::unimplemented(etcd_compat::wrong_port_hint(
-                self.leader_state().as_deref(),
-            ))
-            .into_http();
+            let hint = etcd_compat::wrong_port_hint(self.leader_state().as_deref());
+            return Status::unimplemented(hint).into_http();
         }
+
         let is_local = path == "/metrics"
             || is_grpc && LEADER_ONLY_STREAMS.iter().any(|name| path.ends_with(name));
-        let was_passed_on = request.headers().contains_key(FORWARDED_HEADER);
-        let mut leaders = self.tracker.leader.subscribe();
-        let leader = leaders.borrow_and_update().clone();
+        let was_forwarded = request.headers().contains_key(FORWARDED_HEADER);
+        let mut leader_changes = self.tracker.leader.subscribe();
+        let leader = leader_changes.borrow_and_update().clone();
         match leader {
+            // A stream cannot be buffered for a retry, and a single scheduler never needs one.
             Some(Leader::Local(leader_state, routes))
                 if is_local || leader_state.group().is_none() =>
             {
                 call(routes, request).await
             }
             // Otherwise clients could not find the regions of a store that reaches every member but the leader.
-            Some(Leader::Remote(_, channel)) if path == REGION_HEARTBEAT_PATH && !was_passed_on => {
+            Some(Leader::Remote(_, channel)) if path == REGION_HEARTBEAT_PATH && !was_forwarded => {
                 let mut stop = self.stopping();
                 let until = async move {
                     tokio::select! {
-                        _ = leaders.changed() => {}
+                        _ = leader_changes.changed() => {}
                         _ = stop.wait_for(|stop| *stop) => {}
                     }
                 };
                 forward_stream(channel, request, until).await.unwrap_or_else(Status::into_http)
             }
             _ if path == "/metrics" => crate::api::metrics_of_follower(),
-            _ if is_local => refusal(no_leader(), is_grpc, was_passed_on),
+            _ if is_local => error_response(no_leader(), is_grpc, was_forwarded),
             _ => self
                 .handle_at_leader(request)
                 .await
-                .unwrap_or_else(|status| refusal(status, is_grpc, was_passed_on)),
+                .unwrap_or_else(|status| error_response(status, is_grpc, was_forwarded)),
         }
     }
 
+    /// Runs a request on the leader, and retries it while the leader changes.
     async fn handle_at_leader(&self, request: Request) -> Result<Response, Status> {
+        // Buffer the body, so that it can be sent again.
         let (mut head, body) = request.into_parts();
         let body = to_bytes(body, self.config.request_size_max.as_usize()).await;
         let body = body.map_err(|error| Status::out_of_range(error.to_string()))?;
-        let was_passed_on = mark_forwarded(&mut head);
+        let was_forwarded = mark_forwarded(&mut head);
+
         let is_repeatable = head.method == Method::GET
-            || ["/pdpb.", "/gcpb.", "/etcdpb.", "/etcdserverpb.KV/Range"]
-                .iter()
-                .any(|start| head.uri.path().starts_with(start));
+            || REPEATABLE_PATH_PREFIXES.iter().any(|prefix| head.uri.path().starts_with(prefix));
         let attempt = |leader| {
             let request = Request::from_parts(head.clone(), Body::from(body.clone()));
             async move {
@@ -301,18 +319,19 @@ impl Gateway {
                     }
                     Leader::Remote(_, channel) => forward(channel, request).await?,
                 };
-                let status = Status::from_header_map(response.headers());
-                match status
-                    .filter(|status| matches!(status.code(), Code::Unavailable | Code::Unknown))
-                {
-                    None if response.status() == StatusCode::MISDIRECTED_REQUEST => {
-                        Err(no_leader())
+
+                // Turn a response that reports the loss of leadership into an error, so that it can be retried.
+                match Status::from_header_map(response.headers()) {
+                    Some(status) if matches!(status.code(), Code::Unavailable | Code::Unknown) => {
+                        Err(status)
                     }
-                    status => status.map_or(Ok(response), Err),
+                    _ if response.status() == StatusCode::MISDIRECTED_REQUEST => Err(no_leader()),
+                    _ => Ok(response),
                 }
             }
         };
-        let result = self.tracker.call_leader(was_passed_on, is_repeatable, attempt).await;
+
+        let result = self.tracker.call_leader(was_forwarded, is_repeatable, attempt).await;
         result
             .map_err(|status| if is_repeatable { self.explain_unreachable(status) } else { status })
     }
@@ -324,6 +343,7 @@ impl Gateway {
         {
             return status;
         }
+
         Status::unavailable(format!(
             "the scheduler at {} is not leader, and cannot reach the last leader, at {}; is a majority of the \
              schedulers running?",
@@ -339,7 +359,7 @@ fn is_leader_loss(status: &Status) -> bool {
     [no_leader(), outcome_unknown()].iter().any(|known| known.message() == status.message())
 }
 
-/// The newest data format that this very program reads. The request is never forwarded to the leader.
+/// Returns the newest data format that this binary can read. The request is never forwarded to the leader.
 async fn own_format() -> String {
     format!("{}\n", format::NEWEST)
 }
@@ -349,7 +369,7 @@ async fn call(routes: Routes, request: Request) -> Response {
     response.map(Body::new)
 }
 
-/// Returns whether it was marked already.
+/// Prepares a request for forwarding to another member. Returns whether it had already been forwarded.
 fn mark_forwarded(head: &mut Parts) -> bool {
     head.headers.remove(header::HOST);
     head.version = Version::HTTP_2;
@@ -369,7 +389,7 @@ async fn forward_stream(
     Ok(response.map(Body::new))
 }
 
-/// Returns the leader's whole response.
+/// Forwards a request to the leader, and buffers the whole response.
 async fn forward(channel: Channel, request: Request) -> Result<Response, Status> {
     match proxy::send_buffered(channel, request.map(tonic::body::Body::new)).await {
         Ok(response) => Ok(response.map(Body::new)),
@@ -378,11 +398,15 @@ async fn forward(channel: Channel, request: Request) -> Result<Response, Status>
     }
 }
 
-fn refusal(status: Status, is_grpc: bool, was_passed_on: bool) -> Response {
+/// Converts `status` to a gRPC response, or to an HTTP response with a JSON body.
+fn error_response(status: Status, is_grpc: bool, was_forwarded: bool) -> Response {
+    if is_grpc {
+        return status.into_http();
+    }
+
     let code = match status.code() {
-        _ if is_grpc => return status.into_http(),
         // Between members, 503 would be ambiguous: handlers use it too.
-        Code::Unavailable if was_passed_on => StatusCode::MISDIRECTED_REQUEST,
+        Code::Unavailable if was_forwarded => StatusCode::MISDIRECTED_REQUEST,
         Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         Code::OutOfRange => StatusCode::PAYLOAD_TOO_LARGE,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
@@ -390,25 +414,26 @@ fn refusal(status: Status, is_grpc: bool, was_passed_on: bool) -> Response {
     (code, Json(ErrorResponse { error: status.message().into() })).into_response()
 }
 
-/// The services and the JSON interface, by path.
+/// Builds the routes of the gRPC services and the JSON interface that `leader_state` serves.
 fn routes(leader_state: &Arc<LeaderState>, address: &str, security: &Security) -> Routes {
-    let size = leader_state.config.request_size_max.as_usize();
-    let placement = pd_service::PdService::new(Arc::clone(leader_state), address.to_string());
-    let placement = PdServer::new(placement)
-        .max_decoding_message_size(size)
+    let request_bytes_max = leader_state.config.request_size_max.as_usize();
+    let pd = pd_service::PdService::new(Arc::clone(leader_state), address.to_string());
+    let pd = PdServer::new(pd)
+        .max_decoding_message_size(request_bytes_max)
         .accept_compressed(CompressionEncoding::Gzip);
     let keyspaces = KeyspaceServer::new(keyspaces::KeyspaceService::new(Arc::clone(leader_state)))
-        .max_decoding_message_size(size)
+        .max_decoding_message_size(request_bytes_max)
         .accept_compressed(CompressionEncoding::Gzip);
     let etcd_compat = etcd_compat::EtcdCompat::new(Arc::clone(leader_state), address.to_string());
     let api = api::router(Arc::clone(leader_state), address, security.dialer());
-    let rounds = GcServer::new(gc::GcService::new(Arc::clone(leader_state), &security.scopes()))
-        .max_decoding_message_size(size);
+    let gc = GcServer::new(gc::GcService::new(Arc::clone(leader_state), &security.scopes()))
+        .max_decoding_message_size(request_bytes_max);
+
     Routes::from(api)
-        .add_service(placement)
+        .add_service(pd)
         .add_service(keyspaces)
-        .add_service(rounds)
-        .add_service(TenantsServer::new(TenantsService(Arc::clone(leader_state))))
+        .add_service(gc)
+        .add_service(TenantsServer::new(TenantsService::new(Arc::clone(leader_state))))
         .add_service(ClusterServer::new(etcd_compat.clone()))
         .add_service(KvServer::new(etcd_compat.clone()))
         .add_service(MetaStorageServer::new(etcd_compat))
@@ -423,19 +448,21 @@ fn log_overridden(leader_state: &LeaderState) {
         warn!(logger, "settings from `skerry ctl config set` conflict with the configuration file; using only the \
             file"; "reason" => reason);
     }
+
     for setting in api::overridden_settings(&cluster, &leader_state.config) {
         let name = &setting.name;
         let is_in_file = find_setting(name)
             .is_some_and(|declared| leader_state.config.given.contains(&declared.wire_name));
         let value = setting.value.to_string();
         let file = setting.file.to_string();
-        let back = format!("skerry ctl config unset {name}");
+        let unset_command = format!("skerry ctl config unset {name}");
+
         if is_in_file {
             warn!(logger, "a setting that was changed while the cluster ran wins over the configuration file";
-                "setting" => name, "value" => value, "file" => file, "to_take_the_file" => back);
+                "setting" => name, "value" => value, "file" => file, "to_take_the_file" => unset_command);
         } else {
             info!(logger, "a setting that was changed while the cluster ran wins over the default";
-                "setting" => name, "value" => value, "default" => file, "to_take_the_default" => back);
+                "setting" => name, "value" => value, "default" => file, "to_take_the_default" => unset_command);
         }
     }
 }

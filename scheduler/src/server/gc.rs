@@ -30,9 +30,12 @@ use crate::leader_state::LeaderState;
 /// The id sent by clients without a keyspace.
 const NO_KEYSPACE: u32 = u32::MAX;
 
-/// Clients built on the older protobuf definition omit the id when it is 0.
+/// Converts a keyspace id to a scope. Clients built on the older protobuf definition omit the id when it is 0.
 fn scope_from_id(keyspace_id: Option<u32>) -> GcScope {
-    Some(keyspace_id.unwrap_or_default()).filter(|id| *id != NO_KEYSPACE)
+    match keyspace_id.unwrap_or_default() {
+        NO_KEYSPACE => None,
+        id => Some(id),
+    }
 }
 
 fn scope_from_wire(scope: Option<KeyspaceScope>) -> GcScope {
@@ -45,7 +48,8 @@ pub(super) async fn get_safe_point(
     request: GetGcSafePointRequest,
 ) -> Reply<GetGcSafePointResponse> {
     check_cluster_id(leader_state, request.header.as_ref())?;
-    let safe_point = leader_state.cluster().safe_points_for(scope).map(|marks| marks.gc());
+    let safe_point =
+        leader_state.cluster().safe_points_for(scope).map(|safe_points| safe_points.gc());
     reply(leader_state, safe_point, |header, safe_point| GetGcSafePointResponse {
         header,
         safe_point: safe_point.unwrap_or_default(),
@@ -58,15 +62,16 @@ pub(super) async fn update_safe_point(
     request: UpdateGcSafePointRequest,
 ) -> Reply<UpdateGcSafePointResponse> {
     check_cluster_id(leader_state, request.header.as_ref())?;
-    let wanted = request.safe_point;
-    let raised =
-        leader_state.decide(|cluster, now| cluster.raise_safe_point(scope, wanted, now)).await;
-    reply(leader_state, raised, |header, safe_point| UpdateGcSafePointResponse {
+    let target = request.safe_point;
+    let result =
+        leader_state.decide(|cluster, now| cluster.raise_safe_point(scope, target, now)).await;
+    reply(leader_state, result, |header, safe_point| UpdateGcSafePointResponse {
         header,
         new_safe_point: safe_point.unwrap_or_default(),
     })
 }
 
+/// Updates the safe point of one service, and responds with the lowest safe point of any service.
 pub(super) async fn update_service(
     leader_state: &Arc<LeaderState>,
     scope: GcScope,
@@ -75,10 +80,13 @@ pub(super) async fn update_service(
     check_cluster_id(leader_state, request.header.as_ref())?;
     let UpdateServiceGcSafePointRequest { service_id, ttl, safe_point, .. } = request;
     let name = String::from_utf8_lossy(&service_id).into_owned();
-    let event = |cluster: &mut Cluster, now| {
-        cluster.update_service_safe_point(scope, &name, ttl, safe_point, now)
-    };
-    reply(leader_state, leader_state.decide(event).await, |header, lowest| {
+
+    let result = leader_state
+        .decide(|cluster, now| {
+            cluster.update_service_safe_point(scope, &name, ttl, safe_point, now)
+        })
+        .await;
+    reply(leader_state, result, |header, lowest| {
         let lowest = lowest.unwrap_or_default();
         UpdateServiceGcSafePointResponse {
             header,
@@ -89,13 +97,16 @@ pub(super) async fn update_service(
     })
 }
 
+// ---- The V2 calls add a keyspace id to the calls above.
+
 pub(super) async fn get_safe_point_v2(
     leader_state: &Arc<LeaderState>,
     request: GetGcSafePointV2Request,
 ) -> Reply<GetGcSafePointV2Response> {
-    let older = GetGcSafePointRequest { header: request.header };
-    let answer = get_safe_point(leader_state, scope_from_id(request.keyspace_id), older).await?;
-    Ok(answer.map(|GetGcSafePointResponse { header, safe_point }| GetGcSafePointV2Response {
+    let v1_request = GetGcSafePointRequest { header: request.header };
+    let response =
+        get_safe_point(leader_state, scope_from_id(request.keyspace_id), v1_request).await?;
+    Ok(response.map(|GetGcSafePointResponse { header, safe_point }| GetGcSafePointV2Response {
         header,
         safe_point,
     }))
@@ -106,11 +117,13 @@ pub(super) async fn get_all_safe_points_v2(
     request: GetAllGcSafePointV2Request,
 ) -> Reply<GetAllGcSafePointV2Response> {
     check_cluster_id(leader_state, request.header.as_ref())?;
-    let all = leader_state.cluster().all_safe_points();
-    reply(leader_state, all, |header, all| {
-        let keyspaces = all.into_iter().flatten().filter(|(scope, _)| scope.is_some());
-        let points = keyspaces
-            .map(|(id, marks)| GcSafePointV2 { keyspace_id: id, gc_safe_point: marks.gc() });
+    let scopes = leader_state.cluster().all_safe_points();
+    reply(leader_state, scopes, |header, scopes| {
+        let keyspaces = scopes.into_iter().flatten().filter(|(scope, _)| scope.is_some());
+        let points = keyspaces.map(|(id, safe_points)| GcSafePointV2 {
+            keyspace_id: id,
+            gc_safe_point: safe_points.gc(),
+        });
         GetAllGcSafePointV2Response { header, gc_safe_points: points.collect() }
     })
 }
@@ -120,9 +133,10 @@ pub(super) async fn update_safe_point_v2(
     request: UpdateGcSafePointV2Request,
 ) -> Reply<UpdateGcSafePointV2Response> {
     let UpdateGcSafePointV2Request { header, safe_point, .. } = request;
-    let older = UpdateGcSafePointRequest { header, safe_point };
-    let answer = update_safe_point(leader_state, scope_from_id(request.keyspace_id), older).await?;
-    Ok(answer.map(|UpdateGcSafePointResponse { header, new_safe_point }| {
+    let v1_request = UpdateGcSafePointRequest { header, safe_point };
+    let response =
+        update_safe_point(leader_state, scope_from_id(request.keyspace_id), v1_request).await?;
+    Ok(response.map(|UpdateGcSafePointResponse { header, new_safe_point }| {
         UpdateGcSafePointV2Response { header, new_safe_point }
     }))
 }
@@ -132,33 +146,36 @@ pub(super) async fn update_service_v2(
     request: UpdateServiceSafePointV2Request,
 ) -> Reply<UpdateServiceSafePointV2Response> {
     let UpdateServiceSafePointV2Request { header, service_id, safe_point, ttl, .. } = request;
-    let older = UpdateServiceGcSafePointRequest { header, service_id, ttl, safe_point };
-    let answer = update_service(leader_state, scope_from_id(request.keyspace_id), older).await?;
-    Ok(answer.map(|answer| UpdateServiceSafePointV2Response {
-        header: answer.header,
-        service_id: answer.service_id,
-        ttl: answer.ttl,
-        min_safe_point: answer.min_safe_point,
+    let v1_request = UpdateServiceGcSafePointRequest { header, service_id, ttl, safe_point };
+    let response =
+        update_service(leader_state, scope_from_id(request.keyspace_id), v1_request).await?;
+    Ok(response.map(|response| UpdateServiceSafePointV2Response {
+        header: response.header,
+        service_id: response.service_id,
+        ttl: response.ttl,
+        min_safe_point: response.min_safe_point,
     }))
 }
+
+// ---- The GC state API, with separate transaction and GC safe points, and barriers.
 
 pub(super) async fn get_state(
     leader_state: &Arc<LeaderState>,
     request: GetGcStateRequest,
 ) -> Reply<GetGcStateResponse> {
     check_cluster_id(leader_state, request.header.as_ref())?;
+
     let scope = scope_from_wire(request.keyspace_scope);
     let wall_ms = leader_state.now().wall_ms;
-    let marks = leader_state.cluster().safe_points_for(scope);
-    reply(leader_state, marks, |header, marks| {
-        let marks = marks.unwrap_or_default();
-        let state = gc_state(&marks, scope, request.exclude_gc_barriers, wall_ms);
-        let globals = GlobalGcBarriersInfo { barriers: global_barriers(&marks, wall_ms) };
-        let is_wanted = request.include_global_gc_barriers;
+    let safe_points = leader_state.cluster().safe_points_for(scope);
+    reply(leader_state, safe_points, |header, safe_points| {
+        let safe_points = safe_points.unwrap_or_default();
+        let state = gc_state(&safe_points, scope, request.exclude_gc_barriers, wall_ms);
+        let globals = GlobalGcBarriersInfo { barriers: global_barriers(&safe_points, wall_ms) };
         GetGcStateResponse {
             header,
             gc_state: Some(state),
-            global_gc_barriers: is_wanted.then_some(globals),
+            global_gc_barriers: request.include_global_gc_barriers.then_some(globals),
         }
     })
 }
@@ -168,20 +185,25 @@ pub(super) async fn get_all_states(
     request: GetAllKeyspacesGcStatesRequest,
 ) -> Reply<GetAllKeyspacesGcStatesResponse> {
     check_cluster_id(leader_state, request.header.as_ref())?;
+
     let wall_ms = leader_state.now().wall_ms;
-    let all = leader_state.cluster().all_safe_points();
-    reply(leader_state, all, |header, all| {
-        let all = all.unwrap_or_default();
-        let state = |(scope, marks): &(GcScope, SafePoints)| {
-            gc_state(marks, *scope, request.exclude_gc_barriers, wall_ms)
+    let scopes = leader_state.cluster().all_safe_points();
+    reply(leader_state, scopes, |header, scopes| {
+        let scopes = scopes.unwrap_or_default();
+        let gc_states = scopes
+            .iter()
+            .map(|(scope, safe_points)| {
+                gc_state(safe_points, *scope, request.exclude_gc_barriers, wall_ms)
+            })
+            .collect();
+        // The first scope is the cluster's.
+        let global_gc_barriers = match scopes.first() {
+            Some((_, safe_points)) if !request.exclude_global_gc_barriers => {
+                global_barriers(safe_points, wall_ms)
+            }
+            _ => Vec::new(),
         };
-        let cluster = all.first().filter(|_| !request.exclude_global_gc_barriers);
-        let globals = cluster.map(|(_, marks)| global_barriers(marks, wall_ms));
-        GetAllKeyspacesGcStatesResponse {
-            header,
-            gc_states: all.iter().map(state).collect(),
-            global_gc_barriers: globals.unwrap_or_default(),
-        }
+        GetAllKeyspacesGcStatesResponse { header, gc_states, global_gc_barriers }
     })
 }
 
@@ -190,19 +212,20 @@ pub(super) async fn advance_txn_safe_point(
     request: AdvanceTxnSafePointRequest,
 ) -> Reply<AdvanceTxnSafePointResponse> {
     check_cluster_id(leader_state, request.header.as_ref())?;
+
     let scope = scope_from_wire(request.keyspace_scope);
     let target = request.target;
-    let raised = leader_state
+    let result = leader_state
         .decide(|cluster, now| cluster.advance_txn_safe_point(scope, target, now))
         .await;
-    reply(leader_state, raised, |header, advance| {
+    reply(leader_state, result, |header, advance| {
         let SafePointAdvance { old, new, blocker } = advance.unwrap_or_default();
-        let described = |(name, ts): (BarrierName, u64)| format!("barrier \"{name}\" at {ts}");
+        let describe = |(name, ts): (BarrierName, u64)| format!("barrier \"{name}\" at {ts}");
         AdvanceTxnSafePointResponse {
             header,
             old_txn_safe_point: old,
             new_txn_safe_point: new,
-            blocker_description: blocker.map(described).unwrap_or_default(),
+            blocker_description: blocker.map(describe).unwrap_or_default(),
         }
     })
 }
@@ -212,11 +235,12 @@ pub(super) async fn advance_gc_safe_point(
     request: AdvanceGcSafePointRequest,
 ) -> Reply<AdvanceGcSafePointResponse> {
     check_cluster_id(leader_state, request.header.as_ref())?;
+
     let scope = scope_from_wire(request.keyspace_scope);
     let target = request.target;
-    let raised =
+    let result =
         leader_state.decide(|cluster, _| cluster.advance_gc_safe_point(scope, target)).await;
-    reply(leader_state, raised, |header, advance| {
+    reply(leader_state, result, |header, advance| {
         let SafePointAdvance { old, new, .. } = advance.unwrap_or_default();
         AdvanceGcSafePointResponse { header, old_gc_safe_point: old, new_gc_safe_point: new }
     })
@@ -227,10 +251,11 @@ pub(super) async fn set_barrier(
     request: SetGcBarrierRequest,
 ) -> Reply<SetGcBarrierResponse> {
     check_cluster_id(leader_state, request.header.as_ref())?;
+
     let name = BarrierName::scoped(scope_from_wire(request.keyspace_scope), &request.barrier_id);
-    let put_up = save_barrier(leader_state, &name, request.barrier_ts, request.ttl_seconds).await;
+    let result = save_barrier(leader_state, &name, request.barrier_ts, request.ttl_seconds).await;
     let wall_ms = leader_state.now().wall_ms;
-    reply(leader_state, put_up, |header, barrier| SetGcBarrierResponse {
+    reply(leader_state, result, |header, barrier| SetGcBarrierResponse {
         header,
         new_barrier_info: barrier.map(|barrier| barrier_info(&name, &barrier, wall_ms)),
     })
@@ -241,10 +266,11 @@ pub(super) async fn set_global_barrier(
     request: SetGlobalGcBarrierRequest,
 ) -> Reply<SetGlobalGcBarrierResponse> {
     check_cluster_id(leader_state, request.header.as_ref())?;
+
     let name = BarrierName::global(&request.barrier_id);
-    let put_up = save_barrier(leader_state, &name, request.barrier_ts, request.ttl_seconds).await;
+    let result = save_barrier(leader_state, &name, request.barrier_ts, request.ttl_seconds).await;
     let wall_ms = leader_state.now().wall_ms;
-    reply(leader_state, put_up, |header, barrier| SetGlobalGcBarrierResponse {
+    reply(leader_state, result, |header, barrier| SetGlobalGcBarrierResponse {
         header,
         new_barrier_info: barrier.map(|barrier| global_barrier_info(&name, &barrier, wall_ms)),
     })
@@ -265,11 +291,12 @@ pub(super) async fn delete_barrier(
     request: DeleteGcBarrierRequest,
 ) -> Reply<DeleteGcBarrierResponse> {
     check_cluster_id(leader_state, request.header.as_ref())?;
+
     let name = BarrierName::scoped(scope_from_wire(request.keyspace_scope), &request.barrier_id);
-    let deleted =
+    let result =
         leader_state.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
     let wall_ms = leader_state.now().wall_ms;
-    reply(leader_state, deleted, |header, barrier| DeleteGcBarrierResponse {
+    reply(leader_state, result, |header, barrier| DeleteGcBarrierResponse {
         header,
         deleted_barrier_info: barrier
             .flatten()
@@ -282,11 +309,12 @@ pub(super) async fn delete_global_barrier(
     request: DeleteGlobalGcBarrierRequest,
 ) -> Reply<DeleteGlobalGcBarrierResponse> {
     check_cluster_id(leader_state, request.header.as_ref())?;
+
     let name = BarrierName::global(&request.barrier_id);
-    let deleted =
+    let result =
         leader_state.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
     let wall_ms = leader_state.now().wall_ms;
-    reply(leader_state, deleted, |header, barrier| DeleteGlobalGcBarrierResponse {
+    reply(leader_state, result, |header, barrier| DeleteGlobalGcBarrierResponse {
         header,
         deleted_barrier_info: barrier
             .flatten()
@@ -294,39 +322,50 @@ pub(super) async fn delete_global_barrier(
     })
 }
 
-fn gc_state(marks: &SafePoints, scope: GcScope, without_barriers: bool, wall_ms: u64) -> GcState {
-    let own = marks
+/// Converts the safe points of `scope` and its own barriers to their wire form. Global barriers are listed separately.
+fn gc_state(
+    safe_points: &SafePoints,
+    scope: GcScope,
+    exclude_barriers: bool,
+    wall_ms: u64,
+) -> GcState {
+    let barriers = safe_points
         .barriers(wall_ms)
-        .filter(|(name, _)| name.scope == scope && !name.is_global && !without_barriers);
+        .filter(|(name, _)| name.scope == scope && !name.is_global && !exclude_barriers);
     GcState {
         keyspace_scope: Some(KeyspaceScope { keyspace_id: scope.or(Some(NO_KEYSPACE)) }),
         is_keyspace_level_gc: scope.is_some(),
-        txn_safe_point: marks.txn(),
-        gc_safe_point: marks.gc(),
-        gc_barriers: own.map(|(name, barrier)| barrier_info(name, barrier, wall_ms)).collect(),
+        txn_safe_point: safe_points.txn(),
+        gc_safe_point: safe_points.gc(),
+        gc_barriers: barriers.map(|(name, barrier)| barrier_info(name, barrier, wall_ms)).collect(),
     }
 }
 
-fn global_barriers(marks: &SafePoints, wall_ms: u64) -> Vec<GlobalGcBarrierInfo> {
-    let globals = marks.barriers(wall_ms).filter(|(name, _)| name.is_global);
+fn global_barriers(safe_points: &SafePoints, wall_ms: u64) -> Vec<GlobalGcBarrierInfo> {
+    let globals = safe_points.barriers(wall_ms).filter(|(name, _)| name.is_global);
     globals.map(|(name, barrier)| global_barrier_info(name, barrier, wall_ms)).collect()
 }
 
 fn barrier_info(name: &BarrierName, barrier: &Barrier, wall_ms: u64) -> GcBarrierInfo {
-    let barrier_id = name.name.clone();
-    let ttl_seconds = barrier.seconds_left(wall_ms);
-    GcBarrierInfo { barrier_id, barrier_ts: barrier.ts, ttl_seconds }
+    GcBarrierInfo {
+        barrier_id: name.name.clone(),
+        barrier_ts: barrier.ts,
+        ttl_seconds: barrier.seconds_left(wall_ms),
+    }
 }
 
 fn global_barrier_info(name: &BarrierName, barrier: &Barrier, wall_ms: u64) -> GlobalGcBarrierInfo {
-    let barrier_id = name.name.clone();
-    let ttl_seconds = barrier.seconds_left(wall_ms);
-    GlobalGcBarrierInfo { barrier_id, barrier_ts: barrier.ts, ttl_seconds }
+    GlobalGcBarrierInfo {
+        barrier_id: name.name.clone(),
+        barrier_ts: barrier.ts,
+        ttl_seconds: barrier.seconds_left(wall_ms),
+    }
 }
 
-/// The service for stores.
+/// Implements `gcpb.Gc`: the stores' GC reports, range deletions, watch barriers and timelines.
 pub(super) struct GcService {
     leader_state: Arc<LeaderState>,
+    /// The key ranges to which clients are limited. Records of range deletions are never merged across their bounds.
     scopes: KeyScopes,
 }
 
@@ -344,7 +383,8 @@ impl Gc for GcService {
     ) -> Reply<RecordRangeDeletionResponse> {
         let RecordRangeDeletionRequest { header, start_key, end_key } = request.into_inner();
         check_cluster_id(&self.leader_state, header.as_ref())?;
-        let recorded = async {
+
+        let record = async {
             let ts = self.leader_state.allocate_timestamps(&[1]).await?[0].get();
             let deletion = RangeDeletion { start_key, end_key, ts };
             let bounds: Vec<_> = self.scopes.bounds().iter().map(|key| encode_bytes(key)).collect();
@@ -353,7 +393,7 @@ impl Gc for GcService {
                 .await
                 .map(|()| ts)
         };
-        reply(&self.leader_state, recorded.await, |header, ts| RecordRangeDeletionResponse {
+        reply(&self.leader_state, record.await, |header, ts| RecordRangeDeletionResponse {
             header,
             ts: ts.unwrap_or(0),
         })
@@ -365,22 +405,23 @@ impl Gc for GcService {
     ) -> Reply<ListRangeDeletionsResponse> {
         let ListRangeDeletionsRequest { header, start_key, end_key, after_ts } = request.get_ref();
         check_cluster_id(&self.leader_state, header.as_ref())?;
-        // A boundary that is no encoded key counts as no bound.
-        let key = |boundary| decode_bytes(boundary).map(|(key, _)| key).unwrap_or_default();
+
+        // A boundary that is not a valid encoded key counts as unbounded.
+        let decode = |boundary| decode_bytes(boundary).map(|(key, _)| key).unwrap_or_default();
         if let Some(peer) = request.extensions().get::<Peer>()
-            && peer
-                .scope()
-                .is_some_and(|scope| !scope.contains_range(&key(start_key), &key(end_key)))
+            && let Some(scope) = peer.scope()
+            && !scope.contains_range(&decode(start_key), &decode(end_key))
         {
             return Err(peer.refuse_keys());
         }
-        let found = {
+
+        let result = {
             let cluster = self.leader_state.cluster();
             let deletions = cluster.range_deletions(KeyBounds::new(start_key, end_key), *after_ts);
             deletions.and_then(|deletions| Ok((deletions, cluster.gc_safe_point()?)))
         };
-        reply(&self.leader_state, found, |header, found| {
-            let (deletions, safe_point) = found.unwrap_or_default();
+        reply(&self.leader_state, result, |header, listing| {
+            let (deletions, safe_point) = listing.unwrap_or_default();
             ListRangeDeletionsResponse { header, deletions, safe_point }
         })
     }
@@ -391,11 +432,12 @@ impl Gc for GcService {
     ) -> Reply<SetWatchBarrierResponse> {
         let SetWatchBarrierRequest { header, name, checkpoint } = request.into_inner();
         check_cluster_id(&self.leader_state, header.as_ref())?;
+
         let checkpoint = checkpoint.map(Into::into);
-        let set = self
+        let decision = self
             .leader_state
             .decide(|cluster, now| cluster.set_watch_barrier(&name, checkpoint, now));
-        reply(&self.leader_state, set.await, |header, _| SetWatchBarrierResponse { header })
+        reply(&self.leader_state, decision.await, |header, _| SetWatchBarrierResponse { header })
     }
 
     async fn check_timeline(
@@ -406,14 +448,14 @@ impl Gc for GcService {
         let request = request.into_inner();
         check_cluster_id(leader_state, request.header.as_ref())?;
 
-        let checked = async {
+        let check = async {
             let response = leader_state
                 .decide(|cluster, _| Ok(cluster.check_timeline(&request, entropy())))
                 .await?;
             // A deposed leader would take the timeline of its successor for a foreign one.
             leader_state.confirm_leadership().await.map(|()| response)
         };
-        reply(leader_state, checked.await, |header, response| CheckTimelineResponse {
+        reply(leader_state, check.await, |header, response| CheckTimelineResponse {
             header,
             ..response.unwrap_or_default()
         })
@@ -425,13 +467,14 @@ impl Gc for GcService {
         check_cluster_id(leader_state, request.header.as_ref())?;
         let store = StoreId::new(request.store_id);
         let report = GcReport::from(request);
-        // Read the order in the same turn. With another decision in between, the store could get an order it already
-        // has, and stay silent.
+
+        // Read the instruction under the same write permit. With another decision in between, the store could get an
+        // instruction that it already has, and stay silent.
         let event = |cluster: &mut Cluster, now| cluster.record_gc_report(store, report, now);
-        let taken = leader_state.decide_and_read(event, Cluster::gc_instruction).await;
-        let order = taken.and_then(|((), order)| order);
-        reply(leader_state, order, |header, order| match order {
-            Some(order) => ReportResponse { header, ..order.into() },
+        let result = leader_state.decide_and_read(event, Cluster::gc_instruction).await;
+        let instruction = result.and_then(|((), instruction)| instruction);
+        reply(leader_state, instruction, |header, instruction| match instruction {
+            Some(instruction) => ReportResponse { header, ..instruction.into() },
             None => ReportResponse { header, ..ReportResponse::default() },
         })
     }

@@ -16,6 +16,7 @@ const WATCH_CHANNEL_CAPACITY: usize = 2;
 
 /// The health service.
 pub struct HealthService {
+    /// The names of the gRPC services that this process offers.
     services: &'static [&'static str],
     stopping: watch::Receiver<bool>,
 }
@@ -46,7 +47,7 @@ impl Health for HealthService {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
         if !self.serves(&request.get_ref().service) {
-            return Err(Status::not_found("there is no such service here"));
+            return Err(Status::not_found("unknown service"));
         }
         let status = status(*self.stopping.borrow()).into();
         Ok(Response::new(HealthCheckResponse { status }))
@@ -57,21 +58,23 @@ impl Health for HealthService {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<BoxStream<HealthCheckResponse>>, Status> {
         let mut stopping = self.stopping.clone();
-        let now = if self.serves(&request.get_ref().service) {
+        let initial_status = if self.serves(&request.get_ref().service) {
             status(*stopping.borrow())
         } else {
             ServingStatus::ServiceUnknown
         };
+
         let (sender, stream) = mpsc::channel(WATCH_CHANNEL_CAPACITY);
         let response = |status: ServingStatus| Ok(HealthCheckResponse { status: status.into() });
-        sender.try_send(response(now)).expect("there is space for the first");
+        sender.try_send(response(initial_status)).expect("the channel is empty");
+
         tokio::spawn(async move {
             let is_stopping = tokio::select! {
                 // An error means the server is gone, which also counts as stopping.
                 _ = stopping.wait_for(|stopping| *stopping) => true,
                 () = sender.closed() => false,
             };
-            if is_stopping && now == ServingStatus::Serving {
+            if is_stopping && initial_status == ServingStatus::Serving {
                 // The watcher may have disconnected.
                 let _ = sender.try_send(response(ServingStatus::NotServing));
             }
@@ -91,13 +94,13 @@ mod tests {
 
     use super::*;
 
-    /// Serves a probe. The returned sender stops it.
-    async fn served() -> (HealthClient, watch::Sender<bool>, tokio::task::JoinHandle<()>) {
+    /// Starts a health service. The returned sender stops it.
+    async fn start_server() -> (HealthClient, watch::Sender<bool>, tokio::task::JoinHandle<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("it is bound");
         let (stop, mut stopped) = watch::channel(false);
-        let probe = HealthService::new(&["pdpb.PD"], stop.subscribe());
-        let server = Server::builder().add_service(HealthServer::new(probe));
+        let service = HealthService::new(&["pdpb.PD"], stop.subscribe());
+        let server = Server::builder().add_service(HealthServer::new(service));
         let serving = tokio::spawn(async move {
             let stopped = async move { drop(stopped.wait_for(|stop| *stop).await) };
             let incoming = TcpIncoming::from(listener);
@@ -107,41 +110,45 @@ mod tests {
         (client, stop, serving)
     }
 
-    fn of(service: &str) -> HealthCheckRequest {
+    fn request_for(service: &str) -> HealthCheckRequest {
         HealthCheckRequest { service: service.to_string() }
     }
 
     #[tokio::test]
     async fn a_watcher_gets_the_current_status_at_once_and_the_stop_later() {
-        let (mut client, stop, serving) = served().await;
+        let (mut client, stop, serving) = start_server().await;
         let mut watches = Vec::new();
         for service in ["", "pdpb.PD"] {
-            let checked = client.check(of(service)).await.expect("an answer").into_inner();
-            assert_eq!(checked.status(), ServingStatus::Serving);
-            let mut watched = client.watch(of(service)).await.expect("a stream").into_inner();
-            let now = watched.message().await.expect("it is open").expect("the present");
-            assert_eq!(now.status(), ServingStatus::Serving);
-            watches.push(watched);
+            let response =
+                client.check(request_for(service)).await.expect("an answer").into_inner();
+            assert_eq!(response.status(), ServingStatus::Serving);
+            let mut stream =
+                client.watch(request_for(service)).await.expect("a stream").into_inner();
+            let initial = stream.message().await.expect("it is open").expect("the present");
+            assert_eq!(initial.status(), ServingStatus::Serving);
+            watches.push(stream);
         }
         stop.send_replace(true);
-        for mut watched in watches {
-            let then = watched.message().await.expect("it is open").expect("a change");
-            assert_eq!(then.status(), ServingStatus::NotServing);
-            assert_eq!(watched.message().await.expect("it ends well"), None);
+        for mut stream in watches {
+            let update = stream.message().await.expect("it is open").expect("a change");
+            assert_eq!(update.status(), ServingStatus::NotServing);
+            assert_eq!(stream.message().await.expect("it ends well"), None);
         }
         serving.await.expect("stopping does not wait for watchers");
     }
 
     #[tokio::test]
     async fn a_missing_service_is_unknown_to_a_watch_and_not_found_by_a_check() {
-        let (mut client, stop, serving) = served().await;
-        let refused = client.check(of("no.such.Service")).await.expect_err("it is not here");
-        assert_eq!(refused.code(), Code::NotFound);
-        let mut watched = client.watch(of("no.such.Service")).await.expect("a stream").into_inner();
-        let now = watched.message().await.expect("it is open").expect("the present");
-        assert_eq!(now.status(), ServingStatus::ServiceUnknown);
+        let (mut client, stop, serving) = start_server().await;
+        let status =
+            client.check(request_for("no.such.Service")).await.expect_err("it is not here");
+        assert_eq!(status.code(), Code::NotFound);
+        let mut stream =
+            client.watch(request_for("no.such.Service")).await.expect("a stream").into_inner();
+        let initial = stream.message().await.expect("it is open").expect("the present");
+        assert_eq!(initial.status(), ServingStatus::ServiceUnknown);
         stop.send_replace(true);
-        assert_eq!(watched.message().await.expect("it ends well"), None, "that does not change");
+        assert_eq!(stream.message().await.expect("it ends well"), None, "that does not change");
         serving.await.expect("stopping does not wait for watchers");
     }
 }

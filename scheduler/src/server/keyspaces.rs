@@ -1,5 +1,5 @@
-//! `keyspacepb.Keyspace`: maps keyspace names to ids. Clients of API version 2 ask once, at startup. Tools also enable
-//! and disable keyspaces here.
+//! `keyspacepb.Keyspace`: maps keyspace names to ids. Clients of API version 2 look up their keyspace once, at startup.
+//! Tools also enable and disable keyspaces here.
 
 use std::sync::Arc;
 
@@ -33,8 +33,8 @@ impl Keyspace for KeyspaceService {
     ) -> Reply<LoadKeyspaceResponse> {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
-        let found = self.leader_state.cluster().keyspace_by_name(&request.name);
-        reply(&self.leader_state, found, |header, keyspace| LoadKeyspaceResponse {
+        let result = self.leader_state.cluster().keyspace_by_name(&request.name);
+        reply(&self.leader_state, result, |header, keyspace| LoadKeyspaceResponse {
             header,
             keyspace,
         })
@@ -46,8 +46,8 @@ impl Keyspace for KeyspaceService {
     ) -> Reply<LoadKeyspaceResponse> {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
-        let found = self.leader_state.cluster().keyspace_by_id(request.id.unwrap_or_default());
-        reply(&self.leader_state, found, |header, keyspace| LoadKeyspaceResponse {
+        let result = self.leader_state.cluster().keyspace_by_id(request.id.unwrap_or_default());
+        reply(&self.leader_state, result, |header, keyspace| LoadKeyspaceResponse {
             header,
             keyspace,
         })
@@ -59,14 +59,16 @@ impl Keyspace for KeyspaceService {
     ) -> Reply<UpdateKeyspaceStateResponse> {
         let UpdateKeyspaceStateRequest { header, id, state } = request.into_inner();
         check_cluster_id(&self.leader_state, header.as_ref())?;
-        let changed = self.leader_state.decide(|cluster, now| {
-            let unknown = |_| Error::InvalidValue(format!("no state has the number {state}"));
-            let state = KeyspaceState::try_from(state).map_err(unknown)?;
+
+        let decision = self.leader_state.decide(|cluster, now| {
+            let state = KeyspaceState::try_from(state)
+                .map_err(|_| Error::InvalidValue(format!("unknown keyspace state {state}")))?;
             let name = cluster.keyspace_by_id(id.unwrap_or_default())?.name;
+            // 0 stands for an ordinary caller, which may not change the keyspaces of a standby.
             cluster.check_standby_writer(0)?;
             cluster.set_keyspace_state(&name, state, now)
         });
-        reply(&self.leader_state, changed.await, |header, keyspace| UpdateKeyspaceStateResponse {
+        reply(&self.leader_state, decision.await, |header, keyspace| UpdateKeyspaceStateResponse {
             header,
             keyspace,
         })
@@ -79,8 +81,8 @@ impl Keyspace for KeyspaceService {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
         let start = request.start_id.unwrap_or_default();
-        let found = self.leader_state.cluster().keyspaces(start, request.limit);
-        reply(&self.leader_state, found, |header, keyspaces| GetAllKeyspacesResponse {
+        let result = self.leader_state.cluster().keyspaces(start, request.limit);
+        reply(&self.leader_state, result, |header, keyspaces| GetAllKeyspacesResponse {
             header,
             keyspaces: keyspaces.unwrap_or_default(),
         })

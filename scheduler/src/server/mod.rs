@@ -7,14 +7,14 @@
 //!    engine is new.
 //! 2. [`Scheduler::serve`] takes a bound listener. Connections that speak HTTP/2 with gRPC reach the
 //!    services; HTTP/1.1 reaches [`crate::api`]; anything else gets 400 and is closed, and an unknown
-//!    gRPC method gets UNIMPLEMENTED. Requests that a browser sends for a foreign site get 403 (`guard.rs`).
+//!    gRPC method gets UNIMPLEMENTED. Requests that a browser sends for a foreign site get 403 (`cross_site.rs`).
 //! 3. Queries and heartbeats hold the cluster's mutex for microseconds; large scans take it once per chunk
-//!    (`leader_state/regions.rs`). A decision also waits for the write permit, and is written before it is answered
-//!    ([`LeaderState`]).
+//!    (`leader_state/regions.rs`). A decision also waits for the write permit, and is written before its response is
+//!    sent ([`LeaderState`]).
 //! 4. Timestamps have a mutex of their own; one task keeps their window ahead (`leader_state/timestamps.rs`).
 //! 5. A second task writes changed regions once a second.
 //! 6. A third ticks the cluster ten times a second; the resulting instructions go out on the heartbeat streams.
-//! 7. On shutdown, streams end with UNAVAILABLE and open calls are answered. Any still open after a grace period are
+//! 7. On shutdown, streams end with UNAVAILABLE and open calls complete. Any still open after a grace period are
 //!    dropped.
 //!
 //! A member of a group uses the same two parts directly: one [`Gateway`], and a [`LeaderState`] for each term that it
@@ -29,8 +29,8 @@
 //! 3. Every `pdpb` response has a header with the cluster id, including errors and stream messages.
 //!    Checked by `every_answer_has_a_header_with_the_cluster_id_also_a_refusal`.
 //!
-//! What it does not do: the methods that `proto/proto/pdpb/service.proto` lists
-//! beyond those in `placement.rs`.
+//! What it does not do: it does not implement every method of `proto/proto/pdpb/service.proto`, only those in
+//! `pd_service.rs` and `relay.rs`.
 
 mod cross_site;
 mod etcd_compat;
@@ -86,18 +86,26 @@ impl Scheduler {
         config.validate()?;
         let storage = Storage::new(engine);
         let mut rows = storage.load()?;
-        let id = match persist::cluster_id(&rows) {
-            Some(id) => id,
+
+        let cluster_id = match persist::cluster_id(&rows) {
+            Some(cluster_id) => cluster_id,
             None => {
-                let id = new_cluster_id();
-                storage.write(&[Change::ClusterId(id)], Durability::Synced)?;
-                rows.push(Change::ClusterId(id));
-                info!(logger, "new cluster"; "cluster_id" => id.get());
-                id
+                let cluster_id = new_cluster_id();
+                storage.write(&[Change::ClusterId(cluster_id)], Durability::Synced)?;
+                rows.push(Change::ClusterId(cluster_id));
+                info!(logger, "new cluster"; "cluster_id" => cluster_id.get());
+                cluster_id
             }
         };
-        let leader_state =
-            LeaderState::new(config, id, rows, StorageBackend::Single(storage), clock, logger);
+
+        let leader_state = LeaderState::new(
+            config,
+            cluster_id,
+            rows,
+            StorageBackend::Single(storage),
+            clock,
+            logger,
+        );
         Ok(Scheduler { leader_state: Arc::new(leader_state) })
     }
 
@@ -110,7 +118,9 @@ impl Scheduler {
     ) -> Result<Scheduler> {
         let mut scheduler = Scheduler::open(config, engine, clock.clone(), logger)?;
         clock.on_become_leader(scheduler.leader_state.cluster().saved_time_ms());
-        Arc::get_mut(&mut scheduler.leader_state).expect("it is new").majority_clock = Some(clock);
+        let leader_state =
+            Arc::get_mut(&mut scheduler.leader_state).expect("the leader state is not shared yet");
+        leader_state.majority_clock = Some(clock);
         Ok(scheduler)
     }
 
@@ -121,7 +131,7 @@ impl Scheduler {
     /// Returns a new timestamp to a caller in this process. Never returns once the scheduler has stopped.
     pub async fn timestamp(&self) -> Ts {
         match self.leader_state.allocate_timestamps(&[1]).await {
-            Ok(granted) => granted[0],
+            Ok(timestamps) => timestamps[0],
             Err(_stopped) => pending().await,
         }
     }
@@ -136,8 +146,8 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Serves `listener`, without TLS, until `shutdown` is ready. Returns when the last client is answered, or a grace
-    /// period later.
+    /// Serves `listener`, without TLS, until `shutdown` resolves. Then returns once the last response is sent, or after
+    /// a grace period.
     pub async fn serve(
         self,
         listener: TcpListener,
@@ -149,7 +159,7 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Like [`Scheduler::serve`], for connections of any kind. Clients are told to use `address`.
+    /// Like [`Scheduler::serve`], for connections of any kind. `address` is advertised to clients.
     pub async fn serve_connections(
         self,
         incoming: impl Stream<Item = std::io::Result<Connection>>,
@@ -160,29 +170,32 @@ impl Scheduler {
         self.serve_through(gateway, incoming, shutdown).await;
     }
 
+    /// Runs the leader state until `gateway` has stopped, so that open calls can complete during shutdown.
     async fn serve_through(
         self,
         gateway: Arc<Gateway>,
         incoming: impl Stream<Item = std::io::Result<Connection>>,
         shutdown: impl Future<Output = ()> + Send,
     ) {
-        let (served, has_served) = oneshot::channel::<()>();
+        let (stopped_sender, stopped_receiver) = oneshot::channel::<()>();
         let serving = async {
-            let _served = served;
+            // Dropping the sender at the end of this block wakes the receiver.
+            let _stopped_sender = stopped_sender;
             gateway.serve(incoming, Routes::default(), shutdown).await;
         };
-        tokio::join!(
-            gateway.lead(&self.leader_state, async { has_served.await.unwrap_or_default() }),
-            serving
-        );
+        let until_stopped = async {
+            let _ = stopped_receiver.await;
+        };
+        tokio::join!(gateway.lead(&self.leader_state, until_stopped), serving);
     }
 }
 
-/// `host:port` under which clients reach this scheduler.
+/// Returns the `host:port` at which clients reach this scheduler.
 fn advertised_address(config: &SchedulerConfig, listener: &TcpListener) -> Result<String> {
     if !config.advertise_addr.is_empty() {
         return Ok(config.advertise_addr.clone());
     }
+
     let address = listener.local_addr().map_err(Error::Serve)?;
     if address.ip().is_unspecified() {
         let reason = format!("clients cannot connect to {address}; set scheduler.advertise-addr");
@@ -191,7 +204,7 @@ fn advertised_address(config: &SchedulerConfig, listener: &TcpListener) -> Resul
     Ok(address.to_string())
 }
 
-/// Never 0, which means *none*, and positive even for clients that read it as signed.
+/// Returns a random cluster id. It is never 0, which means *none*, and is positive even when read as a signed number.
 fn new_cluster_id() -> ClusterId {
     ClusterId::new((entropy() >> 1).max(1))
 }

@@ -1,5 +1,5 @@
-//! `pdpb.PD`: one short method per RPC. Each checks the header, calls the cluster and builds the response. The other
-//! methods of the service return UNIMPLEMENTED.
+//! `pdpb.PD`: one short method per RPC. Each checks the header, calls the cluster and builds the response. `relay.rs`
+//! serves the Tso and QueryRegion streams with functions from this file. All other methods return UNIMPLEMENTED.
 
 use std::sync::Arc;
 
@@ -20,7 +20,6 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::leader_state::{LeaderState, region_admin};
 use crate::state::region_tree::RegionRecord;
-use crate::state::stores::StoreRecord;
 use crate::tso::LOGICAL_MAX;
 
 pub(super) struct PdService {
@@ -41,8 +40,8 @@ impl PdService {
         find: impl FnOnce(&Cluster) -> crate::Result<Option<Arc<RegionRecord>>>,
     ) -> Reply<GetRegionResponse> {
         check_cluster_id(&self.leader_state, header)?;
-        let found = find(&self.leader_state.cluster());
-        reply(&self.leader_state, found, |header, record| match record.flatten() {
+        let result = find(&self.leader_state.cluster());
+        reply(&self.leader_state, result, |header, record| match record.flatten() {
             Some(record) => GetRegionResponse {
                 header,
                 region: Some(record.region.clone()),
@@ -60,14 +59,10 @@ impl Pd for PdService {
     // ---- The scheduler itself. The first two must not require a cluster id: clients learn it from them.
 
     async fn get_members(&self, _: Request<GetMembersRequest>) -> Reply<GetMembersResponse> {
+        let members = self.leader_state.members(&self.address);
         Ok(Response::new(GetMembersResponse {
             header: header(&self.leader_state),
-            members: self
-                .leader_state
-                .members(&self.address)
-                .into_iter()
-                .map(|listed| listed.member)
-                .collect(),
+            members: members.into_iter().map(|status| status.member).collect(),
             leader: Some(self.leader_state.leader(&self.address)),
             etcd_leader: Some(self.leader_state.leader(&self.address)),
         }))
@@ -102,8 +97,8 @@ impl Pd for PdService {
     ) -> Reply<PutClusterConfigResponse> {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
-        let done = self.leader_state.decide(|cluster, _| cluster.put_meta(request.cluster)).await;
-        reply(&self.leader_state, done, |header, _| PutClusterConfigResponse { header })
+        let result = self.leader_state.decide(|cluster, _| cluster.put_meta(request.cluster)).await;
+        reply(&self.leader_state, result, |header, _| PutClusterConfigResponse { header })
     }
 
     // ---- Ids and timestamps.
@@ -111,11 +106,14 @@ impl Pd for PdService {
     async fn alloc_id(&self, request: Request<AllocIdRequest>) -> Reply<AllocIdResponse> {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
+
         self.leader_state.wait_for_stores().await;
-        let wanted = u64::from(request.count);
-        let last = self.leader_state.decide(|cluster, _| cluster.allocate_ids(wanted)).await;
+        let result = self
+            .leader_state
+            .decide(|cluster, _| cluster.allocate_ids(u64::from(request.count)))
+            .await;
         let count = if request.count > 1 { request.count } else { 0 };
-        reply(&self.leader_state, last, |header, last| match last {
+        reply(&self.leader_state, result, |header, last_id| match last_id {
             Some(id) => AllocIdResponse { header, id, count },
             None => AllocIdResponse { header, ..AllocIdResponse::default() },
         })
@@ -123,9 +121,9 @@ impl Pd for PdService {
 
     async fn get_min_ts(&self, request: Request<GetMinTsRequest>) -> Reply<GetMinTsResponse> {
         check_cluster_id(&self.leader_state, request.get_ref().header.as_ref())?;
-        let granted =
+        let timestamps =
             self.leader_state.allocate_timestamps(&[1]).await.map_err(|error| to_status(&error))?;
-        let timestamp = granted.first().map(|ts| to_wire(*ts));
+        let timestamp = timestamps.first().map(|ts| timestamp_to_wire(*ts));
         Ok(Response::new(GetMinTsResponse { header: header(&self.leader_state), timestamp }))
     }
 
@@ -146,27 +144,34 @@ impl Pd for PdService {
     async fn bootstrap(&self, request: Request<BootstrapRequest>) -> Reply<BootstrapResponse> {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
-        let store = request.store.as_ref().map_or(0, |store| store.id);
-        let event =
-            |cluster: &mut Cluster, now| cluster.bootstrap(request.store, request.region, now);
-        let done = self.leader_state.decide(event).await;
-        if done.is_ok() {
-            info!(self.leader_state.logger, "the cluster is bootstrapped"; "store" => store);
+
+        let store_id = request.store.as_ref().map_or(0, |store| store.id);
+        let result = self
+            .leader_state
+            .decide(|cluster, now| cluster.bootstrap(request.store, request.region, now))
+            .await;
+        if result.is_ok() {
+            info!(self.leader_state.logger, "the cluster is bootstrapped"; "store" => store_id);
         }
-        reply(&self.leader_state, done, |header, _| BootstrapResponse { header })
+        reply(&self.leader_state, result, |header, _| BootstrapResponse { header })
     }
 
     async fn put_store(&self, request: Request<PutStoreRequest>) -> Reply<PutStoreResponse> {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
-        let (id, address) =
-            request.store.as_ref().map_or((0, String::new()), |it| (it.id, it.address.clone()));
+
+        let id = request.store.as_ref().map_or(0, |store| store.id);
+        let address = request.store.as_ref().map(|store| store.address.clone()).unwrap_or_default();
         // A store registers again whenever its metadata changes. Log only a new store or address.
-        let is_known = |record: &StoreRecord| record.store.address == address;
-        let is_known = self.leader_state.cluster().store(StoreId::new(id)).is_ok_and(is_known);
-        let done =
+        let is_known = self
+            .leader_state
+            .cluster()
+            .store(StoreId::new(id))
+            .is_ok_and(|record| record.store.address == address);
+
+        let result =
             self.leader_state.decide(|cluster, now| cluster.put_store(request.store, now)).await;
-        match &done {
+        match &result {
             Ok(()) if is_known => {}
             Ok(()) => {
                 info!(self.leader_state.logger, "store registered"; "store" => id, "at" => address)
@@ -175,9 +180,10 @@ impl Pd for PdService {
                 info!(self.leader_state.logger, "store refused: {}", error; "store" => id)
             }
         }
+
         let standby_writer = self.leader_state.cluster().standby_writer();
         let is_replaced = self.leader_state.cluster().is_replaced();
-        reply(&self.leader_state, done, |header, _| PutStoreResponse {
+        reply(&self.leader_state, result, |header, _| PutStoreResponse {
             header,
             standby_writer,
             is_replaced,
@@ -188,8 +194,8 @@ impl Pd for PdService {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
         let id = StoreId::new(request.store_id);
-        let found = self.leader_state.cluster().store(id).cloned();
-        reply(&self.leader_state, found, |header, record| GetStoreResponse {
+        let result = self.leader_state.cluster().store(id).cloned();
+        reply(&self.leader_state, result, |header, record| GetStoreResponse {
             header,
             store: record.as_ref().map(|record| record.to_wire()),
             stats: record.and_then(|record| record.heartbeat).map(|heartbeat| heartbeat.stats),
@@ -202,13 +208,14 @@ impl Pd for PdService {
     ) -> Reply<GetAllStoresResponse> {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
-        let all = self.leader_state.cluster().stores().map(|stores| -> Vec<metapb::Store> {
-            let wanted = |store: &metapb::Store| {
+
+        let result = self.leader_state.cluster().stores().map(|stores| -> Vec<metapb::Store> {
+            let is_included = |store: &metapb::Store| {
                 !request.exclude_tombstone_stores || store.state() != metapb::StoreState::Tombstone
             };
-            stores.map(|record| record.to_wire()).filter(wanted).collect()
+            stores.map(|record| record.to_wire()).filter(is_included).collect()
         });
-        reply(&self.leader_state, all, |header, stores| GetAllStoresResponse {
+        reply(&self.leader_state, result, |header, stores| GetAllStoresResponse {
             header,
             stores: stores.unwrap_or_default(),
         })
@@ -220,44 +227,50 @@ impl Pd for PdService {
     ) -> Reply<StoreHeartbeatResponse> {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
-        let missing =
-            || to_status(&Error::Malformed("a store heartbeat without stats".to_string()));
-        let mut stats = request.stats.ok_or_else(missing)?;
+        let Some(mut stats) = request.stats else {
+            return Err(to_status(&Error::Malformed(
+                "a store heartbeat without stats".to_string(),
+            )));
+        };
         let now = self.leader_state.now();
-        // The activity has users' keys, and any client can read the rest of a store's statistics.
+
+        // Separate the activity, because it contains users' keys and any client can read a store's statistics.
         let activity = stats.activity.take();
         if let Some(report) = &stats.report {
-            let examined =
-                self.leader_state.check_store_report(StoreId::new(stats.store_id), report).await;
-            examined.map_err(|error| to_status(&error))?;
+            self.leader_state
+                .check_store_report(StoreId::new(stats.store_id), report)
+                .await
+                .map_err(|error| to_status(&error))?;
         }
-        let news = self.leader_state.cluster().store_heartbeat(stats.clone(), now);
-        if let Some(activity) = activity.filter(|_| news.is_ok()) {
+
+        let result = self.leader_state.cluster().store_heartbeat(stats.clone(), now);
+        if result.is_ok()
+            && let Some(activity) = activity
+        {
             self.leader_state.activity().record(&stats, activity, now);
         }
-        if news.as_ref().is_ok_and(|news| news.has_come_up) {
+        if result.as_ref().is_ok_and(|outcome| outcome.has_come_up) {
             self.leader_state.tick_now();
         }
-        let now_ms = self
-            .leader_state
-            .wait_for_time()
-            .await
-            .filter(|_| self.leader_state.clock_conflict().is_none())
-            // Read again, because another heartbeat may just have ended the dispute and moved the time.
-            .map(|_| self.leader_state.now().wall_ms)
-            .or(Some(0));
+
+        // Stores adopt this time, so send 0 unless it is reliable. Read the clock after the checks, because another
+        // heartbeat may just have resolved a conflict and moved the time.
+        let is_time_reliable = self.leader_state.wait_for_time().await.is_some()
+            && self.leader_state.clock_conflict().is_none();
+        let now_ms = if is_time_reliable { self.leader_state.now().wall_ms } else { 0 };
+
         let quotas = self.leader_state.cluster().quotas_for_stores(now);
         let values = self.leader_state.cluster().overrides().for_store(stats.store_id);
         let standby_writer = self.leader_state.cluster().standby_writer();
         let is_replaced = self.leader_state.cluster().is_replaced();
         let watermark = Some(self.leader_state.cluster().watermark());
-        reply(&self.leader_state, news, |header, news| match news {
-            Some(news) => StoreHeartbeatResponse {
+        reply(&self.leader_state, result, |header, outcome| match outcome {
+            Some(outcome) => StoreHeartbeatResponse {
                 header,
-                cluster_version: news.cluster_version,
-                state: news.state.into(),
-                format: news.format,
-                now_ms,
+                cluster_version: outcome.cluster_version,
+                state: outcome.state.into(),
+                format: outcome.format,
+                now_ms: Some(now_ms),
                 watermark,
                 quotas,
                 standby_writer,
@@ -275,8 +288,8 @@ impl Pd for PdService {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
         let store = StoreId::new(request.store_id);
-        let noted = self.leader_state.cluster().report_resolved_ts(store, request.min_resolved_ts);
-        reply(&self.leader_state, noted, |header, _| ReportMinResolvedTsResponse { header })
+        let result = self.leader_state.cluster().report_resolved_ts(store, request.min_resolved_ts);
+        reply(&self.leader_state, result, |header, _| ReportMinResolvedTsResponse { header })
     }
 
     // ---- Regions: looking up.
@@ -311,15 +324,15 @@ impl Pd for PdService {
     ) -> Reply<ScanRegionsResponse> {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
+
         let range = KeyBounds::new(&request.start_key, &request.end_key);
-        let found = self.leader_state.regions_in(range, limit_from_wire(request.limit));
-        reply(&self.leader_state, found, |header, records| {
+        let result = self.leader_state.regions_in(range, limit_from_wire(request.limit));
+        reply(&self.leader_state, result, |header, records| {
             let regions = regions_to_wire(records.unwrap_or_default());
-            let leader = |region: &Region| region.leader.unwrap_or_default();
             ScanRegionsResponse {
                 header,
                 region_metas: regions.iter().filter_map(|region| region.region.clone()).collect(),
-                leaders: regions.iter().map(leader).collect(),
+                leaders: regions.iter().map(|region| region.leader.unwrap_or_default()).collect(),
                 regions,
             }
         })
@@ -331,11 +344,12 @@ impl Pd for PdService {
     ) -> Reply<BatchScanRegionsResponse> {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
+
         let ranges: Vec<_> = request.ranges.iter().map(bounds).collect();
-        let whole = request.contain_all_key_range;
-        let found =
-            self.leader_state.cluster().batch_scan(&ranges, limit_from_wire(request.limit), whole);
-        reply(&self.leader_state, found, |header, records| BatchScanRegionsResponse {
+        let limit = limit_from_wire(request.limit);
+        let result =
+            self.leader_state.cluster().batch_scan(&ranges, limit, request.contain_all_key_range);
+        reply(&self.leader_state, result, |header, records| BatchScanRegionsResponse {
             header,
             regions: regions_to_wire(records.unwrap_or_default()),
         })
@@ -363,6 +377,7 @@ impl Pd for PdService {
     ) -> Reply<AskBatchSplitResponse> {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
+
         self.leader_state.wait_for_stores().await;
         let count = request.split_count;
         let ids =
@@ -379,9 +394,9 @@ impl Pd for PdService {
     ) -> Reply<ReportBatchSplitResponse> {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
-        let done =
+        let result =
             self.leader_state.cluster().report_split(request.regions, self.leader_state.now());
-        reply(&self.leader_state, done, |header, _| ReportBatchSplitResponse { header })
+        reply(&self.leader_state, result, |header, _| ReportBatchSplitResponse { header })
     }
 
     // ---- Regions: splitting and scattering on request.
@@ -392,17 +407,18 @@ impl Pd for PdService {
     ) -> Reply<SplitRegionsResponse> {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
-        let done = region_admin::split(
+
+        let result = region_admin::split(
             &self.leader_state,
             &request.split_keys,
             request.retry_limit,
             region_admin::Caller::Client,
         )
         .await;
-        reply(&self.leader_state, done, |header, several| {
-            let several = several.unwrap_or_default();
-            let finished_percentage = several.percentage();
-            let regions_id = ids(several.succeeded);
+        reply(&self.leader_state, result, |header, outcome| {
+            let outcome = outcome.unwrap_or_default();
+            let finished_percentage = outcome.percentage();
+            let regions_id = ids(outcome.succeeded);
             SplitRegionsResponse { header, finished_percentage, regions_id }
         })
     }
@@ -413,30 +429,33 @@ impl Pd for PdService {
     ) -> Reply<ScatterRegionResponse> {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
+
         // The legacy form names a single region.
-        let named = if request.regions_id.is_empty() {
+        let region_ids = if request.regions_id.is_empty() {
             vec![request.region_id]
         } else {
             request.regions_id
         };
-        let named: Vec<RegionId> = named.into_iter().map(RegionId::new).collect();
-        let done = region_admin::scatter(&self.leader_state, &request.group, &named).await;
+        let region_ids: Vec<RegionId> = region_ids.into_iter().map(RegionId::new).collect();
+        let result = region_admin::scatter(&self.leader_state, &request.group, &region_ids).await;
+
         // Clients check only the header, and retry on error. A new region may not have been reported yet.
         let is_known =
             |id: &RegionId| matches!(self.leader_state.cluster().region_by_id(*id), Ok(Some(_)));
-        let done = done.and_then(|several| {
-            if named.iter().any(is_known) {
-                Ok(several)
+        let result = result.and_then(|outcome| {
+            if region_ids.iter().any(is_known) {
+                Ok(outcome)
             } else {
-                Err(Error::UnknownRegion(named[0].get()))
+                Err(Error::UnknownRegion(region_ids[0].get()))
             }
         });
-        reply(&self.leader_state, done, |header, several| {
-            let several = several.unwrap_or_default();
+
+        reply(&self.leader_state, result, |header, outcome| {
+            let outcome = outcome.unwrap_or_default();
             ScatterRegionResponse {
                 header,
-                finished_percentage: several.percentage(),
-                failed_regions_id: ids(several.failed.into_keys()),
+                finished_percentage: outcome.percentage(),
+                failed_regions_id: ids(outcome.failed.into_keys()),
             }
         })
     }
@@ -447,28 +466,29 @@ impl Pd for PdService {
     ) -> Reply<SplitAndScatterRegionsResponse> {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
+
         let keys = &request.split_keys;
-        let done = async {
-            // A group that is refused must not leave the regions split.
+        let split_and_scatter = async {
+            // Validate the group first by scattering nothing, so that a rejected request splits no region.
             region_admin::scatter(&self.leader_state, &request.group, &[]).await?;
-            let cut = region_admin::split(
+            let split = region_admin::split(
                 &self.leader_state,
                 keys,
                 request.retry_limit,
                 region_admin::Caller::Client,
             )
             .await?;
-            let spread =
-                region_admin::scatter(&self.leader_state, &request.group, &cut.succeeded).await?;
-            Ok((cut, spread))
+            let scatter =
+                region_admin::scatter(&self.leader_state, &request.group, &split.succeeded).await?;
+            Ok((split, scatter))
         };
-        reply(&self.leader_state, done.await, |header, several| {
-            let (cut, spread) = several.unwrap_or_default();
+        reply(&self.leader_state, split_and_scatter.await, |header, outcomes| {
+            let (split, scatter) = outcomes.unwrap_or_default();
             SplitAndScatterRegionsResponse {
                 header,
-                split_finished_percentage: cut.percentage(),
-                scatter_finished_percentage: spread.percentage(),
-                regions_id: ids(cut.succeeded),
+                split_finished_percentage: split.percentage(),
+                scatter_finished_percentage: scatter.percentage(),
+                regions_id: ids(split.succeeded),
             }
         })
     }
@@ -480,14 +500,13 @@ impl Pd for PdService {
         let request = request.into_inner();
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
         let region = RegionId::new(request.region_id);
-        let found = region_admin::operator_status(
+        let result = region_admin::operator_status(
             &self.leader_state.cluster(),
             region,
             header(&self.leader_state),
         );
-        reply(&self.leader_state, found, |header, found| match found {
-            Some(found) => found,
-            None => GetOperatorResponse { header, ..GetOperatorResponse::default() },
+        reply(&self.leader_state, result, |header, response| {
+            response.unwrap_or(GetOperatorResponse { header, ..GetOperatorResponse::default() })
         })
     }
 
@@ -609,44 +628,49 @@ pub(super) async fn serve_tso_batch(
         }
         Ok(())
     };
-    let good = requests.iter().take_while(|request| check(request).is_ok());
-    let counts: Vec<u32> = good.map(|request| request.count).collect();
+
+    let valid_requests = requests.iter().take_while(|request| check(request).is_ok());
+    let counts: Vec<u32> = valid_requests.map(|request| request.count).collect();
+
     if !leader_state.is_time_settled() {
         leader_state.wait_for_time().await;
     }
-    let granted =
+    let timestamps =
         leader_state.allocate_timestamps(&counts).await.map_err(|error| to_status(&error))?;
-    let answer = |(count, largest): (&u32, Ts)| {
-        let header = header(&leader_state);
-        let timestamp = Some(to_wire(largest));
-        Ok(TsoResponse { header, count: *count, timestamp })
-    };
-    let mut answers: Vec<_> = counts.iter().zip(granted).map(answer).collect();
-    let refused = requests.get(counts.len()).and_then(|request| check(request).err());
-    answers.extend(refused.map(Err));
-    Ok(answers)
+
+    let mut responses = Vec::with_capacity(requests.len());
+    for (&count, largest) in counts.iter().zip(timestamps) {
+        let timestamp = Some(timestamp_to_wire(largest));
+        responses.push(Ok(TsoResponse { header: header(&leader_state), count, timestamp }));
+    }
+    if let Some(invalid_request) = requests.get(counts.len())
+        && let Err(status) = check(invalid_request)
+    {
+        responses.push(Err(status));
+    }
+    Ok(responses)
 }
 
-fn to_wire(ts: Ts) -> Timestamp {
+fn timestamp_to_wire(ts: Ts) -> Timestamp {
     Timestamp {
-        physical: i64::try_from(ts.physical_ms()).expect("46 bits fit"),
-        logical: i64::try_from(ts.logical()).expect("18 bits fit"),
+        physical: i64::try_from(ts.physical_ms()).expect("the physical part has 46 bits"),
+        logical: i64::try_from(ts.logical()).expect("the logical part has 18 bits"),
         suffix_bits: 0,
     }
 }
 
-/// Answers one request of the QueryRegion stream.
+/// Serves one request of the QueryRegion stream.
 pub(super) fn query_regions(
     leader_state: &LeaderState,
     request: &QueryRegionRequest,
 ) -> Result<QueryRegionResponse, Status> {
     check_cluster_id(leader_state, request.header.as_ref())?;
-    let found = find_regions(&leader_state.cluster(), request);
-    let answer = reply(leader_state, found, |header, found| match found {
-        Some(answer) => QueryRegionResponse { header, ..answer },
-        None => QueryRegionResponse { header, ..QueryRegionResponse::default() },
+    let result = find_regions(&leader_state.cluster(), request);
+    let response = reply(leader_state, result, |header, response| QueryRegionResponse {
+        header,
+        ..response.unwrap_or_default()
     });
-    answer.map(Response::into_inner)
+    response.map(Response::into_inner)
 }
 
 /// Runs all lookups of a QueryRegion request. Region id 0 means not found.
@@ -654,12 +678,14 @@ fn find_regions(
     cluster: &Cluster,
     request: &QueryRegionRequest,
 ) -> crate::Result<QueryRegionResponse> {
+    // Fail before bootstrap, even if the request has no lookups.
     cluster.meta()?;
-    let mut answer = QueryRegionResponse::default();
-    let mut note = |record: Option<Arc<RegionRecord>>| -> u64 {
+
+    let mut response = QueryRegionResponse::default();
+    let mut add_region = |record: Option<Arc<RegionRecord>>| -> u64 {
         let Some(record) = record else { return 0 };
         let id = record.region.id;
-        answer.regions_by_id.entry(id).or_insert_with(|| RegionResponse {
+        response.regions_by_id.entry(id).or_insert_with(|| RegionResponse {
             region: Some(record.region.clone()),
             leader: record.likely_leader(),
             down_peers: record.down_peers.clone(),
@@ -667,18 +693,20 @@ fn find_regions(
         });
         id
     };
+
     let mut key_ids = Vec::with_capacity(request.keys.len());
     for key in &request.keys {
-        key_ids.push(note(cluster.region_by_key(key)?));
+        key_ids.push(add_region(cluster.region_by_key(key)?));
     }
     let mut previous_ids = Vec::with_capacity(request.prev_keys.len());
     for key in &request.prev_keys {
-        previous_ids.push(note(cluster.region_before_key(key)?));
+        previous_ids.push(add_region(cluster.region_before_key(key)?));
     }
     for id in &request.ids {
-        note(cluster.region_by_id(RegionId::new(*id))?);
+        add_region(cluster.region_by_id(RegionId::new(*id))?);
     }
-    Ok(QueryRegionResponse { key_id_map: key_ids, prev_key_id_map: previous_ids, ..answer })
+
+    Ok(QueryRegionResponse { key_id_map: key_ids, prev_key_id_map: previous_ids, ..response })
 }
 
 /// Converts records for a scan response. An unknown leader is `None` here, but an empty peer in the legacy field.
@@ -700,7 +728,7 @@ fn ids(regions: impl IntoIterator<Item = RegionId>) -> Vec<u64> {
     regions.into_iter().map(RegionId::get).collect()
 }
 
-/// A limit on the wire: 0 and negative numbers mean that there is none.
+/// Converts the limit of a scan request, in which 0 and negative numbers mean no limit.
 fn limit_from_wire(wire: i32) -> usize {
     usize::try_from(wire).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
 }

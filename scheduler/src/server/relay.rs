@@ -1,5 +1,5 @@
 //! The streams of timestamps and region queries. They belong to the gateway, not to a leader state: each batch of
-//! requests goes to the leader of the moment, so a client notices a change of leader only as a pause.
+//! requests goes to the current leader, so a client notices a change of leader only as a pause.
 
 use std::sync::Arc;
 
@@ -18,6 +18,7 @@ use super::streams::ResponseStream;
 /// The most requests for timestamps that are served as one batch, which lowers their cost for a fast sender.
 const TSO_BATCH_SIZE_MAX: usize = 128;
 
+/// Implements the two streaming methods of `pdpb.PD` that every member accepts.
 pub(super) struct Relay(pub(super) Arc<LeaderTracker>);
 
 #[tonic::async_trait]
@@ -27,11 +28,9 @@ impl Pd for Relay {
             match leader {
                 Leader::Local(leader_state, _) => serve_tso_batch(leader_state, requests).await,
                 Leader::Remote(_, channel) => {
-                    collect_responses(
-                        requests.len(),
-                        client(channel).tso(forwarded_request(requests)).await,
-                    )
-                    .await
+                    let count = requests.len();
+                    let response = client(channel).tso(forwarded_request(requests)).await;
+                    collect_responses(count, response).await
                 }
             }
         })
@@ -52,11 +51,9 @@ impl Pd for Relay {
                         .collect())
                 }
                 Leader::Remote(_, channel) => {
-                    collect_responses(
-                        requests.len(),
-                        client(channel).query_region(forwarded_request(requests)).await,
-                    )
-                    .await
+                    let count = requests.len();
+                    let response = client(channel).query_region(forwarded_request(requests)).await;
+                    collect_responses(count, response).await
                 }
             }
         })
@@ -64,34 +61,37 @@ impl Pd for Relay {
 }
 
 impl Relay {
-    fn relay<Q, A, F>(
+    /// Serves a stream by calling `serve_batch` with the current leader for each batch of requests. A batch is retried
+    /// if the leader changes.
+    fn relay<Req, Resp, F>(
         &self,
-        request: Request<Streaming<Q>>,
-        gathered_max: usize,
-        answer: fn(Leader, Vec<Q>) -> F,
-    ) -> Reply<BoxStream<A>>
+        request: Request<Streaming<Req>>,
+        batch_size_max: usize,
+        serve_batch: fn(Leader, Vec<Req>) -> F,
+    ) -> Reply<BoxStream<Resp>>
     where
-        Q: Clone + Send + Sync + 'static,
-        A: Unpin + Send + 'static,
-        F: Future<Output = BatchResult<A>> + Send + 'static,
+        Req: Clone + Send + Sync + 'static,
+        Resp: Unpin + Send + 'static,
+        F: Future<Output = BatchResult<Resp>> + Send + 'static,
     {
         let tracker = Arc::clone(&self.0);
-        let was_passed_on = request.metadata().contains_key(FORWARDED_HEADER);
-        let answers = ResponseStream::new(
+        let was_forwarded = request.metadata().contains_key(FORWARDED_HEADER);
+
+        let responses = ResponseStream::new(
             self.0.stop.subscribe(),
             request.into_inner(),
-            gathered_max,
+            batch_size_max,
             move |requests| {
                 let tracker = Arc::clone(&tracker);
                 Box::pin(async move {
-                    let batch = tracker.call_leader(was_passed_on, true, |leader| {
-                        answer(leader, requests.clone())
+                    let batch = tracker.call_leader(was_forwarded, true, |leader| {
+                        serve_batch(leader, requests.clone())
                     });
                     batch.await.unwrap_or_else(|status| vec![Err(status)])
                 })
             },
         );
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 }
 
@@ -99,32 +99,40 @@ fn client(channel: Channel) -> PdClient {
     PdClient::new(channel).max_decoding_message_size(usize::MAX)
 }
 
-fn forwarded_request<Q>(requests: Vec<Q>) -> Request<tokio_stream::Iter<std::vec::IntoIter<Q>>> {
+/// Wraps a batch in a stream of its own, marked so that the receiver does not forward it again.
+fn forwarded_request<Req>(
+    requests: Vec<Req>,
+) -> Request<tokio_stream::Iter<std::vec::IntoIter<Req>>> {
     let mut request = Request::new(tokio_stream::iter(requests));
     request.metadata_mut().insert(FORWARDED_HEADER, 1.into());
     request
 }
 
-/// Reads the leader's `count` answers, up to the end of the stream.
-async fn collect_responses<A>(count: usize, response: Reply<Streaming<A>>) -> BatchResult<A> {
-    let broken = || {
+/// Reads the leader's `count` responses. If the leader rejects a request, that error ends the list. Any other early end
+/// of the stream fails the whole batch, so that it is retried.
+async fn collect_responses<Resp>(
+    count: usize,
+    response: Reply<Streaming<Resp>>,
+) -> BatchResult<Resp> {
+    let connection_lost = || {
         Status::unavailable(
             "this scheduler is not leader, and has lost the connection to the leader",
         )
     };
-    let mut stream = response.map_err(|_| broken())?.into_inner();
-    let mut answers = Vec::new();
+    let mut stream = response.map_err(|_| connection_lost())?.into_inner();
+
+    let mut responses = Vec::new();
     loop {
         match stream.message().await {
-            Ok(Some(answer)) => answers.push(Ok(answer)),
-            Ok(None) if answers.len() == count => return Ok(answers),
-            Err(refusal)
-                if matches!(refusal.code(), Code::FailedPrecondition | Code::InvalidArgument) =>
+            Ok(Some(response)) => responses.push(Ok(response)),
+            Ok(None) if responses.len() == count => return Ok(responses),
+            Err(status)
+                if matches!(status.code(), Code::FailedPrecondition | Code::InvalidArgument) =>
             {
-                answers.push(Err(refusal));
-                return Ok(answers);
+                responses.push(Err(status));
+                return Ok(responses);
             }
-            _ => return Err(broken()),
+            _ => return Err(connection_lost()),
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Checks request headers, builds response headers, and decides which errors become gRPC statuses.
-//! Used by every method of both services.
+//! Shared by the scheduler's gRPC services.
 
 use skerry_proto::pdpb::{RequestHeader, ResponseHeader};
 use tonic::{Code, Response, Status};
@@ -7,9 +7,14 @@ use tonic::{Code, Response, Status};
 use crate::leader_state::LeaderState;
 use crate::{Error, Result};
 
+/// The result of a gRPC method.
 pub(super) type Reply<T> = std::result::Result<Response<T>, Status>;
 
-/// Refuses a request for another cluster, and one that names none.
+/// The responses to a batch of requests. An inner error rejects one request and ends the list. The outer error means
+/// that no leader has served the batch.
+pub(super) type BatchResult<T> = std::result::Result<Vec<std::result::Result<T, Status>>, Status>;
+
+/// Rejects a request whose header has another cluster's id, or none.
 pub(super) fn check_cluster_id(
     leader_state: &LeaderState,
     header: Option<&RequestHeader>,
@@ -24,7 +29,8 @@ pub(super) fn header(leader_state: &LeaderState) -> Option<ResponseHeader> {
     Some(ResponseHeader { cluster_id: leader_state.cluster_id.get(), error: None })
 }
 
-/// Turns `result` into a response. `build` gets the header and, on success, the value.
+/// Turns `result` into a response. `build` gets the header and, on success, the value. An error goes into the header if
+/// the protocol has a form for it, and otherwise becomes a gRPC status.
 pub(super) fn reply<T, R>(
     leader_state: &LeaderState,
     result: Result<T>,
@@ -32,8 +38,12 @@ pub(super) fn reply<T, R>(
 ) -> Reply<R> {
     let (error, value) = match result {
         Ok(value) => (None, Some(value)),
-        Err(error) => (Some(error.to_header().ok_or_else(|| to_status(&error))?), None),
+        Err(error) => match error.to_header() {
+            Some(header_error) => (Some(header_error), None),
+            None => return Err(to_status(&error)),
+        },
     };
+
     let header = ResponseHeader { cluster_id: leader_state.cluster_id.get(), error };
     Ok(Response::new(build(Some(header), value)))
 }
@@ -50,10 +60,7 @@ pub(super) fn to_status(error: &Error) -> Status {
     Status::new(code, error.to_string())
 }
 
-/// The status that ends open streams at shutdown, or with their leader state.
+/// The status that ends open streams when the server stops or the leader state ends.
 pub(super) fn stopping_status() -> Status {
     Status::unavailable("the scheduler is stopping, or is not leader any more")
 }
-
-/// The answers to a batch of requests, of which the last may be a refusal; or why the leader has not answered.
-pub(super) type BatchResult<A> = std::result::Result<Vec<std::result::Result<A, Status>>, Status>;

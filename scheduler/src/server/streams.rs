@@ -1,5 +1,5 @@
 //! Streaming RPCs: request-response streams (Tso, QueryRegion) and region heartbeats.
-//! Used by `relay.rs` and `placement.rs`.
+//! Used by `relay.rs` and `pd_service.rs`.
 //!
 //! A store has one heartbeat stream for all the regions it leads. The scheduler sends four things on it: rejections of
 //! heartbeats, instructions in response to heartbeats, pushed instructions, and keep-alives.
@@ -37,39 +37,42 @@ use crate::schedule::operator::StepCommand;
 /// The capacity of a store's outbound queue. Overflow is dropped: the next heartbeat gets the instruction again.
 const HEARTBEAT_RESPONSES_MAX: usize = 64;
 
-/// The answers to a batch of requests, in their order; after an error there are no more.
-type BatchFuture<A> = Pin<Box<dyn Future<Output = Vec<Result<A, Status>>> + Send>>;
+/// Resolves to the responses to a batch of requests, in order. An error ends the list.
+type BatchFuture<Resp> = Pin<Box<dyn Future<Output = Vec<Result<Resp, Status>>> + Send>>;
 
-/// Answers each request of a stream, in order. Creating it does not wait, so the client gets the response headers
+/// Responds to each request of a stream, in order. Creating it does not wait, so the client gets the response headers
 /// before its first request.
 ///
-/// It answers all requests that have arrived before reading more, so a client that does not read gets backpressure.
-pub(super) struct ResponseStream<Q, A> {
+/// It sends all responses of a batch before reading more requests, so a client that does not read gets backpressure.
+pub(super) struct ResponseStream<Req, Resp> {
     /// `None` after the client's last request, or after an error.
-    inbound: Option<Streaming<Q>>,
+    inbound: Option<Streaming<Req>>,
     /// Why `inbound` has ended, if its client has exceeded a limit.
-    refusal: Option<Status>,
+    limit_error: Option<Status>,
     /// The most requests that are served as one batch.
     batch_size_max: usize,
-    handler: Box<dyn Fn(Vec<Q>) -> BatchFuture<A> + Send>,
-    in_flight: Option<BatchFuture<A>>,
-    ready: VecDeque<Result<A, Status>>,
+    handler: Box<dyn Fn(Vec<Req>) -> BatchFuture<Resp> + Send>,
+    /// The batch that `handler` is serving.
+    in_flight: Option<BatchFuture<Resp>>,
+    /// The responses of the last batch that have not been sent yet.
+    ready: VecDeque<Result<Resp, Status>>,
+    /// Resolves when the server begins to stop.
     stop: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 
-impl<Q, A> ResponseStream<Q, A> {
-    /// Answers the requests of `inbound` by `handler`, until the server stops.
+impl<Req, Resp> ResponseStream<Req, Resp> {
+    /// Serves the requests of `inbound` with `handler`, until the server stops.
     pub(super) fn new(
         mut stop: watch::Receiver<bool>,
-        inbound: Streaming<Q>,
+        inbound: Streaming<Req>,
         batch_size_max: usize,
-        work: impl Fn(Vec<Q>) -> BatchFuture<A> + Send + 'static,
-    ) -> ResponseStream<Q, A> {
+        handler: impl Fn(Vec<Req>) -> BatchFuture<Resp> + Send + 'static,
+    ) -> ResponseStream<Req, Resp> {
         ResponseStream {
             inbound: Some(inbound),
-            refusal: None,
+            limit_error: None,
             batch_size_max,
-            handler: Box::new(work),
+            handler: Box::new(handler),
             in_flight: None,
             ready: VecDeque::new(),
             stop: Box::pin(async move {
@@ -78,62 +81,67 @@ impl<Q, A> ResponseStream<Q, A> {
         }
     }
 
-    /// Takes the requests that have arrived. Empty at the end of the stream.
-    fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<Vec<Q>> {
-        let mut gathered = Vec::new();
+    /// Takes the requests that have arrived, up to one batch. The batch is empty at the end of the stream.
+    fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<Vec<Req>> {
+        let mut batch = Vec::new();
         while let Some(inbound) = &mut self.inbound {
             match Pin::new(inbound).poll_next(context) {
-                Poll::Ready(Some(Ok(request))) => gathered.push(request),
+                Poll::Ready(Some(Ok(request))) => batch.push(request),
                 Poll::Ready(Some(Err(status)))
                     if matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted) =>
                 {
-                    (self.inbound, self.refusal) = (None, Some(status));
+                    self.inbound = None;
+                    self.limit_error = Some(status);
                 }
                 // Treat a broken stream as ended.
                 Poll::Ready(Some(Err(_)) | None) => self.inbound = None,
-                Poll::Pending if gathered.is_empty() => return Poll::Pending,
+                Poll::Pending if batch.is_empty() => return Poll::Pending,
                 Poll::Pending => break,
             }
-            if gathered.len() == self.batch_size_max {
+            if batch.len() == self.batch_size_max {
                 break;
             }
         }
-        Poll::Ready(gathered)
+        Poll::Ready(batch)
     }
 
-    fn end(&mut self, with: Status) -> Poll<Option<Result<A, Status>>> {
+    /// Discards all pending work, and returns `status` as the stream's last item.
+    fn end(&mut self, status: Status) -> Poll<Option<Result<Resp, Status>>> {
         self.inbound = None;
         self.in_flight = None;
         self.ready.clear();
-        Poll::Ready(Some(Err(with)))
+        Poll::Ready(Some(Err(status)))
     }
 }
 
-impl<Q, A: Unpin> Stream for ResponseStream<Q, A> {
-    type Item = Result<A, Status>;
+impl<Req, Resp: Unpin> Stream for ResponseStream<Req, Resp> {
+    type Item = Result<Resp, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         loop {
             match this.ready.pop_front() {
-                Some(Ok(answer)) => return Poll::Ready(Some(Ok(answer))),
+                Some(Ok(response)) => return Poll::Ready(Some(Ok(response))),
                 Some(Err(status)) => return this.end(status),
                 None if this.inbound.is_none() && this.in_flight.is_none() => {
-                    return Poll::Ready(this.refusal.take().map(Err));
+                    return Poll::Ready(this.limit_error.take().map(Err));
                 }
                 None => {}
             }
+
             if this.stop.as_mut().poll(context).is_ready() {
                 return this.end(stopping_status());
             }
-            if let Some(working) = &mut this.in_flight {
-                this.ready.extend(ready!(working.as_mut().poll(context)));
+
+            if let Some(in_flight) = &mut this.in_flight {
+                this.ready.extend(ready!(in_flight.as_mut().poll(context)));
                 this.in_flight = None;
                 continue;
             }
-            let gathered = ready!(this.poll_batch(context));
-            if !gathered.is_empty() {
-                this.in_flight = Some((this.handler)(gathered));
+
+            let batch = ready!(this.poll_batch(context));
+            if !batch.is_empty() {
+                this.in_flight = Some((this.handler)(batch));
             }
         }
     }
@@ -147,12 +155,13 @@ pub(super) fn serve_heartbeats(
 ) -> impl Stream<Item = Result<RegionHeartbeatResponse, Status>> {
     let (sender, receiver) = mpsc::channel(HEARTBEAT_RESPONSES_MAX);
     tokio::spawn(async move {
-        let count = |change| {
-            store.into_iter().for_each(|id| leader_state.cluster().adjust_stream_count(id, change))
-        };
-        count(1);
+        if let Some(store) = store {
+            leader_state.cluster().adjust_stream_count(store, 1);
+        }
         read_heartbeats(Arc::clone(&leader_state), inbound, sender).await;
-        count(-1);
+        if let Some(store) = store {
+            leader_state.cluster().adjust_stream_count(store, -1);
+        }
     });
     ReceiverStream::new(receiver)
 }
@@ -164,13 +173,16 @@ enum StreamEvent {
     Stop,
 }
 
+/// Handles heartbeats and sends keep-alives, until either side ends the stream.
 async fn read_heartbeats(
     leader_state: Arc<LeaderState>,
     mut inbound: Streaming<RegionHeartbeatRequest>,
     outbound: mpsc::Sender<Result<RegionHeartbeatResponse, Status>>,
 ) {
     let mut stop = leader_state.stop.subscribe();
+    // The store at the other end, once a heartbeat has named it. A notification wakes the push task.
     let stream_store = watch::Sender::new(None);
+
     // Dropping the set aborts the task when this function returns.
     let mut push_task = JoinSet::new();
     push_task.spawn(push_instructions(
@@ -178,41 +190,47 @@ async fn read_heartbeats(
         stream_store.subscribe(),
         outbound.clone(),
     ));
+
     let mut keep_alive =
         tokio::time::interval(Duration::from_millis(leader_state.config.keepalive_interval_ms));
     keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
     keep_alive.reset();
+
     loop {
         let event = tokio::select! {
-            report = inbound.message() => match report {
-                Ok(Some(report)) => StreamEvent::Heartbeat(Box::new(report)),
+            heartbeat = inbound.message() => match heartbeat {
+                Ok(Some(heartbeat)) => StreamEvent::Heartbeat(Box::new(heartbeat)),
                 Ok(None) | Err(_) => return,
             },
             _ = keep_alive.tick() => StreamEvent::KeepAlive,
             _ = stop.wait_for(|stop| *stop) => StreamEvent::Stop,
             () = outbound.closed() => return,
         };
-        let answer = match event {
-            StreamEvent::Heartbeat(report) => on_heartbeat(&leader_state, *report, &stream_store),
+
+        let response = match event {
+            StreamEvent::Heartbeat(heartbeat) => {
+                on_heartbeat(&leader_state, *heartbeat, &stream_store)
+            }
             StreamEvent::KeepAlive => Some(Ok(RegionHeartbeatResponse {
                 header: header(&leader_state),
                 ..RegionHeartbeatResponse::default()
             })),
             StreamEvent::Stop => Some(Err(stopping_status())),
         };
-        let Some(answer) = answer else { continue };
-        let last = answer.is_err();
-        match outbound.try_send(answer) {
+        let Some(response) = response else { continue };
+
+        let is_last = response.is_err();
+        match outbound.try_send(response) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => {
                 warn!(
                     leader_state.logger,
-                    "a store does not read its heartbeat answers; one is dropped"
+                    "dropping a heartbeat response because the store is not reading its stream"
                 );
             }
             Err(TrySendError::Closed(_)) => return,
         }
-        if last {
+        if is_last {
             return;
         }
     }
@@ -221,27 +239,31 @@ async fn read_heartbeats(
 /// Records one heartbeat, and queues an instruction if the leader needs one. Returns a response only on rejection.
 fn on_heartbeat(
     leader_state: &LeaderState,
-    report: RegionHeartbeatRequest,
+    heartbeat: RegionHeartbeatRequest,
     stream_store: &watch::Sender<Option<StoreId>>,
 ) -> Option<Result<RegionHeartbeatResponse, Status>> {
-    if let Err(status) = check_cluster_id(leader_state, report.header.as_ref()) {
+    if let Err(status) = check_cluster_id(leader_state, heartbeat.header.as_ref()) {
         return Some(Err(status));
     }
-    let target_peer = report.leader;
-    let region = report.region.as_ref().map(|region| region.region_id());
-    let result = leader_state.cluster().region_heartbeat(report, leader_state.now());
+
+    let target_peer = heartbeat.leader;
+    let region = heartbeat.region.as_ref().map(|region| region.region_id());
+    let result = leader_state.cluster().region_heartbeat(heartbeat, leader_state.now());
     match &result {
         Ok(()) => {
-            let store = target_peer.expect("none is accepted without").store();
-            let region = region.expect("none is accepted without");
+            let store = target_peer.expect("an accepted heartbeat names its leader").store();
+            let region = region.expect("an accepted heartbeat names its region");
             let mut cluster = leader_state.cluster();
-            let wants_step = cluster.needs_step(region, leader_state.now());
-            if wants_step {
+            let needs_step = cluster.needs_step(region, leader_state.now());
+            if needs_step {
                 cluster.queue_step(region, store);
             }
             drop(cluster);
-            stream_store
-                .send_if_modified(|known| known.replace(store) != Some(store) || wants_step);
+
+            stream_store.send_if_modified(|current| {
+                let has_changed = current.replace(store) != Some(store);
+                has_changed || needs_step
+            });
             return None;
         }
         // Expected after every split and change of leader.
@@ -250,12 +272,13 @@ fn on_heartbeat(
         }
         Err(error) => warn!(leader_state.logger, "heartbeat refused: {}", error),
     }
-    let refusal = reply(leader_state, result, |header, _| RegionHeartbeatResponse {
+
+    let rejection = reply(leader_state, result, |header, _| RegionHeartbeatResponse {
         header,
         target_peer,
         ..RegionHeartbeatResponse::default()
     });
-    Some(refusal.map(tonic::Response::into_inner))
+    Some(rejection.map(tonic::Response::into_inner))
 }
 
 /// Sends instructions to the stream's store, after heartbeats and after decisions. Those that do not fit in the
@@ -265,13 +288,14 @@ async fn push_instructions(
     mut stream_store: watch::Receiver<Option<StoreId>>,
     outbound: mpsc::Sender<Result<RegionHeartbeatResponse, Status>>,
 ) {
-    let mut news = leader_state.instructions_ready.subscribe();
+    let mut instructions_ready = leader_state.instructions_ready.subscribe();
     loop {
         tokio::select! {
-            reported = stream_store.changed() => if reported.is_err() { return },
-            // Its sender lives in `leader_state`.
-            _ = news.changed() => {}
+            result = stream_store.changed() => if result.is_err() { return },
+            // This cannot fail, because `leader_state` owns the sender.
+            _ = instructions_ready.changed() => {}
         }
+
         let Some(store) = *stream_store.borrow_and_update() else { continue };
         let regions = leader_state.cluster().take_queued_steps(store, outbound.capacity());
         for region in regions {
@@ -293,21 +317,24 @@ async fn next_step(
     if !leader_state.cluster().needs_step(region, leader_state.now()) {
         return None;
     }
+
     match leader_state.next_step(region, stream_store).await {
         Ok(instruction) => instruction.map(|instruction| to_wire(leader_state, instruction)),
         Err(Error::NotLeader | Error::OutcomeUnknown) => None,
         Err(error) => {
-            warn!(leader_state.logger, "a region gets no instruction: {}", error; "region" => region.get());
+            warn!(leader_state.logger, "cannot create an instruction: {}", error; "region" => region.get());
             None
         }
     }
 }
 
+/// Logs an instruction, and converts it to a heartbeat response.
 fn to_wire(leader_state: &LeaderState, instruction: Instruction) -> RegionHeartbeatResponse {
     let Instruction { region_id, epoch, leader, command } = instruction;
-    info!(leader_state.logger, "a leader is told to {}", command; "region" => region_id.get(), "epoch" => %epoch,
+    info!(leader_state.logger, "instructing a leader to {}", command; "region" => region_id.get(), "epoch" => %epoch,
         "leader" => %leader);
-    let mut answer = RegionHeartbeatResponse {
+
+    let mut response = RegionHeartbeatResponse {
         header: header(leader_state),
         region_id: region_id.get(),
         region_epoch: Some(epoch),
@@ -315,17 +342,18 @@ fn to_wire(leader_state: &LeaderState, instruction: Instruction) -> RegionHeartb
         ..RegionHeartbeatResponse::default()
     };
     match command {
-        StepCommand::ChangePeer(change) => answer.change_peer = Some(change),
+        StepCommand::ChangePeer(change) => response.change_peer = Some(change),
         StepCommand::ChangePeerV2(changes) => {
-            answer.change_peer_v2 = Some(ChangePeerV2 { changes })
+            response.change_peer_v2 = Some(ChangePeerV2 { changes })
         }
-        StepCommand::TransferLeader(heir) => {
-            answer.transfer_leader = Some(TransferLeader { peer: Some(heir), peers: Vec::new() });
+        StepCommand::TransferLeader(transferee) => {
+            response.transfer_leader =
+                Some(TransferLeader { peer: Some(transferee), peers: Vec::new() });
         }
-        StepCommand::Merge(target) => answer.merge = Some(Merge { target: Some(target) }),
+        StepCommand::Merge(target) => response.merge = Some(Merge { target: Some(target) }),
         StepCommand::Split { policy, keys } => {
-            answer.split_region = Some(SplitRegion { policy: policy.into(), keys });
+            response.split_region = Some(SplitRegion { policy: policy.into(), keys });
         }
     }
-    answer
+    response
 }

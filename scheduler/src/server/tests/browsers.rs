@@ -1,4 +1,4 @@
-//! What a browser may and may not do on the scheduler's port (`guard.rs`).
+//! What a browser may and may not do on the scheduler's port (`cross_site.rs`).
 
 use std::sync::Arc;
 

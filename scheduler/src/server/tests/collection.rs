@@ -19,7 +19,7 @@ use crate::config::SchedulerConfig;
 async fn report(served: &Served, request: ReportRequest) -> ReportResponse {
     let mut client = GcClient::connect(served.url()).await.expect("connect");
     let request = ReportRequest { header: served.header(), store_id: 1, ..request };
-    let answer = client.report(request).await.expect("an answer").into_inner();
+    let answer = client.report(request).await.expect("a response").into_inner();
     assert_eq!(answer.header.as_ref().expect("always").error, None);
     answer
 }
@@ -30,7 +30,7 @@ async fn report_until(
     request: ReportRequest,
     is_wanted: impl Fn(&ReportResponse) -> bool,
 ) -> ReportResponse {
-    super::harness::within_patience(async {
+    super::harness::with_timeout(async {
         loop {
             let answer = report(served, request.clone()).await;
             if is_wanted(&answer) {
@@ -80,7 +80,7 @@ async fn clients_drive_it_by_the_newer_calls() {
     let advanced = client.advance_gc_safe_point(advance).await.expect("advance").into_inner();
     assert_eq!(advanced.new_gc_safe_point, 50);
     let late = SetGcBarrierRequest { barrier_ts: 59, ..barrier };
-    let refused = client.set_gc_barrier(late).await.expect("an answer").into_inner();
+    let refused = client.set_gc_barrier(late).await.expect("a response").into_inner();
     assert!(refused.header.expect("always").error.expect("too late").message.contains("60"));
 
     let ask = GetGcStateRequest {
@@ -228,7 +228,8 @@ async fn old_versions_go_by_themselves_when_they_have_had_their_time() {
     served.bootstrap().await;
     served.store_beat(1).await;
     served.run_for_seconds(10);
-    let order = report_until(&served, ReportRequest::default(), |it| it.safe_point > 0).await;
+    let order =
+        report_until(&served, ReportRequest::default(), |response| response.safe_point > 0).await;
     let a_minute_ago = served.clock.wall_ms() - 60_000;
     assert_eq!(Ts::from(order.safe_point).physical_ms(), a_minute_ago);
 }

@@ -39,7 +39,7 @@ const SAVED_SAFE_POINT: &str = "/tidb/store/gcworker/saved_safe_point";
 
 async fn read(etcd: &mut KvClient, key: &'static str) -> RangeResponse {
     let asked = RangeRequest { key: key.into(), ..RangeRequest::default() };
-    etcd.range(asked).await.expect("an answer").into_inner()
+    etcd.range(asked).await.expect("a response").into_inner()
 }
 
 /// Older client libraries read the safe point from etcd, and abort reads that are too old themselves.
@@ -96,7 +96,7 @@ async fn a_scheduler_that_serves_says_so() {
     let mut probe = HealthClient::connect(served.url()).await.expect("connect");
     for service in ["", "pdpb.PD"] {
         let service = service.to_string();
-        let health = probe.check(HealthCheckRequest { service }).await.expect("an answer");
+        let health = probe.check(HealthCheckRequest { service }).await.expect("a response");
         assert_eq!(health.into_inner().status(), ServingStatus::Serving);
     }
     let service = "no.such.Service".to_string();

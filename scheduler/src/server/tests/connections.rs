@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::codec::CompressionEncoding;
 
-use super::harness::{Served, within_patience};
+use super::harness::{Served, with_timeout};
 use crate::config::SchedulerConfig;
 
 async fn served_with(config: SchedulerConfig) -> Served {
@@ -85,17 +85,15 @@ async fn a_connection_that_asks_for_too_much_at_once_gets_an_error_until_a_reque
         open.push((requests, answers));
     }
     let ask = GetGcSafePointRequest { header: served.header() };
-    let refusal = within_patience(client.clone().get_gc_safe_point(ask.clone())).await.unwrap_err();
+    let refusal = with_timeout(client.clone().get_gc_safe_point(ask.clone())).await.unwrap_err();
     assert_eq!(refusal.code(), tonic::Code::ResourceExhausted);
     assert!(refusal.message().contains("scheduler.requests-per-connection-max"), "{refusal}");
     // Other connections are served meanwhile.
     served.region("any").await;
 
     open.pop();
-    within_patience(async {
-        while client.clone().get_gc_safe_point(ask.clone()).await.is_err() {}
-    })
-    .await;
+    with_timeout(async { while client.clone().get_gc_safe_point(ask.clone()).await.is_err() {} })
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -107,7 +105,7 @@ async fn nothing_is_left_of_the_streams_of_a_client_that_goes() {
     let listening =
         || served.leader_state.stop.receiver_count() + served.gateway.tracker.stop.receiver_count();
     let becomes = |wanted| {
-        within_patience(async move {
+        with_timeout(async move {
             while listening() != wanted {
                 tokio::task::yield_now().await;
             }

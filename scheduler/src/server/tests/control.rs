@@ -7,7 +7,7 @@ use skerry_base::time::Clock;
 use skerry_proto::metapb::{Peer, Store, StoreLabel};
 use skerry_proto::pdpb::*;
 
-use super::harness::{Served, region, store, within_patience};
+use super::harness::{Served, region, store, with_timeout};
 use super::http::{get, tell, whole_state};
 use crate::config::SchedulerConfig;
 
@@ -509,7 +509,7 @@ async fn regions_are_found_by_what_is_wrong_with_them() {
     };
     let mut client = served.client().await;
     for (regions, is_error) in [(vec![77], true), (vec![77, 2], false)] {
-        let answer = client.scatter_region(scatter(regions)).await.expect("an answer");
+        let answer = client.scatter_region(scatter(regions)).await.expect("a response");
         let error = answer.into_inner().header.and_then(|header| header.error);
         assert_eq!(error.is_some(), is_error, "{error:?}");
     }
@@ -520,7 +520,7 @@ async fn regions_are_found_by_what_is_wrong_with_them() {
 async fn a_cut_that_no_store_makes_is_given_up() {
     let served = cluster_of_four().await;
     let wish = json!({ "split_keys": ["6D"] });
-    let answer = within_patience(assert_done(&served, "POST", "/regions/split", wish)).await;
+    let answer = with_timeout(assert_done(&served, "POST", "/regions/split", wish)).await;
     assert_eq!(answer, json!({ "processed-percentage": 0, "regions-id": [] }));
 }
 
@@ -543,7 +543,7 @@ async fn reserved_labels_cannot_be_changed() {
     let labelled = Store { labels: vec![label], ..store(1) };
     served
         .leader_state
-        .decide(|it, now| it.put_store(Some(labelled), now))
+        .decide(|cluster, now| cluster.put_store(Some(labelled), now))
         .await
         .expect("registered");
     let refusals = [

@@ -18,7 +18,7 @@ use slog::{Discard, Logger, o};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, yield_now};
 
-use super::harness::{Served, region, store, within_patience};
+use super::harness::{Served, region, store, with_timeout};
 use crate::Result;
 use crate::config::SchedulerConfig;
 use crate::leader_state::LeaderState;
@@ -49,7 +49,7 @@ impl HeldEngine {
     /// Waits until a write has started on the held disk.
     async fn is_written_to(&self) {
         let mut begun = self.begun.subscribe();
-        within_patience(begun.wait_for(|count| *count > 0)).await.expect("it is still there");
+        with_timeout(begun.wait_for(|count| *count > 0)).await.expect("it is still there");
     }
 }
 
@@ -178,7 +178,7 @@ async fn nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it() {
     let seen = || inside.leader_state.cluster().gc_safe_point().expect("there is a cluster");
     assert_eq!(seen(), 0, "a client that asked now would be told what may be lost");
     drop(disk);
-    assert_eq!(within_patience(raised).await.expect("no panic").expect("it may rise"), 50);
+    assert_eq!(with_timeout(raised).await.expect("no panic").expect("it may rise"), 50);
     assert_eq!(seen(), 50);
     assert!(inside.on_disk().contains(&Change::GcSafePoint(50)));
 }
@@ -187,7 +187,7 @@ async fn nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it() {
 async fn all_changes_of_a_decision_are_one_write() {
     let inside = Inside::with(SchedulerConfig::default());
     let raised = inside.leader_state.decide(|cluster, now| cluster.raise_safe_point(None, 50, now));
-    within_patience(raised).await.expect("it may rise");
+    with_timeout(raised).await.expect("it may rise");
     // The safe point, and the client's target.
     assert_eq!(inside.on_disk().len(), 2);
     assert_eq!(*inside.engine.begun.borrow(), 1);
@@ -204,8 +204,8 @@ async fn no_write_lands_after_a_leader_state_is_closed() {
     rest().await;
     assert!(!closed.is_finished());
     drop(disk);
-    within_patience(closed).await.expect("no panic");
-    within_patience(inside.register(store(5))).await.expect("no panic").expect_err("it is closed");
+    with_timeout(closed).await.expect("no panic");
+    with_timeout(inside.register(store(5))).await.expect("no panic").expect_err("it is closed");
     assert_eq!(inside.on_disk().len(), 1);
 }
 
@@ -223,7 +223,7 @@ async fn of_two_stores_that_want_one_address_at_once_the_first_gets_it() {
         let second = inside.register(Store { address: store(4).address, ..store(5) });
         rest().await;
         drop(disk);
-        let refused = within_patience(second).await.expect("no panic").expect_err("it is taken");
+        let refused = with_timeout(second).await.expect("no panic").expect_err("it is taken");
         assert!(refused.to_string().contains("store 4 has address"), "{refused}");
         let known = |change: &Change| matches!(change, Change::Store(store) if store.id == 4);
         assert!(inside.on_disk().iter().any(known));
@@ -240,7 +240,7 @@ async fn no_timestamp_is_given_that_a_scheduler_after_a_loss_of_power_could_give
     rest().await;
     assert!(!drawn.is_finished(), "nothing is on disk yet");
     drop(disk);
-    let drawn = within_patience(drawn).await.expect("no panic")[0];
+    let drawn = with_timeout(drawn).await.expect("no panic")[0];
     let limit_ms = inside.on_disk().iter().find_map(|change| match change {
         Change::TimestampLimit(limit_ms) => Some(*limit_ms),
         _ => None,
@@ -254,7 +254,7 @@ async fn a_caller_that_needs_a_higher_limit_does_not_wait_for_the_next_one_that_
     let config = SchedulerConfig { tso_window_ms: 60_000, ..SchedulerConfig::default() };
     let inside = Inside::with(config);
     inside.keep_window();
-    let first = within_patience(inside.draw()).await.expect("no panic")[0];
+    let first = with_timeout(inside.draw()).await.expect("no panic")[0];
     inside.clock.advance_ms(120_000);
     let second = tokio::time::timeout(Duration::from_secs(5), inside.draw()).await;
     assert!(second.expect("it is saved at once").expect("no panic")[0] > first);
@@ -289,7 +289,7 @@ async fn what_heartbeats_tell_of_regions_reaches_the_disk_while_it_serves() {
         let rows = Storage::new(Arc::new(served.engine.reopen())).load().expect("they are good");
         rows.contains(&Change::Region(region(2, 3, "", "m")))
     };
-    within_patience(async {
+    with_timeout(async {
         while !is_written() {
             yield_now().await;
         }

@@ -22,7 +22,7 @@ use crate::leader_state::LeaderState;
 use crate::server::{Gateway, Scheduler, advertised_address};
 
 /// The timeout that keeps tests from hanging.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A running scheduler.
 pub(super) struct Served {
@@ -49,7 +49,7 @@ impl Served {
         Served::with(config, engine, clock).await
     }
 
-    /// The same with other settings.
+    /// Starts a scheduler on an existing engine, with the given settings.
     pub(super) async fn with(
         config: SchedulerConfig,
         engine: Arc<MemoryEngine>,
@@ -79,7 +79,7 @@ impl Served {
     /// Stops the scheduler cleanly and returns its result.
     pub(super) async fn stop(self) {
         self.stop.send(()).expect("it runs");
-        within_patience(self.served).await.expect("serving does not panic");
+        with_timeout(self.served).await.expect("serving does not panic");
     }
 
     /// Restarts the scheduler after a simulated power loss.
@@ -155,7 +155,7 @@ impl Served {
     pub(super) async fn timestamps(&self) -> (mpsc::Sender<TsoRequest>, Streaming<TsoResponse>) {
         let (sender, receiver) = mpsc::channel(1_000);
         let mut client = self.client().await;
-        let answers = within_patience(client.tso(ReceiverStream::new(receiver))).await;
+        let answers = with_timeout(client.tso(ReceiverStream::new(receiver))).await;
         (sender, answers.expect("the stream opens").into_inner())
     }
 
@@ -165,7 +165,7 @@ impl Served {
     ) -> (mpsc::Sender<RegionHeartbeatRequest>, Streaming<RegionHeartbeatResponse>) {
         let (sender, receiver) = mpsc::channel(1_000);
         let mut client = self.client().await;
-        let answers = within_patience(client.region_heartbeat(ReceiverStream::new(receiver))).await;
+        let answers = with_timeout(client.region_heartbeat(ReceiverStream::new(receiver))).await;
         (sender, answers.expect("the stream opens").into_inner())
     }
 
@@ -183,8 +183,8 @@ impl Served {
 }
 
 /// Fails the test instead of hanging it.
-pub(super) async fn within_patience<F: Future>(future: F) -> F::Output {
-    tokio::time::timeout(PATIENCE, future).await.expect("this takes far too long")
+pub(super) async fn with_timeout<F: Future>(future: F) -> F::Output {
+    tokio::time::timeout(TEST_TIMEOUT, future).await.expect("the test timed out")
 }
 
 pub(super) fn store(id: u64) -> Store {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use skerry_proto::metapb::{Peer, PeerRole, RegionEpoch};
 use skerry_proto::pdpb::*;
 
-use super::harness::{Served, region, within_patience};
+use super::harness::{Served, region, with_timeout};
 
 /// Sends `bytes` on a new connection and reads until the server closes it. `hang_up` first closes the sending side, in
 /// which case the server does not answer even a complete request.
@@ -96,7 +96,7 @@ async fn metrics_are_text_with_a_line_for_each_store() {
         "skerry_scheduler_store_pending_replicas{store=\"1\"} 0",
         "skerry_scheduler_operators{kind=\"replica\"} 0",
     ] {
-        assert!(page.lines().any(|it| it == line), "{line:?} is not in {page}");
+        assert!(page.lines().any(|actual| actual == line), "{line:?} is not in {page}");
     }
 }
 
@@ -333,13 +333,13 @@ async fn garbage_does_not_affect_other_clients() {
     for bytes in garbage {
         let shown = bytes.escape_ascii().to_string();
         let hang_up = !bytes.starts_with(b"POST");
-        let answer = within_patience(send(served.address, bytes, hang_up)).await;
+        let answer = with_timeout(send(served.address, bytes, hang_up)).await;
         let fine = answer.starts_with(b"HTTP/1.1 200")
             && !answer.windows(11).any(|at| at == b"grpc-status");
         assert!(!fine, "{shown} was answered as if it were good: {}", answer.escape_ascii());
         assert_eq!(served.region("any").await.region, Some(region(2, 1, "", "")), "after {shown}");
         requests.send(TsoRequest { header: served.header(), count: 1 }).await.expect("open");
-        let answer = within_patience(answers.message()).await.expect("good").expect("open");
+        let answer = with_timeout(answers.message()).await.expect("good").expect("open");
         assert_eq!(answer.count, 1);
     }
 }

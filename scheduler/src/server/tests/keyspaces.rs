@@ -20,10 +20,14 @@ async fn three_keyspaces() -> Served {
     served.bootstrap().await;
     let mut store = store(1);
     store.labels.push(StoreLabel { key: VERSION_LABEL.to_string(), value: "2".to_string() });
-    served.leader_state.decide(|it, now| it.put_store(Some(store), now)).await.expect("registered");
+    served
+        .leader_state
+        .decide(|cluster, now| cluster.put_store(Some(store), now))
+        .await
+        .expect("registered");
     for name in ["one", "two"] {
-        let made = served.leader_state.decide(|it, now| {
-            it.create_keyspace(name, [].into(), crate::cluster::KeyspaceSource::User, now)
+        let made = served.leader_state.decide(|cluster, now| {
+            cluster.create_keyspace(name, [].into(), crate::cluster::KeyspaceSource::User, now)
         });
         made.await.expect("a keyspace");
     }
@@ -37,7 +41,7 @@ fn scope(id: u32) -> Option<KeyspaceScope> {
 async fn advance(served: &Served, id: u32, target: u64) -> AdvanceTxnSafePointResponse {
     let request =
         AdvanceTxnSafePointRequest { header: served.header(), keyspace_scope: scope(id), target };
-    served.client().await.advance_txn_safe_point(request).await.expect("an answer").into_inner()
+    served.client().await.advance_txn_safe_point(request).await.expect("a response").into_inner()
 }
 
 /// Returns whether the barrier was set.
@@ -49,18 +53,25 @@ async fn hold(served: &Served, id: u32, barrier_ts: u64) -> bool {
         barrier_ts,
         ttl_seconds: i64::MAX,
     };
-    let answer = served.client().await.set_gc_barrier(request).await.expect("an answer");
+    let answer = served.client().await.set_gc_barrier(request).await.expect("a response");
     answer.into_inner().new_barrier_info.is_some()
 }
 
 /// The txn safe points of the cluster and of each keyspace, after a tick.
 async fn txn_safe_points(served: &Served) -> Vec<u64> {
-    let tick =
-        served.leader_state.decide(|it, now| it.tick_gc(Some(Ts::compose(now.wall_ms, 0)), now));
+    let tick = served
+        .leader_state
+        .decide(|cluster, now| cluster.tick_gc(Some(Ts::compose(now.wall_ms, 0)), now));
     tick.await.expect("a tick");
     let request = GetAllKeyspacesGcStatesRequest { header: served.header(), ..Default::default() };
     let answer = served.client().await.get_all_keyspaces_gc_states(request).await;
-    answer.expect("an answer").get_ref().gc_states.iter().map(|it| it.txn_safe_point).collect()
+    answer
+        .expect("a response")
+        .get_ref()
+        .gc_states
+        .iter()
+        .map(|state| state.txn_safe_point)
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -76,17 +87,17 @@ async fn a_client_that_collects_in_its_keyspace_takes_nothing_from_another() {
     let header = served.header();
     let mut client = served.client().await;
     let raise = UpdateGcSafePointV2Request { header, keyspace_id: Some(2), safe_point: 50 };
-    client.update_gc_safe_point_v2(raise).await.expect("an answer");
+    client.update_gc_safe_point_v2(raise).await.expect("a response");
     let all =
         client.get_all_gc_safe_point_v2(GetAllGcSafePointV2Request { header: served.header() });
-    let all = all.await.expect("an answer").into_inner().gc_safe_points;
-    assert_eq!(all.iter().map(|it| it.gc_safe_point).collect::<Vec<_>>(), [0, 0, 30]);
+    let all = all.await.expect("a response").into_inner().gc_safe_points;
+    assert_eq!(all.iter().map(|point| point.gc_safe_point).collect::<Vec<_>>(), [0, 0, 30]);
     let ask = GetGcStateRequest {
         header: served.header(),
         keyspace_scope: scope(1),
         ..Default::default()
     };
-    let state = client.get_gc_state(ask).await.expect("an answer").into_inner().gc_state;
+    let state = client.get_gc_state(ask).await.expect("a response").into_inner().gc_state;
     let state = state.expect("there is one");
     assert_eq!(
         (state.is_keyspace_level_gc, state.txn_safe_point, state.gc_barriers.len()),
@@ -121,7 +132,7 @@ async fn what_a_keyspace_keeps_holds_the_cluster_until_it_is_archived() {
         };
         let answer = served.keyspace_client().await.update_keyspace_state(request).await;
         assert_eq!(
-            answer.expect("an answer").into_inner().keyspace.map(|it| it.state()),
+            answer.expect("a response").into_inner().keyspace.map(|keyspace| keyspace.state()),
             Some(state)
         );
         assert_eq!(advance(&served, CLUSTER, 100).await.new_txn_safe_point, reached);
@@ -159,13 +170,13 @@ async fn each_keyspace_has_its_safe_point_among_the_etcd_keys() {
     etcd.put(put(2, "77")).await.expect("it is raised up to the barrier");
     etcd.put(put(3, "77")).await.expect_err("there is no such keyspace");
     let both = [put(1, "9"), put(1, "8")].map(request_op::Request::RequestPut);
-    let success = both.map(|it| RequestOp { request: Some(it) }).into();
+    let success = both.map(|operation| RequestOp { request: Some(operation) }).into();
     etcd.txn(TxnRequest { success, ..Default::default() }).await.expect_err("it would go back");
     assert_eq!(txn_safe_points(&served).await, [0, 0, 2, 40]);
     for (end, expected) in [(String::new(), &["2"][..]), (key(9), &["2", "40"])] {
         let range =
             RangeRequest { key: key(1).into(), range_end: end.into(), ..Default::default() };
         let found = etcd.range(range).await.expect("a read").into_inner().kvs;
-        assert_eq!(Vec::from_iter(found.into_iter().map(|pair| pair.value)), expected);
+        assert_eq!(found.into_iter().map(|pair| pair.value).collect::<Vec<_>>(), expected);
     }
 }

@@ -7,7 +7,7 @@ use skerry_proto::metapb::{Peer, PeerRole, StoreState};
 use skerry_proto::pdpb::*;
 use tonic::Code;
 
-use super::harness::{Served, region, store, within_patience};
+use super::harness::{Served, region, store, with_timeout};
 
 /// The type of the error in a header.
 fn refusal(header: Option<ResponseHeader>) -> Option<ErrorType> {
@@ -186,7 +186,7 @@ async fn a_region_is_told_whole_whatever_it_is_looked_up_by() {
     let prev_keys = vec!["h".into()];
     let query = QueryRegionRequest { header, keys, prev_keys, ..Default::default() };
     let answers = client.query_region(tokio_stream::once(query)).await.expect("a stream");
-    let found = within_patience(answers.into_inner().message()).await.expect("good").expect("open");
+    let found = with_timeout(answers.into_inner().message()).await.expect("good").expect("open");
     assert_eq!((found.key_id_map, found.prev_key_id_map), (vec![2], vec![2]));
     let RegionResponse { region, leader, down_peers, pending_peers, .. } =
         found.regions_by_id[&2].clone();
@@ -263,7 +263,7 @@ async fn what_was_told_survives_power_loss() {
     served.clock.advance_ms(60_000);
     let (requests, mut answers) = served.timestamps().await;
     requests.send(TsoRequest { header: served.header(), count: 7 }).await.expect("open");
-    let before = within_patience(answers.message()).await.expect("good").expect("open");
+    let before = with_timeout(answers.message()).await.expect("good").expect("open");
 
     let served = served.lose_power().await;
     assert_eq!(served.cluster_id, cluster_id);
@@ -288,7 +288,7 @@ async fn what_was_told_survives_power_loss() {
     // The clock has stood still; only the saved limit keeps the new process above the old one.
     let (requests, mut answers) = served.timestamps().await;
     requests.send(TsoRequest { header: served.header(), count: 1 }).await.expect("open");
-    let after = within_patience(answers.message()).await.expect("good").expect("open");
+    let after = with_timeout(answers.message()).await.expect("good").expect("open");
     let parts = |answer: &TsoResponse| {
         let timestamp = answer.timestamp.expect("always");
         (timestamp.physical, timestamp.logical)

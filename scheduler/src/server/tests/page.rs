@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use skerry_proto::etcdserverpb::RangeRequest;
 
-use super::harness::{Served, region, within_patience};
+use super::harness::{Served, region, with_timeout};
 use super::http::{ask, send, tell};
 use crate::cluster::Decision;
 use crate::state::records::Record;
@@ -16,10 +16,11 @@ async fn get(served: &Served, path: &str) -> Value {
 
 /// Waits until the findings have exactly these titles, and returns them.
 async fn until_findings(served: &Served, titles: &[&str]) -> Value {
-    within_patience(async {
+    with_timeout(async {
         loop {
             let findings = get(served, "/page/overview").await["findings"].take();
-            let found = findings.as_array().expect("a list").iter().map(|it| &it["title"]);
+            let found =
+                findings.as_array().expect("a list").iter().map(|finding| &finding["title"]);
             if found.eq(titles) {
                 return findings;
             }

@@ -9,7 +9,7 @@ use skerry_proto::pdpb::*;
 use tonic::Code;
 
 use super::control::cluster_of_four;
-use super::harness::{Served, region, store, within_patience};
+use super::harness::{Served, region, store, with_timeout};
 use super::http::{get, tell, whole_state};
 
 /// The valid state of region 2: three replicas, led from store 1.
@@ -35,7 +35,7 @@ async fn reason_against(served: &Served, beat: RegionHeartbeatRequest) -> String
     let (beats, mut answers) = served.heartbeats().await;
     beats.send(beat).await.expect("open");
     loop {
-        let answer = within_patience(answers.message()).await.expect("good").expect("open");
+        let answer = with_timeout(answers.message()).await.expect("good").expect("open");
         match answer.header.expect("always").error {
             Some(error) => return error.message,
             None => assert_eq!(answer.region_id, 0, "a refused heartbeat is told to do nothing"),
@@ -43,7 +43,7 @@ async fn reason_against(served: &Served, beat: RegionHeartbeatRequest) -> String
     }
 }
 
-/// The reason in the header of an answer.
+/// The reason in the header of a response.
 fn reason(header: Option<ResponseHeader>) -> String {
     header.expect("every answer has one").error.map(|error| error.message).unwrap_or_default()
 }
@@ -209,7 +209,7 @@ async fn splits_and_settings_that_cannot_be_are_refused() {
     assert_eq!(whole_state(&served).await, before);
 }
 
-/// Each would change something if it were meant for this cluster.
+/// Each request would change something if it were meant for this cluster.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_meant_for_another_cluster_changes_nothing() {
     let served = cluster_of_four().await;
@@ -246,7 +246,7 @@ async fn what_is_meant_for_another_cluster_changes_nothing() {
     let moved = RegionHeartbeatRequest { header, ..served.report(with_peers(&[(3, 1), (12, 2)])) };
     beats.send(moved).await.expect("open");
     let ended = loop {
-        match within_patience(answers.message()).await {
+        match with_timeout(answers.message()).await {
             Ok(answer) => assert!(answer.is_some(), "the stream ends with an error"),
             Err(status) => break status,
         }

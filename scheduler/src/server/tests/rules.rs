@@ -23,7 +23,7 @@ fn with(mut rule: Value, field: &str, value: impl Into<Value>) -> Value {
 
 async fn ids(served: &Served, path: &str) -> Vec<Value> {
     let listed = get(served, &format!("/config/{path}")).await;
-    listed.as_array().expect("a list").iter().map(|it| it["id"].clone()).collect()
+    listed.as_array().expect("a list").iter().map(|rule| rule["id"].clone()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -16,11 +16,11 @@ use tonic::transport::Channel;
 
 use super::browsers::follower_of;
 use super::control::cluster_of_four;
-use super::harness::{Served, region, store, within_patience};
+use super::harness::{Served, region, store, with_timeout};
 use super::http::tell;
 use crate::config::SchedulerConfig;
 
-/// The smallest and the largest version of an answer.
+/// The smallest and the largest version of a response.
 fn versions(answer: &TsoResponse) -> (i64, i64) {
     let timestamp = answer.timestamp.as_ref().expect("every answer has one");
     assert_eq!(timestamp.suffix_bits, 0);
@@ -43,7 +43,7 @@ async fn timestamps_come_one_answer_a_request_in_order() {
     }
     let mut newest = 0;
     for count in counts {
-        let answer = within_patience(answers.message()).await.expect("good").expect("open");
+        let answer = with_timeout(answers.message()).await.expect("good").expect("open");
         assert_eq!(answer.header.as_ref().expect("always").cluster_id, served.cluster_id);
         assert_eq!(answer.count, count);
         let (smallest, largest) = versions(&answer);
@@ -64,7 +64,7 @@ async fn many_streams_and_calls_never_get_the_same_timestamp() {
             for _ in 0..100 {
                 let request = TsoRequest { header: served.header(), count: 50 };
                 requests.send(request).await.expect("open");
-                let answer = within_patience(answers.message()).await.expect("good").expect("open");
+                let answer = with_timeout(answers.message()).await.expect("good").expect("open");
                 runs.push(versions(&answer));
             }
             runs
@@ -100,11 +100,11 @@ async fn a_bad_request_for_timestamps_ends_the_stream_behind_the_good_ones() {
         for (place, request) in places.zip([good.clone(), bad, good.clone()]) {
             place.send(request);
         }
-        let first = within_patience(answers.message()).await.expect("good").expect("open");
+        let first = with_timeout(answers.message()).await.expect("good").expect("open");
         assert_eq!(first.count, 1);
-        let refused = within_patience(answers.message()).await.expect_err("bad");
+        let refused = with_timeout(answers.message()).await.expect_err("bad");
         assert_eq!(refused.code(), code);
-        assert!(within_patience(answers.message()).await.expect("the end").is_none());
+        assert!(with_timeout(answers.message()).await.expect("the end").is_none());
     }
 }
 
@@ -121,7 +121,7 @@ async fn lookups_on_a_stream_answer_every_list_at_its_length() {
         prev_keys: vec!["a".into(), "x".into()],
     };
     sender.send(query.clone()).await.expect("open");
-    let early = within_patience(answers.message()).await.expect("good").expect("open");
+    let early = with_timeout(answers.message()).await.expect("good").expect("open");
     let error = early.header.expect("always").error.expect("a refusal");
     assert_eq!(error.r#type(), ErrorType::NotBootstrapped);
 
@@ -130,7 +130,7 @@ async fn lookups_on_a_stream_answer_every_list_at_its_length() {
     let report = ReportBatchSplitRequest { header: served.header(), regions };
     served.client().await.report_batch_split(report).await.expect("report");
     sender.send(query).await.expect("open");
-    let found = within_patience(answers.message()).await.expect("good").expect("open");
+    let found = with_timeout(answers.message()).await.expect("good").expect("open");
     assert_eq!(found.header.expect("always").cluster_id, served.cluster_id);
     // Nothing is known from p on.
     assert_eq!(found.key_id_map, [2, 0, 4]);
@@ -139,7 +139,7 @@ async fn lookups_on_a_stream_answer_every_list_at_its_length() {
     assert_eq!(found.regions_by_id[&4].region, Some(region(4, 2, "g", "p")));
 
     sender.send(QueryRegionRequest::default()).await.expect("open");
-    let refused = within_patience(answers.message()).await.expect_err("no cluster id");
+    let refused = with_timeout(answers.message()).await.expect_err("no cluster id");
     assert_eq!(refused.code(), Code::FailedPrecondition);
 }
 
@@ -163,14 +163,14 @@ async fn a_heartbeat_is_seen_at_once_and_a_stale_one_is_refused_on_the_stream() 
     assert_eq!(known.region, Some(region(2, 3, "", "")));
 
     // A message without an error and for no region: the stream is alive.
-    let alive = within_patience(answers.message()).await.expect("good").expect("open");
+    let alive = with_timeout(answers.message()).await.expect("good").expect("open");
     assert_eq!((alive.region_id, alive.header.expect("always").error), (0, None));
 
     let mut foreign = served.report(region(2, 4, "", ""));
     foreign.header = None;
     beats.send(foreign).await.expect("open");
     let refused = loop {
-        match within_patience(answers.message()).await {
+        match with_timeout(answers.message()).await {
             Ok(answer) => assert!(answer.is_some(), "the stream ends with an error"),
             Err(status) => break status,
         }
@@ -181,7 +181,7 @@ async fn a_heartbeat_is_seen_at_once_and_a_stale_one_is_refused_on_the_stream() 
 /// The next message that is not a keep-alive.
 async fn told(answers: &mut tonic::Streaming<RegionHeartbeatResponse>) -> RegionHeartbeatResponse {
     loop {
-        let answer = within_patience(answers.message()).await.expect("good").expect("open");
+        let answer = with_timeout(answers.message()).await.expect("good").expect("open");
         if answer.target_peer.is_some() {
             return answer;
         }
@@ -231,7 +231,7 @@ async fn a_leader_is_told_when_a_store_comes_up_and_whenever_it_reports() {
 
     // No other store got an instruction, and the id is not reused.
     other_beats.send(RegionHeartbeatRequest::default()).await.expect("open");
-    while let Ok(answer) = within_patience(other_answers.message()).await {
+    while let Ok(answer) = with_timeout(other_answers.message()).await {
         assert_eq!(answer.expect("it ends with an error").region_id, 0);
     }
     let served = served.lose_power().await;
@@ -292,7 +292,7 @@ async fn a_disk_of_the_scheduler_that_hangs_holds_up_no_report() {
                 tokio::task::yield_now().await;
             }
         };
-        within_patience(is_known).await;
+        with_timeout(is_known).await;
     }
     drop(disk);
     assert_eq!(told(&mut answers).await.region_epoch, region(2, 5, "", "").region_epoch);
@@ -334,8 +334,7 @@ async fn a_region_is_cut_on_request_and_its_operator_is_shown() {
     let right = skerry_proto::metapb::Region { start_key: boundary, ..region(8, 2, "", "") };
     beats.send(served.report(left)).await.expect("open");
     beats.send(served.report(right)).await.expect("open");
-    let answer =
-        within_patience(asked).await.expect("no panic").expect("SplitRegions").into_inner();
+    let answer = with_timeout(asked).await.expect("no panic").expect("SplitRegions").into_inner();
     assert_eq!((answer.finished_percentage, answer.regions_id), (100, vec![8]));
     let done = served.client().await.get_operator(request).await.expect("ask").into_inner();
     assert_eq!(done.status(), OperatorStatus::Success);
@@ -365,16 +364,16 @@ async fn open_streams_end_as_unavailable_when_the_server_stops() {
     let (_requests, mut timestamps) = served.timestamps().await;
     let (_beats, mut heartbeats) = served.heartbeats().await;
     let stopped = tokio::spawn(served.stop());
-    let ended = within_patience(timestamps.message()).await.expect_err("stopped");
+    let ended = with_timeout(timestamps.message()).await.expect_err("stopped");
     assert_eq!(ended.code(), Code::Unavailable);
     let ended = loop {
-        match within_patience(heartbeats.message()).await {
+        match with_timeout(heartbeats.message()).await {
             Ok(answer) => assert!(answer.is_some(), "the stream ends with an error"),
             Err(status) => break status,
         }
     };
     assert_eq!(ended.code(), Code::Unavailable);
-    within_patience(stopped).await.expect("no panic");
+    with_timeout(stopped).await.expect("no panic");
 }
 
 /// Regression: clients did not find the new regions of a store that could reach every scheduler but the leader.
@@ -385,25 +384,25 @@ async fn a_follower_passes_heartbeats_on_until_the_leader_changes() {
     let (follower, address) = follower_of(&served).await;
     let mut client = pd_client::PdClient::connect(format!("http://{address}")).await.expect("open");
     let (reports, receiver) = mpsc::channel(2);
-    let opened = within_patience(client.region_heartbeat(ReceiverStream::new(receiver))).await;
+    let opened = with_timeout(client.region_heartbeat(ReceiverStream::new(receiver))).await;
     let mut answers = opened.expect("it is passed on").into_inner();
     for version in [3, 2] {
         reports.send(served.report(region(2, version, "", "m"))).await.expect("open");
     }
     let answer = told(&mut answers).await;
-    assert!(answer.header.is_some_and(|it| it.error.is_some()), "the second is stale");
+    assert!(answer.header.is_some_and(|header| header.error.is_some()), "the second is stale");
     assert_eq!(served.region("a").await.region.expect("it is known").end_key, "m");
 
     let mut twice = tonic::Request::new(tokio_stream::pending());
     twice.metadata_mut().insert("skerry-passed-on", 1.into());
-    let refused = within_patience(client.region_heartbeat(twice)).await.map(drop);
+    let refused = with_timeout(client.region_heartbeat(twice)).await.map(drop);
     assert_eq!(refused.map_err(|status| status.code()), Err(Code::Unavailable));
 
     // The old leader may be frozen, and would never end it.
     let elsewhere = Channel::from_static("http://127.0.0.1:1").connect_lazy();
     follower.follow(2, "another", elsewhere);
     // Keep-alives that were on their way may come before the end.
-    within_patience(async { while let Ok(Some(_)) = answers.message().await {} }).await;
+    with_timeout(async { while let Ok(Some(_)) = answers.message().await {} }).await;
 }
 
 /// Regression: the body of a broken stream repeats its error for ever, without yielding. A follower that read on
