@@ -1,4 +1,4 @@
-//! The leader's duties towards the members of its group: listing them, changing the member list, and handing over.
+//! How the leader manages its group: it lists the members, changes the member list, and transfers leadership.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,10 @@ pub(crate) const COMPATIBLE_VERSION: &str = "8.5.5";
 /// A new leader ignores priorities for this long. The Rust client does not survive two changes in quick succession.
 const PRIORITY_TRANSFER_DELAY: Duration = Duration::from_secs(10);
 
-/// How long a hand-over may take, and how often it is checked.
+/// The member id that a single scheduler reports for itself.
+const SINGLE_MEMBER_ID: u64 = 1;
+
+/// How long a leader transfer may take, and how often it is checked.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -35,15 +38,18 @@ pub(crate) struct MemberStatus {
 }
 
 impl MemberStatus {
+    /// Returns the member's `host:port`.
     pub(crate) fn address(&self) -> &str {
-        self.member.client_urls[0].split_once("://").unwrap_or_default().1
+        self.member.client_urls[0].split_once("://").map_or("", |(_scheme, address)| address)
     }
 
     pub(crate) fn role(&self) -> &'static str {
-        match (self.is_leader, self.is_voter) {
-            (true, _) => "leader",
-            (false, true) => "voter",
-            (false, false) => "learner",
+        if self.is_leader {
+            "leader"
+        } else if self.is_voter {
+            "voter"
+        } else {
+            "learner"
         }
     }
 }
@@ -52,7 +58,8 @@ impl LeaderState {
     /// Lists the members by id. A single scheduler lists itself, at `address`.
     pub(crate) fn members(&self, address: &str) -> Vec<MemberStatus> {
         let Ok((group, report)) = self.group_report() else {
-            let member = self.member_to_wire(1, self.config.member_name(), address, 0);
+            let member =
+                self.member_to_wire(SINGLE_MEMBER_ID, self.config.member_name(), address, 0);
             return vec![MemberStatus {
                 member,
                 is_leader: true,
@@ -60,9 +67,10 @@ impl LeaderState {
                 is_healthy: true,
             }];
         };
+
         let members = self.cluster().member_list().members.clone().into_iter();
-        let listed = members.map(|(id, it)| MemberStatus {
-            member: self.member_to_wire(id, &it.name, &it.address, it.priority),
+        let statuses = members.map(|(id, member)| MemberStatus {
+            member: self.member_to_wire(id, &member.name, &member.address, member.priority),
             is_leader: id == group.member_id,
             is_voter: report
                 .region
@@ -70,17 +78,18 @@ impl LeaderState {
                 .is_some_and(|peer| !peer.is_learner()),
             is_healthy: is_healthy(&report, id),
         });
-        listed.collect()
+        statuses.collect()
     }
 
-    /// Returns this member, which is at `address`. It is missing from the list between its removal and its hand-over.
+    /// Returns this member, whose advertised address is `address`.
     pub(crate) fn leader(&self, address: &str) -> Member {
-        let listed = self.members(address).into_iter().find(|listed| listed.is_leader);
-        let id = self.group().map_or(1, |(group, _)| group.member_id);
-        listed.map_or_else(
-            || self.member_to_wire(id, self.config.member_name(), address, 0),
-            |listed| listed.member,
-        )
+        if let Some(status) = self.members(address).into_iter().find(|status| status.is_leader) {
+            return status.member;
+        }
+
+        // A leader that was removed is missing from the list until it has transferred its leadership.
+        let id = self.group().map_or(SINGLE_MEMBER_ID, |(group, _)| group.member_id);
+        self.member_to_wire(id, self.config.member_name(), address, 0)
     }
 
     /// Changes the member list durably.
@@ -88,15 +97,19 @@ impl LeaderState {
         self: &Arc<Self>,
         edit: impl FnOnce(&mut MemberList, &RegionReport) -> Result<T>,
     ) -> Result<T> {
-        let decided = self.decide(|cluster, _| {
+        self.decide(|cluster, _| {
             let mut member_list = cluster.member_list().clone();
-            let response = edit(&mut member_list, &self.group_report()?.1)?;
+            let (_, report) = self.group_report()?;
+            let response = edit(&mut member_list, &report)?;
             limits::check_members(cluster.member_list(), &member_list)?;
-            let change =
-                (member_list != *cluster.member_list()).then_some(Change::MemberList(member_list));
-            Ok(Decision { response, changes: change.into_iter().collect() })
-        });
-        decided.await
+
+            let mut changes = Vec::new();
+            if member_list != *cluster.member_list() {
+                changes.push(Change::MemberList(member_list));
+            }
+            Ok(Decision { response, changes })
+        })
+        .await
     }
 
     /// Gives a new member its identity; see [`MemberList::admit`].
@@ -112,8 +125,8 @@ impl LeaderState {
         .await
     }
 
-    /// Returns the change that the group needs next, for [`SchedulerGroup::propose_admin`]: of its peers, or else of its leader, in
-    /// favour of a member of higher priority that is not slow.
+    /// Returns the next command for [`SchedulerGroup::propose_admin`], if the group needs one. A change of peers comes
+    /// first. Otherwise leadership moves to a member of higher priority that is not slow.
     pub fn next_group_step(
         &self,
         is_slow: impl Fn(u64) -> bool,
@@ -123,36 +136,35 @@ impl LeaderState {
         // In a later term, this leader state's member list may be out of date.
         let report = group.report().filter(|report| report.term == term.get())?;
         let member_list = cluster.member_list();
-        let has_settled = self.now().since(cluster.started_at()) >= PRIORITY_TRANSFER_DELAY;
-        let is_better = |id| {
-            has_settled
+
+        let has_led_long_enough = self.now().since(cluster.started_at()) >= PRIORITY_TRANSFER_DELAY;
+        let is_preferred = |id| {
+            has_led_long_enough
                 && member_list.priority(id) > member_list.priority(group.member_id)
                 && !is_slow(id)
         };
         let step = member_list
             .next_step(&report)
-            .or_else(|| member_list.plan_leader_transfer(&report, is_better))?;
+            .or_else(|| member_list.plan_leader_transfer(&report, is_preferred))?;
         Some((report, step))
     }
 
-    /// Hands leadership to the member of this name, or to any, and waits until this one has stepped down.
+    /// Transfers leadership to the member called `name`, or to any member, and waits until this one has stepped down.
     pub async fn transfer_leader(&self, name: Option<&str>) -> Result<()> {
         let (group, report) = self.group_report()?;
         let member_list = self.cluster().member_list().clone();
-        let wanted = name.map(|name| member_list.find_id(name)).transpose()?;
-        if wanted == Some(group.member_id) {
+        let target_id = name.map(|name| member_list.find_id(name)).transpose()?;
+        if target_id == Some(group.member_id) {
             return Ok(());
         }
-        let transfer = member_list
-            .plan_leader_transfer(&report, |id| wanted.is_none_or(|wanted| wanted == id));
-        let failed =
+
+        let transfer_error =
             |reason| Error::InvalidValue(format!("leadership was not transferred: {reason}"));
-        group
-            .propose_admin(
-                &report,
-                transfer.ok_or_else(|| failed("only a healthy voter can take over"))?,
-            )
-            .await?;
+        let transfer = member_list
+            .plan_leader_transfer(&report, |id| target_id.is_none_or(|target_id| target_id == id))
+            .ok_or_else(|| transfer_error("only a healthy voter can take over"))?;
+        group.propose_admin(&report, transfer).await?;
+
         let stepped_down = async {
             while group.leader_term().is_some_and(|term| term.get() == report.term) {
                 tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
@@ -160,14 +172,15 @@ impl LeaderState {
         };
         tokio::time::timeout(TRANSFER_TIMEOUT, stepped_down)
             .await
-            .map_err(|_| failed("the other member did not respond"))
+            .map_err(|_| transfer_error("the other member did not respond"))
     }
 
+    /// Returns the group and its latest raft report. Fails on a single scheduler.
     fn group_report(&self) -> Result<(&SchedulerGroup, RegionReport)> {
-        let single = || {
-            Error::InvalidValue("this is the only scheduler; start others with --join".to_string())
+        let Some((group, _)) = self.group() else {
+            let reason = "this is the only scheduler; start others with --join";
+            return Err(Error::InvalidValue(reason.to_string()));
         };
-        let (group, _) = self.group().ok_or_else(single)?;
         Ok((group, group.report().expect("a leader state opens after a report")))
     }
 

@@ -2,14 +2,14 @@
 //! built from one read of the rows, and is never reused. A single scheduler has one leader state for its whole life. In
 //! a group, a leader state belongs to one raft term, and ends as soon as a write or a confirmation in that term fails.
 //!
-//! A decision takes its *turn* (a semaphore with one permit), then:
+//! A decision acquires the *write permit* (a semaphore with one permit), and then takes three steps:
 //!
-//! 1. under the mutex: the cluster decides;
-//! 2. without it: the changes are synced to the disk, or committed by the group;
-//! 3. under the mutex: the changes are installed; the turn ends and the response is sent.
+//! 1. Under the cluster's mutex, the cluster decides.
+//! 2. Without the mutex, the changes are synced to the disk, or committed by the group.
+//! 3. Under the mutex again, the changes are installed. Then the permit is released and the response is sent.
 //!
 //! Steps 2 and 3 complete even if the client disconnects, so written changes are always installed before the next
-//! decision. Queries, heartbeats and timestamps take no turn, but an instruction in response to a heartbeat does.
+//! decision. Queries, heartbeats and timestamps need no write permit, but creating an instruction for a region does.
 //!
 //! **Invariant.** A process opens its next leader state only after [`LeaderState::close`], so no write of the old one
 //! can land after the new one has read the rows, even if both belong to the same term.
@@ -49,12 +49,14 @@ mod regions;
 mod startup;
 mod timestamps;
 
-/// Region rows per raft entry. They fit even with the longest keys.
+/// The maximum number of region rows in one raft entry. That many fit even with the longest keys.
 const REGION_ROWS_MAX: usize = 256;
 
 /// Where a leader state's rows are kept.
 pub(crate) enum StorageBackend {
+    /// The local engine of a single scheduler.
     Single(Storage),
+    /// A raft group, which accepts this leader state's writes only in the given term.
     Group(SchedulerGroup, Term),
 }
 
@@ -63,30 +65,32 @@ pub(crate) enum StorageBackend {
 #[allow(clippy::disallowed_types, reason = "parking_lot's mutex is never poisoned")]
 type PoisoningMutex<T> = std::sync::Mutex<T>;
 
-/// See the module docs.
+/// The cluster and the timestamp oracle of a leading scheduler, and the storage that makes their changes durable.
 pub struct LeaderState {
     pub cluster_id: ClusterId,
     pub(crate) config: SchedulerConfig,
     pub(crate) logger: Logger,
     backend: StorageBackend,
-    /// Held only for arithmetic.
+    /// The source of timestamps. Its mutex is held only for arithmetic.
     pub(crate) oracle: PoisoningMutex<Oracle>,
     pub(crate) timestamps_allocated: AtomicU64,
     /// The permit to write the timestamp limit, so that limits are saved in ascending order.
     pub(crate) limit_permit: Arc<Semaphore>,
     /// Set when the leader state ends or the server stops; streams end then.
     pub(crate) stop: watch::Sender<bool>,
+    /// Set when the leader state ends. No write begins afterwards.
     has_ended: watch::Sender<bool>,
     /// Signalled when there are instructions to push to a store.
     pub(crate) instructions_ready: watch::Sender<()>,
     /// Requests an early tick, after an event that regions may have been waiting for.
     tick_requested: Notify,
     clock: Arc<dyn Clock>,
-    /// The same clock, if other nodes have a vote on it. They have none in the library.
+    /// The same clock as `clock`, if other nodes vote on the time. They do not in the embedded library.
     pub(crate) majority_clock: Option<Arc<MajorityClock>>,
     /// Guards the whole state. Held for a lookup or an insertion, never across an await, a write or a
     /// conversion of many regions.
     cluster: PoisoningMutex<Cluster>,
+    /// The recent requests that stores have reported in their heartbeats.
     activity: Mutex<ActivityHistory>,
     /// The permit to write. Its holder is the only one between a decision and its installation.
     write_permit: Arc<Semaphore>,
@@ -101,10 +105,10 @@ impl LeaderState {
         logger: &Logger,
     ) -> Result<Arc<LeaderState>> {
         let (term, rows) = group.read_as_leader().await?;
-        let id = persist::cluster_id(&rows).expect("a group has a cluster");
-        let home = StorageBackend::Group(group.clone(), term);
+        let id = persist::cluster_id(&rows).expect("a group's rows include the cluster id");
+        let backend = StorageBackend::Group(group.clone(), term);
         let leader_state =
-            LeaderState::new(config.clone(), id, rows, home, clock.clone(), logger.clone());
+            LeaderState::new(config.clone(), id, rows, backend, clock.clone(), logger.clone());
         clock.on_become_leader(leader_state.cluster().saved_time_ms());
         Ok(Arc::new(LeaderState { majority_clock: Some(clock.clone()), ..leader_state }))
     }
@@ -156,7 +160,7 @@ impl LeaderState {
         if *self.has_ended.borrow() { Err(Error::NotLeader) } else { Ok(()) }
     }
 
-    /// Whether the leader state has ended. Ends it if raft has moved on.
+    /// Whether the leader state has ended. Ends it first if this member no longer leads in its term.
     pub fn has_ended(&self) -> bool {
         if self.group().is_some_and(|(group, term)| group.leader_term() != Some(term)) {
             self.end();
@@ -172,7 +176,7 @@ impl LeaderState {
 
     /// Waits for the writes in progress, and ends the leader state.
     pub async fn close(&self) {
-        let _turns = (self.write_permit.acquire().await, self.limit_permit.acquire().await);
+        let _permits = (self.write_permit.acquire().await, self.limit_permit.acquire().await);
         self.end();
     }
 
@@ -180,7 +184,7 @@ impl LeaderState {
     pub fn cluster(&self) -> std::sync::MutexGuard<'_, Cluster> {
         self.cluster
             .lock()
-            .unwrap_or_else(|_| fatal("a call panicked while it changed the cluster"))
+            .unwrap_or_else(|_| fatal("a task panicked while holding the cluster lock"))
     }
 
     /// Locks the history of requests.
@@ -192,31 +196,32 @@ impl LeaderState {
         Moment::now(&*self.clock)
     }
 
-    /// Runs `event` on the cluster, persists and installs its changes, and returns its answer.
+    /// Runs `event` on the cluster, persists and installs its changes, and returns its response.
     pub async fn decide<T, F>(self: &Arc<Self>, event: F) -> Result<T>
     where
         F: FnOnce(&mut Cluster, Moment) -> Result<Decision<T>>,
     {
-        self.decide_and_read(event, |_| ()).await.map(|(answer, ())| answer)
+        self.decide_and_read(event, |_| ()).await.map(|(response, ())| response)
     }
 
     /// Like [`LeaderState::decide`], but also reads the resulting state before the next decision.
-    pub(crate) async fn decide_and_read<T, F, L>(
+    pub(crate) async fn decide_and_read<T, F, R>(
         self: &Arc<Self>,
         event: F,
-        look: impl FnOnce(&Cluster) -> L,
-    ) -> Result<(T, L)>
+        read: impl FnOnce(&Cluster) -> R,
+    ) -> Result<(T, R)>
     where
         F: FnOnce(&mut Cluster, Moment) -> Result<Decision<T>>,
     {
-        let mut turn = self.acquire_permit(&self.write_permit).await?;
+        let mut permit = self.acquire_permit(&self.write_permit).await?;
         let Decision { response, changes } = event(&mut self.cluster(), self.now())?;
         if !changes.is_empty() {
-            turn = self.write(turn, changes, Durability::Synced, LeaderState::install).await?;
+            permit = self.write(permit, changes, Durability::Synced, LeaderState::install).await?;
         }
-        let looked = look(&self.cluster());
-        drop(turn);
-        Ok((response, looked))
+
+        let reading = read(&self.cluster());
+        drop(permit);
+        Ok((response, reading))
     }
 
     /// Returns the next instruction for the leader of `region` on `store`, once its ids are durable.
@@ -227,8 +232,9 @@ impl LeaderState {
     ) -> Result<Option<Instruction>> {
         let instruction = self.decide(|cluster, now| cluster.next_step(region, store, now)).await?;
         planted!(InstructionUnconfirmed, return Ok(instruction));
-        // A deposed leader still hears of epochs that its successor has made, and has lower ids left. A store would
-        // take a peer with such an id for older than one that the successor has added and removed there.
+
+        // A deposed leader still receives heartbeats with epochs that its successor created, but its unused ids are
+        // lower. A store would consider a peer with such an id older than one that the successor has added and removed.
         self.confirm_leadership().await?;
         Ok(instruction)
     }
@@ -236,24 +242,25 @@ impl LeaderState {
     /// Blocks all decisions, like a hung write.
     #[cfg(test)]
     pub(crate) async fn block_decisions(&self) -> OwnedSemaphorePermit {
-        Arc::clone(&self.write_permit).acquire_owned().await.expect("never closed")
+        Arc::clone(&self.write_permit).acquire_owned().await.expect("the semaphore is never closed")
     }
 
     /// Writes the rows of regions that heartbeats have changed. They are not synced: see `persist.rs`.
     pub async fn save_regions(self: &Arc<Self>) -> Result<()> {
-        let mut turn = self.acquire_permit(&self.write_permit).await?;
+        let mut permit = self.acquire_permit(&self.write_permit).await?;
         let changes = self.cluster().take_region_changes();
-        for chunk in changes.chunks(self.group().map_or(usize::MAX, |_| REGION_ROWS_MAX)) {
-            turn = self.write(turn, chunk.to_vec(), Durability::Buffered, |_, _| ()).await?;
+        let rows_per_write = if self.group().is_some() { REGION_ROWS_MAX } else { usize::MAX };
+        for chunk in changes.chunks(rows_per_write) {
+            permit = self.write(permit, chunk.to_vec(), Durability::Buffered, |_, _| ()).await?;
         }
         Ok(())
     }
 
     /// Does the periodic work until the leader state ends.
     pub(crate) async fn run(self: &Arc<Self>) {
-        let mut is_over = self.has_ended.subscribe();
+        let mut has_ended = self.has_ended.subscribe();
         tokio::select! {
-            _ = is_over.wait_for(|is_over| *is_over) => {}
+            _ = has_ended.wait_for(|has_ended| *has_ended) => {}
             () = self.renew_limit_periodically() => {}
             () = self.save_regions_periodically() => {}
             () = self.run_ticks() => {}
@@ -268,25 +275,32 @@ impl LeaderState {
                 _ = ticks.tick() => {}
                 () = self.tick_requested.notified() => {}
             }
-            let placed = self.decide(|cluster, now| cluster.tick(now)).await;
-            if let Ok(true) = placed {
+
+            let has_instructions = self.decide(|cluster, now| cluster.tick(now)).await;
+            if let Ok(true) = has_instructions {
                 self.wake_streams();
             }
-            if let Err(error) = placed.and(self.tick_gc().await).and(self.save_time().await)
+
+            // Each step runs even if an earlier one has failed. Only the first error is logged.
+            let gc_result = self.tick_gc().await;
+            let save_result = self.save_time().await;
+            if let Err(error) = has_instructions.and(gc_result).and(save_result)
                 && !self.has_ended()
             {
-                warn!(self.logger, "a periodic decision has failed: {}", error);
+                warn!(self.logger, "periodic scheduling failed: {}", error);
             }
         }
     }
 
+    /// Advances garbage collection, with a fresh timestamp if a new round is due.
     async fn tick_gc(self: &Arc<Self>) -> Result<()> {
         if !self.may_run_gc() {
             return Ok(());
         }
+
         let is_due = self.cluster().is_gc_due(self.now());
-        let drawn = if is_due { self.allocate_timestamps(&[1]).await?.pop() } else { None };
-        self.decide(|cluster, now| cluster.tick_gc(drawn, now)).await
+        let timestamp = if is_due { self.allocate_timestamps(&[1]).await?.pop() } else { None };
+        self.decide(|cluster, now| cluster.tick_gc(timestamp, now)).await
     }
 
     /// Requests an immediate tick.
@@ -306,61 +320,74 @@ impl LeaderState {
         }
     }
 
-    /// Waits for a turn. Fails if the leader state has ended by then.
+    /// Waits for the permit of `semaphore`. Fails if the leader state has ended by then.
     pub(crate) async fn acquire_permit(
         &self,
-        turn: &Arc<Semaphore>,
+        semaphore: &Arc<Semaphore>,
     ) -> Result<OwnedSemaphorePermit> {
-        let turn = self.unless_ended(Arc::clone(turn).acquire_owned()).await;
-        let turn = turn.ok_or(Error::NotLeader)?.expect("never closed");
-        if *self.has_ended.borrow() { Err(Error::NotLeader) } else { Ok(turn) }
+        let permit = self
+            .unless_ended(Arc::clone(semaphore).acquire_owned())
+            .await
+            .ok_or(Error::NotLeader)?
+            .expect("the semaphore is never closed");
+        if *self.has_ended.borrow() { Err(Error::NotLeader) } else { Ok(permit) }
     }
 
-    /// Stops waiting when the leader state ends, so that a hung disk does not keep requests from the next leader.
+    /// Awaits `work`, but returns `None` as soon as the leader state ends, so that a hung disk does not keep requests
+    /// from the next leader.
     async fn unless_ended<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        let mut is_over = self.has_ended.subscribe();
+        let mut has_ended = self.has_ended.subscribe();
         tokio::select! {
             biased;
             result = work => Some(result),
-            _ = is_over.wait_for(|is_over| *is_over) => None,
+            _ = has_ended.wait_for(|has_ended| *has_ended) => None,
         }
     }
 
+    /// Applies changes that have been written to the cluster in memory.
     pub(crate) fn install(&self, changes: Vec<Change>) {
         self.cluster().install(changes, self.now());
     }
 
-    /// Writes `changes`, passes them to `then`, and returns the turn. Completes even if the future is dropped.
+    /// Writes `changes`, passes them to `on_written`, and returns the permit. The write and `on_written` complete under
+    /// the permit even if the future is dropped.
     pub(crate) async fn write(
         self: &Arc<Self>,
-        turn: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
         changes: Vec<Change>,
         durability: Durability,
-        then: impl FnOnce(&LeaderState, Vec<Change>) + Send + 'static,
+        on_written: impl FnOnce(&LeaderState, Vec<Change>) + Send + 'static,
     ) -> Result<OwnedSemaphorePermit> {
         let (sender, receiver) = oneshot::channel();
         let leader_state = Arc::clone(self);
-        let done = move |written: Result<Vec<Change>>| {
-            // After a failed write, memory may differ from the rows. End the leader state before the next turn begins.
-            let result = written
-                .map(|changes| then(&leader_state, changes))
-                .inspect_err(|_| leader_state.end());
-            let _ = sender.send(result.map(|()| turn));
+        let on_complete = move |result: Result<Vec<Change>>| match result {
+            Ok(changes) => {
+                on_written(&leader_state, changes);
+                let _ = sender.send(Ok(permit));
+            }
+            Err(error) => {
+                // Memory may now differ from the rows, so end the leader state before releasing the permit.
+                leader_state.end();
+                drop(permit);
+                let _ = sender.send(Err(error));
+            }
         };
+
         if let Some((group, term)) = self.group() {
-            group.write(term, changes, done);
+            group.write(term, changes, on_complete);
         } else if let StorageBackend::Single(storage) = &self.backend {
             let storage = storage.clone();
             run_blocking(move || match storage.write(&changes, durability) {
-                Ok(()) => done(Ok(changes)),
+                Ok(()) => on_complete(Ok(changes)),
                 Err(error) => fatal(&format!("the scheduler cannot write its state: {error}")),
             })
             .await;
         }
-        self.unless_ended(receiver)
-            .await
-            .and_then(|sent| sent.ok())
-            .unwrap_or(Err(Error::OutcomeUnknown))
+
+        match self.unless_ended(receiver).await {
+            Some(Ok(result)) => result,
+            Some(Err(_)) | None => Err(Error::OutcomeUnknown),
+        }
     }
 }
 
@@ -377,9 +404,7 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
 ) -> T {
     match spawn_blocking(work).await {
         Ok(value) => value,
-        Err(error) if error.is_panic() => {
-            fatal("a thread of the scheduler panicked while it wrote")
-        }
+        Err(error) if error.is_panic() => fatal("a scheduler thread panicked while writing"),
         // The runtime is shutting down, and will drop the caller too.
         Err(_) => std::future::pending().await,
     }

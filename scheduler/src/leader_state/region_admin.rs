@@ -1,4 +1,4 @@
-//! Split, scatter and operator status: what the gRPC service and the JSON interface share of them.
+//! Splitting, scattering and operator status, shared by the gRPC service and the JSON interface.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,23 +21,24 @@ const SPLIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SPLIT_POLLS_MIN: u64 = 10;
 const SPLIT_POLLS_MAX: u64 = 100;
 
-/// Who asks for a split.
+/// Who requests a split. Only a client's request is subject to [`Cluster::check_client_split`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {
     Client,
     Admin,
 }
 
-/// Splits regions at `keys`, and waits up to a few seconds for the result.
+/// Splits regions at `keys`, and polls for the result about `retry_limit` times, which takes up to a few seconds.
 pub(crate) async fn split(
     leader_state: &Arc<LeaderState>,
     keys: &[Bytes],
-    looks: u64,
+    retry_limit: u64,
     caller: Caller,
 ) -> Result<BatchOutcome> {
-    // The ids of the new regions wait for this too, and must not use up the polls.
+    // Allocating the ids of the new regions also waits for the stores. Wait first, so that this uses up no polls.
     leader_state.wait_for_stores().await;
-    let mut left = looks.clamp(SPLIT_POLLS_MIN, SPLIT_POLLS_MAX);
+
+    let mut polls_left = retry_limit.clamp(SPLIT_POLLS_MIN, SPLIT_POLLS_MAX);
     loop {
         let split = |cluster: &mut Cluster, now| {
             if caller == Caller::Client {
@@ -45,18 +46,19 @@ pub(crate) async fn split(
             }
             cluster.split_at(keys, now)
         };
-        let several = leader_state.decide(split).await?;
+        let outcome = leader_state.decide(split).await?;
         leader_state.wake_streams();
-        left -= 1;
-        if several.failed.is_empty() || left == 0 {
-            return Ok(several);
+
+        polls_left -= 1;
+        if outcome.failed.is_empty() || polls_left == 0 {
+            return Ok(outcome);
         }
         tokio::time::sleep(SPLIT_POLL_INTERVAL).await;
     }
 }
 
 impl LeaderState {
-    /// See [`Cluster::split_for_etcd_tenant`].
+    /// Starts the split that gives a new etcd tenant its region. Returns whether that region exists.
     pub(crate) fn split_for_etcd_tenant(&self, id: TenantId) -> bool {
         let is_split = self.cluster().split_for_etcd_tenant(id, self.now());
         self.wake_streams();
@@ -70,31 +72,34 @@ pub(crate) async fn scatter(
     group: &str,
     regions: &[RegionId],
 ) -> Result<BatchOutcome> {
-    let several = leader_state.decide(|cluster, now| cluster.scatter(group, regions, now)).await?;
+    let outcome = leader_state.decide(|cluster, now| cluster.scatter(group, regions, now)).await?;
     leader_state.wake_streams();
-    Ok(several)
+    Ok(outcome)
 }
 
-/// The region's running operator, or else its last finished one.
+/// Returns the status of the region's running operator, or else of its last finished one.
 pub(crate) fn operator_status(
     cluster: &Cluster,
     region: RegionId,
     header: Option<ResponseHeader>,
 ) -> Result<GetOperatorResponse> {
-    let running = cluster.operator(region)?.map(|it| (it.clone(), OperatorStatus::Running));
-    let ended = || {
-        let mut ended = cluster.finished_operators().ok()?;
-        let last = ended.find(|ended| ended.operator.region == region)?;
-        let status = match last.status {
+    let (operator, status) = if let Some(running) = cluster.operator(region)? {
+        (running.clone(), OperatorStatus::Running)
+    } else {
+        let finished = cluster
+            .finished_operators()
+            .ok()
+            .and_then(|mut operators| operators.find(|finished| finished.operator.region == region))
+            .ok_or(Error::NoOperator(region.get()))?;
+        let status = match finished.status {
             EndStatus::Done => OperatorStatus::Success,
             EndStatus::TimedOut(_) => OperatorStatus::Timeout,
             EndStatus::Cancelled(_) => OperatorStatus::Cancel,
             EndStatus::Replaced => OperatorStatus::Replace,
         };
-        Some((last.operator.clone(), status))
+        (finished.operator.clone(), status)
     };
-    let known = running.or_else(ended).ok_or(Error::NoOperator(region.get()))?;
-    let (operator, status) = known;
+
     Ok(GetOperatorResponse {
         header,
         region_id: region.get(),

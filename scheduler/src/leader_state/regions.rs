@@ -17,27 +17,29 @@ use crate::state::region_tree::RegionRecord;
 const REGIONS_PER_CHUNK: usize = 2_048;
 
 impl LeaderState {
-    /// The regions of a range in the order of their keys, at most `limit`.
+    /// Returns at most `limit` regions of `range`, in key order.
     pub(crate) fn regions_in(
         &self,
         range: KeyBounds<'_>,
         limit: usize,
     ) -> Result<Vec<Arc<RegionRecord>>> {
-        let mut found = Vec::new();
+        let mut regions = Vec::new();
         let mut start = Bytes::copy_from_slice(range.start);
         loop {
-            let remaining = (limit - found.len()).min(REGIONS_PER_CHUNK);
-            let part = self.cluster().scan(KeyBounds::new(&start, range.end), remaining)?;
-            let is_last = part.len() < remaining || found.len() + part.len() == limit;
-            start = part.last().map(|last| last.region.end_key.clone()).unwrap_or_default();
-            found.extend(part);
+            let chunk_limit = (limit - regions.len()).min(REGIONS_PER_CHUNK);
+            let chunk = self.cluster().scan(KeyBounds::new(&start, range.end), chunk_limit)?;
+            let is_last = chunk.len() < chunk_limit || regions.len() + chunk.len() == limit;
+            start = chunk.last().map(|last| last.region.end_key.clone()).unwrap_or_default();
+            regions.extend(chunk);
+
+            // An empty end key is the end of the key space.
             if is_last || start.is_empty() {
-                return Ok(found);
+                return Ok(regions);
             }
         }
     }
 
-    /// The regions that have a replica on a store, by id.
+    /// Returns the regions that have a replica on `store`, in id order. Fails if the store is unknown.
     pub(crate) fn regions_on(&self, store: StoreId) -> Result<Vec<Arc<RegionRecord>>> {
         let mut ids: Vec<RegionId> = {
             let cluster = self.cluster();
@@ -45,14 +47,15 @@ impl LeaderState {
             cluster.store_totals(store)?.replicas.iter().collect()
         };
         ids.sort_unstable();
-        let mut found = Vec::new();
-        for part in ids.chunks(REGIONS_PER_CHUNK) {
+
+        let mut regions = Vec::new();
+        for chunk in ids.chunks(REGIONS_PER_CHUNK) {
             let cluster = self.cluster();
-            for id in part {
-                found.extend(cluster.region_by_id(*id)?);
+            for id in chunk {
+                regions.extend(cluster.region_by_id(*id)?);
             }
         }
-        Ok(found)
+        Ok(regions)
     }
 }
 
@@ -114,8 +117,8 @@ mod tests {
     fn parts_are_the_whole_without_a_hole_or_a_region_twice() {
         let leader_state = leader_state();
         let numbers = |range: KeyBounds<'_>, limit| -> Vec<u64> {
-            let found = leader_state.regions_in(range, limit).expect("bootstrapped");
-            found.iter().map(|record| record.region.id - 1).collect()
+            let regions = leader_state.regions_in(range, limit).expect("bootstrapped");
+            regions.iter().map(|record| record.region.id - 1).collect()
         };
         let all: Vec<u64> = (0..COUNT).collect();
         assert_eq!(numbers(KeyBounds::ALL, usize::MAX), all);
@@ -129,8 +132,11 @@ mod tests {
         );
         assert!(numbers(KeyBounds::new(&end, &start), usize::MAX).is_empty());
 
-        let held = leader_state.regions_on(StoreId::new(2)).expect("there is such a store");
-        let held: Vec<u64> = held.iter().map(|record| record.region.id - 1).collect();
-        assert_eq!(held, all.iter().copied().filter(|number| number % 2 == 1).collect::<Vec<_>>());
+        let on_store = leader_state.regions_on(StoreId::new(2)).expect("there is such a store");
+        let on_store: Vec<u64> = on_store.iter().map(|record| record.region.id - 1).collect();
+        assert_eq!(
+            on_store,
+            all.iter().copied().filter(|number| number % 2 == 1).collect::<Vec<_>>()
+        );
     }
 }

@@ -14,18 +14,19 @@ use crate::cluster::saved_time::{ClockConflict, is_behind};
 use crate::members::clock::MajorityClock;
 use crate::{Error, Result};
 
-/// The longest wait of a request. Stores look for a scheduler twice a second, and clients give up after two.
+/// How long a request waits for the stores. They look for a scheduler twice a second, and clients give up after 2 s.
 const WAIT_MAX: Duration = Duration::from_millis(1_500);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl LeaderState {
-    /// Whether the cluster's time is settled.
+    /// Whether the cluster's time is reliable enough for timestamps. Tries to settle it first if it is not.
     pub fn is_time_settled(&self) -> bool {
         self.majority_clock
             .as_ref()
             .is_none_or(|clock| clock.is_settled() || self.settle_time(clock))
     }
 
+    /// Returns why the clocks cannot establish the cluster's time, if they are in conflict.
     pub(crate) fn clock_conflict(&self) -> Option<ClockConflict> {
         self.majority_clock.as_ref()?.conflict()
     }
@@ -60,13 +61,14 @@ impl LeaderState {
         Ok(Some(now_ms))
     }
 
-    /// Whether the clock tells the true age of versions and barriers.
+    /// Whether garbage collection may run, which requires the clock to show the true age of versions and barriers.
     pub(crate) fn may_run_gc(&self) -> bool {
         let life_time = Duration::from_millis(self.config.gc_life_time_ms);
         self.is_time_settled()
             && self.majority_clock.as_ref().is_none_or(|clock| !clock.has_jumped_within(life_time))
     }
 
+    /// Tries to settle the time with the votes of all stores and members. Returns whether timestamps may be issued.
     fn settle_time(&self, clock: &MajorityClock) -> bool {
         let cluster = self.cluster();
         let stores = cluster.stores().into_iter().flatten().map(|record| &record.store);
@@ -74,39 +76,45 @@ impl LeaderState {
         let stores =
             stores.filter(|store| store.state() == StoreState::Up && store.newest_format > 0);
         let members = cluster.member_list().members.values().map(|member| &member.address[..]);
-        let expected: Vec<_> = stores.map(|store| &store.address[..]).chain(members).collect();
-        if expected.is_empty() {
-            // Not settled: the first store will have a vote.
+        let voters: Vec<_> = stores.map(|store| &store.address[..]).chain(members).collect();
+        if voters.is_empty() {
+            // Allow timestamps, but leave the clock unsettled, so that the first store still gets a vote.
             return true;
         }
-        clock.settle(&expected, cluster.saved_time_ms());
+
+        clock.settle(&voters, cluster.saved_time_ms());
         clock.is_settled()
     }
 
-    /// Waits a moment for the cluster's time.
+    /// Waits up to [`WAIT_MAX`] for the cluster's time to settle, and returns it in Unix milliseconds.
     pub(crate) async fn wait_for_time(&self) -> Option<u64> {
-        let end = self.now().monotonic + WAIT_MAX;
-        while !self.is_time_settled() && self.now().monotonic < end {
+        let deadline = self.now().monotonic + WAIT_MAX;
+        while !self.is_time_settled() && self.now().monotonic < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         self.is_time_settled().then(|| self.now().wall_ms)
     }
 
-    /// Waits until all stores have reported, or have had the time to.
+    /// Waits until all stores have sent a heartbeat, or until the leader state is [`WAIT_MAX`] old.
     pub(crate) async fn wait_for_stores(&self) {
-        let must_wait = || {
-            let cluster = self.cluster();
-            self.now().since(cluster.started_at()) < WAIT_MAX
-                && cluster.stores().into_iter().flatten().any(|it| {
-                    it.store.generation > 0 && !it.is_tombstone() && it.heartbeat.is_none()
-                })
-        };
-        while self.majority_clock.is_some() && must_wait() {
+        while self.majority_clock.is_some() && self.expects_first_heartbeats() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Checks the disk against a store's report, and only then counts its clock, which may let timestamps begin.
+    fn expects_first_heartbeats(&self) -> bool {
+        let cluster = self.cluster();
+        if self.now().since(cluster.started_at()) >= WAIT_MAX {
+            return false;
+        }
+        let Ok(mut stores) = cluster.stores() else { return false };
+        stores.any(|record| {
+            record.store.generation > 0 && !record.is_tombstone() && record.heartbeat.is_none()
+        })
+    }
+
+    /// Recovers if a store's report shows that the scheduler's data is a stale copy, and then counts the store's clock
+    /// as a vote. The vote comes last, because it may settle the time and so allow timestamps.
     pub(crate) async fn check_store_report(
         self: &Arc<Self>,
         store: StoreId,
@@ -115,20 +123,22 @@ impl LeaderState {
         if self.cluster().is_stale_copy(report) {
             let floor_ms = self.cluster().timestamp_floor_ms(report);
             self.oracle().raise_above(Ts::compose(floor_ms, 0), self.now());
-            if let Some(alarm) =
-                self.decide(|cluster, _| cluster.recover_from_stale_copy(store, report)).await?
-            {
+            let alarm =
+                self.decide(|cluster, _| cluster.recover_from_stale_copy(store, report)).await?;
+            if let Some(alarm) = alarm {
                 error!(self.logger, "{}. {}", alarm.title, alarm.advice);
             }
         }
+
         let address = self
             .cluster()
             .store(store)
             .ok()
-            .filter(|it| !it.is_tombstone())
-            .map(|it| it.store.address.clone());
-        if let (Some(clock), Some(node), Some(address)) =
-            (&self.majority_clock, &report.node, address)
+            .filter(|record| !record.is_tombstone())
+            .map(|record| record.store.address.clone());
+        if let Some(clock) = &self.majority_clock
+            && let Some(node) = &report.node
+            && let Some(address) = address
         {
             clock.on_report(&address, node.clone());
             self.settle_time(clock);

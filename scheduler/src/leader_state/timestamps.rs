@@ -1,4 +1,4 @@
-//! A leader state's timestamps. Why none is issued twice or out of order, even across leaders:
+//! Allocates timestamps and saves their limit. No timestamp is issued twice or out of order, even across leaders:
 //!
 //! 1. A leader state issues timestamps from the limit that it read when it opened, and below a limit that it has saved
 //!    since.
@@ -21,8 +21,11 @@ use crate::planted::planted;
 use crate::tso::{Allocation, Oracle};
 use crate::{Error, Result};
 
-/// The wait when a millisecond's timestamps are used up; it has passed by then.
+/// How long a request waits when the timestamps of the current millisecond are used up.
 const EXHAUSTED_RETRY_DELAY: Duration = Duration::from_millis(1);
+
+/// The limit is due for renewal after a third of a window, and is checked twice as often.
+const LIMIT_CHECKS_PER_WINDOW: u64 = 6;
 
 impl LeaderState {
     /// Allocates a run of timestamps for each of `counts` (1 to [`crate::tso::LOGICAL_MAX`]), and returns the largest
@@ -31,32 +34,37 @@ impl LeaderState {
         if !self.is_time_settled() {
             return Err(Error::TimeUnknown);
         }
-        let mut granted = Vec::with_capacity(counts.len());
-        while let Some(obstacle) = self.try_allocate(&counts[granted.len()..], &mut granted) {
-            match obstacle {
+
+        let mut timestamps = Vec::with_capacity(counts.len());
+        while let Some(failure) = self.try_allocate(&counts[timestamps.len()..], &mut timestamps) {
+            match failure {
                 Allocation::NeedsWindow => self.renew_limit().await?,
                 _ => tokio::time::sleep(EXHAUSTED_RETRY_DELAY).await,
             }
         }
-        planted!(ConfirmedFirst, return Ok(granted));
+
+        planted!(ConfirmedFirst, return Ok(timestamps));
+        // Confirm after allocating: a newer leader may have issued higher timestamps in the meantime.
         self.confirm_leadership().await?;
-        Ok(granted)
+        Ok(timestamps)
     }
 
     /// Makes all further timestamps higher than `ts`, under any leader.
     pub(crate) async fn raise_timestamps_above(self: &Arc<Self>, ts: Ts) -> Result<()> {
         self.oracle().raise_above(ts, self.now());
         // A timestamp is only issued below a saved limit, so taking one makes the jump durable.
-        self.allocate_timestamps(&[1]).await.map(drop)
+        self.allocate_timestamps(&[1]).await?;
+        Ok(())
     }
 
+    /// Returns how many timestamps this leader state has allocated.
     pub(crate) fn timestamps_allocated(&self) -> u64 {
         self.timestamps_allocated.load(Ordering::Relaxed)
     }
 
     /// Renews the limit ahead of use, so that requests do not wait for it.
     pub(crate) async fn renew_limit_periodically(self: &Arc<Self>) {
-        let mut ticks = interval_timer(self.config.tso_window_ms / 6);
+        let mut ticks = interval_timer(self.config.tso_window_ms / LIMIT_CHECKS_PER_WINDOW);
         // The first limit waits for a request, so that a new cluster is not bound to this machine's clock.
         let is_unused = || self.majority_clock.is_some() && self.oracle().limit_ms() == 0;
         while is_unused() || self.renew_limit().await.is_ok() {
@@ -64,7 +72,7 @@ impl LeaderState {
         }
     }
 
-    /// Saves a higher limit if the oracle wants one.
+    /// Saves a higher limit if the oracle needs one.
     pub async fn renew_limit(self: &Arc<Self>) -> Result<()> {
         // The inherited limit marks where this leader's history branches off, and is about to be overwritten.
         let has_timelines_to_end = self.cluster().has_timelines_to_end();
@@ -72,30 +80,33 @@ impl LeaderState {
             self.decide(|cluster, _| Ok(cluster.end_earlier_timelines())).await?;
         }
 
-        let turn = self.acquire_permit(&self.limit_permit).await?;
+        let permit = self.acquire_permit(&self.limit_permit).await?;
         if !self.is_time_settled() {
             return Ok(());
         }
         let Some(limit_ms) = self.oracle().next_limit(self.now()) else { return Ok(()) };
+
         let mut changes =
             self.cluster().record_timestamp_lead(limit_ms, self.config.tso_window_ms, self.now());
         changes.extend(self.cluster().watermark_change(limit_ms));
         changes.push(Change::TimestampLimit(limit_ms));
-        let saved = move |leader_state: &LeaderState, changes| {
+        let on_written = move |leader_state: &LeaderState, changes| {
             leader_state.install(changes);
             leader_state.oracle().on_limit_saved(limit_ms);
         };
-        self.write(turn, changes, Durability::Synced, saved).await.map(drop)
+        let _permit = self.write(permit, changes, Durability::Synced, on_written).await?;
+        Ok(())
     }
 
-    /// Allocates until a request cannot be granted, and returns the reason.
-    fn try_allocate(&self, counts: &[u32], granted: &mut Vec<Ts>) -> Option<Allocation> {
+    /// Allocates a run for each of `counts`, and appends its largest timestamp to `timestamps`. Stops at the first
+    /// count that cannot be granted, and returns the reason.
+    fn try_allocate(&self, counts: &[u32], timestamps: &mut Vec<Ts>) -> Option<Allocation> {
         let now = self.now();
         let mut oracle = self.oracle();
         for count in counts {
             match oracle.allocate(*count, now) {
-                Allocation::Granted(largest) => granted.push(largest),
-                refused => return Some(refused),
+                Allocation::Granted(largest) => timestamps.push(largest),
+                failure => return Some(failure),
             }
             self.timestamps_allocated.fetch_add(u64::from(*count), Ordering::Relaxed);
         }
@@ -103,6 +114,6 @@ impl LeaderState {
     }
 
     pub(crate) fn oracle(&self) -> MutexGuard<'_, Oracle> {
-        self.oracle.lock().unwrap_or_else(|_| fatal("a call panicked while it took timestamps"))
+        self.oracle.lock().unwrap_or_else(|_| fatal("a task panicked while allocating timestamps"))
     }
 }
