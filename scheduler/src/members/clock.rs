@@ -6,7 +6,8 @@
 //! 3. A scheduler that begins to lead issues no timestamp until its time is *settled*. It takes the time that running
 //!    nodes have carried forward, or else the one on which two machines agree, or else the earliest clock.
 //! 4. No clock counts that is behind the *saved time*, which the cluster has reached before. If most clocks are, or if
-//!    clocks are far apart without a majority, the time is [disputed](Dispute): good for timestamps, not for expiry.
+//!    clocks are far apart without a majority, there is a [`ClockConflict`]: the time is good for timestamps, but not
+//!    for expiry.
 //! 5. Otherwise the time is *established*, and stores take it from the responses to their heartbeats.
 //! 6. From then on a majority of at least two machines can correct it by seconds. A larger change needs a clock that
 //!    has been right since its process started, or an operator ([`MajorityClock::confirm`]).
@@ -33,19 +34,21 @@ use skerry_proto::nodepb::{NodeReport, ProcessStats};
 use crate::cluster::saved_time::{CLOCK_CONFLICT_MS, ClockConflict, is_behind};
 use crate::planted::planted;
 
-/// How long the first vote waits for the others.
+/// How long to wait for the remaining votes after the first one has arrived.
 const VOTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that has not reported for this long has no vote.
 const VOTE_TTL: Duration = Duration::from_secs(60);
 /// How long a time that looks wrong waits for a running node to contradict it. Longer than a heartbeat interval.
 const OBJECTION_TIMEOUT: Duration = Duration::from_secs(5);
-/// A time that is further ahead of the saved time looks wrong.
+/// A time that is more than this ahead of the saved time looks wrong.
 const USUAL_DOWNTIME_MS: u64 = 300_000;
 
-/// A scheduler's clock. See the module docs.
+/// A scheduler's clock, which shows the cluster's time as decided by the clocks of all machines.
 pub struct MajorityClock {
     clock: ClusterClock,
+    /// The advertised address of this scheduler.
     address: String,
+    /// Identifies this run of the process.
     process: u64,
     /// Unset in the simulator, whose messages must not depend on the real machine.
     process_stats: OnceLock<fn() -> ProcessStats>,
@@ -56,12 +59,12 @@ pub struct MajorityClock {
 
 #[derive(Default)]
 struct State {
-    /// By the address of the node.
+    /// The latest vote of each node, by its address.
     votes: BTreeMap<String, Vote>,
     first_vote_at: Option<Duration>,
     /// When this scheduler, as the leader, first tried to settle the time.
     settling_since: Option<Duration>,
-    /// 0 until this scheduler has led.
+    /// The saved time, in Unix milliseconds. It is 0 until this scheduler has led.
     saved_ms: u64,
     conflict: Option<ClockConflict>,
     is_established: bool,
@@ -69,17 +72,25 @@ struct State {
     jumped_at: Option<Duration>,
 }
 
+/// The latest report of a node's clock.
 struct Vote {
     report: NodeReport,
-    at: Duration,
-    /// The offsets of its last two reports. A delay makes one too low, so the higher counts.
-    offsets: [i64; 2],
+    /// When the report arrived, on the monotonic clock.
+    received_at: Duration,
+    /// The offset of the node's clock in this report; see [`ClusterClock::offset_of`].
+    latest_offset: i64,
+    /// The higher offset of the node's last two reports. A delayed report has too low an offset.
+    best_offset: i64,
     /// Whether the clock has agreed with the cluster's time since its process started.
     was_accurate: bool,
 }
 
-/// A time in Unix milliseconds, and a machine that shows it.
-type Reading<'a> = (u64, Machine<'a>);
+/// The time that a clock on some machine shows.
+struct Reading<'a> {
+    /// In Unix milliseconds.
+    time_ms: u64,
+    machine: Machine<'a>,
+}
 
 fn agree(one_ms: u64, other_ms: u64) -> bool {
     one_ms.abs_diff(other_ms) <= CLOCK_TOLERANCE_MS
@@ -97,17 +108,21 @@ fn is_consistent(report: &NodeReport) -> bool {
 
 /// Counts the machines that agree with a time. The nodes of one machine share its clock, right or wrong.
 fn count_agreeing(readings: &[Reading<'_>], time_ms: u64) -> usize {
-    let agreeing = readings.iter().filter(|(shown_ms, _)| agree(*shown_ms, time_ms));
-    agreeing.map(|(_, machine)| machine).into_iter().collect::<BTreeSet<_>>().len()
+    count_machines(readings.iter().filter(|reading| agree(reading.time_ms, time_ms)))
 }
 
-/// Returns the time that most machines agree with, and the earliest of several.
+fn count_machines<'a>(readings: impl Iterator<Item = &'a Reading<'a>>) -> usize {
+    let machines: BTreeSet<_> = readings.map(|reading| &reading.machine).collect();
+    machines.len()
+}
+
+/// Returns the time that most machines agree with. In a tie, the earliest time wins.
 fn most_agreed_time(readings: &[Reading<'_>]) -> Option<u64> {
-    let times = readings.iter().map(|(time_ms, _)| *time_ms);
+    let times = readings.iter().map(|reading| reading.time_ms);
     times.min_by_key(|time_ms| (Reverse(count_agreeing(readings, *time_ms)), *time_ms))
 }
 
-/// Returns what a node of this process has to report.
+/// Builds the report of a store or scheduler in this process: its clocks, the state of its certificates, and `stats`.
 pub fn node_report(
     process: u64,
     clock: &ClusterClock,
@@ -115,26 +130,23 @@ pub fn node_report(
     stats: Option<ProcessStats>,
 ) -> NodeReport {
     let validity = dialer.validity().unwrap_or_default();
-    let wall_ms = clock.machine_ms();
-    let steady_ms = clock.steady_ms();
-    let tls_error = dialer.reload_error().unwrap_or_default();
     NodeReport {
         process,
-        wall_ms,
-        steady_ms,
+        wall_ms: clock.machine_ms(),
+        steady_ms: clock.steady_ms(),
         cluster_ms: clock.wall_ms(),
         certificate_expiry_s: validity.own.expiry_s,
         certificate_lifetime_s: validity.own.lifetime_s,
         authority_expiry_s: validity.authority.expiry_s,
         authority_lifetime_s: validity.authority.lifetime_s,
         refused_by: dialer.recent_refusals(),
-        tls_error,
+        tls_error: dialer.reload_error().unwrap_or_default(),
         stats,
     }
 }
 
 impl MajorityClock {
-    /// For the scheduler at `address`.
+    /// Creates the clock of the scheduler at `address`, on top of its machine's clock.
     pub fn new(machine: Arc<dyn Clock>, address: &str, process: u64) -> Arc<MajorityClock> {
         Arc::new(MajorityClock {
             clock: ClusterClock::new(machine),
@@ -142,7 +154,7 @@ impl MajorityClock {
             process,
             process_stats: OnceLock::new(),
             state: Mutex::default(),
-            is_settled: false.into(),
+            is_settled: AtomicBool::new(false),
         })
     }
 
@@ -152,6 +164,7 @@ impl MajorityClock {
         self
     }
 
+    /// Returns this scheduler's report. It includes the cluster's time only if that is established.
     pub fn own_report(&self, dialer: &Dialer) -> NodeReport {
         let stats = self.process_stats.get().map(|stats| stats());
         let mut report = node_report(self.process, &self.clock, dialer, stats);
@@ -164,13 +177,15 @@ impl MajorityClock {
     /// Returns the last report of the node at `address`, with its wall clock and uptime carried forward to now.
     pub fn report_of(&self, address: &str) -> Option<NodeReport> {
         let state = self.state.lock();
-        let vote @ Vote { report, at, .. } = state.votes.get(address)?;
-        let steady_ms = self.extrapolate(vote, report.steady_ms);
-        let wall_ms = self.extrapolate(vote, report.wall_ms);
-        let mut report = NodeReport { wall_ms, steady_ms, ..report.clone() };
-        if let Some(ProcessStats { uptime_ms, .. }) = &mut report.stats {
-            *uptime_ms =
-                uptime_ms.saturating_add(self.monotonic().saturating_sub(*at).as_millis() as u64);
+        let vote = state.votes.get(address)?;
+        let mut report = NodeReport {
+            steady_ms: self.extrapolate(vote, vote.report.steady_ms),
+            wall_ms: self.extrapolate(vote, vote.report.wall_ms),
+            ..vote.report.clone()
+        };
+        if let Some(stats) = &mut report.stats {
+            let age = self.monotonic().saturating_sub(vote.received_at);
+            stats.uptime_ms = stats.uptime_ms.saturating_add(age.as_millis() as u64);
         }
         Some(report)
     }
@@ -189,11 +204,16 @@ impl MajorityClock {
         }
     }
 
+    /// Records the vote in another member's hello message.
     pub fn on_hello(&self, hello: &HelloMessage) {
         let &HelloMessage { process, wall_ms, .. } = hello;
-        let of_older_release =
-            || NodeReport { process, wall_ms, steady_ms: wall_ms, ..Default::default() };
-        let report = hello.node.clone().unwrap_or_else(of_older_release);
+        // An older release sends only its wall clock.
+        let report = hello.node.clone().unwrap_or_else(|| NodeReport {
+            process,
+            wall_ms,
+            steady_ms: wall_ms,
+            ..Default::default()
+        });
 
         // An operator may have confirmed another time since this member last led.
         if hello.leads
@@ -205,29 +225,32 @@ impl MajorityClock {
         self.on_report(&hello.address, report);
     }
 
-    /// Records a node's vote, and lets a majority correct the time (steps 2 and 6).
+    /// Records a node's vote, and corrects the time if more machines agree with that node than with the current time.
     pub fn on_report(&self, address: &str, report: NodeReport) {
         let mut state = self.state.lock();
-        let at = self.monotonic();
+        let now = self.monotonic();
         let current_ms = self.clock.wall_ms();
 
         // A restarted node may have had its clock set, so nothing counts that its previous process has reported.
         let earlier = state.votes.get(address).filter(|vote| vote.report.process == report.process);
-        let offset = self.clock.offset_of(report.steady_ms);
+        let latest_offset = self.clock.offset_of(report.steady_ms);
         // Nor is the earlier offset comparable if the node has since accepted a step of its clock.
         let comparable =
             earlier.filter(|vote| is_consistent(&vote.report) || !is_consistent(&report));
-        let offsets = [offset, comparable.map_or(offset, |vote| vote.offsets[0])];
+        let best_offset =
+            comparable.map_or(latest_offset, |vote| vote.latest_offset.max(latest_offset));
         let was_accurate = earlier.is_some_and(|vote| vote.was_accurate)
             || (report.cluster_ms > 0 && agree(report.steady_ms, report.cluster_ms))
             || (state.is_established && agree(report.steady_ms, current_ms));
-        state.votes.insert(address.to_string(), Vote { report, at, offsets, was_accurate });
-        state.votes.retain(|_, vote| at.saturating_sub(vote.at) < VOTE_TTL);
-        state.first_vote_at.get_or_insert(at);
+
+        let vote = Vote { report, received_at: now, latest_offset, best_offset, was_accurate };
+        state.votes.insert(address.to_string(), vote);
+        state.votes.retain(|_, vote| now.saturating_sub(vote.received_at) < VOTE_TTL);
+        state.first_vote_at.get_or_insert(now);
 
         // If a clock that was right is far off, this scheduler's machine may have been frozen. Any other clock that is
         // far off was wrong from the start.
-        let reported_ms = self.clock.at_offset(offsets[0].max(offsets[1]));
+        let reported_ms = self.clock.at_offset(best_offset);
         let is_wrong =
             state.is_established && !was_accurate && are_far_apart(reported_ms, current_ms);
         if is_wrong || is_behind(reported_ms, state.saved_ms) {
@@ -250,8 +273,9 @@ impl MajorityClock {
         }
     }
 
-    /// Steps 3 to 5, repeated until the time is established. `expected` are the addresses of all nodes that may vote.
-    pub fn settle(&self, expected: &[&str], saved_ms: u64) {
+    /// Chooses the cluster's time from the votes so far, unless more votes are worth waiting for. The leader calls this
+    /// repeatedly until the time is established. `voters` are the addresses of all nodes that may vote.
+    pub fn settle(&self, voters: &[&str], saved_ms: u64) {
         let mut state = self.state.lock();
         state.saved_ms = saved_ms;
         state.settling_since.get_or_insert(self.monotonic());
@@ -263,18 +287,19 @@ impl MajorityClock {
         let agreed_ms =
             most_agreed_time(&clocks).filter(|time_ms| count_agreeing(&clocks, *time_ms) > 1);
         let running_ms = self.time_of_running_nodes(&state);
-        if !self.is_settled() && self.should_wait_for_votes(&state, expected, agreed_ms, running_ms)
-        {
+        if !self.is_settled() && self.should_wait_for_votes(&state, voters, agreed_ms, running_ms) {
             return;
         }
 
         // Prefer the earliest clock: time can be moved forward later, but timestamps cannot be taken back.
-        let times = || clocks.iter().map(|(time_ms, _)| *time_ms);
+        let times = || clocks.iter().map(|reading| reading.time_ms);
         let is_possible = |time_ms: &u64| !is_behind(*time_ms, saved_ms);
         let voted_ms = agreed_ms.or_else(|| times().filter(is_possible).min()).filter(is_possible);
-        let continued_ms =
+        let fallback_ms =
             if self.is_settled() { self.clock.wall_ms().max(saved_ms) } else { saved_ms };
-        let (now_ms, dispute) = match (running_ms, voted_ms) {
+
+        let (now_ms, conflict) = match (running_ms, voted_ms) {
+            // Running nodes know the cluster's time. Clocks that agree may correct it only slightly.
             (Some(running_ms), _) => {
                 let corrected_ms = agreed_ms
                     .filter(|time_ms| is_possible(time_ms) && !are_far_apart(*time_ms, running_ms));
@@ -286,7 +311,7 @@ impl MajorityClock {
                     && voted_ms > saved_ms + USUAL_DOWNTIME_MS
                     && !times().all(|time_ms| is_possible(&time_ms)) =>
             {
-                (continued_ms, Some(ClockConflict::NoMajority))
+                (fallback_ms, Some(ClockConflict::NoMajority))
             }
             (None, Some(voted_ms)) => {
                 let is_tie =
@@ -294,13 +319,13 @@ impl MajorityClock {
                 (voted_ms, is_tie.then_some(ClockConflict::NoMajority))
             }
             // A remaining clock may as well be far ahead, so timestamps go on from the saved time.
-            (None, None) => (continued_ms, Some(ClockConflict::BehindSavedTime { saved_ms })),
+            (None, None) => (fallback_ms, Some(ClockConflict::BehindSavedTime { saved_ms })),
         };
 
         self.set(&mut state, now_ms);
-        state.conflict = dispute;
-        // A founder that has heard no other node must not bind the cluster to its clock.
-        state.is_established = dispute.is_none() && !state.votes.is_empty();
+        state.conflict = conflict;
+        // A new scheduler that has heard from no other node must not bind the cluster to its own clock.
+        state.is_established = conflict.is_none() && !state.votes.is_empty();
         self.is_settled.store(true, Ordering::SeqCst);
     }
 
@@ -308,23 +333,24 @@ impl MajorityClock {
     fn should_wait_for_votes(
         &self,
         state: &State,
-        expected: &[&str],
+        voters: &[&str],
         agreed_ms: Option<u64>,
         running_ms: Option<u64>,
     ) -> bool {
-        let mut silent = expected
+        let mut missing_voters = voters
             .iter()
             .filter(|address| **address != self.address && !state.votes.contains_key(**address));
-        let has_passed =
-            |since: Option<Duration>, time| since.is_some_and(|at| self.monotonic() >= at + time);
+        let has_passed = |since: Option<Duration>, duration| {
+            since.is_some_and(|at| self.monotonic() >= at + duration)
+        };
 
         let Some(agreed_ms) = agreed_ms else {
             // This machine may be the first to boot after a power cut, and the one with the flat battery.
             let clocks = self.clocks(state);
-            let is_alone = clocks.iter().all(|(_, machine)| *machine == clocks[0].1);
-            let is_over = has_passed(state.first_vote_at, VOTING_TIMEOUT);
-            return silent
-                .any(|address| !is_over || is_alone && host(address) != host(&self.address));
+            let is_alone = clocks.iter().all(|reading| reading.machine == clocks[0].machine);
+            let has_timed_out = has_passed(state.first_vote_at, VOTING_TIMEOUT);
+            return missing_voters
+                .any(|address| !has_timed_out || is_alone && host(address) != host(&self.address));
         };
 
         let looks_wrong = match running_ms {
@@ -334,7 +360,7 @@ impl MajorityClock {
             }
         };
         looks_wrong
-            && silent.next().is_some()
+            && missing_voters.next().is_some()
             && !has_passed(state.settling_since, OBJECTION_TIMEOUT)
     }
 
@@ -343,7 +369,7 @@ impl MajorityClock {
     pub fn confirm(&self) -> Option<u64> {
         let mut state = self.state.lock();
         let clocks = self.readings(&state, |wall_ms, _| wall_ms);
-        let machines = clocks.iter().map(|(_, machine)| machine).collect::<BTreeSet<_>>().len();
+        let machines = count_machines(clocks.iter());
         let now_ms = most_agreed_time(&clocks)
             .filter(|time_ms| 2 * count_agreeing(&clocks, *time_ms) > machines)?;
 
@@ -364,15 +390,17 @@ impl MajorityClock {
         self.state.lock().is_established
     }
 
+    /// Returns the conflict among the clocks that keeps the time from being established, if any.
     pub fn conflict(&self) -> Option<ClockConflict> {
         self.state.lock().conflict
     }
 
     /// Whether the time has lately jumped forward, so that recent timestamps look older than they are.
-    pub fn has_jumped_within(&self, time: Duration) -> bool {
-        self.state.lock().jumped_at.is_some_and(|at| self.monotonic() - at < time)
+    pub fn has_jumped_within(&self, duration: Duration) -> bool {
+        self.state.lock().jumped_at.is_some_and(|at| self.monotonic() - at < duration)
     }
 
+    /// Sets the cluster's time, and records a large jump forward.
     fn set(&self, state: &mut State, now_ms: u64) {
         if self.is_settled() && now_ms > self.clock.wall_ms() + CLOCK_CONFLICT_MS {
             state.jumped_at = Some(self.monotonic());
@@ -380,6 +408,7 @@ impl MajorityClock {
         self.clock.set(now_ms);
     }
 
+    /// Stops timestamps until the time has been settled again.
     fn unsettle(&self, state: &mut State) {
         state.is_established = false;
         state.settling_since = None;
@@ -388,19 +417,17 @@ impl MajorityClock {
 
     /// Returns the cluster's time as other nodes have carried it forward, if any has.
     fn time_of_running_nodes(&self, state: &State) -> Option<u64> {
-        let running = state.votes.iter().filter(|(_, vote)| vote.report.cluster_ms > 0);
-        let readings = running.map(|(address, vote)| {
-            (
-                self.extrapolate(vote, vote.report.cluster_ms),
-                Machine::new(address, vote.report.process),
-            )
-        });
-        most_agreed_time(
-            &readings
-                .filter(|(time_ms, _)| !is_behind(*time_ms, state.saved_ms))
-                .into_iter()
-                .collect::<Vec<_>>(),
-        )
+        let readings: Vec<_> = state
+            .votes
+            .iter()
+            .filter(|(_, vote)| vote.report.cluster_ms > 0)
+            .map(|(address, vote)| Reading {
+                time_ms: self.extrapolate(vote, vote.report.cluster_ms),
+                machine: Machine::new(address, vote.report.process),
+            })
+            .filter(|reading| !is_behind(reading.time_ms, state.saved_ms))
+            .collect();
+        most_agreed_time(&readings)
     }
 
     /// Returns the vote of each node, this node first.
@@ -417,30 +444,36 @@ impl MajorityClock {
         })
     }
 
-    /// Returns a reading of each node, this node first. `choose` gets its wall clock, with and without steps.
+    /// Returns a reading of each node, this node first. `choose` picks between the node's wall clock and its steady
+    /// clock, which ignores steps.
     fn readings<'a>(
         &'a self,
         state: &'a State,
         choose: impl Fn(u64, u64) -> u64,
     ) -> Vec<Reading<'a>> {
-        let own_ms = choose(self.clock.machine_ms(), self.clock.steady_ms());
-        let mut readings = vec![(own_ms, Machine::new(&self.address, self.process))];
+        let mut readings = vec![Reading {
+            time_ms: choose(self.clock.machine_ms(), self.clock.steady_ms()),
+            machine: Machine::new(&self.address, self.process),
+        }];
         for (address, vote) in &state.votes {
             let wall_ms = self.extrapolate(vote, vote.report.wall_ms);
             let steady_ms = self.extrapolate(vote, vote.report.steady_ms);
-            readings.push((choose(wall_ms, steady_ms), Machine::new(address, vote.report.process)));
+            readings.push(Reading {
+                time_ms: choose(wall_ms, steady_ms),
+                machine: Machine::new(address, vote.report.process),
+            });
         }
         readings
     }
 
-    /// Returns what a clock shows now that showed `reported_ms` in the report of `vote`.
+    /// Carries `reported_ms`, a time from the report of `vote`, forward to now.
     fn extrapolate(&self, vote: &Vote, reported_ms: u64) -> u64 {
-        let steady_ms = self.clock.at_offset(vote.offsets[0].max(vote.offsets[1]));
+        let steady_ms = self.clock.at_offset(vote.best_offset);
         steady_ms.saturating_add(reported_ms).saturating_sub(vote.report.steady_ms)
     }
 }
 
-/// On loopback, processes stand in for machines.
+/// Identifies a machine by its host. On loopback, each process counts as a machine.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Machine<'a> {
     Host(&'a str),
@@ -473,7 +506,7 @@ impl Clock for MajorityClock {
 
 #[cfg(test)]
 mod tests {
-    //! A majority of wrong clocks. `members/tests.rs` has the cases with one.
+    //! Cases in which most clocks are wrong. `members/tests.rs` has the cases with one wrong clock.
 
     use skerry_base::time::ManualClock;
 
@@ -500,7 +533,7 @@ mod tests {
         NodeReport { process: wall_ms, wall_ms, steady_ms: wall_ms, ..NodeReport::default() }
     }
 
-    /// The same, after it has learned the right time.
+    /// The report of a process that has started with this clock, and has since learned the right time.
     fn running(wall_ms: u64) -> NodeReport {
         NodeReport { cluster_ms: RIGHT, ..started(wall_ms) }
     }

@@ -21,6 +21,7 @@ use crate::persist::{Change, Layout};
 use crate::planted::planted;
 use crate::{Error, Result};
 
+/// The id of the group's only region.
 pub const REGION: RegionId = RegionId::new(1);
 
 /// The region's first epoch. Reads and writes check only its version, which never changes.
@@ -49,7 +50,7 @@ pub fn raft_config(is_strict: bool) -> RaftConfig {
 /// The latest report of this member as the leader. The owner of the raftstore stores each report here.
 pub type LastReport = Arc<Mutex<Option<RegionReport>>>;
 
-/// Cheap to clone.
+/// A member's handle to the raft group of the schedulers. Cheap to clone.
 #[derive(Clone)]
 pub struct SchedulerGroup {
     pub member_id: u64,
@@ -75,7 +76,8 @@ impl SchedulerGroup {
         self.report.lock().clone()
     }
 
-    /// The term in which this member believes that it leads. Only [`Group::confirm_leadership`] is sure.
+    /// Returns the term in which this member believes that it leads. Use [`SchedulerGroup::confirm_leadership`] to be
+    /// certain.
     pub fn leader_term(&self) -> Option<Term> {
         self.store.local_leader(REGION).map(|(_, term)| term)
     }
@@ -84,8 +86,11 @@ impl SchedulerGroup {
     pub async fn read_as_leader(&self) -> Result<(Term, Vec<Change>)> {
         let term = Term::new(self.report().ok_or(Error::NotLeader)?.term);
         planted!(OpenedEarly, return Ok((term, self.applied_rows()?)));
+
         // Read through raft: a new leader may not have applied all that its predecessor committed.
-        Ok((term, Layout::Group.load(&*self.view(term).await?.view)?))
+        let region_view = self.view(term).await?;
+        let rows = Layout::Group.load(&*region_view.view)?;
+        Ok((term, rows))
     }
 
     /// Returns the rows as far as this member has applied them.
@@ -97,18 +102,23 @@ impl SchedulerGroup {
     /// Succeeds only if no later term had a leader when it was called. Without a lease it needs a round of messages,
     /// which concurrent callers share.
     pub async fn confirm_leadership(&self, term: Term) -> Result<()> {
-        if self.reader.has_lease(REGION, term) { Ok(()) } else { self.view(term).await.map(drop) }
+        if !self.reader.has_lease(REGION, term) {
+            self.view(term).await?;
+        }
+        Ok(())
     }
 
-    /// Writes rows, and calls `done` with them on a thread of the raftstore once they are applied or have failed.
+    /// Proposes `changes`. Calls `on_complete` on a raftstore thread, with the changes once they are applied, or with
+    /// the error.
     pub fn write(
         &self,
         term: Term,
         changes: Vec<Change>,
-        done: impl FnOnce(Result<Vec<Change>>) + Send + 'static,
+        on_complete: impl FnOnce(Result<Vec<Change>>) + Send + 'static,
     ) {
         let batch = Layout::Group.batch(&changes);
-        let reply = self.replies.reply(move |outcome| done(into_result(outcome).map(|_| changes)));
+        let reply =
+            self.replies.reply(move |outcome| on_complete(into_result(outcome).map(|_| changes)));
         self.send(term, EPOCH, CommandKind::Write { batch, reply });
     }
 
@@ -120,24 +130,35 @@ impl SchedulerGroup {
     ) -> Result<()> {
         let term = Term::new(report.term);
         let epoch = report.region.epoch();
-        self.request(term, epoch, |reply| CommandKind::Admin { request, reply }).await.map(drop)
+        self.request(term, epoch, |reply| CommandKind::Admin { request, reply }).await?;
+        Ok(())
     }
 
+    /// Returns a linearizable view of the region. Fails unless this member leads in `term`.
     async fn view(&self, term: Term) -> Result<RegionView> {
         let read = |reply| CommandKind::Read { consistency: Consistency::Leader, reply };
-        let view = self.request(term, EPOCH, read).await;
-        view.ok().filter(|view| view.term == term).ok_or(Error::NotLeader)
+        match self.request(term, EPOCH, read).await {
+            Ok(view) if view.term == term => Ok(view),
+            _ => Err(Error::NotLeader),
+        }
     }
 
+    /// Sends a command to the raftstore, and waits for its outcome.
     async fn request<T: Send + 'static>(
         &self,
         term: Term,
         epoch: RegionEpoch,
-        kind: impl FnOnce(Reply<T>) -> CommandKind,
+        build_command: impl FnOnce(Reply<T>) -> CommandKind,
     ) -> Result<T> {
         let (sender, receiver) = oneshot::channel();
-        self.send(term, epoch, kind(self.replies.reply(move |outcome| drop(sender.send(outcome)))));
-        receiver.await.map_or(Err(Error::OutcomeUnknown), into_result)
+        let reply = self.replies.reply(move |outcome| {
+            // The caller may have stopped waiting.
+            let _ = sender.send(outcome);
+        });
+        self.send(term, epoch, build_command(reply));
+
+        let outcome = receiver.await.map_err(|_| Error::OutcomeUnknown)?;
+        into_result(outcome)
     }
 
     fn send(&self, term: Term, epoch: RegionEpoch, kind: CommandKind) {

@@ -25,18 +25,19 @@ use crate::recovery::rebuild::TIMESTAMP_MARGIN_MS;
 use crate::state::records::{Alarm, Record};
 use crate::{Error, Result};
 
-/// Sorts above raftstore's keys, and below the rows of a single scheduler.
+/// The key of the identity. It sorts above raftstore's keys, and below the rows of a single scheduler.
 const IDENTITY_KEY: &[u8] = b"Seat";
 
 /// The margin for ids that the lost majority issued after the survivor last heard from it.
 const ID_MARGIN: u64 = 1 << 32;
 
+/// Returns the identity in `engine`, or `None` if this process is not a member of a group.
 pub fn read(engine: &dyn Engine) -> Result<Option<MemberIdentity>> {
-    let identity =
-        engine.get(ColumnFamily::Raft, IDENTITY_KEY)?.map(MemberIdentity::decode).transpose();
-    Ok(identity.map_err(|error| {
+    let Some(bytes) = engine.get(ColumnFamily::Raft, IDENTITY_KEY)? else { return Ok(None) };
+    let identity = MemberIdentity::decode(bytes).map_err(|error| {
         EngineError::corrupted(CorruptionKind::Record, "the member's identity", error)
-    })?)
+    })?;
+    Ok(Some(identity))
 }
 
 /// Saves the identity of a member that joins. This must precede its first raft message.
@@ -44,6 +45,7 @@ pub fn save(engine: &dyn Engine, identity: MemberIdentity) -> Result<()> {
     save_with(engine, identity, WriteBatch::new())
 }
 
+/// Writes the identity and `batch` atomically.
 fn save_with(engine: &dyn Engine, identity: MemberIdentity, mut batch: WriteBatch) -> Result<()> {
     batch.put(ColumnFamily::Raft, IDENTITY_KEY, identity.encode_to_vec());
     Ok(engine.write(batch, Durability::Synced)?)
@@ -53,24 +55,23 @@ fn save_with(engine: &dyn Engine, identity: MemberIdentity, mut batch: WriteBatc
 pub fn become_group(
     engine: &dyn Engine,
     log: &dyn LogEngine,
-    own: &HelloMessage,
+    own_hello: &HelloMessage,
 ) -> Result<MemberIdentity> {
     let mut rows = Layout::Single.load(&*engine.view())?;
     let mut member_list = Layout::Single.member_list(engine)?;
-    let cluster_id = persist::cluster_id(&rows).expect("a single scheduler has a cluster").get();
+    let cluster_id = persist::cluster_id(&rows).expect("the rows include the cluster id").get();
     let identity = MemberIdentity {
         cluster_id,
         generation: member_list.generation,
-        member_id: member_list.admit(own),
+        member_id: member_list.admit(own_hello),
     };
+
     let peers =
         vec![Peer { id: identity.member_id, store_id: identity.member_id, ..Peer::default() }];
-    // Without an identity, this region is ignored, and the next attempt overwrites it.
-    bootstrap(
-        engine,
-        log,
-        &Region { id: REGION.get(), region_epoch: Some(EPOCH), peers, ..Region::default() },
-    )?;
+    let region = Region { id: REGION.get(), region_epoch: Some(EPOCH), peers, ..Region::default() };
+    // If the process crashes before it saves the identity, this region is ignored, and the next attempt overwrites it.
+    bootstrap(engine, log, &region)?;
+
     rows.push(Change::MemberList(member_list));
     let mut batch = Layout::Group.batch(&rows);
     Layout::Single.clear(&mut batch);
@@ -87,11 +88,12 @@ pub struct MemberRecovery {
     pub limit_ms: u64,
     /// New ids begin above this.
     pub id_bound: u64,
+    /// All rows of the recovered scheduler.
     rows: Vec<Change>,
 }
 
 impl MemberRecovery {
-    /// Reads the engine of a member that is not running. Changes nothing.
+    /// Plans the recovery from the engine of a member that is not running. Changes nothing.
     pub fn plan(
         engine: &dyn Engine,
         identity: MemberIdentity,
@@ -104,17 +106,22 @@ impl MemberRecovery {
                 "this member was removed, or has never received the data".to_string(),
             ));
         }
+
         let others = std::mem::take(&mut member_list.members).into_values();
         let dropped_members =
             others.map(|member| format!("{} at {}", member.name, member.address)).collect();
         // A new generation shuts out the old members, should they come back. It rises even if the clock is behind.
         member_list.generation = now_ms.max(member_list.generation + 1);
-        let bound =
-            |row: &Change| if let Change::IdBound(bound) = row { Some(*bound) } else { None };
+
+        let saved_id_bound = rows.iter().find_map(|row| match row {
+            Change::IdBound(bound) => Some(*bound),
+            _ => None,
+        });
         // This member may have missed the last writes, so ids and timestamps skip a margin.
-        let id_bound = rows.iter().find_map(bound).unwrap_or(0) + ID_MARGIN;
+        let id_bound = saved_id_bound.unwrap_or(0) + ID_MARGIN;
         let limit_ms = persist::timestamp_limit(&rows).max(now_ms) + TIMESTAMP_MARGIN_MS;
-        // A single scheduler would never update these.
+
+        // Drop the rows that a single scheduler would never update.
         rows.retain(|row| {
             !matches!(
                 row,
@@ -126,13 +133,14 @@ impl MemberRecovery {
             Change::IdBound(id_bound),
             Change::TimestampLimit(limit_ms),
             alarm_row(),
-            // It may have missed records of range deletions too.
+            // This member may have missed records of range deletions too.
             assume_deleted_before(limit_ms),
             Change::Watermark(limit_ms),
         ]);
         Ok(MemberRecovery { dropped_members, limit_ms, id_bound, rows })
     }
 
+    /// Replaces the member's state in `engine` with that of a single scheduler, in one synced batch.
     pub fn apply(&self, engine: &dyn Engine) -> Result<()> {
         let mut batch = Layout::Single.batch(&self.rows);
         Layout::Group.clear(&mut batch);

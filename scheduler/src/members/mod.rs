@@ -2,15 +2,15 @@
 //! scheduler. `docs/operate/schedulers.md` describes their use.
 //!
 //! ```text
-//!   client ─► any member's gateway ─┬─ leads: LeaderState ─── rows, with its term ─► Group ─► raftstore, one region
-//!                                   └─ does not: passes the call to the leader
+//!   client ─► any member's gateway ─┬─ leader: LeaderState ── rows, term ─► SchedulerGroup ─► raftstore, one region
+//!                                   └─ follower: forwards the call to the leader
 //! ```
 //!
 //! | file | purpose |
 //! | --- | --- |
 //! | [`group`] | writes and reads the rows through a raftstore of the member's own |
 //! | [`MemberList`] | the list of members, and the raft changes that follow from it |
-//! | [`discovery`] | whether a process without data founds a cluster or joins one |
+//! | [`discovery`] | whether a process without data bootstraps a cluster or joins one |
 //! | [`identity`] | a member's identity on disk; from a single scheduler to a group, and back |
 //! | [`clock`] | the cluster's time, by a majority of the machines' clocks |
 //!

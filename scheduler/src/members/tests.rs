@@ -56,10 +56,10 @@ fn shown(step: Option<Command>) -> String {
         Some(Command::ChangePeerV2(request)) => request
             .changes
             .iter()
-            .map(|it| format!("{:?} {};", it.change_type(), it.peer.unwrap().id))
+            .map(|change| format!("{:?} {};", change.change_type(), change.peer.unwrap().id))
             .collect(),
         Some(Command::TransferLeader(request)) => {
-            request.peers.iter().map(|it| format!("to {};", it.id)).collect()
+            request.peers.iter().map(|peer| format!("to {};", peer.id)).collect()
         }
         _ => String::new(),
     }
@@ -233,7 +233,7 @@ fn only_a_name_from_the_host_moves_with_the_address_and_names_stay_distinct() {
         member_list.set_address(id, address.into());
     }
     assert_eq!(
-        Vec::from_iter(member_list.members.values().map(|it| &it.name)),
+        member_list.members.values().map(|member| &member.name).collect::<Vec<_>>(),
         ["db4", "db2", "own"]
     );
 }
