@@ -1,5 +1,5 @@
-//! Timestamps: strictly increasing over every restart and every jump of the clock, without a disk write
-//! for each.
+//! The timestamp oracle. Its timestamps increase strictly across restarts and clock jumps, without a disk write for
+//! each one.
 //!
 //! A timestamp ([`Ts`]) has a physical part (Unix milliseconds) and a logical part (a counter below 2^18). This file is
 //! the pure half: [`Oracle`] decides, and its caller does the writes.
@@ -44,15 +44,15 @@ pub const LOGICAL_MAX: u32 = (Ts::LOGICAL_COUNT - 1) as u32;
 /// The milliseconds that the largest requests may borrow. Each halving of the count allows as many more.
 const BORROW_STEP_MS: u64 = 10;
 
-/// Answer to a request for timestamps.
+/// The result of a request for timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Allocation {
     /// The largest of the consecutive timestamps that now belong to the caller.
     Granted(Ts),
-    /// Nothing was taken: a higher limit must be saved first.
+    /// Nothing was allocated: a higher limit must be saved first.
     NeedsWindow,
-    /// Nothing was taken: the present millisecond is used up and the next one is too far ahead. There
-    /// is space again when the clock has caught up a little.
+    /// Nothing was allocated: the current millisecond is used up and the next one is too far ahead. The caller should
+    /// retry when the clock has caught up a little.
     NeedsTime,
 }
 
@@ -62,7 +62,7 @@ pub struct Oracle {
     /// How far ahead of the wall clock the limit is saved, in milliseconds; where the oracle leads the wall
     /// clock, a quarter of it ahead of the oracle is enough.
     window_ms: u64,
-    /// Physical part of the newest timestamp. Below `limit` whenever something is handed out.
+    /// Physical part of the newest timestamp. Below `limit_ms` whenever a timestamp is handed out.
     physical_ms: u64,
     /// Logical part of the newest timestamp; 0 if this millisecond is unused.
     logical: u32,
@@ -72,16 +72,17 @@ pub struct Oracle {
     borrowed_ms: u64,
     /// The saved limit, exclusive. Only grows.
     limit_ms: u64,
-    /// Something was handed out since the limit was last saved.
+    /// Whether a timestamp was handed out since the limit was last saved.
     is_used: bool,
 }
 
 impl Oracle {
-    /// The oracle that goes on where one with the saved `limit_ms` left off (0: there was none). It hands
-    /// out nothing before a new limit is saved.
+    /// Creates an oracle that continues from the saved `limit_ms`, which is 0 in a new cluster. It hands out no
+    /// timestamp until a new limit is saved.
     pub fn restore(limit_ms: u64, window_ms: u64, now: Moment) -> Oracle {
         assert!(window_ms > 0, "without a window every timestamp would need a disk write");
         planted!(WindowForgotten, let limit_ms = 0);
+
         // The previous oracle may have used any millisecond below the limit.
         let physical_ms = limit_ms;
         planted!(LimitOfOldTerm, let physical_ms = limit_ms.saturating_sub(window_ms));
@@ -96,28 +97,31 @@ impl Oracle {
         }
     }
 
-    /// Takes `count` consecutive timestamps of one millisecond, 1 to [`LOGICAL_MAX`].
+    /// Allocates `count` consecutive timestamps within one millisecond. `count` must be from 1 to [`LOGICAL_MAX`].
     pub fn allocate(&mut self, count: u32, now: Moment) -> Allocation {
-        assert!((1..=LOGICAL_MAX).contains(&count), "{count} timestamps asked for at once");
+        assert!((1..=LOGICAL_MAX).contains(&count), "invalid timestamp count {count}");
         self.follow_clock(now);
+
         // A response names only the largest timestamp, so a run cannot span two milliseconds.
         if self.logical + count > LOGICAL_MAX {
             // Small requests may borrow more, so that they are still served when large ones have to wait.
             let borrowed_ms_max = BORROW_STEP_MS * u64::from(1 + (LOGICAL_MAX / count).ilog2());
-            if self.borrowed_ms >= borrowed_ms_max
-                || self.physical_ms + 1 > now.wall_ms.saturating_add(self.window_ms)
-            {
+            let is_too_far_ahead =
+                self.physical_ms + 1 > now.wall_ms.saturating_add(self.window_ms);
+            if self.borrowed_ms >= borrowed_ms_max || is_too_far_ahead {
                 return Allocation::NeedsTime;
             }
             self.borrowed_ms += 1;
             self.move_to(self.physical_ms + 1, now);
         }
+
         // A restart begins at the saved limit, and would issue a timestamp at or above it again.
-        let is_beyond = self.physical_ms >= self.limit_ms;
-        planted!(BeyondWindow, let is_beyond = false);
-        if is_beyond {
+        let has_reached_limit = self.physical_ms >= self.limit_ms;
+        planted!(BeyondWindow, let has_reached_limit = false);
+        if has_reached_limit {
             return Allocation::NeedsWindow;
         }
+
         self.logical += count;
         self.is_used = true;
         Allocation::Granted(Ts::compose(self.physical_ms, u64::from(self.logical)))
@@ -126,15 +130,19 @@ impl Oracle {
     /// The limit to save now, if any: either the old one is reached, or timestamps are in use and a third of the window
     /// has passed.
     pub fn next_limit(&mut self, now: Moment) -> Option<u64> {
-        let starved = self.physical_ms >= self.limit_ms;
-        if !starved && !self.is_used {
+        let has_reached_limit = self.physical_ms >= self.limit_ms;
+        if !has_reached_limit && !self.is_used {
             return None;
         }
-        let time = self.physical_ms.max(now.wall_ms);
-        let ahead = now.wall_ms.saturating_add(self.window_ms);
+
         // Ahead of the clock, add only a quarter of a window: each restart jumps to the limit, and so adds to the lead.
-        let wanted = ahead.max(self.physical_ms.saturating_add(self.window_ms / 4));
-        (starved || self.limit_ms < wanted - (wanted - time) / 3).then_some(wanted)
+        let limit_from_clock_ms = now.wall_ms.saturating_add(self.window_ms);
+        let limit_from_oracle_ms = self.physical_ms.saturating_add(self.window_ms / 4);
+        let new_limit_ms = limit_from_clock_ms.max(limit_from_oracle_ms);
+
+        let headroom_ms = new_limit_ms - self.physical_ms.max(now.wall_ms);
+        let is_due = self.limit_ms < new_limit_ms - headroom_ms / 3;
+        (has_reached_limit || is_due).then_some(new_limit_ms)
     }
 
     /// Makes all further timestamps higher than `ts`.
@@ -156,20 +164,22 @@ impl Oracle {
         self.limit_ms
     }
 
-    /// Step 5: takes the wall clock's time if that is ahead, else half of the time that has passed.
+    /// Advances the physical part to the wall clock if that is ahead, and otherwise by half of the elapsed time.
     fn follow_clock(&mut self, now: Moment) {
         if now.wall_ms > self.physical_ms {
             self.borrowed_ms = 0;
-            return self.move_to(now.wall_ms, now);
+            self.move_to(now.wall_ms, now);
+            return;
         }
+
         // The wall clock may have been set back during a long idle period. Count at most one window of elapsed time, or
         // the lead over the clock would grow.
-        let passed = now.monotonic.saturating_sub(self.moved_at).as_millis() as u64;
-        let half = passed.min(self.window_ms) / 2;
-        if half > 0 && now.wall_ms < self.physical_ms {
+        let elapsed_ms = now.monotonic.saturating_sub(self.moved_at).as_millis() as u64;
+        let advance_ms = elapsed_ms.min(self.window_ms) / 2;
+        if advance_ms > 0 && now.wall_ms < self.physical_ms {
             // The clock has gained the other half.
-            self.borrowed_ms = self.borrowed_ms.saturating_sub(half);
-            self.move_to(self.physical_ms + half, now);
+            self.borrowed_ms = self.borrowed_ms.saturating_sub(advance_ms);
+            self.move_to(self.physical_ms + advance_ms, now);
         }
     }
 
