@@ -18,6 +18,7 @@ use crate::{CorruptionKind, Error, Result};
 pub(super) fn decode(region: &Region, index: u64, data: &Bytes) -> Result<RaftCmdRequest> {
     let command =
         RaftCmdRequest::decode(data.clone()).map_err(|error| corrupted(region, index, error))?;
+
     // Prost drops unknown fields, and nothing else can make the re-encoded command shorter.
     let is_known = command.encoded_len() == data.len()
         && command.requests.iter().all(has_known_family)
@@ -25,6 +26,7 @@ pub(super) fn decode(region: &Region, index: u64, data: &Bytes) -> Result<RaftCm
     if !is_known {
         return Err(Error::NewerVersion { what: entry_name(region, index) });
     }
+
     if command.requests.iter().any(puts_reserved_key) {
         return Err(corrupted(region, index, "it puts a reserved key"));
     }
@@ -48,6 +50,7 @@ fn puts_reserved_key(request: &Request) -> bool {
     matches!(&request.command, Some(request::Command::Put(put)) if put.key.starts_with(KEYS_END))
 }
 
+/// Whether this version knows both the request's command and its column family.
 fn has_known_family(request: &Request) -> bool {
     let family = match &request.command {
         Some(request::Command::Put(put)) => put.column_family,
@@ -58,6 +61,7 @@ fn has_known_family(request: &Request) -> bool {
     ColumnFamily::try_from(family).is_ok()
 }
 
+/// Whether this version knows the kind of membership change or merge step in `command`, if it has one.
 fn changes_are_known(command: &RaftCmdRequest) -> bool {
     match command.admin_request.as_ref().and_then(|request| request.command.as_ref()) {
         Some(admin_request::Command::ChangePeerV2(request)) => are_changes_supported(request),

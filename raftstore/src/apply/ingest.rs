@@ -1,23 +1,23 @@
-//! Applies a large entry of sorted puts by ingesting tables, as a restore or an import sends them. The pairs skip the
-//! write-ahead log, the memtable and, in an empty range, all compactions.
+//! Applies a large entry of sorted puts, such as a restore or an import sends, by ingesting tables. The pairs bypass
+//! the write-ahead log, the memtable and, in an empty range, all compactions.
 //!
 //! 1. The apply worker writes its batch, so that the entry follows all earlier ones.
-//! 2. Each column family that is worth it becomes a table, and is ingested. That syncs the earlier writes too.
+//! 2. Each column family with enough data is written as a table and ingested. That also syncs the earlier writes.
 //! 3. The rest of the entry, and its applied index, go into the next batch.
 //!
-//! The entry is an ordinary write, and each replica decides alone. So splits, merges, lagging followers and stores of
-//! older releases need nothing new.
+//! In the log, the entry is an ordinary write, and each replica decides independently whether to ingest it. Splits,
+//! merges, lagging followers and stores of older releases therefore need no special handling.
 //!
 //! **Invariants.**
 //!
-//! 1. Each write in the entry becomes visible at once. A raw write has one column family, and a commit without locks
-//!    is invisible until its records are there, which follow its values.
+//! 1. Each write in the entry becomes visible atomically. A raw write has only one column family. A commit without
+//!    locks is invisible until its commit records are stored, which happens after its values are.
 //! 2. After a crash the data may be ahead of the applied index, by this one entry at most. The entry is committed and
 //!    only puts, so applying it again gives the same data.
 //!
 //! Checked by `an_entry_with_a_lock_or_a_delete_stays_one_batch` and `raft_seeds_hold`.
 //!
-//! What it does not do: it saves no write to the raft log.
+//! What it does not do: it does not bypass the raft log.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -30,63 +30,73 @@ use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, Operation, Write
 use crate::shared::store_context::{StoreContext, StoreCounters};
 use crate::{Error, Result};
 
-/// A table is named by this, its region, its entry's index and its family. It lies beside the snapshots.
+/// The prefix of a table's file name, which is followed by the region id, the entry's index and the column family.
+/// Tables are written to the snapshot directory.
 pub const TABLE_PREFIX: &str = "entry-";
-/// In the order of invariant 1.
+/// The column families that can be ingested. Values precede commit records, as invariant 1 requires.
 const FAMILIES: [ColumnFamily; 3] = [ColumnFamily::Default, ColumnFamily::Write, ColumnFamily::Raw];
-/// No pair counts for more towards a table, or every put of a long value would become a file.
+/// The most bytes that one pair counts towards the size threshold. Otherwise every large value would become a file.
 const PAIR_BYTES_MAX: usize = 256 << 10;
 /// A table that is spread over more data than this saves no compaction, and adds a file to level 0.
 const OVERLAP_BYTES_MAX: u64 = 16 << 20;
 
+/// The keys and values that an entry puts into one column family.
 type Pairs = Vec<(Bytes, Bytes)>;
 
-/// Step 2 for `batch`, which holds entry `index`. Returns the rest of it.
+/// Ingests the suitable column families of `batch`, which holds the writes of entry `index`. Returns the remaining
+/// writes, which the caller must write to the engine.
 pub(super) fn ingest(
-    environment: &StoreContext,
+    context: &StoreContext,
     region_id: RegionId,
     index: u64,
     batch: WriteBatch,
 ) -> Result<WriteBatch> {
     let Some(families) = group_by_family(&batch) else { return Ok(batch) };
-    let engine = &*environment.engine;
-    let mut rest = WriteBatch::new();
+    let engine = &*context.engine;
+    let bytes_min = context.config.ingest_size_min.as_usize();
+
+    let mut remainder = WriteBatch::new();
     for (family, pairs) in FAMILIES.into_iter().zip(families) {
-        if should_ingest(engine, family, &pairs, environment.config.ingest_size_min.as_usize())? {
+        if should_ingest(engine, family, &pairs, bytes_min)? {
             let name = format!("{TABLE_PREFIX}{}-{index}-{family}", region_id.get());
-            let path = environment.snapshots.directory().join(name);
+            let path = context.snapshots.directory().join(name);
             match write_table(engine, family, &pairs, &path) {
                 Ok(()) => {
-                    if !rest.is_empty() {
-                        engine.write(std::mem::take(&mut rest), Durability::Buffered)?;
+                    // The earlier families must be stored before this one (invariant 1).
+                    if !remainder.is_empty() {
+                        engine.write(std::mem::take(&mut remainder), Durability::Buffered)?;
                     }
+
                     engine.ingest_within(
                         family,
                         std::slice::from_ref(&path),
                         &[range_of(&pairs)],
                     )?;
-                    StoreCounters::add(&environment.counters.tables_ingested, 1);
+                    StoreCounters::add(&context.counters.tables_ingested, 1);
                     remove(&path)?;
                     continue;
                 }
                 Err(error) => {
-                    warn!(environment.logger, "could not write an entry as a table"; "error" => %error)
+                    // The engine is unchanged, so fall back to ordinary puts.
+                    warn!(context.logger, "could not write an entry as a table"; "error" => %error);
+                    remove(&path)?;
                 }
             }
-            remove(&path)?;
         }
+
         for (key, value) in pairs {
-            rest.put(family, key, value);
+            remainder.put(family, key, value);
         }
     }
-    Ok(rest)
+    Ok(remainder)
 }
 
-/// Removes the tables that a crash has left. One may be a link to a file of the engine, and must not be written again.
+/// Removes the tables left behind by a crash. Such a table may be a hard link to one of the engine's files, so it must
+/// not be overwritten when its entry is applied again.
 pub(crate) fn remove_leftovers(directory: &Path) -> Result<()> {
-    let failed = |error| Error::directory(directory, error);
-    for entry in std::fs::read_dir(directory).map_err(failed)? {
-        let entry = entry.map_err(failed)?;
+    let to_error = |error| Error::directory(directory, error);
+    for entry in std::fs::read_dir(directory).map_err(to_error)? {
+        let entry = entry.map_err(to_error)?;
         if entry.file_name().to_string_lossy().starts_with(TABLE_PREFIX) {
             remove(&entry.path())?;
         }
@@ -94,16 +104,19 @@ pub(crate) fn remove_leftovers(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns the puts to each of [`FAMILIES`], unless the batch has anything else.
+/// Groups the batch's puts by column family, in the order of [`FAMILIES`]. Returns `None` if the batch has a delete, or
+/// a put to any other family.
 fn group_by_family(batch: &WriteBatch) -> Option<[Pairs; 3]> {
     let mut families: [Pairs; 3] = Default::default();
     for operation in batch.operations() {
         let Operation::Put(family, key, value) = operation else { return None };
-        families[FAMILIES.iter().position(|it| it == family)?].push((key.clone(), value.clone()));
+        let position = FAMILIES.iter().position(|candidate| candidate == family)?;
+        families[position].push((key.clone(), value.clone()));
     }
     Some(families)
 }
 
+/// Whether `pairs` are large enough for a table, strictly ascending, and overlap little existing data.
 fn should_ingest(
     engine: &dyn Engine,
     family: ColumnFamily,
@@ -112,18 +125,24 @@ fn should_ingest(
 ) -> Result<bool> {
     let bytes: usize =
         pairs.iter().map(|(key, value)| PAIR_BYTES_MAX.min(key.len() + value.len())).sum();
-    if pairs.is_empty() || bytes < bytes_min || !pairs.is_sorted_by(|one, next| one.0 < next.0) {
+    if pairs.is_empty()
+        || bytes < bytes_min
+        || !pairs.is_sorted_by(|(key, _), (next_key, _)| key < next_key)
+    {
         return Ok(false);
     }
+
     // RocksDB would stop all writes to flush a memtable that the table overlaps.
     let range = range_of(pairs);
     Ok(engine.table_size(family, &range)? <= OVERLAP_BYTES_MAX
         && engine.memtable_size(family, &range)? == 0)
 }
 
-/// Returns the range of at least one pair, in ascending order.
+/// Returns the smallest range that contains all of `pairs`, which must be sorted and not empty.
 fn range_of(pairs: &Pairs) -> KeyRange {
-    KeyRange::new(pairs[0].0.clone(), [&pairs[pairs.len() - 1].0, &[0][..]].concat())
+    let (first_key, _) = &pairs[0];
+    let (last_key, _) = &pairs[pairs.len() - 1];
+    KeyRange::new(first_key.clone(), [&last_key[..], &[0][..]].concat())
 }
 
 fn write_table(
@@ -133,14 +152,18 @@ fn write_table(
     path: &Path,
 ) -> Result<()> {
     let mut table = engine.table_writer(family, path)?;
-    pairs.iter().try_for_each(|(key, value)| table.put(key, value))?;
-    table.finish().map(drop)
+    for (key, value) in pairs {
+        table.put(key, value)?;
+    }
+    table.finish()?;
+    Ok(())
 }
 
+/// Removes a table file, if it exists.
 fn remove(path: &Path) -> Result<()> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(Error::engine("a table file", path, error))
+            Err(Error::engine("removing a table file", path, error))
         }
         _ => Ok(()),
     }

@@ -22,52 +22,76 @@ use crate::region::state::{
 use crate::shared::store_context::StoreContext;
 use crate::{Result, region};
 
-pub(super) fn apply_step(
-    applier: &mut Applier,
-    header: &RaftRequestHeader,
-    step: Step,
-    environment: &StoreContext,
-    batch: &mut WriteBatch,
-) -> Result<EntryResult> {
-    if header.region_epoch.unwrap_or_default() != applier.region.epoch() {
-        return Ok(Err(Refusal::EpochNotMatch(vec![applier.region.clone()])));
-    }
-    let is_frozen = applier.merge.as_ref().and_then(Step::target).is_some();
-    let kind = step.kind();
-    if is_frozen != (kind == Kind::Thaw) {
-        return Err(applier.corrupted(format!("the region cannot take the step {kind:?}")));
-    }
-    let after = match (kind, &step.other) {
-        (Kind::Absorb, Some(source)) => {
-            check_local_source_frozen(source, applier, environment)?;
-            let of_source = newest_commit(&*environment.engine, source.region_id())?;
-            planted!(NewestCommitLostInMerge, let of_source = Some(0));
-            let newest = &mut applier.state.newest_commit;
-            *newest = newest.zip(of_source).map(|(target, source)| target.max(source));
-            put_region_state(batch, &region_gone_state(source));
-            region::merge(source, &applier.region)
+impl Applier {
+    /// Applies one step of a merge to its source or target region.
+    pub(super) fn apply_merge_step(
+        &mut self,
+        header: &RaftRequestHeader,
+        step: Step,
+        context: &StoreContext,
+        batch: &mut WriteBatch,
+    ) -> Result<EntryResult> {
+        if header.region_epoch.unwrap_or_default() != self.region.epoch() {
+            return Ok(Err(Refusal::EpochNotMatch(vec![self.region.clone()])));
         }
-        _ => region::next_version(&applier.region),
-    };
-    let region = applier.set_region(after);
-    applier.merge = matches!(kind, Kind::Freeze | Kind::Absorb).then(|| step.clone());
-    put_region_state(batch, &normal_state(&region, applier.merge.clone()));
-    Ok(Ok(Some(RegionChange::Merge { region, step })))
-}
 
-/// Without the frozen source, this store would serve the merged region with a part of its data missing.
-/// A store that was started from an old copy of its directory may lack it.
-fn check_local_source_frozen(
-    source: &metapb::Region,
-    target: &Applier,
-    environment: &StoreContext,
-) -> Result<()> {
-    let state = region_state(&*environment.engine, source.region_id())?.unwrap_or_default();
-    let is_frozen = state.state() == PeerState::Normal
-        && state.region.as_ref() == Some(source)
-        && state.merge.as_ref().and_then(Step::target) == Some(&*target.region);
-    if !is_frozen {
-        return Err(target.corrupted(format!("it absorbs {source}, which is not frozen here")));
+        // A frozen region can only thaw, and only a frozen region can thaw.
+        let is_frozen = self.merge.as_ref().and_then(Step::target).is_some();
+        let kind = step.kind();
+        if is_frozen != (kind == Kind::Thaw) {
+            return Err(self.corrupted(format!("the region cannot take the merge step {kind:?}")));
+        }
+
+        let new_region = match (kind, &step.other) {
+            (Kind::Absorb, Some(source)) => self.absorb(source, context, batch)?,
+            _ => region::next_version(&self.region),
+        };
+        let region = self.set_region(new_region);
+
+        // `set_region` has cleared the previous step. Store this one with the region if it must survive a restart.
+        if matches!(kind, Kind::Freeze | Kind::Absorb) {
+            self.merge = Some(step.clone());
+        }
+        put_region_state(batch, &normal_state(&region, self.merge.clone()));
+        Ok(Ok(Some(RegionChange::Merge { region, step })))
     }
-    Ok(())
+
+    /// Adds the tombstone of `source` to `batch`, and returns this region extended by the source's range.
+    fn absorb(
+        &mut self,
+        source: &metapb::Region,
+        context: &StoreContext,
+        batch: &mut WriteBatch,
+    ) -> Result<metapb::Region> {
+        self.check_local_source_frozen(source, context)?;
+
+        // The merged region's newest commit timestamp is known only if both regions know theirs.
+        let source_commit = newest_commit(&*context.engine, source.region_id())?;
+        planted!(NewestCommitLostInMerge, let source_commit = Some(0));
+        self.state.newest_commit = match (self.state.newest_commit, source_commit) {
+            (Some(target_ts), Some(source_ts)) => Some(target_ts.max(source_ts)),
+            _ => None,
+        };
+
+        put_region_state(batch, &region_gone_state(source));
+        Ok(region::merge(source, &self.region))
+    }
+
+    /// Checks that this store has a replica of `source` that is frozen for a merge into this region. Otherwise the
+    /// merged region would lack part of its data. That can happen if the store was started from an old copy of its
+    /// directory.
+    fn check_local_source_frozen(
+        &self,
+        source: &metapb::Region,
+        context: &StoreContext,
+    ) -> Result<()> {
+        let state = region_state(&*context.engine, source.region_id())?.unwrap_or_default();
+        let is_frozen = state.state() == PeerState::Normal
+            && state.region.as_ref() == Some(source)
+            && state.merge.as_ref().and_then(Step::target) == Some(&*self.region);
+        if !is_frozen {
+            return Err(self.corrupted(format!("it absorbs {source}, which is not frozen here")));
+        }
+        Ok(())
+    }
 }

@@ -32,6 +32,7 @@ use skerry_proto::watchpb::{Cursor, Position};
 
 use self::applier::Applier;
 use self::pending_replies::PendingReplies;
+use self::range_deletions::CostlyRanges;
 use crate::Result;
 use crate::engine::{ColumnFamily, Durability, Operation, WriteBatch, keys};
 use crate::message::credits::Credit;
@@ -43,7 +44,7 @@ use crate::message::{
 use crate::planted::planted;
 use crate::region::state::INITIAL_INDEX;
 use crate::shared::changes::ChangeLog;
-use crate::shared::replica_table::{ApplyUpdate, space_of};
+use crate::shared::replica_table::{ApplyUpdate, LastWriteIndexes, space_of};
 use crate::shared::store_context::StoreContext;
 use crate::snapshot::SnapshotId;
 
@@ -59,34 +60,38 @@ mod range_deletions;
 
 pub(crate) use self::extract::extract_writes;
 
+/// A region's metadata, shared between the actors.
+type Region = Arc<skerry_proto::metapb::Region>;
+
 /// The size at which a batch is written without waiting for the end of the round.
 const BATCH_BYTES_MAX: usize = 16 << 20;
 
 /// Applies the committed entries of a set of regions.
 pub struct ApplyWorker {
-    environment: StoreContext,
+    context: StoreContext,
     appliers: BTreeMap<RegionId, Applier>,
+    /// The changes of all entries that were applied since the last flush.
     batch: WriteBatch,
     /// Whether the batch holds a change that the store will act on.
     must_sync: bool,
-    costly_ranges: range_deletions::CostlyRanges,
+    costly_ranges: CostlyRanges,
     pending_replies: PendingReplies,
     /// Results not yet reported, one per region.
     applied: BTreeMap<RegionId, ApplyResult>,
-    /// The entries in the batch.
+    /// One update for each entry in the batch, to be published once the batch is written.
     updates: Vec<ApplyUpdate>,
-    /// For each task in the batch, its credit and when its entries were committed.
+    /// For each task in the batch: its credit, held until the batch is written, and when its entries were committed.
     tasks: Vec<(Credit, Duration)>,
 }
 
 impl ApplyWorker {
-    pub fn new(environment: &StoreContext) -> ApplyWorker {
+    pub fn new(context: &StoreContext) -> ApplyWorker {
         ApplyWorker {
-            environment: environment.clone(),
+            context: context.clone(),
             appliers: BTreeMap::new(),
             batch: WriteBatch::new(),
             must_sync: false,
-            costly_ranges: Default::default(),
+            costly_ranges: CostlyRanges::default(),
             pending_replies: PendingReplies::default(),
             applied: BTreeMap::new(),
             updates: Vec::new(),
@@ -105,6 +110,7 @@ impl ApplyWorker {
                 ApplyMessage::Register(registration) => self.register(*registration),
                 ApplyMessage::Apply(task) => self.apply(*task, effects)?,
                 ApplyMessage::Snapshot { region_id, serial } => {
+                    // The snapshot's view must contain every entry up to the applied index.
                     self.flush(effects)?;
                     self.schedule_snapshot_build(region_id, serial, effects);
                 }
@@ -116,40 +122,46 @@ impl ApplyWorker {
                     effects.log.push(task);
                 }
                 ApplyMessage::Remove { region_id, serial } => {
+                    // Nothing may be written for the region after its removal is confirmed.
                     self.flush(effects)?;
                     self.remove(region_id, serial, effects);
                 }
             }
         }
+
         self.flush(effects)
     }
 
+    /// Creates the applier of a replica that has started or installed a snapshot, replacing any earlier one.
     fn register(&mut self, registration: ApplyRegistration) {
         let region_id = registration.region.region_id();
-        let StoreContext { seed, incarnation, read_delegates, .. } = &self.environment;
-        let index = registration.state.applied_index;
-        let parts = [*seed, *incarnation, registration.peer.id, index];
-        read_delegates.changes.register(
-            region_id,
-            parts.into_iter().fold(0, |id, part| splitmix64(id ^ part)),
-            index,
-        );
-        self.environment.replicas.register(registration.region.clone(), &registration.state);
+        let StoreContext { seed, incarnation, read_delegates, .. } = &self.context;
+        let applied_index = registration.state.applied_index;
+
+        // The change log starts empty, so it gets an id that tells it apart from the region's other change logs.
+        let id_parts = [*seed, *incarnation, registration.peer.id, applied_index];
+        let change_log_id = id_parts.into_iter().fold(0, |hash, part| splitmix64(hash ^ part));
+        read_delegates.changes.register(region_id, change_log_id, applied_index);
+
+        self.context.replicas.register(registration.region.clone(), &registration.state);
         self.appliers.insert(region_id, Applier::new(registration));
     }
 
+    /// Adds a task's entries to the batch, and flushes the batch if it is full.
     fn apply(&mut self, task: ApplyTask, effects: &mut Effects) -> Result<()> {
         let region_id = task.region_id;
-        let serial = task.serial;
-        let Some(applier) = self.appliers.get_mut(&region_id).filter(|it| it.serial() == serial)
-        else {
+        let applier = self.appliers.get_mut(&region_id);
+        let Some(applier) = applier.filter(|applier| applier.serial == task.serial) else {
+            // The replica that sent the task has been removed.
             self.pending_replies.abandon(task.proposals);
             return Ok(());
         };
+
         applier.update_commit_index(&task);
         self.pending_replies.register(region_id, task.proposals);
-        self.applied.entry(region_id).or_insert_with(|| applier.empty_result()).state =
-            applier.state().0;
+        let report = self.applied.entry(region_id).or_insert_with(|| applier.empty_result());
+        report.state = applier.state;
+
         for entry in &task.entries {
             self.apply_entry(region_id, entry, task.committed_at, effects)?;
         }
@@ -157,10 +169,15 @@ impl ApplyWorker {
             ApplyTwice,
             self.appliers[&region_id].apply_again(&task.entries[0], &mut self.batch)
         );
+
         self.tasks.push((task.credit, task.committed_at));
-        if self.batch.byte_size() >= BATCH_BYTES_MAX { self.flush(effects) } else { Ok(()) }
+        if self.batch.byte_size() >= BATCH_BYTES_MAX {
+            self.flush(effects)?;
+        }
+        Ok(())
     }
 
+    /// Applies one entry, and queues its update, replies and report for the next flush.
     fn apply_entry(
         &mut self,
         region_id: RegionId,
@@ -168,39 +185,55 @@ impl ApplyWorker {
         committed_at: Duration,
         effects: &mut Effects,
     ) -> Result<()> {
-        let is_large = entry.data.len() >= self.environment.config.ingest_size_min.as_usize();
+        // A large entry may be ingested directly into the engine, where it must not overtake the batch.
+        let is_large = entry.data.len() >= self.context.config.ingest_size_min.as_usize();
         if is_large {
             self.flush_before_ingest(effects)?;
         }
-        let applier = self.appliers.get_mut(&region_id).expect("its task has begun");
+
+        let applier = self.appliers.get_mut(&region_id).expect("the caller has found the applier");
         if applier.is_removed() {
             return Ok(());
         }
+
+        // A large entry gets a separate batch, so that only its own writes are considered for ingestion.
         let report = self.applied.entry(region_id).or_insert_with(|| applier.empty_result());
-        let mut alone = WriteBatch::new();
-        let batch = if is_large { &mut alone } else { &mut self.batch };
-        let changes = &self.environment.read_delegates.changes;
-        let first = batch.operations().len();
-        let result = applier.apply_entry(entry, &self.environment, batch, report)?;
-        changes.record(region_id, entry.index, &batch.operations()[first..]);
-        let cached_bytes =
-            self.environment.replicas.is_watched(committed_at).then(|| entry.data.len());
-        let mut update = build_update(applier, &batch.operations()[first..], cached_bytes);
+        let mut ingest_batch = WriteBatch::new();
+        let batch = if is_large { &mut ingest_batch } else { &mut self.batch };
+        let first_operation = batch.operations().len();
+        let result = applier.apply_entry(entry, &self.context, batch, report)?;
+
+        // Record the entry's operations now, because ingestion consumes them.
+        let operations = &batch.operations()[first_operation..];
+        let changes = &self.context.read_delegates.changes;
+        changes.record(region_id, entry.index, operations);
+        let is_watched = self.context.replicas.is_watched(committed_at);
+        let cached_bytes = is_watched.then_some(entry.data.len());
+        let mut update = build_update(applier, operations, cached_bytes);
+
         if is_large {
-            self.batch.append(ingest::ingest(&self.environment, region_id, entry.index, alone)?);
+            let remainder = ingest::ingest(&self.context, region_id, entry.index, ingest_batch)?;
+            self.batch.append(remainder);
         }
-        let outcome = result.map(|change| {
-            let change = change?;
-            record_moved_keys(changes, &mut update, &change);
-            self.must_sync |= !matches!(change, RegionChange::Compacted { .. });
-            let done = admin_result(&change, applier.region());
-            report.changes.push(change);
-            Some(done)
-        });
+
+        let outcome = match result {
+            Ok(Some(change)) => {
+                record_moved_keys(changes, &mut update, &change);
+                // A log compaction needs no sync here: the background worker syncs before it deletes entries.
+                self.must_sync |= !matches!(change, RegionChange::Compacted { .. });
+                let reply = admin_result(&change, &applier.region);
+                report.changes.push(change);
+                Ok(Some(reply))
+            }
+            Ok(None) => Ok(None),
+            Err(refusal) => Err(refusal),
+        };
         self.updates.push(update);
+
         let proposed_at = self.pending_replies.settle(region_id, entry, outcome, committed_at);
         report.proposed_at = report.proposed_at.max(proposed_at);
-        (report.state, report.term) = applier.state();
+        report.state = applier.state;
+        report.term = applier.term;
         Ok(())
     }
 
@@ -211,10 +244,12 @@ impl ApplyWorker {
 
     /// Writes the batch with each region's apply state, then replies to clients and reports to raft workers.
     fn flush(&mut self, effects: &mut Effects) -> Result<()> {
+        // The apply states share the batch with the data, so that a crash keeps both or neither.
         for (region_id, report) in &self.applied {
             let key = keys::apply_state(region_id.get());
             self.batch.put(ColumnFamily::Raft, key, report.state.encode_to_vec());
         }
+
         if !self.batch.is_empty() {
             let durability = if std::mem::take(&mut self.must_sync) {
                 Durability::Synced
@@ -223,23 +258,28 @@ impl ApplyWorker {
             };
             let batch = std::mem::take(&mut self.batch);
             let batch = range_deletions::to_point_deletes(
-                &*self.environment.engine,
+                &*self.context.engine,
                 batch,
                 &mut self.costly_ranges,
             );
-            self.environment.engine.write(batch, durability)?;
+            self.context.engine.write(batch, durability)?;
         }
-        let now = self.environment.clock.monotonic();
+
+        // Dropping the credits lets the raft workers send more entries.
+        let now = self.context.clock.monotonic();
         for (_credit, committed_at) in self.tasks.drain(..) {
-            let took = now.saturating_sub(committed_at);
-            self.environment.counters.latencies.apply.observe(took.as_secs_f64());
+            let latency = now.saturating_sub(committed_at);
+            self.context.counters.latencies.apply.observe(latency.as_secs_f64());
         }
+
+        // Publish before replying, so that a client's next request sees its own write.
         for report in self.applied.values() {
             self.publish_applied(report);
         }
-        let written = self.updates.len();
-        planted!(PublishedAfterAnswer, let written = written.saturating_sub(1));
-        self.environment.replicas.publish(self.updates.drain(..written));
+        let update_count = self.updates.len();
+        planted!(PublishedAfterAnswer, let update_count = update_count.saturating_sub(1));
+        self.context.replicas.publish(self.updates.drain(..update_count));
+
         self.pending_replies.send();
         effects.applied.extend(std::mem::take(&mut self.applied).into_values());
         Ok(())
@@ -247,113 +287,122 @@ impl ApplyWorker {
 
     /// Announces the new applied index of a region whose policy publishes its replicas.
     fn publish_applied(&self, report: &ApplyResult) {
-        let region = self.appliers[&report.region_id].region();
-        let Some(range) = self.environment.policies.published_range(region) else { return };
+        let region = &self.appliers[&report.region_id].region;
+        let Some(range) = self.context.policies.published_range(region) else { return };
         let index = report.state.applied_index;
-        // Its read floor follows every commit. The read after a write must not wait for the raft worker.
-        if let Some(delegate) = self.environment.read_delegates.get(report.region_id) {
+
+        // Such a region's read floor rises with every commit. Update the delegate here, so that a read that follows a
+        // write does not have to wait for the raft worker.
+        if let Some(delegate) = self.context.read_delegates.get(report.region_id) {
             delegate.set_applied(index);
         }
-        self.environment.published.applied(range, index, report.written.keys > 0);
+        self.context.published.applied(range, index, report.written.keys > 0);
     }
 
-    /// Takes a view of a region at its applied index.
+    /// Passes a view of the region at its applied index to the snapshot builder. The batch must have been flushed.
     fn schedule_snapshot_build(
         &mut self,
         region_id: RegionId,
         serial: PeerSerial,
         effects: &mut Effects,
     ) {
-        let Some(applier) = self.appliers.get(&region_id).filter(|it| it.serial() == serial) else {
-            return;
-        };
-        let (state, term) = applier.state();
+        assert!(self.batch.is_empty(), "the snapshot of {region_id} would miss unwritten entries");
+        let applier = self.appliers.get(&region_id);
+        let Some(applier) = applier.filter(|applier| applier.serial == serial) else { return };
+
+        let state = applier.state;
         effects.snapshot_builds.push(SnapshotBuildTask {
             serial,
-            id: SnapshotId { region_id: region_id.get(), term, index: state.applied_index },
-            region: applier.region().clone(),
+            id: SnapshotId {
+                region_id: region_id.get(),
+                term: applier.term,
+                index: state.applied_index,
+            },
+            region: applier.region.clone(),
             merge: applier.merge.clone(),
             newest_commit: state.newest_commit,
-            view: self.environment.engine.view(),
+            view: self.context.engine.view(),
             progress: None,
         });
     }
 
+    /// Removes a replica's applier, abandons its proposals, and confirms the removal to the raft worker.
     fn remove(&mut self, region_id: RegionId, serial: PeerSerial, effects: &mut Effects) {
         let mut report = ApplyResult::empty(region_id, serial);
-        if self.appliers.get(&region_id).is_some_and(|it| it.serial() == serial) {
-            let applier = self.appliers.remove(&region_id).expect("looked at above");
-            self.environment.read_delegates.changes.unregister(region_id);
-            self.environment.replicas.unregister(region_id);
+        if self.appliers.get(&region_id).is_some_and(|applier| applier.serial == serial) {
+            let applier = self.appliers.remove(&region_id).expect("the applier was just found");
+            self.context.read_delegates.changes.unregister(region_id);
+            self.context.replicas.unregister(region_id);
             self.pending_replies.remove_region(region_id);
             report = applier.empty_result();
         }
+
         // Confirm even without an applier: a replica that is installing its first snapshot has none.
         effects.applied.push(ApplyResult { removed: true, ..report });
     }
 
     /// Returns each region's applied index, for invariant checks.
     pub fn applied(&self) -> impl Iterator<Item = (RegionId, u64)> {
-        self.appliers.iter().map(|(id, applier)| (*id, applier.state().0.applied_index))
+        self.appliers.iter().map(|(id, applier)| (*id, applier.state.applied_index))
     }
 
     /// Replies *unknown* to all waiting proposals, because the store is stopping.
     pub fn stop(&mut self) {
-        let regions: Vec<RegionId> = self.appliers.keys().copied().collect();
-        for region_id in regions {
+        for &region_id in self.appliers.keys() {
             self.pending_replies.remove_region(region_id);
         }
     }
 }
 
-/// Describes the entry that `applier` has just turned into `operations`.
+/// Builds the update to publish for the entry that `applier` has just turned into `operations`. `cached_bytes` is the
+/// entry's size if the store has watches. Without watches, only the operations on locks are included.
 fn build_update(
     applier: &Applier,
     operations: &[Operation],
     cached_bytes: Option<usize>,
 ) -> ApplyUpdate {
-    let mut written = [0; 4];
-    let mut kept = Vec::new();
+    let mut last_write_indexes = LastWriteIndexes::default();
+    let mut published_operations = Vec::new();
     for operation in operations {
         let Some(space) = space_of(operation) else { continue };
-        written[space as usize] = applier.state.applied_index;
+        last_write_indexes[space as usize] = applier.state.applied_index;
+
         let (Operation::Put(family, ..)
         | Operation::Delete(family, _)
         | Operation::DeleteRange(family, _)) = operation;
         if cached_bytes.is_some() || *family == ColumnFamily::Lock {
-            kept.push(operation.clone());
+            published_operations.push(operation.clone());
         }
     }
-    let region = applier.region.clone();
-    let state = applier.state;
+
     ApplyUpdate {
-        region,
-        state,
-        written,
-        operations: kept,
+        region: applier.region.clone(),
+        state: applier.state,
+        written: last_write_indexes,
+        operations: published_operations,
         cached_bytes,
         children: Vec::new(),
         source: None,
     }
 }
 
+/// Records in the change log and in `update` that a split or merge has moved keys between regions.
 fn record_moved_keys(changes: &ChangeLog, update: &mut ApplyUpdate, change: &RegionChange) {
     let region_id = update.region.region_id();
     match change {
         RegionChange::Split { children, skipped_children, .. } => {
-            let started = children
-                .iter()
-                .map(|child| child.region_id())
-                .filter(|id| !skipped_children.contains(id));
-            for child in started {
-                changes.inherit(region_id, child);
+            for child in children {
+                if !skipped_children.contains(&child.region_id()) {
+                    changes.inherit(region_id, child.region_id());
+                }
+                let start = Position::new(child, INITIAL_INDEX);
+                update.children.push(Cursor::new(child.bounds(), Some(start)));
             }
-            let start =
-                |it: &Region| Cursor::new(it.bounds(), Some(Position::new(it, INITIAL_INDEX)));
-            update.children = children.iter().map(start).collect();
         }
         RegionChange::Merge { step, .. } => {
-            if let Some(source) = step.other.as_ref().filter(|_| step.kind() == Kind::Absorb) {
+            if step.kind() == Kind::Absorb
+                && let Some(source) = &step.other
+            {
                 changes.inherit(source.region_id(), region_id);
                 update.source = Some((source.id, source.epoch().version));
             }
@@ -362,7 +411,7 @@ fn record_moved_keys(changes: &ChangeLog, update: &mut ApplyUpdate, change: &Reg
     }
 }
 
-/// Returns the reply to the command that made `change`, which left the replica with `region`.
+/// Builds the reply to the admin command that caused `change`: the updated `region` and any children, in key order.
 fn admin_result(change: &RegionChange, region: &Region) -> AdminResult {
     let mut regions = vec![region.clone()];
     if let RegionChange::Split { children, .. } = change {
@@ -381,7 +430,7 @@ pub fn abandon(message: ApplyMessage) {
     }
 }
 
-/// Which region a message is for.
+/// Returns the region that a message is addressed to.
 pub fn region_of(message: &ApplyMessage) -> RegionId {
     match message {
         ApplyMessage::Register(registration) => registration.region.region_id(),
@@ -392,5 +441,3 @@ pub fn region_of(message: &ApplyMessage) -> RegionId {
         }
     }
 }
-
-type Region = Arc<skerry_proto::metapb::Region>;

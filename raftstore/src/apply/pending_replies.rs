@@ -14,15 +14,24 @@ use skerry_proto::types::{RegionId, Term};
 use crate::message::reply::Refusal;
 use crate::message::{AdminResult, Proposal, Waiters, WriteReceipt};
 
-/// The reply that an entry has earned. `None` if it wrote data or was empty.
+/// The outcome of a proposal. It is `Ok(None)` if the entry wrote data or was empty.
 type ProposalResult = Result<Option<AdminResult>, Refusal>;
+
+/// A proposal whose outcome is known, but whose reply has not been sent yet.
+#[derive(Debug)]
+struct SettledProposal {
+    proposal: Proposal,
+    outcome: ProposalResult,
+    /// When the entry that settled the proposal was committed.
+    committed_at: Duration,
+}
 
 /// Proposals that wait for their entry, and replies that wait for the batch to be written.
 #[derive(Debug, Default)]
 pub(super) struct PendingReplies {
+    /// Each region's unsettled proposals, oldest first.
     waiting: BTreeMap<RegionId, VecDeque<Proposal>>,
-    /// Each with the time at which the entry that settled it was committed.
-    settled: Vec<(Proposal, ProposalResult, Duration)>,
+    settled: Vec<SettledProposal>,
     /// Proposals that no entry will settle here.
     abandoned: Vec<Proposal>,
 }
@@ -36,7 +45,7 @@ impl PendingReplies {
         }
     }
 
-    /// Settles the proposals that an applied entry decides. If the entry was proposed here, returns when.
+    /// Settles the proposals that an applied entry decides. If the entry was proposed here, returns its proposal time.
     pub(super) fn settle(
         &mut self,
         region_id: RegionId,
@@ -47,31 +56,34 @@ impl PendingReplies {
         let waiting = self.waiting.entry(region_id).or_default();
         let is_settled =
             |proposal: &Proposal| proposal.index <= entry.index || proposal.term < entry.term;
-        let mut outcome = Some(outcome);
+
+        let mut entry_outcome = Some(outcome);
         let mut proposed_at = None;
         while waiting.front().is_some_and(is_settled) {
-            let proposal = waiting.pop_front().expect("looked at above");
-            let own = (proposal.index, proposal.term) == (entry.index, entry.term);
-            if own {
+            let proposal = waiting.pop_front().expect("the queue is not empty");
+            let outcome = if proposal.index == entry.index && proposal.term == entry.term {
                 proposed_at = Some(proposal.proposed_at);
-            }
-            let lost = Err(Refusal::StaleCommand);
-            self.settled.push((proposal, outcome.take_if(|_| own).unwrap_or(lost), committed_at));
+                entry_outcome.take().unwrap_or(Err(Refusal::StaleCommand))
+            } else {
+                // Another leader has overwritten the proposal's entry.
+                Err(Refusal::StaleCommand)
+            };
+            self.settled.push(SettledProposal { proposal, outcome, committed_at });
         }
         proposed_at
     }
 
     /// Sends the queued replies. Called after the batch is written.
     pub(super) fn send(&mut self) {
-        for (proposal, outcome, committed_at) in self.settled.drain(..) {
-            reply(proposal, outcome, committed_at);
+        for settled in self.settled.drain(..) {
+            send_reply(settled);
         }
         for proposal in self.abandoned.drain(..) {
             proposal.waiters.unknown("the replica was removed before the command was applied");
         }
     }
 
-    /// Queues *unknown* for proposals that will never be settled.
+    /// Queues the reply *unknown* for proposals that will never be settled.
     pub(super) fn abandon(&mut self, proposals: Vec<Proposal>) {
         self.abandoned.extend(proposals);
     }
@@ -84,16 +96,18 @@ impl PendingReplies {
     }
 }
 
-fn reply(proposal: Proposal, outcome: ProposalResult, committed_at: Duration) {
+fn send_reply(settled: SettledProposal) {
+    let SettledProposal { proposal, outcome, committed_at } = settled;
     let Proposal { index, term, proposed_at, waiters } = proposal;
+
     match (waiters, outcome) {
         (Waiters::Write(replies), Ok(None)) => {
-            let written = WriteReceipt { index, term: Term::new(term), proposed_at, committed_at };
+            let receipt = WriteReceipt { index, term: Term::new(term), proposed_at, committed_at };
             for reply in replies {
-                reply.done(written);
+                reply.done(receipt);
             }
         }
-        (Waiters::Admin(Some(reply)), Ok(Some(done))) => reply.done(done),
+        (Waiters::Admin(Some(reply)), Ok(Some(result))) => reply.done(result),
         (Waiters::Admin(None), _) => {}
         (waiters, Err(refusal)) => waiters.refuse(refusal),
         // Raft replaces a membership change that it rejects with an empty entry.
@@ -124,14 +138,14 @@ mod tests {
     #[test]
     fn a_proposal_that_no_entry_settles_is_answered_when_its_region_ends() {
         let (proposal, receiver) = proposal(7, 6);
-        let mut answers = PendingReplies::default();
-        answers.register(REGION, vec![proposal]);
+        let mut pending = PendingReplies::default();
+        pending.register(REGION, vec![proposal]);
         // Another region's entries are applied meanwhile.
-        answers.register(RegionId::new(2), Vec::new());
-        answers.settle(RegionId::new(2), &Entry::default(), Ok(None), COMMITTED_AT);
-        answers.send();
+        pending.register(RegionId::new(2), Vec::new());
+        pending.settle(RegionId::new(2), &Entry::default(), Ok(None), COMMITTED_AT);
+        pending.send();
         assert!(receiver.try_recv().is_err(), "nothing is decided");
-        answers.remove_region(REGION);
+        pending.remove_region(REGION);
         let reply = receiver.try_recv();
         assert!(matches!(reply, Ok(Outcome::Unknown(why)) if why.contains("removed")), "{reply:?}");
     }
@@ -145,20 +159,20 @@ mod tests {
         {
             let (proposal, receiver) = proposal(7, 6);
             let proposed_at = proposal.proposed_at;
-            let mut answers = PendingReplies::default();
-            answers.register(REGION, vec![proposal]);
+            let mut pending = PendingReplies::default();
+            pending.register(REGION, vec![proposal]);
             let entry = Entry { index, term, ..Entry::default() };
-            let own = answers.settle(REGION, &entry, Ok(None), COMMITTED_AT);
+            let own = pending.settle(REGION, &entry, Ok(None), COMMITTED_AT);
             assert_eq!(own, (expected == "Done").then_some(proposed_at), "a lease rests on it");
             assert!(receiver.try_recv().is_err(), "before the batch is written");
-            answers.send();
+            pending.send();
             let reply = receiver.try_recv().map(|reply| format!("{reply:?}")).unwrap_or_default();
             assert_eq!(
                 reply.split('(').next(),
                 Some(expected),
                 "{reply} by {index} of term {term}"
             );
-            answers.remove_region(REGION);
+            pending.remove_region(REGION);
         }
     }
 
@@ -167,17 +181,17 @@ mod tests {
         let (lost, reply_lost) = proposal(7, 5);
         let (own, reply_own) = proposal(7, 6);
         let (later, reply_later) = proposal(8, 6);
-        let mut answers = PendingReplies::default();
-        answers.register(REGION, vec![lost, own, later]);
+        let mut pending = PendingReplies::default();
+        pending.register(REGION, vec![lost, own, later]);
         let entry = Entry { index: 7, term: 6, ..Entry::default() };
-        answers.settle(REGION, &entry, Ok(None), COMMITTED_AT);
-        answers.send();
+        pending.settle(REGION, &entry, Ok(None), COMMITTED_AT);
+        pending.send();
         assert!(matches!(reply_lost.try_recv(), Ok(Outcome::Refused(Refusal::StaleCommand))));
-        let Ok(Outcome::Done(written)) = reply_own.try_recv() else { panic!("it is done") };
-        assert_eq!((written.index, written.term), (7, Term::new(6)));
-        let times = (written.proposed_at, written.committed_at);
+        let Ok(Outcome::Done(receipt)) = reply_own.try_recv() else { panic!("it is done") };
+        assert_eq!((receipt.index, receipt.term), (7, Term::new(6)));
+        let times = (receipt.proposed_at, receipt.committed_at);
         assert_eq!(times, (Duration::from_millis(706), COMMITTED_AT));
         assert!(reply_later.try_recv().is_err());
-        answers.remove_region(REGION);
+        pending.remove_region(REGION);
     }
 }

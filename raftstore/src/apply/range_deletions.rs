@@ -1,8 +1,10 @@
 //! Applies a range deletion key by key if it has few keys, so that its cost does not depend on earlier ones.
 //!
-//! Range tombstones slow down all reads of a memtable, overlapping ones quadratically, and many force a flush. So
-//! only a range with much data gets one, from its first key on. So does a range that is filled and
-//! emptied again and again, where the search would pass all earlier keys. The result is the same either way.
+//! Range tombstones slow down all reads of a memtable, quadratically if they overlap, and too many force a flush. A
+//! range tombstone is therefore written in only two cases, with the same effect as deleting each key:
+//!
+//! * The range holds a lot of data. The tombstone then starts at the first existing key.
+//! * The range is filled and emptied repeatedly, so that a scan would have to skip all previously deleted keys.
 //!
 //! **Invariant.** Nothing else puts keys into these ranges before the batch is written: they lie in regions of the
 //! calling apply worker. Checked by `a_range_that_reaches_beyond_its_region_is_not_removed`.
@@ -15,33 +17,46 @@ use crate::Result;
 use crate::engine::empty_ranges::{ScanTarget, SkippingCursor};
 use crate::engine::{ColumnFamily, Cursor, Engine, KeyRange, Operation, View, WriteBatch};
 
-/// The most that is read of a range.
+/// A range with more keys than this gets a range tombstone.
 const KEYS_MAX: usize = 256;
+/// A range with more bytes of keys and values than this gets a range tombstone.
 const BYTES_MAX: usize = 256 << 10;
+/// A scan is abandoned after skipping more tombstones than this, and its range is marked as costly.
 const TOMBSTONES_MAX: u64 = 1_024;
-/// How many ranges with more tombstones are remembered, and for how many deletions: several flushes.
+/// How many costly ranges are remembered.
 const COSTLY_RANGES_MAX: usize = 64;
+/// For how many deletions a range stays marked as costly. This is enough for several flushes.
 const COSTLY_DELETIONS: u32 = 1_024;
 
-/// Ranges that are not worth a search, each with the number of deletions until the next try.
+/// The ranges that have too many tombstones to be worth scanning, newest first.
 #[derive(Default)]
-pub(super) struct CostlyRanges(VecDeque<(ColumnFamily, KeyRange, u32)>);
+pub(super) struct CostlyRanges(VecDeque<CostlyRange>);
+
+struct CostlyRange {
+    family: ColumnFamily,
+    range: KeyRange,
+    /// The number of overlapping deletions until the range is scanned again.
+    remaining_deletions: u32,
+}
 
 impl CostlyRanges {
     fn add(&mut self, family: ColumnFamily, range: KeyRange) {
-        self.0.push_front((family, range, COSTLY_DELETIONS));
+        self.0.push_front(CostlyRange { family, range, remaining_deletions: COSTLY_DELETIONS });
         self.0.truncate(COSTLY_RANGES_MAX);
     }
 
-    /// Whether `range` overlaps one of them. Counts the deletion.
+    /// Returns whether `range` overlaps a costly range, and if so counts one deletion against that range.
     fn record_overlap(&mut self, family: ColumnFamily, range: &KeyRange) -> bool {
-        let overlaps =
-            |other: &KeyRange| other.contains(&range.start) || range.contains(&other.start);
-        let found = self
-            .0
-            .iter_mut()
-            .find(|(of, other, left)| *of == family && *left > 0 && overlaps(other));
-        found.map(|(.., left)| *left -= 1).is_some()
+        for costly in &mut self.0 {
+            if costly.family != family || costly.remaining_deletions == 0 {
+                continue;
+            }
+            if costly.range.contains(&range.start) || range.contains(&costly.range.start) {
+                costly.remaining_deletions -= 1;
+                return true;
+            }
+        }
+        false
     }
 }
 
@@ -51,30 +66,27 @@ pub(super) fn to_point_deletes(
     batch: WriteBatch,
     costly: &mut CostlyRanges,
 ) -> WriteBatch {
-    if !batch.operations().iter().any(|it| matches!(it, Operation::DeleteRange(..))) {
+    if !batch.operations().iter().any(|operation| matches!(operation, Operation::DeleteRange(..))) {
         return batch;
     }
+
     let view = engine.view();
     let mut narrowed = WriteBatch::new();
-    // The batch's own puts so far, which the view lacks.
+    // The keys that this batch has put so far. They are not in the view yet.
     let mut unwritten = BTreeSet::new();
+
     for operation in batch.into_operations() {
         match operation {
             Operation::DeleteRange(family, range) if costly.record_overlap(family, &range) => {
                 narrowed.delete_range(family, range)
             }
             Operation::DeleteRange(family, range) => {
-                while let Some((_, key)) = unwritten
-                    .range((family, range.start.clone())..)
-                    .next()
-                    .filter(|(of, key)| *of == family && range.contains(key))
-                    .cloned()
-                {
-                    narrowed.delete(family, key.clone());
-                    unwritten.remove(&(family, key));
-                }
-                // Keys that cannot be read can still be deleted.
-                if !delete_stored(&*view, family, &range, &mut narrowed).unwrap_or(false) {
+                delete_unwritten(&mut unwritten, family, &range, &mut narrowed);
+
+                // A read error is not fatal here, because a range tombstone also deletes unreadable keys.
+                let is_deleted =
+                    delete_stored(&*view, family, &range, &mut narrowed).unwrap_or(false);
+                if !is_deleted {
                     costly.add(family, range.clone());
                     narrowed.delete_range(family, range);
                 }
@@ -89,7 +101,26 @@ pub(super) fn to_point_deletes(
     narrowed
 }
 
-/// Returns `false`, and deletes nothing, if the range has too many tombstones.
+/// Removes the keys in `range` from `unwritten`, and adds a delete for each to `batch`.
+fn delete_unwritten(
+    unwritten: &mut BTreeSet<(ColumnFamily, Bytes)>,
+    family: ColumnFamily,
+    range: &KeyRange,
+    batch: &mut WriteBatch,
+) {
+    while let Some((key_family, key)) = unwritten.range((family, range.start.clone())..).next() {
+        if *key_family != family || !range.contains(key) {
+            break;
+        }
+
+        let key = key.clone();
+        batch.delete(family, key.clone());
+        unwritten.remove(&(family, key));
+    }
+}
+
+/// Adds operations to `batch` that delete the keys of `view` in `range`. Returns `false`, and adds nothing, if the
+/// range has too many tombstones to scan.
 fn delete_stored(
     view: &dyn View,
     family: ColumnFamily,
@@ -100,6 +131,7 @@ fn delete_stored(
     let mut is_valid = cursor.seek_to_start()?;
     let mut keys = Vec::new();
     let mut bytes = 0;
+
     while cursor.tombstones_skipped() <= TOMBSTONES_MAX {
         if !is_valid {
             for key in keys {
@@ -107,6 +139,7 @@ fn delete_stored(
             }
             return Ok(true);
         }
+
         cursor.mark_live();
         keys.push(Bytes::copy_from_slice(cursor.key()));
         bytes += cursor.key().len() + cursor.value().len();
@@ -134,7 +167,9 @@ mod tests {
     proptest! {
         #[test]
         fn the_effect_is_the_same(steps in prop::collection::vec((0..9_u8, 0..2_usize, 0..9_u8, 0..9_u8), 60)) {
-            let (plain, narrowed, mut batch) = (MemoryEngine::new(), MemoryEngine::new(), WriteBatch::new());
+            let plain = MemoryEngine::new();
+            let narrowed = MemoryEngine::new();
+            let mut batch = WriteBatch::new();
             for (action, family, key, other) in steps {
                 let family = FAMILIES[family];
                 match action {
@@ -142,7 +177,8 @@ mod tests {
                     1..=4 => batch.put(family, vec![key], vec![other]),
                     5 | 6 => batch.delete_range(family, KeyRange::new(vec![key], vec![other])),
                     _ => {
-                        narrowed.write(to_point_deletes(&narrowed, batch.clone(), &mut CostlyRanges::default()), Durability::Buffered)?;
+                        let rewritten = to_point_deletes(&narrowed, batch.clone(), &mut CostlyRanges::default());
+                        narrowed.write(rewritten, Durability::Buffered)?;
                         plain.write(std::mem::take(&mut batch), Durability::Buffered)?;
                         for key in 0..9 {
                             prop_assert!(narrowed.get(family, &[key])? == plain.get(family, &[key])?);

@@ -74,7 +74,7 @@ fn a_malformed_entry_stops_the_store() {
     };
     assert_stops(apply(contradictory), "contradicts");
     let transfer = admin_request::Command::TransferLeader(Default::default());
-    assert_stops(apply_admin(transfer), "no such entry");
+    assert_stops(apply_admin(transfer), "not valid in a normal entry");
 }
 
 #[test]
