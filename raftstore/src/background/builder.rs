@@ -1,10 +1,11 @@
 //! Builds snapshots, one at a time. A build takes seconds at its rate limit, so it has an actor of its own.
 //!
-//! A large snapshot takes minutes. Its order returns to the end of the queue after each table.
+//! A large snapshot takes minutes, so its task returns to the end of the queue after each table.
 
 use std::time::Duration;
 
 use prost::Message as _;
+use raft::eraftpb::Snapshot;
 use skerry_proto::raft_serverpb::RaftSnapshotData;
 
 use super::snapshot_gc::discard_snapshot;
@@ -16,110 +17,125 @@ use crate::region::state::conf_state;
 use crate::shared::store_context::StoreContext;
 use crate::snapshot::{self, Activity, BuildError, Side, SnapshotBuild, SnapshotId};
 
+/// The actor that builds a store's snapshots.
 pub struct SnapshotBuilder {
-    environment: StoreContext,
+    context: StoreContext,
 }
 
 impl SnapshotBuilder {
-    pub fn new(environment: &StoreContext) -> SnapshotBuilder {
-        SnapshotBuilder { environment: environment.clone() }
+    pub fn new(context: &StoreContext) -> SnapshotBuilder {
+        SnapshotBuilder { context: context.clone() }
     }
 
-    /// Builds a snapshot and sends the result to the replica. A failure is not fatal: raft asks again.
-    /// `pause` sleeps the calling thread, if there is one.
+    /// Runs one step of a build. After the last step, sends the result to the replica. A failure is not fatal, because
+    /// raft requests the snapshot again. `pause` enforces the rate limit by blocking the actor's thread, if it has one.
     pub fn build(
         &self,
-        mut order: SnapshotBuildTask,
+        mut task: SnapshotBuildTask,
         pause: &mut dyn FnMut(Duration),
         effects: &mut Effects,
     ) {
-        let Some(built) = self.try_build(&mut order, pause).transpose() else {
-            return effects.snapshot_builds.push(order);
+        let result = match self.try_build(&mut task, pause) {
+            Ok(None) => {
+                effects.snapshot_builds.push(task);
+                return;
+            }
+            Ok(Some(data)) => Ok(Box::new(to_raft_snapshot(&task, data))),
+            Err(error) => Err(error),
         };
-        let SnapshotBuildTask { serial, id, region, merge, newest_commit, .. } = &order;
-        effects.background.push(BackgroundTask::KeepSnapshot(*id));
-        let built = built.map(|data| {
-            let merge = merge.clone();
-            let newest_commit = *newest_commit;
-            let data = RaftSnapshotData { merge, newest_commit, ..data }.encode_to_vec().into();
-            let mut built = raft::eraftpb::Snapshot { data, ..Default::default() };
-            let metadata = built.mut_metadata();
-            (metadata.index, metadata.term) = (id.index, id.term);
-            metadata.set_conf_state(conf_state(region));
-            Box::new(built)
+
+        effects.background.push(BackgroundTask::KeepSnapshot(task.id));
+        effects.workers.push(WorkerMessage::SnapshotBuilt {
+            region_id: task.region.region_id(),
+            serial: task.serial,
+            built: result,
         });
-        let region_id = region.region_id();
-        let serial = *serial;
-        effects.workers.push(WorkerMessage::SnapshotBuilt { region_id, serial, built });
     }
 
-    /// Returns `None` if more steps are needed.
+    /// Writes the next tables. Returns the file list, or `None` if more steps are needed.
     fn try_build(
         &self,
-        order: &mut SnapshotBuildTask,
+        task: &mut SnapshotBuildTask,
         pause: &mut dyn FnMut(Duration),
     ) -> Result<Option<RaftSnapshotData>, BuildError> {
-        let StoreContext { engine, snapshots, snapshot_rates, config, .. } = &self.environment;
-        let (mut build, generating) = match order.progress.take() {
+        let StoreContext { engine, snapshots, snapshot_rates, config, .. } = &self.context;
+        let (mut build, guard) = match task.progress.take() {
             Some(progress) => progress,
             None => {
-                let generating = snapshots.register(order.id, Activity::Generating);
-                (SnapshotBuild::new(config.snapshot_table_size.bytes()), generating?)
+                let guard = snapshots.register(task.id, Activity::Generating)?;
+                (SnapshotBuild::new(config.snapshot_table_size.bytes()), guard)
             }
         };
+
         let mut limit = |bytes| {
             let wait = snapshot_rates.take(&snapshot_rates.building, bytes);
             if wait > Duration::ZERO {
                 pause(wait);
             }
         };
-        let SnapshotBuildTask { id, region, view, .. } = &*order;
-        let data = self.check_large_snapshot(order, build.bytes()).and_then(|()| {
+        let SnapshotBuildTask { id, region, view, .. } = &*task;
+        let result = self.check_large_snapshot(task, build.bytes()).and_then(|()| {
             build
                 .step(snapshots.directory(), *id, &**view, region, &**engine, &mut limit)
                 .map_err(BuildError::Store)
         });
-        match data {
+
+        match result {
             Ok(Some(_)) => {}
             Ok(None) => {
-                generating.exempt_from_limit();
-                order.progress = Some((build, generating));
+                // The build stays registered to protect its files, but must not block other regions for minutes.
+                guard.exempt_from_limit();
+                task.progress = Some((build, guard));
             }
             Err(_) => {
-                // The disk may be full, so remove the partial files.
-                drop(generating);
-                discard_snapshot(&self.environment, *id, Side::Sender);
+                // The disk may be full, so remove the partial files. They are protected until the guard is dropped.
+                drop(guard);
+                discard_snapshot(&self.context, *id, Side::Sender);
             }
         }
-        data
+        result
     }
 
-    /// Checks before each step that a large snapshot is still of use, and that it fits on the disk.
+    /// Checks before each step that a large snapshot is still needed, and that it fits on the disk.
     fn check_large_snapshot(
         &self,
-        order: &SnapshotBuildTask,
-        written: u64,
+        task: &SnapshotBuildTask,
+        written_bytes: u64,
     ) -> Result<(), BuildError> {
-        let SnapshotBuildTask { id, region, .. } = order;
-        let StoreContext { engine, snapshots, policies, published, store_id, .. } =
-            &self.environment;
+        let SnapshotBuildTask { id, region, .. } = task;
+        let StoreContext { engine, snapshots, policies, published, store_id, .. } = &self.context;
         if !policies.for_region(region).has_large_snapshots {
             return Ok(());
         }
 
-        if written == 0 {
-            // Raft has given up the earlier ones, which would take space for minutes.
-            let needed = |it: &SnapshotId, side| {
-                side == Side::Receiver || it.region_id != id.region_id || it == id
+        if written_bytes == 0 {
+            // Raft has abandoned the region's earlier snapshots, which would otherwise take space for minutes.
+            let is_needed = |other: &SnapshotId, side| {
+                side == Side::Receiver || other.region_id != id.region_id || other == id
             };
-            snapshots.gc(&needed)?;
+            snapshots.gc(&is_needed)?;
         } else if let Some(range) = policies.published_range(region)
             && published.get(range).and_then(|(replica, _)| replica.leader) != Some(*store_id)
         {
             return Err(BuildError::NotLeader);
         }
+
         let (start, end) = DataSpace::Reserved.range(&region.start_key, &region.end_key);
-        let bytes = engine.table_size(ColumnFamily::Raw, &KeyRange { start, end });
-        Ok(snapshot::check_space(snapshots.directory(), bytes?, written)?)
+        let total_bytes = engine.table_size(ColumnFamily::Raw, &KeyRange { start, end })?;
+        snapshot::check_space(snapshots.directory(), total_bytes, written_bytes)?;
+        Ok(())
     }
+}
+
+/// Combines a finished build's file list with the replica's state into the snapshot that raft sends.
+fn to_raft_snapshot(task: &SnapshotBuildTask, data: RaftSnapshotData) -> Snapshot {
+    let data =
+        RaftSnapshotData { merge: task.merge.clone(), newest_commit: task.newest_commit, ..data };
+    let mut snapshot = Snapshot { data: data.encode_to_vec().into(), ..Snapshot::default() };
+
+    let metadata = snapshot.mut_metadata();
+    metadata.index = task.id.index;
+    metadata.term = task.id.term;
+    metadata.set_conf_state(conf_state(&task.region));
+    snapshot
 }

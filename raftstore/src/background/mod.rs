@@ -1,6 +1,6 @@
 //! The background worker does the slow work: it installs snapshots, clears abandoned ranges, runs split
 //! checks, truncates logs and removes old snapshot files. Results come back as messages. The [`SnapshotBuilder`]
-//! runs beside it.
+//! is a separate actor.
 //!
 //! **Invariants.**
 //!
@@ -8,8 +8,8 @@
 //! 2. Range clears and snapshot installations run in request order, so that cleaning up after a removed region never
 //!    deletes a new region's data. A clear checks the store's meta when it runs. If an installation has to wait, all
 //!    later clears and installations wait too.
-//! 3. Only the first step of an installation keeps that order. Each further one returns to the end of the queue, and
-//!    its range stays reserved in the meta.
+//! 3. Only the first step of an installation keeps that order. Each later step returns to the end of the queue, while
+//!    the region's range stays reserved in the meta.
 //!
 //! Checked by `raft_seeds_hold` and `other_work_goes_on_while_a_large_snapshot_is_installed`.
 
@@ -30,7 +30,7 @@ use crate::engine::keys::{self, DataSpace};
 use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use crate::message::effects::Effects;
-use crate::message::{BackgroundTask, LogTask, WorkerMessage};
+use crate::message::{BackgroundTask, LogTask, PeerSerial, WorkerMessage};
 use crate::planted::planted;
 use crate::region::size::SizeEstimate;
 use crate::region::state::{normal_state, put_region_state, region_state};
@@ -45,12 +45,19 @@ mod split_check;
 /// Store ticks per background tick. Nothing here is urgent.
 pub const TICK_INTERVAL: u64 = 10;
 
+/// A request to delete a replica's log entries before `first_index`.
+struct LogTruncation {
+    region_id: RegionId,
+    serial: PeerSerial,
+    first_index: u64,
+}
+
 /// A store's background worker.
 pub struct BackgroundWorker {
-    environment: StoreContext,
+    context: StoreContext,
     /// Snapshot installations and range clears, in request order. The first may be blocked.
     ordered_tasks: VecDeque<BackgroundTask>,
-    /// Further steps of installations, which wait for the next tick.
+    /// Later steps of installations that could not run yet. They are retried at the next tick.
     postponed: Vec<BackgroundTask>,
     snapshot_sweeper: SnapshotSweeper,
     measurements: MeasurementQueue,
@@ -59,9 +66,9 @@ pub struct BackgroundWorker {
 }
 
 impl BackgroundWorker {
-    pub fn new(environment: &StoreContext) -> BackgroundWorker {
+    pub fn new(context: &StoreContext) -> BackgroundWorker {
         BackgroundWorker {
-            environment: environment.clone(),
+            context: context.clone(),
             ordered_tasks: VecDeque::new(),
             postponed: Vec::new(),
             snapshot_sweeper: SnapshotSweeper::default(),
@@ -76,29 +83,28 @@ impl BackgroundWorker {
         tasks: Vec<BackgroundTask>,
         effects: &mut Effects,
     ) -> Result<()> {
-        let mut cuts = Vec::new();
+        let mut truncations = Vec::new();
         for task in tasks {
             match task {
                 BackgroundTask::Tick => {
                     effects.background.append(&mut self.postponed);
                     self.run_ordered_tasks(effects)?;
-                    self.snapshot_sweeper.tick(&self.environment, TICK_INTERVAL);
+                    self.snapshot_sweeper.tick(&self.context, TICK_INTERVAL);
                     self.purge_log(effects)?;
-                    self.measurements.tick(&self.environment, effects)?;
+                    self.measurements.tick(&self.context, effects)?;
                 }
-                BackgroundTask::Reconfigure(config) => self.environment.config = config,
+                BackgroundTask::Reconfigure(config) => self.context.config = config,
                 BackgroundTask::KeepSnapshot(id) => self.snapshot_sweeper.record_request(id),
                 BackgroundTask::RemoveSnapshots { region_id, index } => {
-                    snapshot_gc::remove_built(&self.environment, region_id, index);
+                    snapshot_gc::remove_built(&self.context, region_id, index);
                 }
                 BackgroundTask::InstallSnapshot { step: 1.., .. } => {
-                    let waiting =
-                        if self.environment.engine.is_behind_with_compaction(ColumnFamily::Raw)? {
-                            Some(task)
-                        } else {
-                            self.try_run_ordered(task, effects)?
-                        };
-                    self.postponed.extend(waiting);
+                    // Each later step ingests another table, so let compactions catch up first.
+                    if self.context.engine.is_behind_with_compaction(ColumnFamily::Raw)? {
+                        self.postponed.push(task);
+                    } else if let Some(blocked_task) = self.try_run_ordered(task, effects)? {
+                        self.postponed.push(blocked_task);
+                    }
                 }
                 BackgroundTask::InstallSnapshot { .. } | BackgroundTask::CleanRange { .. } => {
                     self.ordered_tasks.push_back(task);
@@ -108,27 +114,28 @@ impl BackgroundWorker {
                     self.check_split(&region, halve, size, effects)?;
                 }
                 BackgroundTask::Measure(region) => {
-                    self.measurements.add(region, &self.environment, effects)?;
+                    self.measurements.add(region, &self.context, effects)?;
                 }
                 BackgroundTask::CompactLog { region_id, serial, first } => {
-                    cuts.push((region_id, serial, first));
+                    truncations.push(LogTruncation { region_id, serial, first_index: first });
                 }
             }
         }
-        self.truncate_logs(cuts, effects)
+
+        self.truncate_logs(truncations, effects)
     }
 
     /// Periodically frees log files, and asks the regions whose old entries pin files to compact their logs.
     fn purge_log(&mut self, effects: &mut Effects) -> Result<()> {
         self.ticks_since_purge += TICK_INTERVAL;
-        if self.ticks_since_purge < self.environment.config.log_purge_ticks {
+        if self.ticks_since_purge < self.context.config.log_purge_ticks {
             return Ok(());
         }
         self.ticks_since_purge = 0;
-        let regions = self.environment.log.purge()?.into_iter().map(RegionId::new);
-        effects
-            .workers
-            .extend(regions.map(|region_id| WorkerMessage::ForceCompactLog { region_id }));
+
+        for id in self.context.log.purge()? {
+            effects.workers.push(WorkerMessage::ForceCompactLog { region_id: RegionId::new(id) });
+        }
         Ok(())
     }
 
@@ -143,7 +150,7 @@ impl BackgroundWorker {
         Ok(())
     }
 
-    /// Runs the task, or returns it if it cannot run yet.
+    /// Runs a range clear or one step of an installation. Returns the task if it cannot run yet.
     fn try_run_ordered(
         &self,
         task: BackgroundTask,
@@ -151,42 +158,46 @@ impl BackgroundWorker {
     ) -> Result<Option<BackgroundTask>> {
         match &task {
             BackgroundTask::InstallSnapshot { id, region, serial, step } => {
-                let applying = match self.environment.snapshots.register(*id, Activity::Applying) {
+                let guard = match self.context.snapshots.register(*id, Activity::Applying) {
                     Ok(registration) => registration,
                     Err(busy) => {
-                        debug!(self.environment.logger, "an install has to wait";
-                            "region" => %region, "because" => %busy);
+                        debug!(self.context.logger, "postponed a snapshot installation";
+                            "region" => %region, "reason" => %busy);
                         return Ok(Some(task));
                     }
                 };
-                let StoreContext { snapshots, engine, .. } = &self.environment;
-                if !snapshot::install_step(snapshots.directory(), *id, region, &**engine, *step)? {
-                    let id = *id;
-                    let region = region.clone();
-                    let serial = *serial;
-                    let step = step + 1;
+
+                let StoreContext { snapshots, engine, .. } = &self.context;
+                let is_finished =
+                    snapshot::install_step(snapshots.directory(), *id, region, &**engine, *step)?;
+                if !is_finished {
                     effects.background.push(BackgroundTask::InstallSnapshot {
-                        id,
-                        region,
-                        serial,
-                        step,
+                        id: *id,
+                        region: region.clone(),
+                        serial: *serial,
+                        step: step + 1,
                     });
                     return Ok(None);
                 }
+
+                // Until the region is marked as installed, a restart needs the files. They can be removed only after
+                // that, and only once the guard is dropped.
                 mark_installed(&**engine, region)?;
-                drop(applying);
-                discard_snapshot(&self.environment, *id, Side::Receiver);
+                drop(guard);
+                discard_snapshot(&self.context, *id, Side::Receiver);
                 effects.workers.push(WorkerMessage::SnapshotInstalled {
                     region_id: region.region_id(),
                     serial: *serial,
                 });
             }
-            BackgroundTask::CleanRange { range } => clean_range(&self.environment, range)?,
-            _ => unreachable!("only installs and ranges keep an order"),
+            BackgroundTask::CleanRange { range } => clean_range(&self.context, range)?,
+            _ => unreachable!("only snapshot installations and range clears are ordered"),
         }
         Ok(None)
     }
 
+    /// Sends a region's split keys and new size estimate to its raft worker. With `halve`, the region is split in the
+    /// middle regardless of its size.
     fn check_split(
         &self,
         region: &Arc<metapb::Region>,
@@ -194,10 +205,11 @@ impl BackgroundWorker {
         size: SizeEstimate,
         effects: &mut Effects,
     ) -> Result<()> {
-        let StoreContext { engine, config, counters, .. } = &self.environment;
-        let policies = self.environment.policies;
+        let StoreContext { engine, config, counters, .. } = &self.context;
+        let policies = self.context.policies;
         let check = SplitCheck { engine: engine.as_ref(), config, counters, policies, region };
         let (keys, size) = if halve { check.find_middle_key()? } else { check.run(size)? };
+
         effects.workers.push(WorkerMessage::SplitKeys {
             region_id: region.region_id(),
             epoch: region.epoch(),
@@ -207,43 +219,44 @@ impl BackgroundWorker {
         Ok(())
     }
 
+    /// Makes all earlier writes to the data engine durable.
     fn sync_data(&self) -> Result<()> {
         planted!(TruncatePastDurable, return Ok(()));
-        self.environment.engine.write(WriteBatch::new(), Durability::Synced)
+        self.context.engine.write(WriteBatch::new(), Durability::Synced)
     }
 
     /// Truncates logs, after one sync of the data engine for all of them (invariant 1).
-    fn truncate_logs(
-        &self,
-        cuts: Vec<(RegionId, crate::message::PeerSerial, u64)>,
-        effects: &mut Effects,
-    ) -> Result<()> {
-        if cuts.is_empty() {
+    fn truncate_logs(&self, truncations: Vec<LogTruncation>, effects: &mut Effects) -> Result<()> {
+        if truncations.is_empty() {
             return Ok(());
         }
+
         self.sync_data()?;
-        effects.log.extend(cuts.into_iter().map(|(region_id, serial, first)| {
-            let operations = vec![LogOperation::CompactTo(region_id.get(), first)];
-            LogTask { must_sync: false, ..LogTask::new(region_id, serial, 0, operations) }
-        }));
+        for LogTruncation { region_id, serial, first_index } in truncations {
+            let operations = vec![LogOperation::CompactTo(region_id.get(), first_index)];
+            let task = LogTask::new(region_id, serial, 0, operations);
+            effects.log.push(LogTask { must_sync: false, ..task });
+        }
         Ok(())
     }
 }
 
 /// Loads an accepted snapshot and marks the region as normal. Idempotent.
 pub fn install_snapshot(
-    environment: &StoreContext,
+    context: &StoreContext,
     id: SnapshotId,
     region: &metapb::Region,
 ) -> Result<()> {
-    let engine = environment.engine.as_ref();
-    let directory = environment.snapshots.directory();
+    let engine = context.engine.as_ref();
+    let directory = context.snapshots.directory();
     snapshot::install(directory, id, region, engine)?;
     mark_installed(engine, region)
 }
 
+/// Durably sets the region's state to normal, keeping the merge step that came with its snapshot.
 fn mark_installed(engine: &dyn Engine, region: &metapb::Region) -> Result<()> {
     let merge = region_state(engine, region.region_id())?.and_then(|accepted| accepted.merge);
+
     let mut batch = WriteBatch::new();
     put_region_state(&mut batch, &normal_state(region, merge));
     batch.delete(ColumnFamily::Raft, keys::snapshot_raft_state(region.id));
@@ -251,11 +264,10 @@ fn mark_installed(engine: &dyn Engine, region: &metapb::Region) -> Result<()> {
 }
 
 /// Deletes the data in `range` (without data prefix) that no region here owns. Existing views are unaffected.
-pub fn clean_range(environment: &StoreContext, range: &KeyRange) -> Result<()> {
-    let meta = environment.meta.lock();
-    let gaps = meta.gaps(range);
-    drop(meta);
-    let view = environment.engine.view();
+pub fn clean_range(context: &StoreContext, range: &KeyRange) -> Result<()> {
+    let gaps = context.meta.lock().gaps(range);
+
+    let view = context.engine.view();
     let mut batch = WriteBatch::new();
     for gap in gaps {
         for family in ColumnFamily::DATA {
@@ -269,9 +281,10 @@ pub fn clean_range(environment: &StoreContext, range: &KeyRange) -> Result<()> {
             }
         }
     }
+
     if !batch.is_empty() {
-        info!(environment.logger, "removing data that belongs to no region"; "ranges" => batch.operations().len());
-        environment.engine.write(batch, Durability::Buffered)?;
+        info!(context.logger, "removing data that belongs to no region"; "ranges" => batch.operations().len());
+        context.engine.write(batch, Durability::Buffered)?;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! The distribution of data in one map: the cumulative size at selected keys, called marks.
+//! The distribution of data in one [`FamilyRange`]: the cumulative size at selected keys, called points.
 //!
-//! A scan marks every key at first. When there are too many marks, they are thinned to an even spacing in bytes. So
-//! memory is bounded, and every offset is near a mark whatever the sizes of the pairs.
+//! A scan starts with a point for every key. When there are too many points, they are thinned to an even spacing in
+//! bytes. So memory is bounded, and every offset is near a point whatever the sizes of the pairs.
 
 use bytes::Bytes;
 
@@ -10,19 +10,20 @@ use crate::Result;
 use crate::engine::View;
 use crate::region::size::RegionSize;
 
-/// Above this many marks, they are thinned to half as many.
+/// When there are more points than this, they are thinned to half as many.
 const POINTS_MAX: usize = 1024;
 
-/// A map's marks and total size.
+/// A range's points and total size.
 #[derive(Default)]
 pub(super) struct SizeDistribution {
-    /// In the order of their keys.
+    /// The points, sorted by key.
     points: Vec<SizePoint>,
     total: RegionSize,
-    /// The minimum bytes between two marks.
+    /// The minimum bytes between two points.
     spacing: u64,
 }
 
+/// A key and the cumulative size up to it.
 pub(super) struct SizePoint {
     /// A data key, which may not exist.
     pub(super) key: Bytes,
@@ -31,32 +32,39 @@ pub(super) struct SizePoint {
 }
 
 impl SizeDistribution {
-    /// Builds an exact outline by scanning the whole map.
-    pub(super) fn from_scan(view: &dyn View, map: &FamilyRange) -> Result<SizeDistribution> {
-        let mut outline = SizeDistribution::default();
-        let mut cursor = view.uncached_cursor(map.family, &map.range)?;
+    /// Builds an exact distribution by scanning the whole range.
+    pub(super) fn from_scan(
+        view: &dyn View,
+        family_range: &FamilyRange,
+    ) -> Result<SizeDistribution> {
+        let mut distribution = SizeDistribution::default();
+        let mut cursor = view.uncached_cursor(family_range.family, &family_range.range)?;
         let mut is_valid = cursor.seek_to_first()?;
         while is_valid {
-            outline.add(cursor.key(), pair_size(map.family, cursor.as_ref()));
+            distribution.add(cursor.key(), pair_size(family_range.family, cursor.as_ref()));
             is_valid = cursor.next()?;
         }
-        Ok(outline)
+        Ok(distribution)
     }
 
     /// Adds the data from `key` up to the next key added. Keys must ascend.
     pub(super) fn add(&mut self, key: &[u8], region_size: RegionSize) {
-        let last = self.points.last().map(|mark| mark.size_before.bytes);
-        if last.is_none_or(|last| self.total.bytes - last >= self.spacing) {
-            let key = Bytes::copy_from_slice(key);
-            self.points.push(SizePoint { key, size_before: self.total });
+        let needs_point = self
+            .points
+            .last()
+            .is_none_or(|last| self.total.bytes - last.size_before.bytes >= self.spacing);
+        if needs_point {
+            self.points
+                .push(SizePoint { key: Bytes::copy_from_slice(key), size_before: self.total });
         }
+
         self.total += region_size;
         if self.points.len() > POINTS_MAX {
             self.downsample();
         }
     }
 
-    /// In the order of their keys.
+    /// Returns the points, sorted by key.
     pub(super) fn points(&self) -> &[SizePoint] {
         &self.points
     }
@@ -65,15 +73,17 @@ impl SizeDistribution {
         self.total
     }
 
+    /// Widens the spacing, and removes the points that are now too close to their predecessor.
     fn downsample(&mut self) {
         let spacing = self.total.bytes / (POINTS_MAX as u64 / 2);
-        let mut last = None;
-        self.points.retain(|SizePoint { size_before, .. }| {
-            let stays = last.is_none_or(|last| size_before.bytes - last >= spacing);
-            if stays {
-                last = Some(size_before.bytes);
+        let mut last_offset = None;
+        self.points.retain(|point| {
+            let offset = point.size_before.bytes;
+            let is_far_enough = last_offset.is_none_or(|last| offset - last >= spacing);
+            if is_far_enough {
+                last_offset = Some(offset);
             }
-            stays
+            is_far_enough
         });
         self.spacing = spacing;
     }

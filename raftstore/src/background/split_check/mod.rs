@@ -3,12 +3,12 @@
 //! 1. Most checks need only an estimate: either the last measurement plus later writes is within the limits, or the
 //!    engine's size for the region is far below them. The engine's size is compressed and has no key count, so it is
 //!    used with a safety margin.
-//! 2. Otherwise each [`FamilyRange`] of the region is measured into an [`SizeDistribution`]: the cumulative size at some of its keys. A
-//!    small map is scanned once and counted exactly. A large one is sampled ([`samples`]), so that a check's cost does
-//!    not grow with the region. Only commit records count towards the key limit: locks are transient, and raw pairs are
-//!    split by size alone, because common clients scan them in reverse only within one region.
-//! 3. The split keys divide one map into equal parts: the largest map, or the commit records if there are too many. A
-//!    request to halve gets the middle key, however small the region is.
+//! 2. Otherwise each [`FamilyRange`] of the region is measured into a [`SizeDistribution`]: the cumulative size at some
+//!    of its keys. A small range is scanned once and counted exactly. A large one is sampled ([`samples`]), so that a
+//!    check's cost does not grow with the region. Only commit records count towards the key limit: locks are transient,
+//!    and raw pairs are split by size alone, because common clients scan them in reverse only within one region.
+//! 3. The split keys divide one of these ranges into equal parts: the largest, or that of the commit records if there
+//!    are too many. A request to halve the region gets the middle key, however small the region is.
 //! 4. Each key becomes a boundary in the form that clients expect: a complete encoded key without a timestamp, so that
 //!    all versions of a key stay together.
 //! 5. With API version 1, no encoded key lies between raw keys that share their first eight bytes. If they make a
@@ -40,10 +40,10 @@ const PARTS_MAX: u64 = 10;
 
 /// The highest compression ratio assumed.
 const COMPRESSION_RATIO_MAX: u64 = 8;
-/// Bytes of the smallest pair that is likely, with its prefix and flags.
+/// The assumed minimum size of a pair, including its prefix and flags.
 const PAIR_BYTES_MIN: u64 = 16;
 
-/// A map this large in table files is sampled rather than scanned. Several times as much as sampling reads.
+/// A range with this many table file bytes is sampled rather than scanned. Sampling reads only a fraction of this.
 const SAMPLED_TABLE_BYTES: u64 = 16 << 20;
 
 /// A split check of one region.
@@ -59,35 +59,41 @@ pub(super) struct SplitCheck<'a> {
 #[derive(Clone)]
 struct FamilyRange {
     family: ColumnFamily,
-    /// In data keys. The end is never empty.
+    /// The bounds are data keys, which include the space's prefix. The end is never empty.
     range: KeyRange,
 }
 
 impl SplitCheck<'_> {
-    /// Returns the split keys (none if no split is needed) and a new size estimate. `known` is the previous estimate.
-    pub(super) fn run(&self, known: SizeEstimate) -> Result<(Vec<Bytes>, SizeEstimate)> {
-        if known.is_upper_bound && !known.region_size.needs_split(self.config) {
-            return Ok((Vec::new(), known));
+    /// Returns the split keys (none if no split is needed), and a size estimate that replaces `previous`.
+    pub(super) fn run(&self, previous: SizeEstimate) -> Result<(Vec<Bytes>, SizeEstimate)> {
+        if previous.is_upper_bound && !previous.region_size.needs_split(self.config) {
+            return Ok((Vec::new(), previous));
         }
-        let mut occupied = 0;
-        for map in self.family_ranges() {
-            occupied += self.engine.table_size(map.family, &map.range)?;
+
+        let mut engine_bytes = 0;
+        for family_range in self.family_ranges() {
+            engine_bytes += self.engine.table_size(family_range.family, &family_range.range)?;
         }
-        if !size_upper_bound(occupied, known).needs_split(self.config) {
-            for map in self.family_ranges() {
-                occupied += self.engine.memtable_size(map.family, &map.range)?;
+        // The memtables matter only if the tables alone do not already call for a measurement.
+        if !size_upper_bound(engine_bytes, previous).needs_split(self.config) {
+            for family_range in self.family_ranges() {
+                engine_bytes +=
+                    self.engine.memtable_size(family_range.family, &family_range.range)?;
             }
         }
-        let bound = size_upper_bound(occupied, known);
+
+        let bound = size_upper_bound(engine_bytes, previous);
         if bound.needs_split(self.config) {
             return self.find_keys(false);
         }
-        let region_size = if known.is_upper_bound {
+
+        // The region is within the limits, so update the estimate without reading any data.
+        let region_size = if previous.is_upper_bound {
             bound
         } else {
-            RegionSize { bytes: occupied, ..known.region_size }
+            RegionSize { bytes: engine_bytes, ..previous.region_size }
         };
-        Ok((Vec::new(), SizeEstimate { region_size, ..known }))
+        Ok((Vec::new(), SizeEstimate { region_size, ..previous }))
     }
 
     /// Returns the middle key and the region's size, regardless of the limits.
@@ -100,39 +106,51 @@ impl SplitCheck<'_> {
         Ok(total_size(&self.measure(self.engine.view().as_ref())?))
     }
 
+    /// Measures the region, and returns its split keys and size. Without `halve`, a region within the limits gets none.
     fn find_keys(&self, halve: bool) -> Result<(Vec<Bytes>, SizeEstimate)> {
         let view = self.engine.view();
-        let outlines = self.measure(view.as_ref())?;
-        let total = total_size(&outlines);
+        let distributions = self.measure(view.as_ref())?;
+        let total = total_size(&distributions);
         let size = SizeEstimate::measured(total);
         let config = self.config;
         if !total.needs_split(config) && !halve {
             return Ok((Vec::new(), size));
         }
-        let by_number = total.bytes <= config.region_size_max.bytes() && !halve;
+
+        // A region that is within the size limit has too many commit records, and is divided by their number.
+        let is_by_record_count = total.bytes <= config.region_size_max.bytes() && !halve;
         let weigh = |region_size: RegionSize| {
-            if by_number { region_size.commit_records } else { region_size.bytes }
+            if is_by_record_count { region_size.commit_records } else { region_size.bytes }
         };
-        let cut = outlines.into_iter().max_by_key(|(_, outline)| weigh(outline.total()));
-        let Some((map, outline)) = cut else {
+        let heaviest =
+            distributions.into_iter().max_by_key(|(_, distribution)| weigh(distribution.total()));
+        let Some((family_range, distribution)) = heaviest else {
             return Ok((Vec::new(), size));
         };
-        let parts = match (halve, by_number) {
-            (true, _) => 2,
-            (false, false) => total.bytes / config.split_size.bytes(),
-            (false, true) => total.commit_records / config.split_keys,
+
+        let parts = if halve {
+            2
+        } else if is_by_record_count {
+            total.commit_records / config.split_keys
+        } else {
+            total.bytes / config.split_size.bytes()
         };
         let parts = parts.clamp(2, PARTS_MAX);
-        let step = (weigh(outline.total()) / parts).max(1);
-        // A raw boundary costs transactional clients their scans across it. To halve a small region is not worth that.
+        let step = (weigh(distribution.total()) / parts).max(1);
+
+        // Transactional clients cannot scan across a raw boundary. Halving a small region is not worth that, unless it
+        // already has such a boundary.
         let metapb::Region { start_key, end_key, .. } = self.region;
         let may_be_raw = total.needs_split(config)
             || !(codec::is_decodable(start_key) && codec::is_decodable(end_key));
-        let boundaries = SplitSpacing { step, count_max: parts as usize - 1, may_be_raw };
-        let keys = self.pick_split_keys(view.as_ref(), &map, &outline, boundaries, weigh)?;
+
+        let spacing = SplitSpacing { step, count_max: parts as usize - 1, may_be_raw };
+        let keys =
+            self.pick_split_keys(view.as_ref(), &family_range, &distribution, spacing, weigh)?;
         Ok((keys, size))
     }
 
+    /// Returns the region's range in every column family and data space.
     fn family_ranges(&self) -> impl Iterator<Item = FamilyRange> {
         ColumnFamily::DATA.into_iter().flat_map(move |family| {
             DataSpace::ALL.into_iter().map(move |space| {
@@ -142,45 +160,48 @@ impl SplitCheck<'_> {
         })
     }
 
-    /// Returns the outline of every map.
+    /// Returns the size distribution of each of the region's ranges.
     fn measure(&self, view: &dyn View) -> Result<Vec<(FamilyRange, SizeDistribution)>> {
-        let mut outlines = Vec::new();
-        let mut is_read_whole = true;
-        for map in self.family_ranges() {
-            let table_bytes = self.engine.table_size(map.family, &map.range)?;
-            is_read_whole &= table_bytes < SAMPLED_TABLE_BYTES;
-            let outline = size_distribution(self.engine, view, &map, table_bytes)?;
-            outlines.push((map, outline));
+        let mut distributions = Vec::new();
+        let mut is_fully_scanned = true;
+        for family_range in self.family_ranges() {
+            let table_bytes = self.engine.table_size(family_range.family, &family_range.range)?;
+            is_fully_scanned &= table_bytes < SAMPLED_TABLE_BYTES;
+            let distribution = size_distribution(self.engine, view, &family_range, table_bytes)?;
+            distributions.push((family_range, distribution));
         }
+
         let StoreCounters { region_scans, region_samples, .. } = self.counters;
-        StoreCounters::add(if is_read_whole { region_scans } else { region_samples }, 1);
-        Ok(outlines)
+        StoreCounters::add(if is_fully_scanned { region_scans } else { region_samples }, 1);
+        Ok(distributions)
     }
 
-    /// Picks a split key about every `boundaries.step` units, as measured by `weigh`.
+    /// Picks a split key about every `spacing.step` units, as measured by `weigh`.
     fn pick_split_keys(
         &self,
         view: &dyn View,
-        map: &FamilyRange,
-        outline: &SizeDistribution,
-        boundaries: SplitSpacing,
+        family_range: &FamilyRange,
+        distribution: &SizeDistribution,
+        spacing: SplitSpacing,
         weigh: impl Fn(RegionSize) -> u64,
     ) -> Result<Vec<Bytes>> {
-        let SplitSpacing { step, count_max, may_be_raw } = boundaries;
+        let SplitSpacing { step, count_max, may_be_raw } = spacing;
         let mut keys: Vec<Bytes> = Vec::new();
-        let mut wanted: u64 = step;
+        let mut target_weight: u64 = step;
         let policy = self.config.raw_boundaries.into();
-        let may_be_raw = may_be_raw && map.family == ColumnFamily::Raw;
-        let mut cursor = view.uncached_cursor(map.family, &map.range)?;
-        for mark in outline.points() {
-            let weight = weigh(mark.size_before);
+        let may_be_raw = may_be_raw && family_range.family == ColumnFamily::Raw;
+        let mut cursor = view.uncached_cursor(family_range.family, &family_range.range)?;
+
+        for point in distribution.points() {
+            let weight = weigh(point.size_before);
             if keys.len() == count_max {
                 break;
             }
-            // A sampled mark may not be a real key, so seek to the next one.
-            if weight < wanted || !cursor.seek(&mark.key)? {
+            // A sampled point may not be a real key, so seek to the next one.
+            if weight < target_weight || !cursor.seek(&point.key)? {
                 continue;
             }
+
             let last = keys.last().unwrap_or(&self.region.start_key);
             let is_usable = |key: &Vec<u8>| {
                 **key > **last
@@ -190,64 +211,71 @@ impl SplitCheck<'_> {
             let mut candidates = candidate_boundaries(cursor.key(), may_be_raw, self.policies);
             if let Some(boundary) = candidates.find(is_usable) {
                 keys.push(boundary.into());
-                wanted = (wanted + step).max(weight + step / 2);
+                // If this key overshot its target, still leave at least half a step for the next part.
+                target_weight = (target_weight + step).max(weight + step / 2);
             }
         }
         Ok(keys)
     }
 }
 
-/// Returns about how many bytes of keys and values are in `range`. Beyond some megabytes, the cost does not grow.
+/// Estimates the bytes of live keys and values in `range`. Large ranges are sampled, so the cost is bounded.
 pub fn live_bytes(engine: &dyn Engine, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
-    let map = FamilyRange { family, range: range.clone() };
+    let family_range = FamilyRange { family, range: range.clone() };
     let table_bytes = engine.table_size(family, range)?;
-    let outline = size_distribution(engine, engine.view().as_ref(), &map, table_bytes)?;
+    let distribution =
+        size_distribution(engine, engine.view().as_ref(), &family_range, table_bytes)?;
     if table_bytes < SAMPLED_TABLE_BYTES {
-        return Ok(outline.total().bytes);
+        return Ok(distribution.total().bytes);
     }
-    // The parts have equal shares of the files. A sample that hits a run of zeros makes its parts a hundred times too
-    // large, so the largest eighth is limited to twice the next part, or twice its share.
-    let ends =
-        outline.points().iter().skip(1).map(|mark| mark.size_before).chain([outline.total()]);
-    let mut parts: Vec<_> = outline
-        .points()
-        .iter()
-        .zip(ends)
-        .map(|(start, end)| end.bytes - start.size_before.bytes)
-        .collect();
-    parts.sort_unstable();
-    let part_max = 2 * parts[parts.len() * 7 / 8].max(table_bytes / parts.len() as u64);
-    Ok(parts.into_iter().map(|bytes| bytes.min(part_max)).sum())
+
+    let points = distribution.points();
+    let ends = points.iter().skip(1).map(|point| point.size_before).chain([distribution.total()]);
+    let mut part_sizes: Vec<_> =
+        points.iter().zip(ends).map(|(start, end)| end.bytes - start.size_before.bytes).collect();
+    part_sizes.sort_unstable();
+
+    // The parts have equal shares of the files. But a sample that hits highly compressible data, such as a run of
+    // zeros, makes its parts a hundred times too large. So cap the largest eighth of the parts at twice the size of
+    // the next smaller part, or at twice their share of the files if that is more.
+    let largest_typical_size = part_sizes[part_sizes.len() * 7 / 8];
+    let file_share = table_bytes / part_sizes.len() as u64;
+    let part_size_max = 2 * largest_typical_size.max(file_share);
+    Ok(part_sizes.into_iter().map(|bytes| bytes.min(part_size_max)).sum())
 }
 
+/// Measures a range that has `table_bytes` in table files: by a scan if it is small, and otherwise by sampling.
 fn size_distribution(
     engine: &dyn Engine,
     view: &dyn View,
-    map: &FamilyRange,
+    family_range: &FamilyRange,
     table_bytes: u64,
 ) -> Result<SizeDistribution> {
-    match table_bytes {
-        0..SAMPLED_TABLE_BYTES => SizeDistribution::from_scan(view, map),
-        _ => samples::estimate_distribution(engine, view, map, table_bytes),
+    if table_bytes < SAMPLED_TABLE_BYTES {
+        SizeDistribution::from_scan(view, family_range)
+    } else {
+        samples::estimate_distribution(engine, view, family_range, table_bytes)
     }
 }
 
-fn total_size(outlines: &[(FamilyRange, SizeDistribution)]) -> RegionSize {
-    outlines.iter().fold(RegionSize::default(), |sum, (_, outline)| sum + outline.total())
+fn total_size(distributions: &[(FamilyRange, SizeDistribution)]) -> RegionSize {
+    distributions
+        .iter()
+        .fold(RegionSize::default(), |sum, (_, distribution)| sum + distribution.total())
 }
 
-/// Returns an upper bound on the size of a region that takes `occupied` bytes in the engine.
-fn size_upper_bound(occupied: u64, known: SizeEstimate) -> RegionSize {
-    let bytes = occupied.saturating_mul(COMPRESSION_RATIO_MAX);
+/// Returns an upper bound on the size of a region that takes `engine_bytes` bytes in the engine.
+fn size_upper_bound(engine_bytes: u64, previous: SizeEstimate) -> RegionSize {
+    let bytes = engine_bytes.saturating_mul(COMPRESSION_RATIO_MAX);
     let keys = bytes / PAIR_BYTES_MIN;
-    if !known.is_upper_bound {
+    if !previous.is_upper_bound {
         return RegionSize { bytes, keys, commit_records: keys };
     }
-    let RegionSize { bytes: known_bytes, keys: known_keys, commit_records } = known.region_size;
+
     RegionSize {
-        bytes: bytes.min(known_bytes),
-        keys: keys.min(known_keys),
-        commit_records: keys.min(commit_records),
+        bytes: bytes.min(previous.region_size.bytes),
+        keys: keys.min(previous.region_size.keys),
+        commit_records: keys.min(previous.region_size.commit_records),
     }
 }
 
@@ -258,13 +286,15 @@ fn pair_size(family: ColumnFamily, cursor: &dyn Cursor) -> RegionSize {
 
 /// The spacing and maximum number of split keys.
 struct SplitSpacing {
+    /// The distance between split keys, in bytes or in commit records.
     step: u64,
     count_max: usize,
+    /// Whether a split key may be a raw key, which transactional clients cannot decode.
     may_be_raw: bool,
 }
 
-/// Returns the region boundaries for a data key, the best first. A raw key itself is the last, so it is chosen only for
-/// a region that lies between the other two.
+/// Returns the possible region boundaries near a data key, best first. For a raw key, the encoded keys above and below
+/// it come first. The raw key itself is therefore chosen only if the region already lies between those two.
 fn candidate_boundaries(
     data_key: &[u8],
     may_be_raw: bool,
@@ -273,30 +303,14 @@ fn candidate_boundaries(
     let key = keys::region_key(data_key).expect("data keys have a prefix");
     let mut boundaries = vec![codec::boundary_near(key)];
     if may_be_raw && !codec::is_decodable(key) {
-        boundaries.extend(codec::boundary_below(key).into_iter().chain([key.to_vec()]));
+        boundaries.extend(codec::boundary_below(key));
+        boundaries.push(key.to_vec());
     } else if may_be_raw
         && boundary::BoundaryForm::classify(key) == boundary::BoundaryForm::Misleading
     {
         // Raw keys that look like versions of one key cannot be divided either, so they too get their own region.
         boundaries.extend(boundary::after_versions(key));
     }
+
     boundaries.into_iter().filter(move |boundary| !policies.is_reserved(boundary))
-}
-
-#[test]
-fn no_boundary_is_the_encoded_empty_key() {
-    let version = [&codec::encode_bytes(b"")[..], &[7; 8]].concat();
-    for key in [&[][..], &version] {
-        let mut boundaries: Vec<_> =
-            candidate_boundaries(&keys::data_key(key), true, RegionPolicies::default()).collect();
-        boundaries.dedup();
-        assert_eq!(boundaries, [codec::encode_bytes(&[0])]);
-    }
-}
-
-#[test]
-fn no_boundary_lies_among_the_reserved_ranges() {
-    let policies = crate::region::policy::tests::POLICIES;
-    let after = keys::data_key(&[&[0xff; 9][..], b"rsw"].concat());
-    assert_eq!(candidate_boundaries(&after, true, policies).count(), 2);
 }

@@ -63,7 +63,7 @@ impl Case {
 
     /// Runs a split check with no previous estimate.
     fn run(&self) -> (Vec<Bytes>, SizeEstimate) {
-        self.check().run(SizeEstimate::default()).expect("a look")
+        self.check().run(SizeEstimate::default()).expect("split check")
     }
 
     fn scans(&self) -> u64 {
@@ -82,8 +82,8 @@ impl Case {
         let ends = keys.iter().cloned().chain(std::iter::once(Bytes::new()));
         let part = |(start, end): (Bytes, Bytes)| {
             let (start, end) = DataSpace::Main.range(&start, &end);
-            let map = FamilyRange { family, range: KeyRange { start, end } };
-            SizeDistribution::from_scan(view.as_ref(), &map).expect("a walk").total()
+            let family_range = FamilyRange { family, range: KeyRange { start, end } };
+            SizeDistribution::from_scan(view.as_ref(), &family_range).expect("scan").total()
         };
         starts.zip(ends).map(part).collect()
     }
@@ -210,7 +210,7 @@ fn a_region_a_little_below_the_limit_is_left_as_it_is_without_being_read() {
             config: RaftConfig { region_size_max: ByteSize::mib(23), ..case.config },
             ..case
         };
-        assert_eq!(other.check().run(size).expect("a look"), (Vec::new(), size));
+        assert_eq!(other.check().run(size).expect("split check"), (Vec::new(), size));
     }
 }
 
@@ -251,7 +251,7 @@ fn versions_that_were_overwritten_and_not_merged_away_yet_do_not_make_a_region_l
         }
     };
     let case = rocks(&config, |engine| fill(engine, 0..20 << 10, strewn), again);
-    let whole = case.check().family_ranges().next().expect("the first map").range;
+    let whole = case.check().family_ranges().next().expect("the first range").range;
     assert!(case.engine.table_size(FAMILY, &whole).expect("a size") > 55 * MIB);
     let (keys, size) = case.run();
     assert_eq!((keys.len(), case.scans()), (0, 0), "20 MiB of 24: {size:?}");
@@ -286,7 +286,7 @@ fn what_was_removed_and_compressed_does_not_count_as_it_lies_in_the_files() {
 fn half_of_a_large_region_is_found_without_reading_it() {
     let filled = |engine: &dyn Engine| fill(engine, 0..20 << 10, crowded);
     for case in Case::each(filled, |engine| engine.flush(FAMILY)) {
-        let (keys, _) = case.check().find_middle_key().expect("a look");
+        let (keys, _) = case.check().find_middle_key().expect("split check");
         assert_eq!((keys.len(), case.scans()), (1, 0));
         assert_equal_parts(&case, &keys, |part| part.bytes, "halves");
     }
@@ -315,7 +315,7 @@ fn raw_keys_with_one_prefix_are_split_apart_from_transactional_keys() {
 
     case.config.raw_boundaries = RawBoundaries::Allow;
     let (keys, _) = case.run();
-    assert!(keys.len() == 3 && keys.iter().all(|it| it.starts_with(b"session/0")), "{keys:?}");
+    assert!(keys.len() == 3 && keys.iter().all(|key| key.starts_with(b"session/0")), "{keys:?}");
     for part in case.parts(ColumnFamily::Raw, &keys) {
         assert_within(part.bytes, 100_000, 25, "between raw keys");
     }
@@ -344,7 +344,7 @@ fn raw_keys_that_look_like_versions_of_one_key_get_one_region() {
 fn a_small_region_is_halved_at_a_raw_key_only_if_it_has_such_a_boundary() {
     let above = codec::encode_bytes(b"session/");
     let halve = |start: &[u8]| {
-        with_sessions(20, start, &above).check().find_middle_key().expect("a look").0
+        with_sessions(20, start, &above).check().find_middle_key().expect("split check").0
     };
     assert_eq!(halve(b""), [""; 0]);
     assert_eq!(halve(b"session/0000"), ["session/0010"]);
@@ -374,18 +374,18 @@ fn a_large_region_with_too_many_records_is_cut_by_their_number() {
 
 #[test]
 fn a_map_with_many_small_pairs_in_front_of_a_few_large_ones_has_marks_between_the_large() {
-    let mut outline = SizeDistribution::default();
+    let mut distribution = SizeDistribution::default();
     let bytes = |number: u64| if number < 100_000 { 20 } else { 100_000 };
     for number in 0..100_100 {
-        outline.add(&u64::to_be_bytes(number), RegionSize::from_pair(FAMILY, bytes(number)));
+        distribution.add(&u64::to_be_bytes(number), RegionSize::from_pair(FAMILY, bytes(number)));
     }
-    assert_eq!(outline.total().bytes, 100_000 * 20 + 100 * 100_000);
-    let marks = outline.points();
-    assert!(marks.len() <= 1024, "{} marks", marks.len());
+    assert_eq!(distribution.total().bytes, 100_000 * 20 + 100 * 100_000);
+    let points = distribution.points();
+    assert!(points.len() <= 1024, "{} points", points.len());
     let gap =
         |pair: &[distribution::SizePoint]| pair[1].size_before.bytes - pair[0].size_before.bytes;
-    let widest = marks.windows(2).map(gap).max().expect("marks");
-    assert!(widest <= 130_000, "{widest} bytes without a mark");
+    let widest = points.windows(2).map(gap).max().expect("points");
+    assert!(widest <= 130_000, "{widest} bytes without a point");
 }
 
 proptest! {
@@ -396,7 +396,8 @@ proptest! {
         high in prop::collection::vec(0..4_u8, 0..20),
     ) {
         let [one, other] = [low, high].map(|tail| [&shared[..], &tail].concat());
-        let (low, high) = (one.clone().min(other.clone()), one.max(other));
+        let low = one.clone().min(other.clone());
+        let high = one.max(other);
         if let Some(key) = samples::midpoint(&low, &high) {
             prop_assert!(low < key && key < high, "{low:?} {key:?} {high:?}");
         } else {
@@ -431,8 +432,26 @@ fn blobs_among_small_values_count_where_they_are() {
     assert!((50..61).contains(&(size.region_size.bytes / MIB)), "{size:?}");
     let parts = case.parts(FAMILY, &keys);
     assert!(
-        parts.len() == 3 && parts.iter().all(|it| (15..22).contains(&(it.bytes / MIB))),
+        parts.len() == 3 && parts.iter().all(|part| (15..22).contains(&(part.bytes / MIB))),
         "{parts:?}"
     );
     assert_eq!((case.scans(), case.samples()), (0, 1));
+}
+
+#[test]
+fn no_boundary_is_the_encoded_empty_key() {
+    let version = [&codec::encode_bytes(b"")[..], &[7; 8]].concat();
+    for key in [&[][..], &version] {
+        let mut boundaries: Vec<_> =
+            candidate_boundaries(&keys::data_key(key), true, RegionPolicies::default()).collect();
+        boundaries.dedup();
+        assert_eq!(boundaries, [codec::encode_bytes(&[0])]);
+    }
+}
+
+#[test]
+fn no_boundary_lies_among_the_reserved_ranges() {
+    let policies = crate::region::policy::tests::POLICIES;
+    let after = keys::data_key(&[&[0xff; 9][..], b"rsw"].concat());
+    assert_eq!(candidate_boundaries(&after, true, policies).count(), 2);
 }
