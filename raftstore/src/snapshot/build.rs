@@ -6,7 +6,7 @@ use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::RaftSnapshotData;
 
 use super::disk::{self, FileOperation};
-use super::format::{self, RESERVED_PART, StoredSnapshot, TableMeta};
+use super::format::{self, Part, RESERVED_PART, StoredSnapshot, TableMeta};
 use super::{Side, SnapshotId};
 use crate::engine::files::temporary_path;
 use crate::engine::{ColumnFamily, Cursor, Engine, KeyRange, View};
@@ -26,18 +26,20 @@ pub fn build(
     engine: &dyn Engine,
     limit: &mut dyn FnMut(u64),
 ) -> Result<RaftSnapshotData> {
-    let built = SnapshotBuild::new(u64::MAX).step(directory, id, view, region, engine, limit)?;
-    Ok(built.expect("no table was cut"))
+    let data = SnapshotBuild::new(u64::MAX).step(directory, id, view, region, engine, limit)?;
+    Ok(data.expect("a build without a table size limit takes one step"))
 }
 
-/// Like [`build`], in steps: the first writes a table of each part, and every later one a continuation.
+/// A snapshot that is being built in steps. The first step writes one table for each part of the region. Every later
+/// step writes a continuation: a further table of reserved rows.
 #[derive(Debug)]
 pub struct SnapshotBuild {
-    /// Where a table of reserved rows is cut.
+    /// The bytes of keys and values after which a table of reserved rows ends.
     table_bytes: u64,
+    /// The tables written so far.
     tables: Vec<TableMeta>,
-    /// The number of the next continuation, and the rows that are left.
-    remaining: Option<(usize, KeyRange)>,
+    /// The reserved rows that are not written yet, numbered as the next continuation.
+    remaining: Option<Part>,
 }
 
 impl SnapshotBuild {
@@ -45,12 +47,12 @@ impl SnapshotBuild {
         SnapshotBuild { table_bytes, tables: Vec::new(), remaining: None }
     }
 
-    /// The size of the files so far.
+    /// Returns the total size of the tables written so far.
     pub fn bytes(&self) -> u64 {
         self.tables.iter().map(|table| table.size).sum()
     }
 
-    /// Returns the file list after the last step.
+    /// Runs the next step, with the same arguments as [`build`]. Returns the file list if the snapshot is complete.
     pub fn step(
         &mut self,
         directory: &Path,
@@ -60,50 +62,64 @@ impl SnapshotBuild {
         engine: &dyn Engine,
         limit: &mut dyn FnMut(u64),
     ) -> Result<Option<RaftSnapshotData>> {
-        assert_eq!(id.region_id, region.id, "snapshot {id} was asked for another region");
+        assert_eq!(id.region_id, region.id, "snapshot {id} belongs to another region");
+
         let parts = match self.remaining.take() {
-            Some((number, range)) => vec![(ColumnFamily::Raw, number, range)],
+            Some(part) => vec![part],
             None => match StoredSnapshot::find_valid(directory, Side::Sender, id, region)? {
                 Some(stored) => return Ok(Some(stored.data)),
                 None => format::parts(region),
             },
         };
-        for (family, number, range) in parts {
+
+        for Part { family, number, range } in parts {
             let mut cursor = view.uncached_cursor(family, &range)?;
             if !cursor.seek_to_first()? {
                 continue;
             }
+
             let path = format::table_path(directory, Side::Sender, id, family, number);
-            let deleted = (number <= RESERVED_PART).then_some(&range);
-            let bytes_max = if number >= RESERVED_PART { self.table_bytes } else { u64::MAX };
-            let mut source =
-                TableSource { cursor, is_valid: true, engine, family, deleted, bytes_max };
+            let mut source = TableSource {
+                cursor,
+                is_valid: true,
+                engine,
+                family,
+                // The first table of a part clears its whole range, so continuations need not.
+                deleted_range: (number <= RESERVED_PART).then_some(&range),
+                bytes_max: if number >= RESERVED_PART { self.table_bytes } else { u64::MAX },
+            };
             let (size, checksum) = source.write(&path, limit)?;
             self.tables.push(TableMeta { family, number, size, checksum });
+
             if source.is_valid {
-                self.remaining = Some((
-                    number + 1,
-                    KeyRange::new(source.cursor.key().to_vec(), range.end.clone()),
-                ));
+                assert!(number >= RESERVED_PART, "only reserved rows can have a continuation");
+                self.remaining = Some(Part {
+                    family,
+                    number: number + 1,
+                    range: KeyRange::new(source.cursor.key().to_vec(), range.end.clone()),
+                });
             }
         }
         if self.remaining.is_some() {
             return Ok(None);
         }
+
         let data = format::build_meta(region, &self.tables);
         format::complete(directory, Side::Sender, id, &data)?;
         Ok(Some(data))
     }
 }
 
-/// Where the content of one table comes from.
+/// The data from which one table is written.
 struct TableSource<'a> {
-    /// Positioned at the next pair, while `is_valid`.
+    /// Points to the next pair to write, as long as `is_valid` is set.
     cursor: Box<dyn Cursor + 'a>,
     is_valid: bool,
     engine: &'a dyn Engine,
     family: ColumnFamily,
-    deleted: Option<&'a KeyRange>,
+    /// The range that the table clears when it is ingested.
+    deleted_range: Option<&'a KeyRange>,
+    /// The bytes of keys and values after which the table ends.
     bytes_max: u64,
 }
 
@@ -113,33 +129,36 @@ impl TableSource<'_> {
         let temporary = temporary_path(path);
         disk::step(FileOperation::Write, path)?;
         let mut table = self.engine.table_writer(self.family, &temporary)?;
-        if let Some(range) = self.deleted {
+        if let Some(range) = self.deleted_range {
             table.delete_range(range)?;
         }
+
         let cursor = &mut self.cursor;
-        let mut unreported = 0;
-        let mut reported = 0;
-        while self.is_valid && reported + unreported < self.bytes_max {
+        let mut unreported_bytes = 0;
+        let mut reported_bytes = 0;
+        while self.is_valid && reported_bytes + unreported_bytes < self.bytes_max {
             let key = cursor.key();
             let value = cursor.value();
             table.put(key, value)?;
-            unreported += (key.len() + value.len()) as u64;
-            if unreported >= PROGRESS_BYTES {
-                reported += unreported;
-                limit(std::mem::take(&mut unreported));
+            unreported_bytes += (key.len() + value.len()) as u64;
+            if unreported_bytes >= PROGRESS_BYTES {
+                reported_bytes += unreported_bytes;
+                limit(std::mem::take(&mut unreported_bytes));
             }
             self.is_valid = cursor.next()?;
         }
-        if unreported > 0 {
-            limit(unreported);
+        if unreported_bytes > 0 {
+            limit(unreported_bytes);
         }
+
         disk::step(FileOperation::Sync, path)?;
-        let written = table.finish()?;
+        let written_bytes = table.finish()?;
         let (size, checksum) = disk::size_and_checksum(&temporary)?;
-        if size != written {
-            let reason = format!("{written} bytes were written and {size} are there");
+        if size != written_bytes {
+            let reason = format!("it has {size} bytes, but {written_bytes} were written");
             return Err(Error::corrupted_file(&temporary, reason));
         }
+
         disk::rename_to_final(path)?;
         Ok((size, checksum))
     }

@@ -10,23 +10,25 @@ use crate::engine::disk::DiskStats;
 use crate::engine::files::{self, temporary_path};
 use crate::{Error, Result};
 
-/// How much is read at once to check a file.
+/// The size of the read buffer for computing a file's checksum.
 const READ_BYTES: usize = 256 << 10;
 
-/// The space that a store keeps free suffices for a smaller snapshot.
+/// A snapshot below this size needs no space check, because it fits in the space that a store keeps free.
 const CHECKED_BYTES_MIN: u64 = 256 << 20;
 
-/// Fails unless the disk has space for a large snapshot, of which `written` bytes are there, and as much again: for
-/// the log that grows meanwhile, and for the compactions of the receiver.
+/// Checks that the disk has space for the unwritten rest of a large snapshot, plus its total size once more. The extra
+/// space is for the raft log, which grows meanwhile, and for the receiver's compactions.
 pub(crate) fn check_space(
     directory: &Path,
-    bytes: u64,
-    written: u64,
+    total_bytes: u64,
+    written_bytes: u64,
 ) -> std::result::Result<(), InsufficientSpace> {
-    if bytes < CHECKED_BYTES_MIN {
+    if total_bytes < CHECKED_BYTES_MIN {
         return Ok(());
     }
-    let needed = bytes.saturating_add(bytes.saturating_sub(written));
+
+    let remaining_bytes = total_bytes.saturating_sub(written_bytes);
+    let needed = total_bytes.saturating_add(remaining_bytes);
     match DiskStats::for_path(directory) {
         Ok(DiskStats { free, .. }) if free < needed => {
             Err(InsufficientSpace { needed_mib: needed >> 20, free_mib: free >> 20 })
@@ -45,7 +47,7 @@ pub(super) enum FileOperation {
     SyncDirectory,
 }
 
-/// The fault injection hook, called before each step. A no-op in production.
+/// The fault injection hook, which is called before each file operation. It does nothing in production.
 #[cfg(not(test))]
 pub(super) fn step(_: FileOperation, _: &Path) -> Result<()> {
     Ok(())
@@ -84,7 +86,7 @@ pub(super) fn sync(path: &Path, file: &File) -> Result<()> {
     file.sync_all().map_err(|error| io_error(path, error))
 }
 
-/// Removes a file, if it is there.
+/// Removes a file, if it exists.
 pub(super) fn remove(path: &Path) -> Result<()> {
     step(FileOperation::Remove, path)?;
     match fs::remove_file(path) {
@@ -93,12 +95,13 @@ pub(super) fn remove(path: &Path) -> Result<()> {
     }
 }
 
-/// Size and CRC-32 of a whole file.
+/// Reads a whole file, and returns its size and CRC-32.
 pub(super) fn size_and_checksum(path: &Path) -> Result<(u64, u32)> {
     let mut file = File::open(path).map_err(|error| io_error(path, error))?;
     let mut hasher = crc32fast::Hasher::new();
     let mut buffer = vec![0; READ_BYTES];
     let mut size = 0;
+
     loop {
         let count = file.read(&mut buffer).map_err(|error| io_error(path, error))?;
         if count == 0 {
@@ -114,7 +117,7 @@ pub(super) fn io_error(path: &Path, error: std::io::Error) -> Error {
     if error.kind() == ErrorKind::NotFound {
         return Error::corrupted_file(path, "it is missing");
     }
-    Error::engine("a snapshot file", path, error)
+    Error::engine("accessing a snapshot file", path, error)
 }
 
 /// Simulated power loss for tests. The state is per thread.
@@ -129,12 +132,12 @@ pub(super) mod power {
     use crate::{Error, Result};
 
     thread_local! {
-        /// Steps until power fails; `None` for never.
+        /// The number of file operations until power fails, or `None` if it never does.
         static STEPS_LEFT: Cell<Option<u64>> = const { Cell::new(None) };
         /// Files with unsynced writes.
-        static UNSYNCED: RefCell<BTreeSet<PathBuf>> = const { RefCell::new(BTreeSet::new()) };
+        static UNSYNCED_WRITES: RefCell<BTreeSet<PathBuf>> = const { RefCell::new(BTreeSet::new()) };
         /// Files whose rename is not durable yet.
-        static UNNAMED: RefCell<BTreeSet<PathBuf>> = const { RefCell::new(BTreeSet::new()) };
+        static UNSYNCED_RENAMES: RefCell<BTreeSet<PathBuf>> = const { RefCell::new(BTreeSet::new()) };
     }
 
     /// Cuts power after `steps` more steps.
@@ -149,20 +152,23 @@ pub(super) mod power {
 
     /// Truncates each unsynced file to half its length, and undoes unsynced renames.
     pub(crate) fn lose_unsynced() {
-        for path in UNSYNCED.take() {
+        for path in UNSYNCED_WRITES.take() {
             for name in [path.clone(), temporary_path(&path)] {
                 let length = fs::metadata(&name).map_or(0, |metadata| metadata.len());
-                let file = File::options().write(true).open(&name);
-                file.map_or(Ok(()), |file| file.set_len(length / 2)).expect("it can be cut");
+                if let Ok(file) = File::options().write(true).open(&name) {
+                    file.set_len(length / 2).expect("the file can be truncated");
+                }
             }
         }
-        for path in UNNAMED.take() {
-            // It may be gone by now.
+
+        for path in UNSYNCED_RENAMES.take() {
+            // The file may have been removed since it was renamed.
             let _ = fs::rename(&path, temporary_path(&path));
         }
     }
 
-    pub(crate) fn step(what: FileOperation, path: &Path) -> Result<()> {
+    /// Fails if power is cut, and otherwise records the operation.
+    pub(crate) fn step(operation: FileOperation, path: &Path) -> Result<()> {
         match STEPS_LEFT.get() {
             None => {}
             Some(0) => {
@@ -171,26 +177,31 @@ pub(super) mod power {
                     reason: path.display().to_string(),
                 });
             }
-            Some(left) => STEPS_LEFT.set(Some(left - 1)),
+            Some(steps) => STEPS_LEFT.set(Some(steps - 1)),
         }
-        note(what, path);
+        record(operation, path);
         Ok(())
     }
 
-    fn note(what: FileOperation, path: &Path) {
-        let mut unsynced = UNSYNCED.take();
-        let mut unnamed = UNNAMED.take();
-        let _ = match what {
-            FileOperation::Write => unsynced.insert(path.to_path_buf()),
-            FileOperation::Sync => unsynced.remove(path),
-            FileOperation::Rename => unnamed.insert(path.to_path_buf()),
-            FileOperation::Remove => unnamed.remove(path),
-            FileOperation::SyncDirectory => {
-                unnamed.retain(|file| file.parent() != Some(path));
-                true
+    /// Tracks which writes and renames a power loss would undo.
+    fn record(operation: FileOperation, path: &Path) {
+        match operation {
+            FileOperation::Write => {
+                UNSYNCED_WRITES.with_borrow_mut(|paths| paths.insert(path.to_path_buf()));
             }
-        };
-        UNSYNCED.set(unsynced);
-        UNNAMED.set(unnamed);
+            FileOperation::Sync => {
+                UNSYNCED_WRITES.with_borrow_mut(|paths| paths.remove(path));
+            }
+            FileOperation::Rename => {
+                UNSYNCED_RENAMES.with_borrow_mut(|paths| paths.insert(path.to_path_buf()));
+            }
+            FileOperation::Remove => {
+                UNSYNCED_RENAMES.with_borrow_mut(|paths| paths.remove(path));
+            }
+            FileOperation::SyncDirectory => {
+                UNSYNCED_RENAMES
+                    .with_borrow_mut(|paths| paths.retain(|file| file.parent() != Some(path)));
+            }
+        }
     }
 }

@@ -37,19 +37,30 @@ pub const VERSION: u64 = 2;
 /// Length of the checksum that follows the list.
 const CRC_BYTES: usize = 4;
 
+/// The suffixes of unfinished files, and of tables that are being ingested.
 const TEMPORARY_SUFFIXES: [&str; 2] = [".tmp", ".ingest"];
 
 /// The parts of family `raw`, in the order of their numbers.
 const RAW_PARTS: [DataSpace; DataSpace::ALL.len()] =
     [DataSpace::RawLock, DataSpace::RawWrite, DataSpace::Main, DataSpace::Reserved];
+/// The number of the part of family `raw` that holds the rows of reserved ranges.
 pub(super) const RESERVED_PART: usize = 4;
+
+/// A contiguous range of a region's data in one column family.
+#[derive(Debug)]
+pub(super) struct Part {
+    pub(super) family: ColumnFamily,
+    /// The part's number within the family, starting at 1.
+    pub(super) number: usize,
+    pub(super) range: KeyRange,
+}
 
 /// One entry of the file list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TableMeta {
-    /// The family it is loaded into.
+    /// The column family that the table is ingested into.
     pub(super) family: ColumnFamily,
-    /// Which part of the family it is, from 1.
+    /// The table's part number within the family, starting at 1.
     pub(super) number: usize,
     /// Length of the file.
     pub(super) size: u64,
@@ -58,6 +69,7 @@ pub(super) struct TableMeta {
 }
 
 impl TableMeta {
+    /// Whether this is a second or later table of reserved rows.
     pub(super) fn is_continuation(&self) -> bool {
         self.number > RESERVED_PART
     }
@@ -81,22 +93,24 @@ impl TableMeta {
     }
 }
 
-/// Returns a region's parts as (family, number within the family, range). Family `raw` has four: a table deletes only
-/// one range, and the region has a range in each of four data spaces, with other regions in between.
-pub(super) fn parts(region: &metapb::Region) -> Vec<(ColumnFamily, usize, KeyRange)> {
-    let range = |space: DataSpace| {
+/// Returns a region's parts, in the order of the file list. Family `raw` has four: a table deletes only one range, and
+/// the region has a range in each of four data spaces, with other regions in between.
+pub(super) fn parts(region: &metapb::Region) -> Vec<Part> {
+    let range_in = |space: DataSpace| {
         let (start, end) = space.range(&region.start_key, &region.end_key);
         let range = KeyRange::new(start, end);
         assert!(!range.is_empty(), "a region has an empty range: {region}");
         range
     };
+
     let mut parts = Vec::new();
     for family in ColumnFamily::DATA {
         if family == ColumnFamily::Raw {
-            let numbered = RAW_PARTS.into_iter().map(range).zip(1..);
-            parts.extend(numbered.map(|(range, number)| (family, number, range)));
+            for (number, space) in (1..).zip(RAW_PARTS) {
+                parts.push(Part { family, number, range: range_in(space) });
+            }
         } else {
-            parts.push((family, 1, range(DataSpace::Main)));
+            parts.push(Part { family, number: 1, range: range_in(DataSpace::Main) });
         }
     }
     parts
@@ -110,15 +124,22 @@ fn part_name(family: ColumnFamily, number: usize) -> String {
     }
 }
 
-/// The inverse of [`part_name`]. Returns `None` for any other name.
+/// Parses a name made by [`part_name`] into its family and number. Returns `None` for any other name.
 fn parse_part_name(name: &str) -> Option<(ColumnFamily, usize)> {
     let Some(digits) = name.strip_prefix("raw_") else {
-        return ColumnFamily::DATA.into_iter().find(|it| it.name() == name).map(|it| (it, 1));
+        let family = ColumnFamily::DATA.into_iter().find(|family| family.name() == name)?;
+        return Some((family, 1));
     };
-    let (number @ 2.., "") = parse_number(digits)? else { return None };
+
+    // The name of the first part has no number.
+    let (number, rest) = parse_number(digits)?;
+    if number < 2 || !rest.is_empty() {
+        return None;
+    }
     Some((ColumnFamily::Raw, number.try_into().ok()?))
 }
 
+/// The path of the table for part `number` of `family`.
 pub(super) fn table_path(
     directory: &Path,
     side: Side,
@@ -136,17 +157,20 @@ pub(super) fn meta_path(directory: &Path, side: Side, id: SnapshotId) -> PathBuf
 
 /// Returns the snapshot that a file belongs to, or `None` if this is not a snapshot file's name.
 pub(super) fn parse_file_name(name: &str) -> Option<(SnapshotId, Side)> {
-    let finished = TEMPORARY_SUFFIXES.iter().find_map(|ending| name.strip_suffix(ending));
-    let (prefix, rest) = finished.unwrap_or(name).split_once('_')?;
+    let final_name = TEMPORARY_SUFFIXES.iter().find_map(|suffix| name.strip_suffix(suffix));
+    let (prefix, rest) = final_name.unwrap_or(name).split_once('_')?;
     let side = [Side::Sender, Side::Receiver].into_iter().find(|side| side.prefix() == prefix)?;
+
     let (region_id, rest) = parse_number(rest)?;
     let (term, rest) = parse_number(rest.strip_prefix('_')?)?;
     let (index, rest) = parse_number(rest.strip_prefix('_')?)?;
     let id = SnapshotId { region_id, term, index };
+
     if rest == ".meta" {
         return Some((id, side));
     }
-    parse_part_name(rest.strip_prefix('_')?.strip_suffix(".sst")?).map(|_| (id, side))
+    let part = rest.strip_prefix('_')?.strip_suffix(".sst")?;
+    parse_part_name(part).map(|_| (id, side))
 }
 
 /// Parses a leading decimal number in canonical form. Returns it and the remaining text.
@@ -159,18 +183,20 @@ fn parse_number(text: &str) -> Option<(u64, &str)> {
 
 /// Builds the file list that raft sends.
 pub(super) fn build_meta(region: &metapb::Region, tables: &[TableMeta]) -> RaftSnapshotData {
-    let line = |table: &TableMeta| SnapshotCfFile {
-        cf: part_name(table.family, table.number),
-        size: table.size,
-        checksum: table.checksum,
-    };
-    let meta =
-        SnapshotMeta { cf_files: tables.iter().map(line).collect(), ..SnapshotMeta::default() };
+    let cf_files = tables
+        .iter()
+        .map(|table| SnapshotCfFile {
+            cf: part_name(table.family, table.number),
+            size: table.size,
+            checksum: table.checksum,
+        })
+        .collect();
+
     RaftSnapshotData {
         region: Some(region.clone()),
         file_size: tables.iter().map(|table| table.size).sum(),
         version: VERSION,
-        meta: Some(meta),
+        meta: Some(SnapshotMeta { cf_files, ..SnapshotMeta::default() }),
         merge: None,
         newest_commit: None,
     }
@@ -188,25 +214,28 @@ pub(super) fn validate_meta(
     if region_id != Some(id.region_id) {
         return Err(InvalidSnapshot::Region { found: region_id, expected: id.region_id });
     }
-    let lines = data.meta.as_ref().map(|meta| &meta.cf_files[..]).unwrap_or_default();
-    let mut tables: Vec<TableMeta> = Vec::with_capacity(lines.len());
+
+    let files = data.meta.as_ref().map(|meta| &meta.cf_files[..]).unwrap_or_default();
+    let mut tables: Vec<TableMeta> = Vec::with_capacity(files.len());
     let mut total = 0_u64;
-    for line in lines {
-        let (family, number) = parse_part_name(&line.cf)
-            .ok_or_else(|| InvalidSnapshot::UnknownPart(line.cf.clone()))?;
-        if line.size == 0 {
-            return Err(InvalidSnapshot::EmptyPart(line.cf.clone()));
+    for file in files {
+        let (family, number) = parse_part_name(&file.cf)
+            .ok_or_else(|| InvalidSnapshot::UnknownPart(file.cf.clone()))?;
+        if file.size == 0 {
+            return Err(InvalidSnapshot::EmptyPart(file.cf.clone()));
         }
-        total = total.checked_add(line.size).ok_or(InvalidSnapshot::SizeOverflow)?;
-        tables.push(TableMeta { family, number, size: line.size, checksum: line.checksum });
+        total = total.checked_add(file.size).ok_or(InvalidSnapshot::SizeOverflow)?;
+        tables.push(TableMeta { family, number, size: file.size, checksum: file.checksum });
     }
     if total != data.file_size {
         return Err(InvalidSnapshot::TotalSize { found: total, expected: data.file_size });
     }
-    let place = |table: &TableMeta| {
+
+    // Strict ordering also rules out duplicate parts.
+    let sort_key = |table: &TableMeta| {
         (ColumnFamily::DATA.iter().position(|family| *family == table.family), table.number)
     };
-    if !tables.is_sorted_by(|one, next| place(one) < place(next)) {
+    if !tables.is_sorted_by(|table, next| sort_key(table) < sort_key(next)) {
         return Err(InvalidSnapshot::Unsorted);
     }
     Ok(tables)
@@ -220,6 +249,7 @@ pub(super) fn encode_meta(data: &RaftSnapshotData) -> Vec<u8> {
     bytes
 }
 
+/// Verifies the checksum of a `.meta` file, and decodes its file list.
 fn decode_meta(bytes: &[u8]) -> std::result::Result<RaftSnapshotData, InvalidSnapshot> {
     let (data, checksum) =
         bytes.split_last_chunk::<CRC_BYTES>().ok_or(InvalidSnapshot::ListTruncated)?;
@@ -249,18 +279,21 @@ impl StoredSnapshot {
     ) -> Result<Option<StoredSnapshot>> {
         let path = meta_path(directory, side, id);
         let bytes = match fs::read(&path) {
+            Ok(bytes) => bytes,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            other => other.map_err(|error| disk::io_error(&path, error))?,
+            Err(error) => return Err(disk::io_error(&path, error)),
         };
-        let read = decode_meta(&bytes).and_then(|data| Ok((validate_meta(id, &data)?, data)));
-        let (tables, data) = read.map_err(|reason| Error::corrupted_file(&path, reason))?;
+
+        let data = decode_meta(&bytes).map_err(|reason| Error::corrupted_file(&path, reason))?;
+        let tables =
+            validate_meta(id, &data).map_err(|reason| Error::corrupted_file(&path, reason))?;
         Ok(Some(StoredSnapshot { directory: directory.to_path_buf(), side, id, data, tables }))
     }
 
-    /// Like [`StoredSnapshot::find`], but a missing list is an error.
+    /// Reads a snapshot's file list. A missing list counts as corruption.
     pub(super) fn open(directory: &Path, side: Side, id: SnapshotId) -> Result<StoredSnapshot> {
-        let missing = || Error::corrupted_file(&meta_path(directory, side, id), "it is missing");
-        StoredSnapshot::find(directory, side, id)?.ok_or_else(missing)
+        StoredSnapshot::find(directory, side, id)?
+            .ok_or_else(|| Error::corrupted_file(&meta_path(directory, side, id), "it is missing"))
     }
 
     /// Returns the snapshot if it is complete, matches `region` and passes verification. Otherwise removes its files so
@@ -271,12 +304,15 @@ impl StoredSnapshot {
         id: SnapshotId,
         region: &metapb::Region,
     ) -> Result<Option<StoredSnapshot>> {
-        let found = StoredSnapshot::find(directory, side, id).and_then(|found| {
-            let found = found.filter(|stored| stored.data.region.as_ref() == Some(region));
-            found.as_ref().map_or(Ok(()), StoredSnapshot::verify)?;
-            Ok(found)
-        });
-        match found {
+        let verified = match StoredSnapshot::find(directory, side, id) {
+            Ok(Some(stored)) if stored.data.region.as_ref() == Some(region) => {
+                stored.verify().map(|()| Some(stored))
+            }
+            Ok(_) => Ok(None),
+            Err(error) => Err(error),
+        };
+
+        match verified {
             Ok(Some(stored)) => Ok(Some(stored)),
             Ok(None) | Err(Error::Corrupted { .. }) => {
                 remove(directory, side, id)?;
@@ -288,12 +324,13 @@ impl StoredSnapshot {
 
     /// Compares the tables with the list. Continuations could take minutes, so each is verified only when it is used.
     pub(super) fn verify(&self) -> Result<()> {
-        self.tables
-            .iter()
-            .filter(|it| !it.is_continuation())
-            .try_for_each(|it| self.verify_table(it))
+        for table in self.tables.iter().filter(|table| !table.is_continuation()) {
+            self.verify_table(table)?;
+        }
+        Ok(())
     }
 
+    /// Reads one table, and compares its size and checksum with the list.
     pub(super) fn verify_table(&self, table: &TableMeta) -> Result<()> {
         let path = self.path(table);
         let (size, checksum) = disk::size_and_checksum(&path)?;
@@ -318,6 +355,7 @@ pub(super) fn complete(
 ) -> Result<()> {
     // Otherwise the list could survive a power loss that undoes a table's rename.
     disk::sync_directory(directory)?;
+
     let path = meta_path(directory, side, id);
     let mut file = disk::create_temporary(&path)?;
     disk::append(&path, &mut file, &encode_meta(data))?;
@@ -329,20 +367,21 @@ pub(super) fn complete(
 /// Removes all files of a snapshot, finished or not. The list goes first, so that a crash midway cannot leave a
 /// snapshot that looks complete.
 pub(super) fn remove(directory: &Path, side: Side, id: SnapshotId) -> Result<()> {
-    remove_up_to(directory, side, id, usize::MAX).map(drop)
+    remove_up_to(directory, side, id, usize::MAX)?;
+    Ok(())
 }
 
-/// Like [`remove`], but stops after `tables_max` tables. Returns whether all are gone.
+/// Removes a snapshot's file list, and then at most `tables_max` of its tables. Returns whether no table remains.
 pub(super) fn remove_up_to(
     directory: &Path,
     side: Side,
     id: SnapshotId,
     tables_max: usize,
 ) -> Result<bool> {
-    let list = meta_path(directory, side, id);
-    for path in [list.clone(), temporary_path(&list)] {
-        disk::remove(&path)?;
-    }
+    let list_path = meta_path(directory, side, id);
+    disk::remove(&list_path)?;
+    disk::remove(&temporary_path(&list_path))?;
+
     let mut tables = list_files(directory)?.into_iter().filter(|(_, owner)| *owner == (id, side));
     for (name, _) in tables.by_ref().take(tables_max) {
         disk::remove(&directory.join(name))?;
@@ -352,16 +391,16 @@ pub(super) fn remove_up_to(
 
 /// Lists the snapshot files in a directory by name, each with its snapshot. Ignores other files.
 pub(super) fn list_files(directory: &Path) -> Result<Vec<(String, (SnapshotId, Side))>> {
-    let failed = |error| disk::io_error(directory, error);
-    let mut found = Vec::new();
-    for entry in fs::read_dir(directory).map_err(failed)? {
-        let name = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();
+    let to_error = |error| disk::io_error(directory, error);
+    let mut files = Vec::new();
+    for entry in fs::read_dir(directory).map_err(to_error)? {
+        let name = entry.map_err(to_error)?.file_name().to_string_lossy().into_owned();
         if let Some(owner) = parse_file_name(&name) {
-            found.push((name, owner));
+            files.push((name, owner));
         }
     }
-    found.sort();
-    Ok(found)
+    files.sort();
+    Ok(files)
 }
 
 #[cfg(test)]
@@ -442,13 +481,13 @@ mod tests {
             (|data| data.meta = None, InvalidSnapshot::TotalSize { found: 0, expected: 43 }),
             (|data| data.file_size += 1, InvalidSnapshot::TotalSize { found: 43, expected: 44 }),
             (
-                |data| lines(data)[2].cf = "raft".to_string(),
+                |data| files(data)[2].cf = "raft".to_string(),
                 InvalidSnapshot::UnknownPart("raft".into()),
             ),
-            (|data| lines(data).swap(0, 1), InvalidSnapshot::Unsorted),
-            (|data| lines(data)[4].cf = "raw".to_string(), InvalidSnapshot::Unsorted),
-            (|data| lines(data)[4].size = 0, InvalidSnapshot::EmptyPart("raw_2".into())),
-            (|data| lines(data)[4].size = u64::MAX, InvalidSnapshot::SizeOverflow),
+            (|data| files(data).swap(0, 1), InvalidSnapshot::Unsorted),
+            (|data| files(data)[4].cf = "raw".to_string(), InvalidSnapshot::Unsorted),
+            (|data| files(data)[4].size = 0, InvalidSnapshot::EmptyPart("raw_2".into())),
+            (|data| files(data)[4].size = u64::MAX, InvalidSnapshot::SizeOverflow),
         ];
         for (change, reason) in changes {
             let mut data = good();
@@ -456,11 +495,11 @@ mod tests {
             assert_eq!(validate_meta(ID, &data), Err(reason));
         }
         let mut data = good();
-        data.file_size -= lines(&mut data).remove(1).size;
+        data.file_size -= files(&mut data).remove(1).size;
         assert_eq!(validate_meta(ID, &data).expect("a part may hold nothing").len(), 4);
     }
 
-    fn lines(data: &mut RaftSnapshotData) -> &mut Vec<SnapshotCfFile> {
+    fn files(data: &mut RaftSnapshotData) -> &mut Vec<SnapshotCfFile> {
         &mut data.meta.get_or_insert_default().cf_files
     }
 
@@ -468,11 +507,11 @@ mod tests {
     fn no_changed_bit_and_no_missing_end_of_a_list_goes_unnoticed() {
         let bytes = encode_meta(&good());
         assert_eq!(decode_meta(&bytes), Ok(good()));
-        for place in 0..bytes.len() {
+        for offset in 0..bytes.len() {
             let mut bad = bytes.clone();
-            bad[place] ^= 1 << (place % 8);
-            assert!(decode_meta(&bad).is_err(), "byte {place} changed");
-            assert!(decode_meta(&bytes[..place]).is_err(), "cut at {place}");
+            bad[offset] ^= 1 << (offset % 8);
+            assert!(decode_meta(&bad).is_err(), "byte {offset} changed");
+            assert!(decode_meta(&bytes[..offset]).is_err(), "cut at {offset}");
         }
     }
 

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use skerry_proto::metapb;
 
-use super::format::{self, StoredSnapshot, TableMeta};
+use super::format::{self, Part, StoredSnapshot, TableMeta};
 use super::{Side, SnapshotId};
 use crate::engine::keys::DataSpace;
 use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
@@ -27,8 +27,8 @@ pub fn install(
     Ok(())
 }
 
-/// Like [`install`], in steps: step 0 replaces the region's data, and every later one adds a continuation. Returns
-/// whether this was the last.
+/// Runs one step of [`install`], and returns whether it was the last. Step 0 replaces the region's data, and every
+/// later step adds one continuation table.
 pub fn install_step(
     directory: &Path,
     id: SnapshotId,
@@ -37,15 +37,23 @@ pub fn install_step(
     step: usize,
 ) -> Result<bool> {
     let stored = StoredSnapshot::open(directory, Side::Receiver, id)?;
-    let continuations: Vec<_> = stored.tables.iter().filter(|it| it.is_continuation()).collect();
-    match step.checked_sub(1).map(|position| continuations.get(position)) {
-        None => replace(&stored, region, engine)?,
-        Some(Some(table)) => append(&stored, table, region, engine)?,
-        Some(None) => return Err(Error::corrupted_file(&stored.meta_path(), "it has changed")),
+    let continuations: Vec<_> =
+        stored.tables.iter().filter(|table| table.is_continuation()).collect();
+
+    if step == 0 {
+        replace(&stored, region, engine)?;
+    } else if let Some(table) = continuations.get(step - 1) {
+        append(&stored, table, region, engine)?;
+    } else {
+        return Err(Error::corrupted_file(
+            &stored.meta_path(),
+            "it changed during the installation",
+        ));
     }
     Ok(step == continuations.len())
 }
 
+/// Verifies and ingests a continuation, whose rows follow those that are already installed.
 fn append(
     stored: &StoredSnapshot,
     table: &TableMeta,
@@ -53,20 +61,24 @@ fn append(
     engine: &dyn Engine,
 ) -> Result<()> {
     stored.verify_table(table)?;
+
     let (start, end) = DataSpace::Reserved.range(&region.start_key, &region.end_key);
     let view = engine.view();
     let mut range = KeyRange { start, end };
+
     // The engine may read all of the range that it is given, so leave out the earlier tables.
     let mut cursor = view.cursor(table.family, &range)?;
     if cursor.seek_to_last()? {
         range.start = [cursor.key(), &[0]].concat().into();
     }
+
     engine.ingest_within(table.family, &[stored.path(table)], &[range])
 }
 
+/// Replaces the region's data with all of the snapshot's tables except the continuations.
 fn replace(stored: &StoredSnapshot, region: &metapb::Region, engine: &dyn Engine) -> Result<()> {
-    let built_for = stored.data.region.as_ref().expect("a list without region is not acceptable");
-    // The tables clear the range that they were built for.
+    // The tables clear the range that they were built for, so a different range could delete a neighbour's data.
+    let built_for = stored.data.region.as_ref().expect("a validated file list has a region");
     if built_for.id != region.id || built_for.bounds() != region.bounds() {
         let reason = format!(
             "it was built for {built_for} {} instead of {region} {}",
@@ -75,21 +87,24 @@ fn replace(stored: &StoredSnapshot, region: &metapb::Region, engine: &dyn Engine
         );
         return Err(Error::corrupted_file(&stored.meta_path(), reason));
     }
+
+    // Verify before the first write, so that a corrupted table leaves the region's data unchanged.
     let verified = stored.verify();
     planted!(SnapshotUnchecked, let verified = Ok(()));
     verified?;
+
     clear_without_table(stored, region, engine)?;
     for family in ColumnFamily::DATA {
-        let tables = stored.tables.iter().filter(|it| it.family == family && !it.is_continuation());
+        let tables =
+            stored.tables.iter().filter(|table| table.family == family && !table.is_continuation());
         let paths: Vec<PathBuf> = tables.map(|table| stored.path(table)).collect();
-        if !paths.is_empty() {
-            let parts = format::parts(region).into_iter().filter(|part| part.0 == family);
-            engine.ingest_within(
-                family,
-                &paths,
-                &parts.map(|(_, _, range)| range).into_iter().collect::<Vec<_>>(),
-            )?;
+        if paths.is_empty() {
+            continue;
         }
+
+        let parts = format::parts(region).into_iter().filter(|part| part.family == family);
+        let ranges: Vec<KeyRange> = parts.map(|part| part.range).collect();
+        engine.ingest_within(family, &paths, &ranges)?;
     }
     Ok(())
 }
@@ -103,17 +118,18 @@ fn clear_without_table(
 ) -> Result<()> {
     let view = engine.view();
     let mut batch = WriteBatch::new();
-    for (family, number, range) in format::parts(region) {
+    for Part { family, number, range } in format::parts(region) {
         let has_table =
             stored.tables.iter().any(|table| (table.family, table.number) == (family, number));
         if !has_table && view.cursor(family, &range)?.seek_to_first()? {
             batch.delete_range(family, range);
         }
     }
-    // The empty parts must be durable too. Ingesting syncs, but without tables even an empty batch must be synced.
-    if batch.is_empty() && !stored.tables.is_empty() {
-        Ok(())
-    } else {
-        engine.write(batch, Durability::Synced)
+
+    // A part may be empty only because of an unsynced deletion, which must become durable too. Ingesting a table syncs
+    // the engine, but if there are no tables, even an empty batch must be synced.
+    if !batch.is_empty() || stored.tables.is_empty() {
+        engine.write(batch, Durability::Synced)?;
     }
+    Ok(())
 }

@@ -11,8 +11,9 @@ use super::{SnapshotId, copy};
 
 /// Whether a message carries a snapshot. Cheap: it reads only the first encoded field, the type.
 pub fn is_snapshot(message: &RaftMessage) -> bool {
-    const TYPE: u8 = 1 << 3;
-    message.message.starts_with(&[TYPE, MessageType::MsgSnapshot as u8])
+    // The protobuf tag of field 1, `msg_type`, as a varint.
+    const TYPE_TAG: u8 = 1 << 3;
+    message.message.starts_with(&[TYPE_TAG, MessageType::MsgSnapshot as u8])
 }
 
 /// Returns the id and file list of a message's snapshot, if it has one.
@@ -21,12 +22,13 @@ pub fn from_message(message: &RaftMessage) -> Option<(SnapshotId, RaftSnapshotDa
     if parsed.get_msg_type() != MessageType::MsgSnapshot {
         return None;
     }
-    let metadata = parsed.get_snapshot().get_metadata();
-    let region_id = message.region_id;
-    let term = metadata.term;
-    let index = metadata.index;
-    let data = RaftSnapshotData::decode(parsed.get_snapshot().data.clone()).ok()?;
-    Some((SnapshotId { region_id, term, index }, data))
+
+    let snapshot = parsed.get_snapshot();
+    let metadata = snapshot.get_metadata();
+    let id =
+        SnapshotId { region_id: message.region_id, term: metadata.term, index: metadata.index };
+    let data = RaftSnapshotData::decode(snapshot.data.clone()).ok()?;
+    Some((id, data))
 }
 
 /// Copies the files of a message's snapshot between directories. Returns whether that succeeded, or `None` if the
@@ -50,7 +52,7 @@ mod tests {
             let mut message = Message::default();
             message.set_msg_type(kind);
             message.to = 7;
-            let message = message.write_to_bytes().expect("a message has a form").into();
+            let message = message.write_to_bytes().expect("the message can be encoded").into();
             let message = RaftMessage { message, ..RaftMessage::default() };
             assert_eq!(is_snapshot(&message), kind == MessageType::MsgSnapshot, "{kind:?}");
             seen += 1;

@@ -5,8 +5,8 @@
 //!
 //! 1. [`build`] writes a table for each non-empty part of the region from a view, then a list of the files with sizes
 //!    and checksums (`format`). An unfinished or corrupted snapshot is rebuilt; a complete one is reused.
-//! 2. [`SnapshotReader`] splits the files into chunks, and [`SnapshotWriter`] reassembles and verifies them on another store. Only
-//!    then does raft get the message. [`copy`] does both within one process.
+//! 2. [`SnapshotReader`] splits the files into chunks, and [`SnapshotWriter`] reassembles and verifies them on another
+//!    store. Only then does raft get the message. [`copy`] does both within one process.
 //! 3. [`install`] verifies again, clears the parts that have no table, and loads one family at a time. Every table
 //!    starts with a deletion of its own range, so the engine clears and loads atomically.
 //! 4. [`SnapManager`] tracks these activities, limits their concurrency and removes unneeded files. [`RateLimits`]
@@ -73,7 +73,7 @@ pub struct SnapshotId {
     pub index: u64,
 }
 
-/// As in file names: `7_6_120`.
+/// Formats the id as it appears in file names, such as `7_6_120`.
 impl fmt::Display for SnapshotId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}_{}_{}", self.region_id, self.term, self.index)
@@ -83,9 +83,9 @@ impl fmt::Display for SnapshotId {
 /// Which end of a transfer a file belongs to. A store may have the same snapshot as both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Side {
-    /// Built here, `gen_...`.
+    /// The snapshot was built on this store. Its file names start with `gen`.
     Sender,
-    /// Received here, `rev_...`.
+    /// The snapshot was received from another store. Its file names start with `rev`.
     Receiver,
 }
 

@@ -1,7 +1,7 @@
 //! Token-bucket rate limits for snapshot I/O.
 //!
-//! Transfers of low priority, which only balance the cluster, give way to repairs and to clients that have to wait.
-//! They keep a quarter of the rate.
+//! Transfers that only balance the cluster have low priority. They are throttled to a quarter of the rate while a
+//! repair is being transferred, or while the store is so overloaded that clients have to wait.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,42 +10,44 @@ use parking_lot::Mutex;
 use skerry_base::rate::RateLimiter;
 use skerry_base::time::Clock;
 
-/// How many times slower background work is while it gives way.
+/// The factor by which low-priority work is slowed down while it is throttled.
 pub const SLOWDOWN_FACTOR: u32 = 4;
-/// For how long after a chunk of a repair the others give way.
+/// How long low-priority transfers stay throttled after each chunk of a repair.
 const REPAIR_PRIORITY_WINDOW: Duration = Duration::from_secs(1);
 
 /// Separate limits for each activity. A store that catches up two others builds once and sends twice, so a shared limit
 /// would give each receiver only a third of the rate.
 pub struct RateLimits {
     clock: Arc<dyn Clock>,
-    /// Reading the data engine and writing tables.
+    /// Limits reading the data engine and writing tables.
     pub building: RateLimiter,
-    /// To all other stores.
+    /// Limits the total rate of transfers to other stores.
     pub sending: RateLimiter,
-    /// From all other stores.
+    /// Limits the total rate of transfers from other stores.
     pub receiving: RateLimiter,
-    /// An additional limit for the transfers that give way.
+    /// An additional limit for low-priority transfers, while they are throttled.
     low_priority: RateLimiter,
+    /// The monotonic time until which a repair counts as being in progress.
     repairs_until: Mutex<Duration>,
+    /// Reports whether clients are waiting for the store. It is set by the server.
     is_overloaded: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
 }
 
 impl RateLimits {
     /// Gives each activity this rate; 0 means unlimited.
     pub fn new(clock: &Arc<dyn Clock>, bytes_per_second: u64) -> RateLimits {
-        let limit = || RateLimiter::new(bytes_per_second);
         RateLimits {
             clock: clock.clone(),
-            building: limit(),
-            sending: limit(),
-            receiving: limit(),
+            building: RateLimiter::new(bytes_per_second),
+            sending: RateLimiter::new(bytes_per_second),
+            receiving: RateLimiter::new(bytes_per_second),
             low_priority: RateLimiter::new(bytes_per_second.div_ceil(SLOWDOWN_FACTOR.into())),
             repairs_until: Mutex::default(),
             is_overloaded: OnceLock::new(),
         }
     }
 
+    /// Changes the rate of every activity; 0 means unlimited.
     pub(crate) fn set_rate(&self, bytes_per_second: u64) {
         for limit in [&self.building, &self.sending, &self.receiving] {
             limit.set_rate(bytes_per_second);
@@ -53,22 +55,24 @@ impl RateLimits {
         self.low_priority.set_rate(bytes_per_second.div_ceil(SLOWDOWN_FACTOR.into()));
     }
 
-    /// Installs the test for whether clients wait for the store.
+    /// Sets the callback that reports whether clients are waiting for the store. Panics if called twice.
     pub fn set_overload_check(&self, is_overloaded: impl Fn() -> bool + Send + Sync + 'static) {
-        assert!(self.is_overloaded.set(Box::new(is_overloaded)).is_ok(), "a store has one server");
+        let result = self.is_overloaded.set(Box::new(is_overloaded));
+        assert!(result.is_ok(), "the overload check is already set");
     }
 
-    /// Whether background work should give way to clients.
+    /// Whether background work should be throttled in favour of clients.
     pub fn is_overloaded(&self) -> bool {
-        self.is_overloaded.get().is_some_and(|test| test())
+        self.is_overloaded.get().is_some_and(|check| check())
     }
 
-    /// Reserves `bytes` of `limit`, which is one of these, and returns how long the caller must wait.
+    /// Reserves `bytes` from `limit`, which is a field of `self`, and returns how long the caller must wait.
     pub fn take(&self, limit: &RateLimiter, bytes: u64) -> Duration {
         limit.take(self.clock.monotonic(), bytes)
     }
 
-    /// Like [`RateLimits::take`], for a chunk of a transfer.
+    /// Reserves `bytes` from `limit` for a chunk of a transfer, and returns how long the caller must wait. Every
+    /// transfer without low priority counts as a repair.
     pub fn take_for_transfer(
         &self,
         limit: &RateLimiter,
@@ -77,12 +81,15 @@ impl RateLimits {
     ) -> Duration {
         let wait = self.take(limit, bytes);
         let now = self.clock.monotonic();
+
         let mut repairs_until = self.repairs_until.lock();
         if !is_low_priority {
             *repairs_until = now.saturating_add(wait).saturating_add(REPAIR_PRIORITY_WINDOW);
+            return wait;
         }
-        let gives_way = is_low_priority && (now < *repairs_until || self.is_overloaded());
-        if gives_way { wait.max(self.take(&self.low_priority, bytes)) } else { wait }
+
+        let is_throttled = now < *repairs_until || self.is_overloaded();
+        if is_throttled { wait.max(self.take(&self.low_priority, bytes)) } else { wait }
     }
 }
 

@@ -1,8 +1,8 @@
 //! Tracks snapshot activities, limits their concurrency, and removes unneeded files.
 //!
-//! 1. Before building, sending, receiving or installing a snapshot, the caller registers ([`SnapManager::register`]) and
-//!    holds the [`ActivityGuard`] until done. If the limit is reached or the region is already in that activity, the
-//!    caller gets [`Busy`] and retries later.
+//! 1. Before building, sending, receiving or installing a snapshot, the caller registers ([`SnapManager::register`])
+//!    and holds the [`ActivityGuard`] until done. If the limit is reached or the region is already in that activity,
+//!    the caller gets [`Busy`] and retries later.
 //! 2. [`SnapManager::gc`] removes the files of every snapshot that is neither registered nor needed by the caller:
 //!    unfinished, unsent, already installed, or left by an earlier process.
 //!
@@ -31,16 +31,16 @@ const REMOVED_TABLES_MAX: usize = 16;
 pub enum Activity {
     /// Being built from a view.
     Generating,
-    /// On its way to another store.
+    /// Being sent to another store.
     Sending,
-    /// On its way here.
+    /// Being received from another store.
     Receiving,
     /// Being loaded into the data engine.
     Applying,
 }
 
 impl Activity {
-    /// All of them, in the order in which a snapshot goes through them.
+    /// All activities, in the order in which a snapshot goes through them.
     pub const ALL: [Activity; 4] =
         [Activity::Generating, Activity::Sending, Activity::Receiving, Activity::Applying];
 
@@ -71,13 +71,13 @@ impl std::fmt::Display for Activity {
 /// How many snapshots of a store may be in each activity at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ActivityLimits {
-    /// Each holds a view, which pins the space of everything deleted since.
+    /// Each build holds a view, which pins the space of everything deleted since.
     pub generating: usize,
-    /// Each takes bandwidth from raft messages.
+    /// Each outgoing transfer takes bandwidth from raft messages.
     pub sending: usize,
-    /// Each uses disk space before the snapshot is known to be accepted.
+    /// Each incoming transfer uses disk space before the snapshot is known to be accepted.
     pub receiving: usize,
-    /// Each makes the engine compact.
+    /// Each installation causes compactions.
     pub applying: usize,
 }
 
@@ -105,7 +105,7 @@ pub struct ActivityCounts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Busy {
     /// The activity's concurrency limit is reached.
-    #[error("{0} snapshots are {1} already")]
+    #[error("{0} snapshots are already {1}")]
     Limit(usize, Activity),
     /// The region has a conflicting activity, on this snapshot or another.
     #[error("snapshot {0} of the region is {1}")]
@@ -115,7 +115,7 @@ pub enum Busy {
     Collecting(SnapshotId),
 }
 
-/// The registry of one store and its snapshot directory; shared by all threads.
+/// Manages a store's snapshot directory and the activities that use it. All threads share one manager.
 #[derive(Debug)]
 pub struct SnapManager {
     directory: PathBuf,
@@ -124,9 +124,10 @@ pub struct SnapManager {
     registry: Mutex<Registry>,
 }
 
+/// The activities and collections in progress.
 #[derive(Debug, Default)]
 struct Registry {
-    /// Keyed by ticket, and so in starting order.
+    /// The registered activities by ticket. Tickets are increasing numbers, so the oldest activity comes first.
     active: BTreeMap<u64, (SnapshotId, Activity)>,
     last_ticket: u64,
     /// Tickets that do not count against the limits.
@@ -140,14 +141,16 @@ struct Registry {
 impl SnapManager {
     /// Opens `directory`, creating it if needed. Files left by an earlier process stay until collected.
     pub fn open(directory: &Path, limits: ActivityLimits) -> Result<Arc<SnapManager>> {
-        let created = files::create_directory(directory);
-        created.map_err(|error| crate::Error::directory(directory, error))?;
-        let limits = Mutex::new(limits);
-        let registry = Mutex::default();
-        Ok(Arc::new(SnapManager { directory: directory.to_path_buf(), limits, registry }))
+        files::create_directory(directory)
+            .map_err(|error| crate::Error::directory(directory, error))?;
+        Ok(Arc::new(SnapManager {
+            directory: directory.to_path_buf(),
+            limits: Mutex::new(limits),
+            registry: Mutex::default(),
+        }))
     }
 
-    /// Activities beyond a lowered limit run to their end.
+    /// Changes the limits. Activities in progress continue, even if they exceed the new limits.
     pub(crate) fn set_limits(&self, limits: ActivityLimits) {
         *self.limits.lock() = limits;
     }
@@ -167,25 +170,20 @@ impl SnapManager {
         if registry.collecting.contains(&(id, activity.side())) {
             return Err(Busy::Collecting(id));
         }
-        let in_the_way = |(other, what): &&(SnapshotId, Activity)| {
-            let same = *what == activity && activity != Activity::Sending;
-            let installed = *what == Activity::Applying && activity == Activity::Receiving;
-            same && other.region_id == id.region_id || installed && *other == id
-        };
-        if let Some((other, what)) = registry.active.values().find(in_the_way) {
-            return Err(Busy::Region(*other, *what));
-        }
-        let exempt = registry.exempt.iter().filter(|it| registry.active[*it].1 == activity).count();
-        let count = registry.count(activity) - exempt;
+        registry.check_conflicts(id, activity)?;
+
+        let count = registry.count_against_limit(activity);
         if count >= self.limits.lock().for_activity(activity) {
             return Err(Busy::Limit(count, activity));
         }
+
         registry.last_ticket += 1;
         let ticket = registry.last_ticket;
         registry.active.insert(ticket, (id, activity));
         Ok(ActivityGuard { manager: self.clone(), ticket, id, activity })
     }
 
+    /// Returns how many snapshots are in each activity, including those that are exempt from the limits.
     pub fn counts(&self) -> ActivityCounts {
         let registry = self.registry.lock();
         ActivityCounts {
@@ -241,15 +239,20 @@ impl SnapManager {
         let mut candidates = self.stored()?;
         candidates.retain(|(id, side)| !needed(id, *side));
         let marked = self.mark_for_gc(candidates);
-        // Check again: a snapshot may have become needed before marking blocked new registrations.
-        let useless = marked.snapshots.iter().filter(|(id, side)| !needed(id, *side));
+
         let mut removed = Vec::new();
-        for (id, side) in useless {
+        for (id, side) in &marked.snapshots {
+            // Check again: a snapshot may have become needed before marking blocked new registrations.
+            if needed(id, *side) {
+                continue;
+            }
+
             if !format::remove_up_to(&self.directory, *side, *id, REMOVED_TABLES_MAX)? {
                 self.registry.lock().leftovers.insert((*id, *side));
             }
             removed.push((*id, *side));
         }
+
         if !removed.is_empty() {
             disk::sync_directory(&self.directory)?;
         }
@@ -259,12 +262,17 @@ impl SnapManager {
     /// Removes more tables of the large snapshots that [`SnapManager::gc`] has begun to remove.
     pub(crate) fn gc_leftovers(&self) -> Result<()> {
         let leftovers = std::mem::take(&mut self.registry.lock().leftovers);
-        // One that has a list was built or received again.
+        if leftovers.is_empty() {
+            return Ok(());
+        }
+
+        // A leftover that has a file list again has been rebuilt or received since, and must be kept.
         let needed = |id: &SnapshotId, side| {
             !leftovers.contains(&(*id, side))
                 || format::meta_path(&self.directory, side, *id).exists()
         };
-        if leftovers.is_empty() { Ok(()) } else { self.gc(&needed).map(drop) }
+        self.gc(&needed)?;
+        Ok(())
     }
 
     /// Marks the unregistered candidates, which blocks their registration.
@@ -273,6 +281,7 @@ impl SnapManager {
         for (id, activity) in registry.active.values() {
             candidates.remove(&(*id, activity.side()));
         }
+
         // Skip those that another thread is collecting.
         candidates.retain(|candidate| !registry.collecting.contains(candidate));
         registry.collecting.extend(&candidates);
@@ -281,12 +290,36 @@ impl SnapManager {
 }
 
 impl Registry {
+    /// Fails if an activity in progress conflicts with starting `activity` on snapshot `id`.
+    fn check_conflicts(&self, id: SnapshotId, activity: Activity) -> std::result::Result<(), Busy> {
+        for &(other_id, other_activity) in self.active.values() {
+            let is_duplicate = other_id.region_id == id.region_id
+                && other_activity == activity
+                && activity != Activity::Sending;
+            let disturbs_installation = other_id == id
+                && other_activity == Activity::Applying
+                && activity == Activity::Receiving;
+            if is_duplicate || disturbs_installation {
+                return Err(Busy::Region(other_id, other_activity));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns how many snapshots are in `activity` and not exempt from its limit.
+    fn count_against_limit(&self, activity: Activity) -> usize {
+        self.active
+            .iter()
+            .filter(|(ticket, (_, active))| *active == activity && !self.exempt.contains(*ticket))
+            .count()
+    }
+
     fn count(&self, activity: Activity) -> usize {
         self.active.values().filter(|(_, active)| *active == activity).count()
     }
 }
 
-/// Snapshots that cannot be registered while this is held.
+/// Marks snapshots as being collected. They cannot be registered until the guard is dropped.
 struct GcGuard<'a> {
     manager: &'a SnapManager,
     snapshots: BTreeSet<(SnapshotId, Side)>,
@@ -309,7 +342,7 @@ pub struct ActivityGuard {
 }
 
 impl ActivityGuard {
-    /// Stops counting against the limit, so that a long activity keeps no other from beginning.
+    /// Stops counting this activity against its limit, so that a long activity does not block others.
     pub(crate) fn exempt_from_limit(&self) {
         self.manager.registry.lock().exempt.insert(self.ticket);
     }

@@ -14,9 +14,9 @@ use super::{Side, SnapshotId, disk};
 use crate::planted::planted;
 use crate::{Error, Result};
 
-/// Well below the message size limit, but large enough that per-message overhead is negligible.
+/// The maximum size of a chunk: well below the message size limit, but large enough to make the overhead negligible.
 pub const CHUNK_BYTES_MAX: usize = 1 << 20;
-/// A table that is being received is synced after every this many bytes.
+/// The number of bytes between syncs of a table that is being received.
 const SYNC_BYTES: u64 = 1 << 20;
 
 /// Reads a complete snapshot of this store for sending.
@@ -25,9 +25,11 @@ pub struct SnapshotReader {
     stored: StoredSnapshot,
     /// The index of the table being read.
     position: usize,
+    /// The table at `position`, if it has been partly read.
     reading: Option<TableReader>,
 }
 
+/// An open table that is being sent.
 #[derive(Debug)]
 struct TableReader {
     path: PathBuf,
@@ -61,28 +63,31 @@ impl SnapshotReader {
         Ok(SnapshotReader { stored, position: 0, reading: None })
     }
 
-    /// The list that the receiver must have been given.
+    /// Returns the file list, which the receiver needs before the first chunk.
     pub fn data(&self) -> &RaftSnapshotData {
         &self.stored.data
     }
 
     /// Returns the next chunk of at most [`CHUNK_BYTES_MAX`], or `None` at the end. A file that does not match the list
-    /// fails by its last chunk. The caller must then abort the stream; the next [`super::build`] rebuilds the snapshot.
+    /// causes an error at its last chunk at the latest. The caller must then abort the stream; the next
+    /// [`super::build`] rebuilds the snapshot.
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>> {
         let chunk = self.read_chunk();
         if chunk.is_err() && self.stored.tables.iter().any(TableMeta::is_continuation) {
-            // A build would reuse this snapshot without reading all of it.
+            // A build does not verify continuations, and would reuse this snapshot unless its list is removed.
             disk::remove(&self.stored.meta_path())?;
         }
         chunk
     }
 
+    /// Reads the next chunk of the current table, and verifies the table before returning its last chunk.
     fn read_chunk(&mut self) -> Result<Option<Bytes>> {
         let Some(table) = self.stored.tables.get(self.position) else { return Ok(None) };
         let mut reading = match self.reading.take() {
             Some(reading) => reading,
             None => TableReader::open(self.stored.path(table))?,
         };
+
         let chunk = reading.next(table.size)?;
         if reading.progress.bytes == table.size {
             let TableReader { path, progress, .. } = reading;
@@ -103,8 +108,8 @@ impl TableReader {
 
     /// Reads the next chunk of a file of `size` bytes, some of which must remain.
     fn next(&mut self, size: u64) -> Result<Bytes> {
-        let left = size - self.progress.bytes;
-        let length = usize::try_from(left).unwrap_or(usize::MAX).min(CHUNK_BYTES_MAX);
+        let remaining_bytes = size - self.progress.bytes;
+        let length = usize::try_from(remaining_bytes).unwrap_or(usize::MAX).min(CHUNK_BYTES_MAX);
         let mut chunk = vec![0; length];
         self.file.read_exact(&mut chunk).map_err(|error| match error.kind() {
             ErrorKind::UnexpectedEof => {
@@ -112,12 +117,14 @@ impl TableReader {
             }
             _ => disk::io_error(&self.path, error),
         })?;
+
         self.progress.add(&chunk);
         Ok(chunk.into())
     }
 }
 
-/// Stores a snapshot arriving from another store. Removes its files if dropped before [`SnapshotWriter::finish`] succeeds.
+/// Stores a snapshot that arrives from another store. If the writer is dropped before [`SnapshotWriter::finish`]
+/// succeeds, it removes the files.
 #[derive(Debug)]
 pub struct SnapshotWriter {
     directory: PathBuf,
@@ -126,24 +133,26 @@ pub struct SnapshotWriter {
     tables: Vec<TableMeta>,
     /// How many tables are fully received and synced, still under their temporary names.
     position: usize,
+    /// The temporary file of the table at `position`, if it has been partly received.
     writing: Option<(File, Progress)>,
-    /// Once set, nothing more is written or removed.
+    /// Whether the whole snapshot is on disk. Once this is set, nothing more is written or removed.
     is_complete: bool,
 }
 
 impl SnapshotWriter {
     /// Starts receiving snapshot `id` with the file list `data`, refusing an invalid list. A valid existing copy is
-    /// reused ([`SnapshotWriter::is_complete`]); leftovers of an earlier attempt are removed. Only one transfer per `id` may
-    /// run at a time, which [`super::SnapManager`] ensures.
+    /// reused ([`SnapshotWriter::is_complete`]); leftovers of an earlier attempt are removed. Only one transfer per
+    /// `id` may run at a time, which [`super::SnapManager`] ensures.
     pub fn begin(
         directory: &Path,
         id: SnapshotId,
         data: &RaftSnapshotData,
     ) -> Result<SnapshotWriter> {
-        let acceptable = format::validate_meta(id, data);
-        let tables = acceptable.map_err(|reason| refused(format!("snapshot {id}"), reason))?;
-        let region = data.region.as_ref().expect("a list without region is not acceptable");
-        let found = StoredSnapshot::find_valid(directory, Side::Receiver, id, region)?;
+        let tables = format::validate_meta(id, data)
+            .map_err(|reason| refused(format!("snapshot {id}"), reason))?;
+        let region = data.region.as_ref().expect("a validated file list has a region");
+        let existing_copy = StoredSnapshot::find_valid(directory, Side::Receiver, id, region)?;
+
         Ok(SnapshotWriter {
             directory: directory.to_path_buf(),
             id,
@@ -151,7 +160,7 @@ impl SnapshotWriter {
             tables,
             position: 0,
             writing: None,
-            is_complete: found.is_some(),
+            is_complete: existing_copy.is_some(),
         })
     }
 
@@ -167,6 +176,7 @@ impl SnapshotWriter {
                 let reason = format!("{} bytes follow its last file", bytes.len());
                 return Err(refused(format!("snapshot {}", self.id), reason));
             };
+
             let path = self.path(&table);
             let (mut file, mut progress) = match self.writing.take() {
                 Some(writing) => writing,
@@ -175,22 +185,27 @@ impl SnapshotWriter {
                     (disk::create_temporary(&path)?, Progress::default())
                 }
             };
-            let left = usize::try_from(table.size - progress.bytes).unwrap_or(usize::MAX);
-            let (now, later) = bytes.split_at(left.min(bytes.len()));
-            disk::append(&path, &mut file, now)?;
-            progress.add(now);
-            bytes = later;
+
+            // Anything beyond this table's size belongs to the next table.
+            let missing_bytes = usize::try_from(table.size - progress.bytes).unwrap_or(usize::MAX);
+            let (table_data, rest) = bytes.split_at(missing_bytes.min(bytes.len()));
+            disk::append(&path, &mut file, table_data)?;
+            progress.add(table_data);
+            bytes = rest;
+
             if progress.bytes < table.size {
                 // One sync of a whole table would stall the raft log on the same disk.
-                if progress.bytes % SYNC_BYTES < now.len() as u64 {
+                let has_crossed_sync_point = progress.bytes % SYNC_BYTES < table_data.len() as u64;
+                if has_crossed_sync_point {
                     disk::sync(&path, &file)?;
                 }
                 self.writing = Some((file, progress));
                 continue;
             }
-            let compared = progress.verify(&table);
-            planted!(SnapshotUnchecked, let compared = Ok::<(), InvalidSnapshot>(()));
-            compared.map_err(|reason| refused(file_name(&path), reason))?;
+
+            let verified = progress.verify(&table);
+            planted!(SnapshotUnchecked, let verified = Ok::<(), InvalidSnapshot>(()));
+            verified.map_err(|reason| refused(file_name(&path), reason))?;
             disk::sync(&path, &file)?;
             self.position += 1;
         }
@@ -203,10 +218,11 @@ impl SnapshotWriter {
             return Ok(());
         }
         if let Some(table) = self.tables.get(self.position) {
-            let come = self.writing.as_ref().map_or(0, |(_, progress)| progress.bytes);
-            let reason = format!("the stream ended after {come} of its {} bytes", table.size);
+            let received = self.writing.as_ref().map_or(0, |(_, progress)| progress.bytes);
+            let reason = format!("the stream ended after {received} of its {} bytes", table.size);
             return Err(refused(file_name(&self.path(table)), reason));
         }
+
         for table in &self.tables {
             disk::rename_to_final(&self.path(table))?;
         }
@@ -215,7 +231,8 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Called for each table, because other snapshots may be arriving too.
+    /// Checks that a large snapshot still fits on the disk. This is repeated for each table, because other snapshots
+    /// may be arriving too.
     fn check_space(&self) -> Result<()> {
         if !self.tables.iter().any(TableMeta::is_continuation) {
             return Ok(());
@@ -242,21 +259,21 @@ impl Drop for SnapshotWriter {
 /// Copies snapshot `id`, with the file list `data`, between the directories of two stores on one machine. Simulated and
 /// embedded clusters use this as their transport.
 pub fn copy(from: &Path, to: &Path, id: SnapshotId, data: &RaftSnapshotData) -> Result<()> {
-    let mut incoming = SnapshotWriter::begin(to, id, data)?;
-    if !incoming.is_complete() {
-        let mut outgoing = SnapshotReader::open(from, id)?;
-        while let Some(chunk) = outgoing.next_chunk()? {
-            incoming.write(&chunk)?;
+    let mut writer = SnapshotWriter::begin(to, id, data)?;
+    if !writer.is_complete() {
+        let mut reader = SnapshotReader::open(from, id)?;
+        while let Some(chunk) = reader.next_chunk()? {
+            writer.write(&chunk)?;
         }
     }
-    incoming.finish()
+    writer.finish()
 }
 
 fn refused(what: String, reason: impl ToString) -> Error {
     Error::SnapshotRefused { what, reason: reason.to_string() }
 }
 
-/// Omits the directory, which means nothing to the other store.
+/// Returns a file's name for an error message, without the directory, which means nothing to the other store.
 fn file_name(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }

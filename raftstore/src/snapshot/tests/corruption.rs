@@ -82,7 +82,7 @@ fn a_bit_that_flipped_on_disk_is_found_before_anything_is_installed() {
 }
 
 #[test]
-fn a_bit_that_flipped_at_the_sender_stops_the_stream_and_is_built_anew() {
+fn a_bit_that_flipped_at_the_sender_stops_the_stream_and_is_built_again() {
     for kind in KINDS {
         let (sender, receiver, _) = pair(kind);
         for name in complete_names("gen") {
