@@ -1,4 +1,4 @@
-//! `[raftstore]`: replication. The fields count time in ticks, so that the simulator can control them.
+//! The `[raftstore]` section: replication settings. Durations are stored as ticks, so that the simulator controls them.
 
 use serde::{Deserialize, Serialize};
 use skerry_base::config::TimeUnit::{Milliseconds, Ticks};
@@ -11,11 +11,11 @@ use crate::Result;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RawBoundaries {
-    /// Wherever needed or requested.
+    /// Split at raw keys wherever that is needed or requested.
     Allow,
-    /// Only among raw keys that already have such a boundary.
+    /// Split at raw keys only under a prefix that already has such a boundary.
     Keep,
-    /// Never, and the scheduler merges regions across all such boundaries.
+    /// Never split at raw keys. The scheduler merges regions across all such boundaries.
     Remove,
 }
 
@@ -40,9 +40,9 @@ skerry_base::section! {
         /// Minimum election timeout in ticks; the maximum is twice that. Smaller values replace a dead leader sooner
         /// and a slow one too often. Must be the same on every store.
         advanced election_ticks: usize = 10,
-        /// Raft worker threads; regions are spread over them. 0: one to sixteen, by the cores.
+        /// Raft worker threads; regions are spread over them. 0: one to sixteen, depending on the number of cores.
         advanced workers: usize = 0,
-        /// Threads that apply committed writes to the data engine. 0: as for `workers`.
+        /// Threads that apply committed writes to the data engine. 0: one to sixteen, depending on the number of cores.
         advanced apply_workers: usize = 0,
         /// Messages that a worker takes at a time.
         advanced batch_messages_max: usize = 256,
@@ -52,9 +52,9 @@ skerry_base::section! {
         /// Bytes of entries that each raft worker may have in flight to the raft log. Beyond that it takes no more from
         /// raft until the disk has caught up.
         advanced log_waiting_size_max: ByteSize = ByteSize::mib(64),
-        /// The same for committed entries on their way to the data engine.
+        /// Bytes of committed entries that each raft worker may have in flight to the data engine.
         advanced apply_waiting_size_max: ByteSize = ByteSize::mib(64),
-        /// Bytes of log entries in one raft message; a longer entry goes alone.
+        /// Bytes of log entries in one raft message. A larger entry is sent in a message of its own.
         advanced message_size_max: ByteSize = ByteSize::mib(1),
         /// Unacknowledged append messages that may be in flight to one replica.
         advanced inflight_messages_max: usize = 256,
@@ -65,7 +65,7 @@ skerry_base::section! {
         advanced catch_up_size_max: ByteSize = ByteSize::mib(8),
         /// Bytes of the newest log entries of one region that its leader keeps in memory.
         advanced entry_cache_size: ByteSize = ByteSize::mib(4),
-        /// The same limit for all regions together. Beyond it, applied entries are evicted at once.
+        /// Bytes of cached log entries of all regions together. Beyond this, applied entries are evicted at once.
         advanced entry_caches_size_max: ByteSize = ByteSize::mib(64),
         /// The time between checks of a region's log length.
         advanced log_gc_ticks as "log-gc-interval": u64 = 30,
@@ -76,7 +76,8 @@ skerry_base::section! {
         /// Number of entries at which the log is truncated even if a replica still needs them; that replica then gets a
         /// snapshot.
         advanced log_gc_count_max: u64 = 72_000,
-        /// The same limit in bytes. Below the size of a region, the snapshot costs more than the entries would have.
+        /// Size at which the log is truncated even if a replica still needs its entries. If this is below the size of a
+        /// region, the resulting snapshot costs more than the entries would have.
         advanced log_gc_size_max: ByteSize = ByteSize::mib(72),
         /// Bytes written to a region before its size is checked again.
         advanced split_check_size: ByteSize = ByteSize::mib(6),
@@ -114,7 +115,7 @@ skerry_base::section! {
         stable lease_reads: bool = true,
         /// The time without a leader after which a replica asks whether it still belongs to its region.
         advanced stale_peer_ticks as "stale-peer-timeout": u64 = 600,
-        /// The time between a leader's reports to the scheduler when nothing has changed. A sleeping region with
+        /// The time between a leader's reports to the scheduler when nothing has changed. A hibernating region with
         /// nothing new sends only every fifth report; an awake one reports every `server.region-heartbeat-interval` if
         /// that is shorter.
         advanced report_ticks as "report-interval": u64 = 600,
@@ -147,13 +148,14 @@ skerry_base::section! {
     }
 }
 
+/// Declares the fields that can be changed without a restart.
 macro_rules! online {
     ($($field:ident)+) => {
         impl RaftConfig {
             /// The fields that can change while a store runs. Leases and routing depend on none of them.
             pub const ONLINE: &[&str] = &[$(stringify!($field)),+];
 
-            /// Returns a copy that has these fields from `new`.
+            /// Returns a copy in which the [`Self::ONLINE`] fields have their values from `new`.
             pub(crate) fn with_online(&self, new: &RaftConfig) -> RaftConfig {
                 RaftConfig { $($field: new.$field,)+ ..self.clone() }
             }
@@ -173,21 +175,23 @@ online! {
 impl RaftConfig {
     /// The minimum election timeout in milliseconds. Other stores' leases rely on it.
     pub fn election_ms(&self) -> u64 {
-        self.tick_ms * u64::try_from(self.election_ticks).expect("a small number")
+        self.tick_ms * u64::try_from(self.election_ticks).expect("a tick count fits in u64")
     }
 
     /// The lease duration: one tick less than the minimum election timeout, minus 10% for clock drift.
     pub fn lease(&self) -> std::time::Duration {
-        let ticks = u64::try_from(self.election_ticks - 1).expect("a small number");
+        let ticks = u64::try_from(self.election_ticks - 1).expect("a tick count fits in u64");
         std::time::Duration::from_millis(ticks * self.tick_ms * 9 / 10)
     }
 
     /// Fills in unset worker counts from the number of cores. Below four cores, a second worker of a kind only makes
     /// batches smaller and wake-ups more frequent.
     pub fn for_cores(mut self, cores: usize) -> RaftConfig {
-        let fitting = if cores < 4 { 1 } else { (cores / 4).clamp(2, 16) };
+        let default_count = if cores < 4 { 1 } else { (cores / 4).clamp(2, 16) };
         for workers in [&mut self.workers, &mut self.apply_workers] {
-            *workers = if *workers == 0 { fitting } else { *workers };
+            if *workers == 0 {
+                *workers = default_count;
+            }
         }
         self
     }
@@ -200,49 +204,85 @@ impl RaftConfig {
     /// Returns one sentence per invalid value.
     pub fn problems(&self) -> Vec<String> {
         let mut check = SectionValidator::new(Self::SECTION);
-        let ticks = Ticks { tick_ms: self.tick_ms };
+        self.check_ticks(&mut check);
+        self.check_flow_control(&mut check);
+        self.check_log_gc(&mut check);
+        self.check_splits(&mut check);
+        self.check_timeouts(&mut check);
+        self.check_snapshots(&mut check);
+        check.problems
+    }
+
+    fn check_ticks(&self, check: &mut SectionValidator) {
         check.duration_within("tick-interval", self.tick_ms, 10..=10_000, Milliseconds);
         check.within("heartbeat-ticks", self.heartbeat_ticks, 1..=100);
-        let election = self.heartbeat_ticks.saturating_mul(3)..=1_000;
-        let reason = "three times heartbeat-ticks";
-        check.at_least("election-ticks", self.election_ticks, election, reason);
+        check.at_least(
+            "election-ticks",
+            self.election_ticks,
+            self.heartbeat_ticks.saturating_mul(3)..=1_000,
+            "three times heartbeat-ticks",
+        );
+    }
+
+    fn check_flow_control(&self, check: &mut SectionValidator) {
         check.within("workers", self.workers, 0..=64);
         check.within("apply-workers", self.apply_workers, 0..=64);
         check.within("batch-messages-max", self.batch_messages_max, 1..=65_536);
-        let waiting = self.message_size_max..=ByteSize::gib(64);
-        let reason = "the value of message-size-max";
+
         check.at_least(
             "messages-waiting-size-max",
             self.messages_waiting_size_max,
-            waiting,
-            reason,
+            self.message_size_max..=ByteSize::gib(64),
+            "the value of message-size-max",
         );
-        let waiting = ByteSize::kib(1)..=ByteSize::gib(64);
-        check.within("log-waiting-size-max", self.log_waiting_size_max, waiting.clone());
-        check.within("apply-waiting-size-max", self.apply_waiting_size_max, waiting);
+        let budget_range = ByteSize::kib(1)..=ByteSize::gib(64);
+        check.within("log-waiting-size-max", self.log_waiting_size_max, budget_range.clone());
+        check.within("apply-waiting-size-max", self.apply_waiting_size_max, budget_range.clone());
+
         check.within("entry-size-max", self.entry_size_max, ByteSize::kib(1)..=ByteSize::mib(512));
         check.within("message-size-max", self.message_size_max, ByteSize(1)..=ByteSize::mib(32));
         check.within("inflight-messages-max", self.inflight_messages_max, 1..=16_384);
-        let catch_up = ByteSize::kib(1)..=ByteSize::gib(64);
-        check.within("catch-up-size-max", self.catch_up_size_max, catch_up);
-        let caches = ByteSize(0)..=ByteSize::gib(1_024);
-        check.within("entry-caches-size-max", self.entry_caches_size_max, caches);
-        let log = ByteSize::kib(1)..=ByteSize::gib(64);
-        check.within("log-gc-size-max", self.log_gc_size_max, log);
+        check.within("catch-up-size-max", self.catch_up_size_max, budget_range);
+        check.within(
+            "entry-caches-size-max",
+            self.entry_caches_size_max,
+            ByteSize(0)..=ByteSize::gib(1_024),
+        );
+    }
+
+    fn check_log_gc(&self, check: &mut SectionValidator) {
+        let ticks = Ticks { tick_ms: self.tick_ms };
+        check.within("log-gc-size-max", self.log_gc_size_max, ByteSize::kib(1)..=ByteSize::gib(64));
         check.duration_within("log-gc-interval", self.log_gc_ticks, 1..=1_000_000, ticks);
         check.duration_within("log-purge-interval", self.log_purge_ticks, 1..=1_000_000, ticks);
         check.within("log-gc-threshold", self.log_gc_threshold, 1..=1_000_000);
-        let counts = self.log_gc_threshold..=1_000_000_000;
-        let reason = "the value of log-gc-threshold";
-        check.at_least("log-gc-count-max", self.log_gc_count_max, counts, reason);
-        let sizes = self.split_size..=ByteSize::gib(64);
-        let reason = "the value of split-size";
-        check.at_least("region-size-max", self.region_size_max, sizes, reason);
+        check.at_least(
+            "log-gc-count-max",
+            self.log_gc_count_max,
+            self.log_gc_threshold..=1_000_000_000,
+            "the value of log-gc-threshold",
+        );
+    }
+
+    fn check_splits(&self, check: &mut SectionValidator) {
+        check.at_least(
+            "region-size-max",
+            self.region_size_max,
+            self.split_size..=ByteSize::gib(64),
+            "the value of split-size",
+        );
         check.within("split-size", self.split_size, ByteSize(1)..=ByteSize::gib(64));
         check.within("split-keys", self.split_keys, 1..=1_000_000_000);
-        let keys = self.split_keys.max(2)..=1_000_000_000;
-        let reason = "the value of split-keys";
-        check.at_least("region-keys-max", self.region_keys_max, keys, reason);
+        check.at_least(
+            "region-keys-max",
+            self.region_keys_max,
+            self.split_keys.max(2)..=1_000_000_000,
+            "the value of split-keys",
+        );
+    }
+
+    fn check_timeouts(&self, check: &mut SectionValidator) {
+        let ticks = Ticks { tick_ms: self.tick_ms };
         check.duration_within("read-wait-timeout", self.read_wait_ticks, 1..=1_000_000, ticks);
         check.duration_within(
             "undecided-write-timeout",
@@ -250,21 +290,34 @@ impl RaftConfig {
             1..=1_000_000,
             ticks,
         );
+
         check.duration_within("hang-timeout", self.hang_ticks, 5..=1_000_000, ticks);
-        let end = ticks.duration(self.hang_ticks)..=ticks.duration(10_000_000);
         if self.hang_ticks_max > 0 {
-            let reason = "the value of hang-timeout, or 0";
-            check.at_least("hang-exit-timeout", ticks.duration(self.hang_ticks_max), end, reason);
+            check.at_least(
+                "hang-exit-timeout",
+                ticks.duration(self.hang_ticks_max),
+                ticks.duration(self.hang_ticks)..=ticks.duration(10_000_000),
+                "the value of hang-timeout, or 0",
+            );
         }
+
         check.duration_within("stale-peer-timeout", self.stale_peer_ticks, 20..=10_000_000, ticks);
         check.duration_within("report-interval", self.report_ticks, 1..=1_000_000, ticks);
         check.duration_within("hibernate-after", self.hibernate_after_ticks, 0..=1_000_000, ticks);
+    }
+
+    fn check_snapshots(&self, check: &mut SectionValidator) {
         check.within("snapshot-generating-max", self.snapshot_generating_max, 1..=1_024);
         check.within("snapshot-sending-max", self.snapshot_sending_max, 1..=1_024);
         check.within("snapshot-receiving-max", self.snapshot_receiving_max, 1..=1_024);
         check.within("snapshot-applying-max", self.snapshot_applying_max, 1..=1_024);
-        let rate = ByteSize(0)..=ByteSize::gib(1_024);
-        check.within("snapshot-bytes-per-second", self.snapshot_bytes_per_second, rate);
+        check.within(
+            "snapshot-bytes-per-second",
+            self.snapshot_bytes_per_second,
+            ByteSize(0)..=ByteSize::gib(1_024),
+        );
+
+        let ticks = Ticks { tick_ms: self.tick_ms };
         check.duration_within(
             "snapshot-gc-interval",
             self.snapshot_collect_ticks,
@@ -277,6 +330,5 @@ impl RaftConfig {
             10..=10_000_000,
             ticks,
         );
-        check.problems
     }
 }

@@ -1,4 +1,4 @@
-//! `[rocksdb]`: the data engine.
+//! The `[rocksdb]` section: settings of the data engine.
 
 use serde::{Deserialize, Serialize};
 use skerry_base::config::{ByteSize, SectionValidator};
@@ -11,13 +11,13 @@ use crate::Result;
 pub enum Compression {
     /// Uncompressed.
     None,
-    /// Fast, saves half of ordinary text.
+    /// Fast, and halves the size of ordinary text.
     Lz4,
-    /// Slower, saves more.
+    /// Slower than LZ4, but compresses better.
     Zstd,
 }
 
-/// Levels of a RocksDB tree; [`RocksConfig::compression_per_level`] has one entry for each.
+/// The number of levels in RocksDB's LSM tree. [`RocksConfig::compression_per_level`] has one entry for each.
 pub const LEVELS: usize = 7;
 
 skerry_base::section! {
@@ -32,10 +32,10 @@ skerry_base::section! {
         /// How many write buffers a column family may have, the one being filled included. Writers wait when all others
         /// are still being written out.
         advanced write_buffers_max: u32 = 4,
-        /// Memory for all write buffers of all column families. Near it the largest is written out early. At least
-        /// `write-buffer-size`.
+        /// Memory for all write buffers of all column families. Near this limit, the largest buffer is flushed early.
+        /// At least `write-buffer-size`.
         advanced write_buffers_total_size: ByteSize = ByteSize::mib(128),
-        /// Table files kept open. The server lowers it when the limit of the operating system leaves less.
+        /// Maximum number of open table files. The server lowers it if the operating system's limit is too low.
         advanced open_files_max: u32 = 512,
         /// Threads for flushes and compactions.
         advanced background_jobs_max: u32 = 2,
@@ -45,12 +45,12 @@ skerry_base::section! {
             use Compression::{Lz4, None};
             [None, None, Lz4, Lz4, Lz4, Lz4, Lz4]
         },
-        /// Compression of the last level, where most of the data lies. `zstd` saves disk for more processor time.
+        /// Compression of the last level, which holds most of the data. `zstd` saves disk space but uses more CPU time.
         advanced bottommost_compression: Compression = Compression::Lz4,
         /// Unit in which table files are read, compressed and cached.
         advanced block_size: ByteSize = ByteSize::kib(16),
-        /// Bits of Bloom filter for each key, in `write` for all its versions together; they save disk reads for keys
-        /// that are not there. 0 turns the filters off.
+        /// Bloom filter bits per key; in `write`, all versions of a key count as one. The filters avoid disk reads for
+        /// keys that do not exist. 0 turns them off.
         advanced bloom_filter_bits: u32 = 10,
         /// Size at which compaction starts a new table file.
         advanced target_file_size: ByteSize = ByteSize::mib(16),
@@ -67,7 +67,7 @@ skerry_base::section! {
         /// Table files are passed to the disk in steps of this size while they are written, which smooths the load. 0
         /// leaves it to the operating system.
         advanced bytes_per_sync: ByteSize = ByteSize::mib(1),
-        /// The same for the write-ahead log. It does not make a write durable.
+        /// The write-ahead log is passed to the disk in steps of this size. This does not make a write durable.
         advanced wal_bytes_per_sync: ByteSize = ByteSize::kib(512),
         /// Size of all write-ahead logs, which bounds how much a restart has to replay. At least `write-buffer-size`.
         advanced wal_total_size_max: ByteSize = ByteSize::mib(256),
@@ -76,14 +76,14 @@ skerry_base::section! {
         advanced enable_blob_files: bool = false,
     }
     without keys {
-        /// Largest compaction; one needs as much free space again while it runs. `None` means 25 files. Set only for
-        /// small disks, never from the configuration file.
+        /// Maximum size of a compaction, which needs that much free space while it runs. `None` means 25 files. Set
+        /// only for small disks, never from the configuration file.
         merge_size_max: Option<ByteSize> = None,
     }
 }
 
 impl RocksConfig {
-    /// For an engine that holds little and is read seldom, such as the scheduler's own.
+    /// Returns settings for an engine that holds little data and is rarely read, such as the scheduler's.
     pub fn small() -> RocksConfig {
         RocksConfig {
             block_cache_size: ByteSize::mib(4),
@@ -106,37 +106,65 @@ impl RocksConfig {
     pub fn problems(&self) -> Vec<String> {
         let mut check = SectionValidator::new(Self::SECTION);
         let tebibyte = ByteSize::gib(1024);
+
         check.within("block-cache-size", self.block_cache_size, ByteSize::mib(1)..=tebibyte);
-        let buffer = ByteSize::kib(256)..=ByteSize::gib(1);
-        check.within("write-buffer-size", self.write_buffer_size, buffer);
+        check.within(
+            "write-buffer-size",
+            self.write_buffer_size,
+            ByteSize::kib(256)..=ByteSize::gib(1),
+        );
         check.within("write-buffers-max", self.write_buffers_max, 2..=32);
-        let total = self.write_buffer_size..=tebibyte;
-        let reason = "the value of write-buffer-size";
-        check.at_least("write-buffers-total-size", self.write_buffers_total_size, total, reason);
+        check.at_least(
+            "write-buffers-total-size",
+            self.write_buffers_total_size,
+            self.write_buffer_size..=tebibyte,
+            "the value of write-buffer-size",
+        );
+
         check.within("open-files-max", self.open_files_max, 32..=1_000_000);
         check.within("background-jobs-max", self.background_jobs_max, 2..=64);
         check.within("block-size", self.block_size, ByteSize::kib(1)..=ByteSize::mib(1));
         check.within("bloom-filter-bits", self.bloom_filter_bits, 0..=20);
-        let file = ByteSize::mib(1)..=ByteSize::gib(1);
-        check.within("target-file-size", self.target_file_size, file);
-        let level = self.target_file_size..=tebibyte;
-        let file = "the value of target-file-size";
-        check.at_least("level-base-size", self.level_base_size, level, file);
+        check.within(
+            "target-file-size",
+            self.target_file_size,
+            ByteSize::mib(1)..=ByteSize::gib(1),
+        );
+        check.at_least(
+            "level-base-size",
+            self.level_base_size,
+            self.target_file_size..=tebibyte,
+            "the value of target-file-size",
+        );
+
         check.within("level0-slowdown-files", self.level0_slowdown_files, 4..=1_000);
-        let stop = self.level0_slowdown_files..=1_000;
-        let slow = "the value of level0-slowdown-files";
-        check.at_least("level0-stop-files", self.level0_stop_files, stop, slow);
-        let slowdown = self.pending_compaction_slowdown_size;
-        let debt = ByteSize::gib(1)..=tebibyte;
-        check.within("pending-compaction-slowdown-size", slowdown, debt);
-        let stop = self.pending_compaction_stop_size;
-        let slow = "the value of pending-compaction-slowdown-size";
-        check.at_least("pending-compaction-stop-size", stop, slowdown..=tebibyte, slow);
-        let step = ByteSize(0)..=ByteSize::gib(1);
-        check.within("bytes-per-sync", self.bytes_per_sync, step.clone());
-        check.within("wal-bytes-per-sync", self.wal_bytes_per_sync, step);
-        let logs = self.write_buffer_size..=tebibyte;
-        check.at_least("wal-total-size-max", self.wal_total_size_max, logs, reason);
+        check.at_least(
+            "level0-stop-files",
+            self.level0_stop_files,
+            self.level0_slowdown_files..=1_000,
+            "the value of level0-slowdown-files",
+        );
+        check.within(
+            "pending-compaction-slowdown-size",
+            self.pending_compaction_slowdown_size,
+            ByteSize::gib(1)..=tebibyte,
+        );
+        check.at_least(
+            "pending-compaction-stop-size",
+            self.pending_compaction_stop_size,
+            self.pending_compaction_slowdown_size..=tebibyte,
+            "the value of pending-compaction-slowdown-size",
+        );
+
+        check.within("bytes-per-sync", self.bytes_per_sync, ByteSize(0)..=ByteSize::gib(1));
+        check.within("wal-bytes-per-sync", self.wal_bytes_per_sync, ByteSize(0)..=ByteSize::gib(1));
+        check.at_least(
+            "wal-total-size-max",
+            self.wal_total_size_max,
+            self.write_buffer_size..=tebibyte,
+            "the value of write-buffer-size",
+        );
+
         check.problems
     }
 }

@@ -1,8 +1,9 @@
 //! Scales engine settings down for small disks. By default, logs, write buffers and compactions can temporarily use a
-//! gigabyte on top of the data. That is too much for a disk of a few gigabytes, so there they get a fraction of it.
+//! gigabyte on top of the data. That is too much for a disk of a few gigabytes, so each is limited to a fraction of the
+//! disk's capacity.
 //!
-//! **Invariant.** A disk of [`FULL_SIZE_DISK_BYTES_MIN`] or more changes no default, and no setting is ever increased. Checked by
-//! `an_ordinary_disk_changes_nothing_and_the_smallest_leaves_what_is_valid`.
+//! **Invariant.** A disk of [`FULL_SIZE_DISK_BYTES_MIN`] or more changes no default, and no setting is ever increased.
+//! Checked by `an_ordinary_disk_changes_nothing_and_the_smallest_leaves_what_is_valid`.
 
 use skerry_base::config::ByteSize;
 
@@ -11,22 +12,24 @@ use super::{RaftEngineConfig, RocksConfig};
 /// The smallest disk that has space for the defaults.
 const FULL_SIZE_DISK_BYTES_MIN: u64 = 4 << 30;
 
-/// Caps `size` at the larger of `part` and `least`.
-fn at_most(size: ByteSize, part: u64, least: ByteSize) -> ByteSize {
-    size.min(ByteSize(part).max(least))
+/// Caps `size` at `disk_share` bytes, but does not reduce it below `minimum`, the setting's smallest valid value.
+fn at_most(size: ByteSize, disk_share: u64, minimum: ByteSize) -> ByteSize {
+    size.min(ByteSize(disk_share).max(minimum))
 }
 
 impl RocksConfig {
     /// Scales the settings down for a disk of `capacity` bytes.
     pub fn scaled_for_disk(mut self, capacity: u64) -> RocksConfig {
-        let buffer = at_most(self.write_buffer_size, capacity / 128, ByteSize::kib(256));
-        self.write_buffer_size = buffer;
+        self.write_buffer_size =
+            at_most(self.write_buffer_size, capacity / 128, ByteSize::kib(256));
         self.target_file_size = at_most(self.target_file_size, capacity / 128, ByteSize::mib(1));
-        let file = self.target_file_size;
-        self.level_base_size = at_most(self.level_base_size, capacity / 32, file);
-        self.wal_total_size_max = at_most(self.wal_total_size_max, capacity / 16, buffer);
+
+        // The minimums of these settings depend on the two sizes above.
+        self.level_base_size = at_most(self.level_base_size, capacity / 32, self.target_file_size);
+        self.wal_total_size_max =
+            at_most(self.wal_total_size_max, capacity / 16, self.write_buffer_size);
         if capacity < FULL_SIZE_DISK_BYTES_MIN {
-            self.merge_size_max = Some(ByteSize(capacity / 32).max(file));
+            self.merge_size_max = Some(ByteSize(capacity / 32).max(self.target_file_size));
         }
         self
     }
@@ -36,8 +39,8 @@ impl RaftEngineConfig {
     /// Scales the settings down for a disk of `capacity` bytes.
     pub fn scaled_for_disk(mut self, capacity: u64) -> RaftEngineConfig {
         self.target_file_size = at_most(self.target_file_size, capacity / 128, ByteSize::kib(64));
-        let files = ByteSize(2 * self.target_file_size.bytes());
-        self.purge_threshold = at_most(self.purge_threshold, capacity / 8, files);
+        let two_files = ByteSize(2 * self.target_file_size.bytes());
+        self.purge_threshold = at_most(self.purge_threshold, capacity / 8, two_files);
         self
     }
 }
