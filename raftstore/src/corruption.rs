@@ -1,7 +1,8 @@
-//! Ends the process when its store meets corrupted data, and gives the program a chance to restart instead.
+//! Exits the process when its store detects corrupted data, after giving the program a chance to restart instead.
 //!
-//! Corruption cannot be repaired in place: an engine that has met it may refuse all writes. So a program that can heal
-//! sets an *alarm*, which notes the error and starts the program anew (`kv/admin/src/store/healing.rs`).
+//! Corruption cannot be repaired in place, because an engine that has detected it may refuse all writes. A program that
+//! can heal its store therefore sets an *alarm*: a callback that records the error and restarts the program
+//! (`kv/admin/src/store/healing.rs`).
 //!
 //! **Invariant.** Only the store's own engines and threads raise the alarm. A scheduler in the same process has engines
 //! too, and giving up the store's replicas would not repair those. Checked by `only_a_watched_thread_raises_the_alarm`.
@@ -22,7 +23,7 @@ thread_local! {
     static RAISES_ALARM: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Sets the alarm of this process. It returns only if it has failed. Only the first call has effect.
+/// Sets the alarm of this process. The callback returns only if the restart has failed. Later calls have no effect.
 pub fn set_alarm(alarm: impl Fn(&Corruption) + Send + Sync + 'static) {
     let _ = ALARM.set(Box::new(alarm));
 }
@@ -34,11 +35,12 @@ pub fn raise_alarm(error: &Error) {
     }
 }
 
-pub(crate) fn set_thread_raises_alarm(is_watched: bool) {
-    RAISES_ALARM.set(is_watched);
+/// Sets whether the current thread works for the store, in which case its fatal errors raise the alarm.
+pub(crate) fn set_thread_raises_alarm(raises_alarm: bool) {
+    RAISES_ALARM.set(raises_alarm);
 }
 
-/// Ends the process because an actor cannot go on.
+/// Exits the process because an actor has failed with `error`.
 pub(crate) fn exit_on_error(error: &Error) -> ! {
     if RAISES_ALARM.get() {
         raise_alarm(error);

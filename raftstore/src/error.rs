@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 /// The result of everything in this crate that can fail.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// One error of the store. Display is a full sentence fit for a terminal.
+/// An error of the store. It is displayed as a full sentence, suitable for a terminal.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Operator: another process has the directory open.
@@ -48,14 +48,14 @@ pub enum Error {
     SnapshotRefused {
         /// The snapshot or its file.
         what: String,
-        /// What was expected and what came.
+        /// How the received data differs from what was expected.
         reason: String,
     },
 
     /// Fatal: no space is left for a write. Nothing acknowledged is harmed.
     #[error("the disk under {} is full: {reason}; free some space and start again, nothing acknowledged is lost", .path.display())]
     DiskFull {
-        /// Where the write went.
+        /// The file or directory that was being written.
         path: PathBuf,
         /// The engine's message.
         reason: String,
@@ -68,7 +68,7 @@ pub enum Error {
     /// Fatal: the log has an entry that this version does not understand, and must not skip.
     #[error("{what} was written by a newer version of skerry; start it with that version again")]
     NewerVersion {
-        /// The entry.
+        /// Identifies the log entry.
         what: String,
     },
 
@@ -109,27 +109,29 @@ impl Error {
         }
     }
 
-    /// An I/O error while preparing `path`, before anything was opened.
+    /// Converts an I/O error that occurred while preparing `path`, before any engine was opened.
     pub fn directory(path: &Path, error: std::io::Error) -> Error {
         Error::DirectoryUnusable { path: path.to_path_buf(), reason: error.to_string() }
     }
 
-    /// An engine failure during `operation` under `path`; recognises a full disk by its message, which
-    /// is all that RocksDB and raft-engine pass on.
+    /// Converts an engine's failure during `operation` under `path`. A full disk and corruption are recognised by the
+    /// message, because RocksDB and raft-engine report nothing else.
     pub fn engine(operation: &'static str, path: &Path, error: impl Display) -> Error {
         let reason = error.to_string();
         if reason.contains("No space left") || reason.contains("Disk quota exceeded") {
             return Error::DiskFull { path: path.to_path_buf(), reason };
         }
-        // Unlike a table, a blob file is not missed until it is read.
+
+        // Unlike a missing table, a missing blob file is not noticed until it is read.
         if reason.contains("Corruption") || reason.contains(".blob: No such file") {
             return Error::corrupted_engine(path, &reason);
         }
+
         Error::Engine { operation, reason }
     }
 }
 
-/// Corrupted data: a kind, which decides how the store heals, and a message, which decides nothing.
+/// Describes corrupted data. The kind decides how the store heals; the message is only for people.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Corruption {
     #[serde(flatten)]
@@ -189,6 +191,7 @@ impl CorruptionKind {
         if let Some(name) = names.iter().find(|name| is_table(name)) {
             return CorruptionKind::Table { path: format!("{prefix}{name}") };
         }
+
         match names.first() {
             Some(name) => CorruptionKind::File { path: format!("{prefix}{name}") },
             None => CorruptionKind::File { path: directory.display().to_string() },

@@ -5,15 +5,15 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
-//! | `error`, `planted` | the one error enum of the crate; bugs that a test plants |
-//! | `corruption` | how a store ends when it meets corrupted data |
+//! | `error`, `planted` | the crate's error type; bugs that tests can enable |
+//! | `corruption` | how a store exits when it detects corrupted data |
 //! | `config` | the settings of the engines and of replication |
 //! | `engine` | the ordered local store and the raft log, each behind a small trait; their keys and formats |
 //! | `region` | a replica's stored state, size and policy; splits, merges and membership changes as pure functions |
 //! | `snapshot` | the files of raft snapshots, and the `SnapManager` |
 //! | `message` | what actors receive and return: messages, effects and replies |
 //! | `shared` | the state that the actors share, and reads under a lease |
-//! | `apply`, `background` | from committed entries to data; slow work |
+//! | `apply`, `background` | applying committed entries; slow tasks such as snapshots and split checks |
 //! | `peer` | one replica of one region, with its `RawNode` and `PeerStorage` |
 //! | `store` | all actors of one store: the `Router`, the `RaftWorker`s and the `StoreWorker` |
 //!

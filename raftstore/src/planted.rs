@@ -37,7 +37,7 @@ pub enum Planted {
     SnapshotOverRegion,
     /// Nothing is left of a destroyed replica, not even its tombstone.
     TombstoneForgotten,
-    /// A change of peers is counted twice when other entries come with it.
+    /// A membership change increments `conf_ver` twice if it is applied in a batch with other entries.
     ConfChangeTwice,
     /// A replica created by a split forgets its predecessor's vote.
     ChildForgetsVote,
@@ -55,7 +55,7 @@ pub enum Planted {
     SnapshotUnchecked,
     /// A replica wakes with its election timeout already elapsed.
     WokenImpatient,
-    /// A silent store goes unnoticed.
+    /// A store that has stopped sending messages goes unnoticed.
     SilenceOverheard,
     /// The commit index is not stored with later entries.
     CommitForgotten,
@@ -63,7 +63,7 @@ pub enum Planted {
     HangOverlooked,
     /// A write is refused if any voter's disk is full.
     OneFullDiskRefuses,
-    /// A follower on a full disk is sent everything.
+    /// The leader keeps sending all entries to a follower whose disk is full.
     FullFollowerReplicated,
     /// A leader on a full disk does not transfer its leadership.
     FullLeaderStays,
@@ -95,7 +95,7 @@ pub enum Planted {
     SourceSurvivesSnapshot,
     /// A range still counts as empty after a key was put there.
     PutInEmptyRange,
-    /// A read of the past skips keys that were deleted later.
+    /// A read at an old timestamp skips keys that were deleted later.
     EmptyRangeAtAnyTime,
     /// An entry is ingested before the entries ahead of it are written.
     IngestOvertakesBatch,
@@ -107,12 +107,12 @@ pub enum Planted {
     LiveBlobsNeverMoved,
     /// Tables are dropped whole, so that RocksDB never learns that their blobs are garbage.
     TableWithBlobsDropped,
-    /// The blobs of an ingested table count for no region.
+    /// The blobs of an ingested table do not count towards any region's size.
     IngestedBlobsNotSized,
-    /// The last entry of a batch is published with the next batch, after its client was answered.
+    /// The last entry of a batch is published with the next batch, after its client has received the reply.
     PublishedAfterAnswer,
     /// A lock table lacks the locks from before its creation.
     LockTableUnscanned,
-    /// A merged region has only its target's newest commit.
+    /// A merged region keeps the target's newest commit timestamp, and ignores the source's.
     NewestCommitLostInMerge,
 }
