@@ -43,7 +43,7 @@ use std::time::Duration;
 
 use skerry_proto::etcd::TenantId;
 use skerry_proto::gcpb::RangeDeletion;
-use skerry_proto::metapb::{self, NodeState, Peer, Region};
+use skerry_proto::metapb::{self, NodeState, Region};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, SplitId, StoreStats};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, PeerId, RegionId, StoreId};
@@ -54,6 +54,7 @@ use crate::config::effective::LayeredSettings;
 use crate::config::{REPLICAS_LIMIT, SchedulerConfig};
 use crate::gc::{GcCoordinator, GcSchedule};
 use crate::persist::Change;
+use crate::recovery::rebuild::assume_deleted_before;
 use crate::schedule::balance::Balancers;
 use crate::schedule::operator::OperatorController;
 use crate::schedule::operator::limits::StoreLimits;
@@ -261,10 +262,7 @@ impl Cluster {
 
         // A scheduler that was rebuilt by release 0.1.0 has no format, and kept range deletions only in memory.
         if cluster.format == format::UNMARKED {
-            cluster.install(
-                vec![range_deletions::assume_deleted_before(cluster.timestamp_limit_ms)],
-                now,
-            );
+            cluster.install(vec![assume_deleted_before(cluster.timestamp_limit_ms)], now);
         }
         cluster
     }

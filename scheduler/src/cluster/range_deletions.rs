@@ -24,7 +24,6 @@ use std::collections::BTreeMap;
 
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::{KeyBounds, compare_ends, is_before_end};
-use skerry_proto::types::Ts;
 
 use super::{Cluster, Decision, invalid, limits};
 use crate::Result;
@@ -62,11 +61,6 @@ fn merge_oldest(group: &[&RangeDeletion], excess: usize) -> Vec<Change> {
     }
     changes.push(Change::RangeDeletion(merged));
     changes
-}
-
-/// Returns a deletion of all keys at `limit_ms`, which covers all earlier deletions whose records may be lost.
-pub(crate) fn assume_deleted_before(limit_ms: u64) -> Change {
-    Change::RangeDeletion(RangeDeletion::new(KeyBounds::ALL, Ts::compose(limit_ms, 0).get()))
 }
 
 /// Groups records by the `bounds` between which they start and end. Returns the heaviest group that has records to

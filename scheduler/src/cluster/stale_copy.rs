@@ -19,11 +19,10 @@ use skerry_proto::nodepb::{StoreReport, Watermark};
 use skerry_proto::types::StoreId;
 
 use super::alarms::Alarm;
-use super::range_deletions::assume_deleted_before;
 use super::{Cluster, Decision};
 use crate::persist::Change;
 use crate::planted::planted;
-use crate::recovery::rebuild::{ID_MARGIN, lost_keyspace};
+use crate::recovery::rebuild::{ID_MARGIN, assume_deleted_before, lost_keyspace};
 use crate::state::ids::ID_MAX;
 use crate::state::moment::{Moment, WALL_MS_MAX};
 use crate::{Error, Result};

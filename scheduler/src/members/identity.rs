@@ -19,9 +19,8 @@ use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, Write
 use skerry_raftstore::store::bootstrap::bootstrap;
 
 use super::group::{EPOCH, REGION};
-use crate::cluster::range_deletions::assume_deleted_before;
 use crate::persist::{self, Change, Layout};
-use crate::recovery::rebuild::TIMESTAMP_MARGIN_MS;
+use crate::recovery::rebuild::{TIMESTAMP_MARGIN_MS, assume_deleted_before};
 use crate::state::records::{Alarm, Record};
 use crate::{Error, Result};
 

@@ -24,12 +24,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skerry_proto::codec::{KeyMode, keyspace_bounds};
+use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use skerry_proto::metapb::{Cluster, NodeState, Store, StoreState};
+use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, KeyspaceId, Ts};
 use skerry_raftstore::engine::{Durability, format};
 
-use crate::cluster::range_deletions::assume_deleted_before;
 use crate::persist::{Change, Storage};
 use crate::state::backup::{ReplacedRecord, StandbyRecord};
 use crate::state::ids::ID_MAX;
@@ -164,6 +165,11 @@ fn format_rows(reports: &[StoreRecoveryInfo], timestamp_limit_ms: u64) -> Result
     // Watches and backups trust the records of range deletions, which are lost.
     let deletion = assume_deleted_before(timestamp_limit_ms);
     Ok(vec![Change::Format(highest_format.max(format::OLDEST)), deletion])
+}
+
+/// Returns a deletion of all keys at `limit_ms`, which covers all earlier deletions whose records may be lost.
+pub(crate) fn assume_deleted_before(limit_ms: u64) -> Change {
+    Change::RangeDeletion(RangeDeletion::new(KeyBounds::ALL, Ts::compose(limit_ms, 0).get()))
 }
 
 /// Returns the rows that keep a standby or a replaced cluster closed. Half of the stores are enough, because a few may
