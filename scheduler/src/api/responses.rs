@@ -11,11 +11,10 @@ use serde_json::{Map, Value};
 use skerry_proto::metapb::{self, Peer};
 use skerry_proto::pdpb::{Member, PeerStats};
 
-use super::text::{format_rfc3339, format_size, to_hex};
+use super::text::{format_duration, format_rfc3339, format_size, to_hex};
 use crate::cluster::store_lifecycle::DrainProgress;
 use crate::cluster::summaries::StoreSummary;
 use crate::cluster::watches::NamedWatch;
-use crate::config::durations::format_duration;
 use crate::health::Finding;
 use crate::state::backup::{BackupState, LogStatus};
 use crate::state::host::host_name;

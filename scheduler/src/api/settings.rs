@@ -25,10 +25,10 @@ use super::input::{QueryParameters, bad_request, parse_body};
 use super::paths;
 use super::responses::ConfigResponse;
 use super::routing::get;
+use super::text::format_exact_duration;
 use crate::cluster::overrides::{OverridesChange, OverridesStatus};
 use crate::cluster::{Cluster, Decision};
 use crate::config::SchedulerConfig;
-use crate::config::durations::format_exact_duration;
 use crate::config::names::{self, OnlineDuration, SettingAlias};
 use crate::config::settings::ScheduleSettings;
 

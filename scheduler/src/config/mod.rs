@@ -13,7 +13,6 @@ use crate::state::host::host_name;
 use crate::state::stores::StoreTimeouts;
 use crate::{Error, Result};
 
-pub(crate) mod durations;
 pub(crate) mod effective;
 pub mod names;
 pub(crate) mod settings;
