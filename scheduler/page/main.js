@@ -1,4 +1,4 @@
-// Polls the scheduler and draws every part of the page from its answers. See docs/operate/page.md.
+// Polls the scheduler and draws every part of the page from its responses. See docs/operate/page.md.
 
 import { byId, h, patch } from "./dom.js";
 import { copy, useCtlFlags } from "./parts.js";
@@ -14,13 +14,13 @@ import { members } from "./sections/members.js";
 import { operators } from "./sections/operators.js";
 import { region } from "./sections/region.js";
 import { stores } from "./sections/stores.js";
-import { tenants } from "./sections/tenants.js";
+import { quotas } from "./sections/quotas.js";
 import { Strip } from "./strip/strip.js";
 
 /** The sections below the strip, in order. Each is `{ id, title, isWide, controls(data), render(data) }`. */
 const SECTIONS = [
   stores, activity, machines, backups, operators, balancers, events, members, hotKeys, slowRequests, collection,
-  tenants,
+  quotas,
 ];
 
 const POLL_MS = 1000;
@@ -28,7 +28,7 @@ const POLL_MS = 1000;
 const REGIONS_PER_SECOND = 20_000;
 const TIMEOUT_MS = 10_000;
 
-/** The latest answers: `{ overview, regions, activity, history }`. They are kept while the scheduler does not answer. */
+/** The latest responses: `{ overview, regions, activity, history }`. They are kept if a later request fails. */
 let data = null;
 let failure = null;
 const strip = new Strip(showRegion);

@@ -20,8 +20,8 @@ const CHARTS = [
 const one = (name, field, tone = "read") => ({ name, field, tone });
 
 const STORE_CHARTS = [
-  { title: "Processor", format: cores, series: [one("its process", "used_cores")] },
-  { title: "Memory", format: bytes, base: 1024, series: [one("its process", "resident_bytes")] },
+  { title: "CPU", format: cores, series: [one("process", "used_cores")] },
+  { title: "Memory", format: bytes, base: 1024, series: [one("process", "resident_bytes")] },
   { title: "Data", format: bytes, base: 1024, series: [one("stored", "stored_bytes")] },
   { title: "Regions", format: count, series: [one("replicas", "replicas"), one("leaders", "leaders", "write")] },
 ];

@@ -8,7 +8,7 @@ import { command, regionLink } from "../parts.js";
 export function verdict(data, failure, isPaused) {
   if (isPaused) return { tone: "neutral", text: "Paused" };
   if (failure) return { tone: "fault", text: "No contact with the cluster" };
-  if (!data) return { tone: "neutral", text: "Asking the scheduler…" };
+  if (!data) return { tone: "neutral", text: "Connecting to the scheduler…" };
   const [first, ...more] = data.overview.findings;
   if (!first) return { tone: "well", text: "All is well" };
   return { tone: first.level, text: first.title + (more.length > 0 ? `, and ${plural(more.length, "more problem")}` : "") };

@@ -11,8 +11,8 @@ export const hotKeys = {
   id: "hot-keys",
   title: "Hot keys",
   render: ({ activity: { hot_keys } }) => hot_keys.length === 0
-    ? note("No key stands out.")
-    : table("Hot keys", ["Where", "Store", "Reads", "Writes", "Key"], hot_keys.slice(0, ROWS_MAX).map((it) =>
+    ? note("No hot keys.")
+    : table("Hot keys", ["Region", "Store", "Reads", "Writes", "Key"], hot_keys.slice(0, ROWS_MAX).map((it) =>
       [regionLink(it.region), it.store, rate(it.reads), rate(it.writes), key(it)])),
 };
 
@@ -20,8 +20,8 @@ export const slowRequests = {
   id: "slow-requests",
   title: "Slow requests",
   render: ({ activity: { slow }, overview }) => slow.length === 0
-    ? note("No request was slow.")
-    : table("Slow requests", ["When", "Request", "Took", "Longest in", "Where", "Key"], slow.slice(0, ROWS_MAX).map((it) =>
+    ? note("No slow requests.")
+    : table("Slow requests", ["When", "Request", "Duration", "Slowest stage", "Region", "Key"], slow.slice(0, ROWS_MAX).map((it) =>
       [ago(it.at_ms, overview.now_ms), it.method, micros(it.total_us), longest(it), regionLink(it.region), key(it)])),
 };
 

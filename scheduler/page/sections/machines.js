@@ -9,13 +9,13 @@ export const machines = {
   title: "Machines",
   isWide: true,
   render: ({ overview }) => h("div.card",
-    table("Machines", ["Host", "Runs", "Version", "Uptime", "Processor", "Memory"], overview.machines.map(row))),
+    table("Machines", ["Host", "Runs", "Version", "Uptime", "CPU", "Memory"], overview.machines.map(row))),
 };
 
 function row({ host, runs, is_responding, usage: it }) {
   const names = [[h("b", host), !is_responding && h("p", pill("fault", "Not responding"))], runs.join(", ")];
   if (!it) return [...names, "–", "–", "–", "–"];
-  // Without /proc, a process knows neither its memory nor its processor time.
+  // Without /proc, a process knows neither its memory nor its CPU time.
   const share = (text, used, all) => it.resident_bytes > 0 ? [text, meter("busy", used / all)] : "–";
   return [
     ...names,

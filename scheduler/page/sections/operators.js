@@ -6,10 +6,10 @@ import { meter, note, pill, regionLink } from "../parts.js";
 
 export const operators = {
   id: "operators",
-  title: "What is being done, and why",
+  title: "Operators",
   render({ overview: { operators: { count: total, running, ended }, now_ms } }) {
     return h("div.stack",
-      total === 0 && note("Nothing at the moment."),
+      total === 0 && note("No operators are running."),
       total > running.length && note(`${running.length} of ${count(total)} operators are shown.`),
       h("ul.rows", running.map(underWay), ended.map((it) => finished(it, now_ms))));
   },

@@ -9,7 +9,7 @@ import { dot, hueOf, storeName } from "../parts.js";
 const LEGEND_STORES_MAX = 16;
 
 export const CONDITION_NAMES = {
-  well: "well",
+  well: "healthy",
   changing: "being changed",
   unreported: "not reported",
   degraded: "lacks a replica",
@@ -34,7 +34,7 @@ export const COLOURINGS = {
 
   // The legend of the marks names the other conditions.
   state: (regions) => ({
-    legend: h("li", dot("state-well"), "Well"),
+    legend: h("li", dot("state-well"), "Healthy"),
     bands: (start, end) => [{ tone: `state-${worst(regions, start, end)}` }],
   }),
 };

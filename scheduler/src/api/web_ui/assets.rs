@@ -1,5 +1,5 @@
-//! The page's files, compiled into the program. The gateway serves them, so that the page also loads from a scheduler
-//! that reaches no leader, and can say so.
+//! The static files of the web UI, compiled into the binary. The gateway serves them, so that the UI also loads from a
+//! scheduler that cannot reach a leader, and can report that.
 
 use axum::Router;
 use axum::http::header;
@@ -44,11 +44,13 @@ const FILES: &[(&str, &str)] = files![
     "sections/operators.js",
     "sections/region.js",
     "sections/stores.js",
-    "sections/tenants.js",
+    "sections/quotas.js",
 ];
 
+/// Returns a route for each file.
 pub(crate) fn router() -> Router {
-    FILES.iter().fold(Router::new(), |router, &(path, text)| {
+    let mut router = Router::new();
+    for &(path, text) in FILES {
         let headers = [
             (header::CONTENT_TYPE, content_type(path)),
             (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
@@ -56,8 +58,9 @@ pub(crate) fn router() -> Router {
             // After an upgrade, old modules must not be mixed with new ones.
             (header::CACHE_CONTROL, "no-cache"),
         ];
-        router.route(path, get(async move || (headers, text)))
-    })
+        router = router.route(path, get(async move || (headers, text)));
+    }
+    router
 }
 
 fn content_type(path: &str) -> &'static str {

@@ -36,7 +36,7 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
     copies_a_line_by_keyboard_that_works(&mut page);
     for (size, words) in [("0", "Over its quota"), ("5GiB", "stored of 5")] {
         ctl(page.scheduler, &format!("quota set keyspace/DEFAULT {size}")).assert_success();
-        page.until_says("#tenants", words);
+        page.until_says("#quotas", words);
     }
 
     // A frozen store never takes its replica, so the operator stays.
@@ -150,10 +150,10 @@ fn top_follows_the_cluster_in_a_terminal_and_restores_it() {
 
 fn shows_an_etcd_tenant(page: &mut Page, etcd: &EtcdTestClient) {
     ctl(page.scheduler, "etcd create default --quota 1KiB").assert_success();
-    page.until_says("#tenants", "etcd/default");
+    page.until_says("#quotas", "etcd/default");
     etcd.put("a", &"x".repeat(2_000)).expect_err("it does not fit");
-    page.until_says("#tenants", "Over its quota");
+    page.until_says("#quotas", "Over its quota");
     etcd.raise_alarm(AlarmType::Corrupt).expect("the tenant responds");
-    page.until_says("#tenants", "Alarm CORRUPT");
+    page.until_says("#quotas", "Alarm CORRUPT");
     ctl(page.scheduler, "etcd delete default").assert_success();
 }
