@@ -1,4 +1,5 @@
-//! `/backup`, which is Skerry's own: the records of backups, restores and standbys, and the ownership of locations.
+//! `/backup`: the records of backups, restores and standbys, and the ownership of backup locations. These paths are
+//! Skerry extensions.
 
 use axum::Router;
 use axum::body::Bytes;
@@ -19,31 +20,38 @@ pub(super) fn router() -> Router<Api> {
         .route(paths::BACKUP_SETTINGS, get(settings))
 }
 
+/// Returns all records of backups, restores and standbys.
 async fn state(State(api): State<Api>) -> ApiResult<BackupState> {
     let state = api.leader_state.cluster().backup_state();
-    // A deposed leader would tell a standby's writer that another command has taken over.
+
+    // The stale state of a deposed leader could make a standby's writer believe that another command has taken over.
     api.leader_state.confirm_leadership().await?;
     Ok(Json(state))
 }
 
+/// Changes the backup records, and returns whether the change was applied.
 async fn change(State(api): State<Api>, body: Bytes) -> ApiResult<bool> {
-    // Not `parse_body`, which takes only objects: a change without fields is a string.
+    // `parse_body` accepts only objects, but a change without fields is serialised as a string.
     let change: BackupChange = serde_json::from_slice(&body)
         .map_err(|error| bad_request(format!("invalid request body: {error}")))?;
+
     let is_applied =
         api.leader_state.decide(|cluster, now| cluster.change_backups(change, now)).await?;
     api.leader_state.confirm_leadership().await?;
     Ok(Json(is_applied))
 }
 
+/// Checks whether this cluster owns a backup location.
 async fn check_owner(State(api): State<Api>, body: Bytes) -> ApiResult<OwnerVerdict> {
     let check: OwnerCheck = parse_body(&body)?;
     let verdict = api.leader_state.decide(|cluster, _| cluster.check_owner(&check)).await?;
-    // A deposed leader would take the stamps of its successor for foreign ones.
+
+    // A deposed leader would mistake the ownership stamps of its successor for those of another cluster.
     api.leader_state.confirm_leadership().await?;
     Ok(Json(verdict))
 }
 
+/// Returns the quotas and the settings that were changed at runtime.
 async fn settings(State(api): State<Api>) -> Json<OnlineSettings> {
     Json(api.leader_state.cluster().online_settings())
 }

@@ -1,4 +1,4 @@
-//! `/etcd`, which is Skerry's own: the tenants of etcd's API.
+//! `/etcd`: lists, creates, changes and deletes etcd tenants. These paths are Skerry extensions.
 
 use std::fmt;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::cluster::etcd_tenants::EtcdSettings;
 
-/// How long a request waits for the stores. The response then shows how far they are.
+/// How long a request waits for the stores. After that, the response shows the state that the tenant has reached.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -29,19 +29,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EtcdTenantState {
-    /// It has no region yet.
+    /// The tenant has no region yet.
     Creating,
-    /// A restore or an import is filling it.
+    /// A restore or an import is loading data into the tenant.
     Loading,
-    /// It serves reads and writes.
+    /// The tenant serves reads and writes.
     Serving,
-    /// It has reached its quota.
+    /// The tenant has reached its quota.
     Full,
     /// A client has raised an alarm.
     Alarmed,
-    /// It was deleted, and its data is still to be removed.
+    /// The tenant was deleted, and its data is still to be removed.
     Deleting,
-    /// Its data is gone too.
+    /// The tenant and its data have been removed.
     Deleted,
     /// A state that only a newer scheduler knows.
     #[default]
@@ -64,6 +64,7 @@ impl fmt::Display for EtcdTenantState {
     }
 }
 
+/// A tenant with its state, usage and settings.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EtcdTenantInfo {
@@ -72,7 +73,7 @@ pub struct EtcdTenantInfo {
     pub state: EtcdTenantState,
     pub region_id: Option<u64>,
     pub leader_store_id: Option<u64>,
-    /// Missing until the leader has reported.
+    /// The tenant's size. Like `revision`, it is `None` until the region's leader has reported.
     pub stored_bytes: Option<u64>,
     pub revision: Option<i64>,
     #[serde(flatten)]
@@ -89,23 +90,31 @@ impl EtcdTenantInfo {
         let id = TenantId(tenant.id);
         let usage = cluster.etcd_tenants().usage(tenant);
         let region = cluster.etcd_region(id);
-        let state = match () {
-            () if cluster.etcd_tenants().get(id).is_none() => EtcdTenantState::Deleted,
-            () if tenant.is_deleted => EtcdTenantState::Deleting,
-            () if region.is_none() => EtcdTenantState::Creating,
-            () if usage.map_or(tenant.needs_load, |it| it.is_loading) => EtcdTenantState::Loading,
-            () if usage.is_some_and(|it| it.raised_alarm != 0) => EtcdTenantState::Alarmed,
-            () if usage.is_some_and(|it| it.has_alarm) => EtcdTenantState::Full,
-            () => EtcdTenantState::Serving,
+
+        let state = if cluster.etcd_tenants().get(id).is_none() {
+            EtcdTenantState::Deleted
+        } else if tenant.is_deleted {
+            EtcdTenantState::Deleting
+        } else if region.is_none() {
+            EtcdTenantState::Creating
+        } else if usage.map_or(tenant.needs_load, |usage| usage.is_loading) {
+            EtcdTenantState::Loading
+        } else if usage.is_some_and(|usage| usage.raised_alarm != 0) {
+            EtcdTenantState::Alarmed
+        } else if usage.is_some_and(|usage| usage.has_alarm) {
+            EtcdTenantState::Full
+        } else {
+            EtcdTenantState::Serving
         };
+
         EtcdTenantInfo {
             name: tenant.name.clone(),
             id: tenant.id,
             state,
-            region_id: region.map(|it| it.region.id),
-            leader_store_id: region.and_then(|it| it.leader).map(|peer| peer.store_id),
-            stored_bytes: usage.map(|it| it.bytes),
-            revision: usage.map(|it| it.revision),
+            region_id: region.map(|record| record.region.id),
+            leader_store_id: region.and_then(|record| record.leader).map(|peer| peer.store_id),
+            stored_bytes: usage.map(|usage| usage.bytes),
+            revision: usage.map(|usage| usage.revision),
             settings: EtcdSettings {
                 quota_bytes: Some(tenant.quota_bytes),
                 retention_ms: Some(tenant.retention_ms),
@@ -123,13 +132,15 @@ pub(super) fn router() -> Router<Api> {
         .route(paths::ETCD_TENANT, get(show).post(change).delete(delete))
 }
 
-/// Fails rather than leave a tenant out, because backups rely on the list.
+/// Lists all tenants. Fails if the list may be incomplete, because backups rely on it.
 async fn list(State(api): State<Api>) -> ApiResult<Vec<EtcdTenantInfo>> {
     if !api.wait_until(|| api.leader_state.cluster().knows_all_etcd_tenants()).await {
         return Err(Error::EtcdTenantsUnknown.into());
     }
+
     let cluster = api.leader_state.cluster();
-    Ok(Json(cluster.etcd_tenants().iter().map(|it| EtcdTenantInfo::new(&cluster, it)).collect()))
+    let tenants = cluster.etcd_tenants().iter().map(|tenant| EtcdTenantInfo::new(&cluster, tenant));
+    Ok(Json(tenants.collect()))
 }
 
 async fn show(State(api): State<Api>, Path(name): Path<String>) -> ApiResult<EtcdTenantInfo> {
@@ -137,21 +148,25 @@ async fn show(State(api): State<Api>, Path(name): Path<String>) -> ApiResult<Etc
     Ok(Json(EtcdTenantInfo::new(&cluster, cluster.etcd_tenant(&name)?)))
 }
 
+/// Creates a tenant, and waits up to [`WAIT_MAX`] for its region to be split off.
 async fn create(State(api): State<Api>, uri: Uri, body: Bytes) -> ApiResult<EtcdTenantInfo> {
-    let new = parse_body(&body)?;
+    let new_tenant = parse_body(&body)?;
     let writer = standby_writer(&uri)?;
     let state = &api.leader_state;
+
     api.wait_until(|| state.cluster().knows_all_etcd_tenants()).await;
-    let created = state.decide(|cluster, _| {
+    let decision = state.decide(|cluster, _| {
         cluster.check_standby_writer(writer)?;
-        cluster.create_etcd_tenant(new, entropy())
+        cluster.create_etcd_tenant(new_tenant, entropy())
     });
-    let tenant = created.await?;
+    let tenant = decision.await?;
     info!(state.logger, "created an etcd tenant"; "name" => &tenant.name, "id" => tenant.id);
+
     api.wait_until(|| state.split_for_etcd_tenant(TenantId(tenant.id))).await;
     Ok(Json(EtcdTenantInfo::new(&state.cluster(), &tenant)))
 }
 
+/// Changes the settings given in the body, and keeps the others.
 async fn change(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -160,12 +175,14 @@ async fn change(
     let settings = parse_body::<EtcdSettings>(&body)?;
     let state = &api.leader_state;
     if settings == EtcdSettings::default() {
-        return Err(bad_request("no setting is given".to_string()));
+        return Err(bad_request("the request contains no setting"));
     }
+
     let tenant = state.decide(|cluster, _| cluster.change_etcd_tenant(&name, settings)).await?;
     Ok(Json(EtcdTenantInfo::new(&state.cluster(), &tenant)))
 }
 
+/// Deletes a tenant, and waits up to [`WAIT_MAX`] for its data to be removed.
 async fn delete(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -173,21 +190,25 @@ async fn delete(
 ) -> ApiResult<EtcdTenantInfo> {
     let writer = standby_writer(&uri)?;
     let state = &api.leader_state;
-    let deleted = state.decide(|cluster, _| {
+
+    let decision = state.decide(|cluster, _| {
         cluster.check_standby_writer(writer)?;
         cluster.delete_etcd_tenant(&name)
     });
-    let tenant = deleted.await?;
+    let tenant = decision.await?;
     info!(state.logger, "deleted an etcd tenant"; "name" => &tenant.name, "id" => tenant.id);
+
     api.wait_until(|| state.cluster().etcd_tenants().get(TenantId(tenant.id)).is_none()).await;
     Ok(Json(EtcdTenantInfo::new(&state.cluster(), &tenant)))
 }
 
 impl Api {
+    /// Polls `is_done` until it holds. Returns false after [`WAIT_MAX`], or if this leader's term ends first.
     async fn wait_until(&self, is_done: impl Fn() -> bool) -> bool {
-        let began = self.leader_state.now();
+        let started_at = self.leader_state.now();
         while !is_done() {
-            if self.leader_state.now().since(began) > WAIT_MAX || self.leader_state.has_ended() {
+            if self.leader_state.now().since(started_at) > WAIT_MAX || self.leader_state.has_ended()
+            {
                 return false;
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -18,104 +18,125 @@ use crate::state::events::{Event, EventLog, Observation, Observations, Severity}
 use crate::state::records::Record;
 use crate::state::stores::Liveness;
 
-/// The pause between two observations. Each visits all regions, so it is longer in a large cluster.
+/// The base interval between two observations of the cluster.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Added to the interval for each region, because an observation visits all of them.
 const POLL_INTERVAL_PER_REGION: Duration = Duration::from_micros(200);
-/// Begins the subject of a finding.
+/// The prefix of the event log's subjects that stand for health findings.
 const PROBLEM_PREFIX: &str = "problem";
 
+/// Lists the recorded events, newest first.
 pub(super) async fn list(State(api): State<Api>) -> Json<Vec<Event>> {
     Json(api.event_log().into_events())
 }
 
-/// Records events for as long as it is polled.
+/// Observes the cluster periodically and records what has changed, until the future is dropped.
 pub(crate) async fn record_events(leader_state: Arc<LeaderState>, address: &str, dialer: Dialer) {
-    // The library has no page, and should cost nothing while it is idle.
+    // Only the embedded library lacks a majority clock. It has no web UI, and should use no CPU time while idle.
     if leader_state.majority_clock.is_none() {
         return std::future::pending().await;
     }
+
     let api = Api { leader_state, address: address.into(), dialer };
     let mut log = api.event_log();
-    let mut pause = POLL_INTERVAL;
+    let mut interval = POLL_INTERVAL;
     let mut problems = ProblemTracker::inherited_from(&log);
+
     loop {
-        tokio::time::sleep(pause).await;
-        let shared = api.clone();
-        let judged =
-            run_blocking(move || shared.health_inputs().map(|it| (it.evaluate().findings, it)));
-        let Ok((findings, facts)) = judged.await else { continue };
-        pause = POLL_INTERVAL + POLL_INTERVAL_PER_REGION.mul_f64(facts.regions.len() as f64);
-        let now_ms = facts.now.wall_ms;
+        tokio::time::sleep(interval).await;
+
+        let task_api = api.clone();
+        let evaluation = run_blocking(move || {
+            task_api.health_inputs().map(|inputs| (inputs.evaluate().findings, inputs))
+        });
+        let Ok((findings, inputs)) = evaluation.await else { continue };
+        interval = POLL_INTERVAL + POLL_INTERVAL_PER_REGION.mul_f64(inputs.regions.len() as f64);
+
+        let now_ms = inputs.now.wall_ms;
+        // A new leader cannot know that a store is silent until the disconnect timeout has passed.
         let is_settled = {
             let cluster = api.leader_state.cluster();
-            facts.now.since(cluster.started_at()) > cluster.store_timeouts().disconnected
+            inputs.now.since(cluster.started_at()) > cluster.store_timeouts().disconnected
         };
-        let mut seen = problems.observe(findings, is_settled, now_ms);
-        seen.extend(
-            api.nodes(&facts).into_iter().map(|it| (it.name.clone(), observe_process(it, now_ms))),
-        );
-        seen.extend(api.observe_cluster(&facts));
-        if log.observe(seen, now_ms) {
-            let save = Decision::from_record(Record::Events(log.clone()));
-            // A failed write ends the leader state, and the next one sees the same differences.
-            let _ = api.leader_state.decide(|_, _| Ok(save)).await;
+        let mut observations = problems.observe(findings, is_settled, now_ms);
+        for node in api.nodes(&inputs) {
+            observations.insert(node.name.clone(), observe_process(node, now_ms));
+        }
+        observations.extend(api.observe_cluster(&inputs));
+
+        if log.observe(observations, now_ms) {
+            let decision = Decision::from_record(Record::Events(log.clone()));
+            // The error can be ignored: a failed write ends this leader state, and the next one sees the same changes.
+            let _ = api.leader_state.decide(|_, _| Ok(decision)).await;
         }
     }
 }
 
 impl Api {
+    /// Returns a copy of the event log.
     pub(super) fn event_log(&self) -> EventLog {
         self.leader_state.cluster().event_log().clone()
     }
 
-    /// Observes the leader, the changed settings, and the stores that are being emptied.
-    fn observe_cluster(&self, facts: &HealthInputs) -> Observations {
-        let mut seen = Observations::new();
-        let now_ms = facts.now.wall_ms;
+    /// Observes the leader, the changed settings, the etcd tenants, and the stores that are being emptied.
+    fn observe_cluster(&self, inputs: &HealthInputs) -> Observations {
+        let mut observations = Observations::new();
+        let now_ms = inputs.now.wall_ms;
         let leader = self.leader_state.leader(&self.address).name;
         let cluster = self.leader_state.cluster();
+
         if self.leader_state.group().is_some() {
             let text = format!("Scheduler {leader} became the leader");
-            seen.insert(
+            observations.insert(
                 "leader".into(),
                 info_observation(&leader, cluster.started_at().wall_ms, text, String::new()),
             );
         }
+
         let Overrides { all: mut settings, stores } = cluster.overrides();
-        for (id, own) in stores {
-            settings.extend(
-                own.into_iter().map(|(key, value)| (format!("{key} of store {id}"), value)),
-            );
+        for (store_id, store_settings) in stores {
+            for (key, value) in store_settings {
+                settings.insert(format!("{key} of store {store_id}"), value);
+            }
         }
         let placement = overridden_settings(&cluster, &self.leader_state.config);
-        settings.extend(placement.into_iter().map(|it| (it.name, it.value.to_string())));
+        settings
+            .extend(placement.into_iter().map(|setting| (setting.name, setting.value.to_string())));
         for (name, value) in settings {
             let name = format!("Setting {name}");
             let text = format!("{name} was changed to {value}");
-            let ending = format!("{name} was reset");
-            seen.insert(name, info_observation(value, now_ms, text, ending));
+            let end_message = format!("{name} was reset");
+            observations.insert(name, info_observation(value, now_ms, text, end_message));
         }
-        // One subject for all: the log is saved whole, and there may be thousands.
+
+        // All tenants share one subject, because there may be thousands and the log is saved as a whole.
         if let Some(newest) = cluster.etcd_tenants().iter().last() {
             let count = cluster.etcd_tenants().iter().len();
             let name = &newest.name;
             let text = format!("The number of etcd tenants is {count}; the newest is {name}");
-            let ending = "The last etcd tenant was deleted".to_string();
-            seen.insert(
+            let end_message = "The last etcd tenant was deleted".to_string();
+            observations.insert(
                 "etcd".into(),
-                info_observation(format!("{count} {}", newest.id), now_ms, text, ending),
+                info_observation(format!("{count} {}", newest.id), now_ms, text, end_message),
             );
         }
-        for store in facts.stores.iter().filter(|it| it.liveness == Liveness::Offline) {
+
+        for store in inputs.stores.iter().filter(|store| store.liveness == Liveness::Offline) {
             let name = format!("Store {}", store.record.display_name());
             let text = format!("{name} is being emptied");
-            let ending = format!("{name} is no longer being emptied");
-            seen.insert(format!("Emptying {name}"), info_observation("", now_ms, text, ending));
+            let end_message = format!("{name} is no longer being emptied");
+            observations.insert(
+                format!("Emptying {name}"),
+                info_observation("", now_ms, text, end_message),
+            );
         }
-        seen
+
+        observations
     }
 }
 
+/// Builds an informational observation. `text` is logged when `state` changes, and `end_message` when the subject
+/// disappears.
 fn info_observation(
     state: impl ToString,
     at_ms: u64,
@@ -129,54 +150,65 @@ fn info_observation(
     })
 }
 
+/// Observes a node's process id, which changes with every restart. Returns `None` if the node has not reported.
 fn observe_process(
     NodeStatus { name, host, report, .. }: NodeStatus,
     now_ms: u64,
 ) -> Option<Observation> {
-    let (process, stats) = report.and_then(|it| Some((it.process, it.stats?)))?;
+    let report = report?;
+    let stats = report.stats?;
+
+    let started_ms = now_ms.saturating_sub(stats.uptime_ms);
     let text = format!("{name} started on {host}, version {}", stats.version);
-    info_observation(
-        process,
-        now_ms.saturating_sub(stats.uptime_ms),
-        text,
-        format!("{name} was removed"),
-    )
+    info_observation(report.process, started_ms, text, format!("{name} was removed"))
 }
 
-/// Turns findings into observations.
+/// Turns health findings into observations for the event log.
 struct ProblemTracker {
-    /// The subjects of the last findings. A problem must be found twice: every election and split leaves a brief one.
-    last: BTreeSet<String>,
-    /// An earlier leader's problems that this one has not found. It needs time to notice that a store is silent.
+    /// The subjects of the previous round's findings. A problem is logged only when found twice in a row, because every
+    /// election and split causes a brief one.
+    previous: BTreeSet<String>,
+    /// Problems that an earlier leader logged and this one has not found yet. They stay open at first, because a new
+    /// leader needs time to notice that a store is silent.
     inherited: BTreeSet<String>,
 }
 
 impl ProblemTracker {
+    /// Starts with the problems that are open in `log`.
     fn inherited_from(log: &EventLog) -> ProblemTracker {
         let inherited =
-            log.subjects().filter(|it| it.starts_with(PROBLEM_PREFIX)).cloned().collect();
-        ProblemTracker { last: BTreeSet::new(), inherited }
+            log.subjects().filter(|subject| subject.starts_with(PROBLEM_PREFIX)).cloned().collect();
+        ProblemTracker { previous: BTreeSet::new(), inherited }
     }
 
+    /// Converts one round of findings. `is_settled` means that this leader has run long enough to find every problem.
     fn observe(&mut self, findings: Vec<Finding>, is_settled: bool, at_ms: u64) -> Observations {
-        let mut seen = Observations::new();
+        let mut observations = Observations::new();
         for Finding { check, subject, level, title, regions, .. } in findings {
             let subject =
                 format!("{PROBLEM_PREFIX} {check} {}", subject.as_ref().unwrap_or(&title));
+            if !self.previous.contains(&subject) {
+                observations.insert(subject, None);
+                continue;
+            }
+
             let level =
                 if level == FindingLevel::Fault { Severity::Fault } else { Severity::Warning };
-            let observation = self.last.contains(&subject).then(|| Observation {
-                // The number of regions in a title changes with each repair.
-                state: format!("{level:?} {}", if regions.is_empty() { &title[..] } else { "" }),
+            // A title that counts regions changes with each repair, which is not worth a new event.
+            let stable_title = if regions.is_empty() { title.as_str() } else { "" };
+            let observation = Observation {
+                state: format!("{level:?} {stable_title}"),
                 end_message: format!("Cleared: {title}"),
                 event: Event { at_ms, level, text: title },
-            });
-            seen.insert(subject, observation);
+            };
+            observations.insert(subject, Some(observation));
         }
-        self.last = seen.keys().cloned().collect();
-        self.inherited.retain(|subject| !is_settled && !seen.contains_key(subject));
-        seen.extend(self.inherited.iter().map(|subject| (subject.clone(), None)));
-        seen
+        self.previous = observations.keys().cloned().collect();
+
+        // A subject without an observation is neither logged again nor cleared.
+        self.inherited.retain(|subject| !is_settled && !observations.contains_key(subject));
+        observations.extend(self.inherited.iter().map(|subject| (subject.clone(), None)));
+        observations
     }
 }
 
@@ -184,7 +216,8 @@ impl ProblemTracker {
 mod tests {
     use super::*;
 
-    /// A new leader finds one problem, or none, in each round. It is settled from the third. Returns all events.
+    /// Runs a new leader for one round per title, where an empty title means no finding. The leader is settled from the
+    /// third round on. Returns all events, oldest first.
     fn lead(log: &mut EventLog, titles: &[&str]) -> Vec<String> {
         let mut problems = ProblemTracker::inherited_from(log);
         for (round, title) in titles.iter().enumerate() {
@@ -199,7 +232,7 @@ mod tests {
                 0,
             );
         }
-        log.clone().into_events().into_iter().rev().map(|it| it.text).collect()
+        log.clone().into_events().into_iter().rev().map(|event| event.text).collect()
     }
 
     #[test]

@@ -31,41 +31,45 @@ pub(super) fn router() -> Router<Api> {
         .route(paths::GC_BARRIER, post(set_barrier).delete(delete_barrier))
 }
 
-/// PD's format, in which barriers are service safe points.
+/// Returns the safe points in PD's format, in which barriers are called service safe points.
 async fn safe_point(State(api): State<Api>) -> ApiResult<Value> {
     let now = api.leader_state.now();
-    let marks = api.leader_state.cluster().safe_points()?.clone();
-    let service = |(name, barrier): (&BarrierName, &Barrier)| {
+    let safe_points = api.leader_state.cluster().safe_points()?.clone();
+
+    let to_service_safe_point = |(name, barrier): (&BarrierName, &Barrier)| {
         let expired_at = barrier.expires_ms.map_or(i64::MAX.unsigned_abs(), |ms| ms / 1_000);
         let name = name.to_string();
         json!({ "service_id": name, "expired_at": expired_at, "safe_point": barrier.ts })
     };
-    let lowest = marks.lowest_barrier(now.wall_ms).map_or(marks.txn(), |(_, barrier)| barrier.ts);
+    let lowest = safe_points
+        .lowest_barrier(now.wall_ms)
+        .map_or(safe_points.txn(), |(_, barrier)| barrier.ts);
+
     Ok(Json(json!({
-        "service_gc_safe_points": marks.barriers(now.wall_ms).map(service).collect::<Vec<_>>(),
+        "service_gc_safe_points": safe_points.barriers(now.wall_ms).map(to_service_safe_point).collect::<Vec<_>>(),
         "min_service_gc_safe_point": lowest,
-        "gc_safe_point": marks.gc(),
+        "gc_safe_point": safe_points.gc(),
     })))
 }
 
+/// Returns the progress of garbage collection in detail.
 async fn status(State(api): State<Api>) -> ApiResult<Value> {
     let now = api.leader_state.now();
     let gc = api.leader_state.cluster().gc_status(now)?;
-    let barrier = |(name, barrier): (&BarrierName, &Barrier)| {
-        let left = barrier.expires_ms.map(|_| barrier.seconds_left(now.wall_ms));
-        GcBarrierStatus {
-            name: name.to_string(),
-            global: name.is_global,
-            ts: barrier.ts,
-            seconds_left: left,
-        }
+
+    let barrier_status = |(name, barrier): (&BarrierName, &Barrier)| GcBarrierStatus {
+        name: name.to_string(),
+        global: name.is_global,
+        ts: barrier.ts,
+        seconds_left: barrier.expires_ms.map(|_| barrier.seconds_left(now.wall_ms)),
     };
-    let last = gc.last_round.map(|last| GcRoundInfo {
-        safe_point: last.safe_point,
-        took_ms: last.duration.as_millis() as u64,
-        ended_seconds_ago: now.wall_ms.saturating_sub(last.wall_ms) / 1_000,
+    let last_round = gc.last_round.map(|round| GcRoundInfo {
+        safe_point: round.safe_point,
+        took_ms: round.duration.as_millis() as u64,
+        ended_seconds_ago: now.wall_ms.saturating_sub(round.wall_ms) / 1_000,
     });
-    let stores = gc.stores.iter().map(|(id, standing)| store_progress(*id, standing, now));
+    let stores = gc.stores.iter().map(|(id, progress)| store_progress(*id, progress, now));
+
     Ok(Json(to_sorted_json(GcStatusResponse {
         phase: gc.phase.name().into(),
         round_safe_point: gc.target,
@@ -76,15 +80,15 @@ async fn status(State(api): State<Api>) -> ApiResult<Value> {
         interval_ms: gc.gc_schedule.interval.as_millis() as u64,
         held_back_by: gc.blocked_by,
         first_unresolved_key: gc.first_unresolved_key.map(|key| to_hex(&key)),
-        barriers: gc.safe_points.barriers(now.wall_ms).map(barrier).collect(),
+        barriers: gc.safe_points.barriers(now.wall_ms).map(barrier_status).collect(),
         watches: named_watches(&gc.safe_points, now).collect(),
-        last_round: last,
+        last_round,
         stores: stores.collect(),
     })))
 }
 
-fn store_progress(id: StoreId, standing: &StoreProgress, now: Moment) -> GcStoreInfo {
-    let report = &standing.report;
+fn store_progress(id: StoreId, progress: &StoreProgress, now: Moment) -> GcStoreInfo {
+    let report = &progress.report;
     GcStoreInfo {
         store_id: id.get(),
         keeps: report.enforced,
@@ -93,16 +97,17 @@ fn store_progress(id: StoreId, standing: &StoreProgress, now: Moment) -> GcStore
         regions_left: report.regions_left,
         records_dropped: report.records_dropped,
         obstacle: report.blocked_by.clone(),
-        silent_ms: now.since(standing.reported_at).as_millis() as u64,
+        silent_ms: now.since(progress.reported_at).as_millis() as u64,
     }
 }
 
 /// Begins a round as soon as none is under way, without waiting for the interval to pass.
 async fn run(State(api): State<Api>) -> ApiResult<&'static str> {
     api.leader_state.cluster().request_gc()?;
-    Ok(Json("a round of garbage collection begins"))
+    Ok(Json("a round of garbage collection was requested"))
 }
 
+/// Creates or updates a barrier, which keeps the versions at its timestamp from being collected.
 async fn set_barrier(
     State(api): State<Api>,
     Path(name): Path<String>,
@@ -111,8 +116,9 @@ async fn set_barrier(
     let NewBarrier { ts, ttl_seconds } = parse_body(&body)?;
     let name = BarrierName::new(&name);
     let ttl = ttl_seconds.unwrap_or(i64::MAX);
+
     api.leader_state.decide(|cluster, now| cluster.set_barrier(name, ts, ttl, now)).await?;
-    Ok(Json("the barrier stands"))
+    Ok(Json("the barrier was set"))
 }
 
 /// Deletes a barrier by its listed name, whatever its scope.
@@ -120,12 +126,13 @@ async fn delete_barrier(
     State(api): State<Api>,
     Path(name): Path<String>,
 ) -> ApiResult<&'static str> {
-    let decided = api.leader_state.decide(|cluster, now| {
+    let decision = api.leader_state.decide(|cluster, now| {
         let mut barriers = cluster.safe_points()?.barriers(now.wall_ms);
-        let unknown = || Error::InvalidValue(format!("there is no barrier {name:?}"));
-        let (found, _) = barriers.find(|(it, _)| it.to_string() == name).ok_or_else(unknown)?;
-        Ok(Decision { response: (), changes: vec![Change::BarrierRemoved(found.clone())] })
+        let Some((barrier_name, _)) = barriers.find(|(other, _)| other.to_string() == name) else {
+            return Err(Error::InvalidValue(format!("there is no barrier {name:?}")));
+        };
+        Ok(Decision { response: (), changes: vec![Change::BarrierRemoved(barrier_name.clone())] })
     });
-    decided.await?;
-    Ok(Json("the barrier is gone"))
+    decision.await?;
+    Ok(Json("the barrier was deleted"))
 }

@@ -1,4 +1,4 @@
-//! What all handlers share: their state, and the forms of their responses and errors.
+//! The state that all handlers share, and their response and error types.
 
 use std::sync::Arc;
 
@@ -17,9 +17,9 @@ use crate::leader_state::LeaderState;
 #[derive(Clone)]
 pub(super) struct Api {
     pub(super) leader_state: Arc<LeaderState>,
-    /// The advertised address.
+    /// This scheduler's advertised address.
     pub(super) address: Arc<str>,
-    /// Has this node's certificates.
+    /// Provides this node's certificates, whose expiry the health checks report.
     pub(super) dialer: Dialer,
 }
 
@@ -43,17 +43,18 @@ pub(super) struct Refusal(pub(super) StatusCode, pub(super) String);
 
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
-        (self.0, Json(ErrorResponse { error: self.1 })).into_response()
+        let Refusal(status, error) = self;
+        (status, Json(ErrorResponse { error })).into_response()
     }
 }
 
 impl From<Error> for Refusal {
     fn from(error: Error) -> Refusal {
         let status = match error {
-            Error::NoSuchStore(_) | Error::UnknownRegion(_) | Error::NoOperator(_) => {
-                StatusCode::NOT_FOUND
-            }
-            Error::UnknownEtcdTenant(_) => StatusCode::NOT_FOUND,
+            Error::NoSuchStore(_)
+            | Error::UnknownRegion(_)
+            | Error::NoOperator(_)
+            | Error::UnknownEtcdTenant(_) => StatusCode::NOT_FOUND,
             Error::EtcdTenantsUnknown => StatusCode::SERVICE_UNAVAILABLE,
             Error::NotLeader => StatusCode::MISDIRECTED_REQUEST,
             Error::StoreTombstone(_) => StatusCode::GONE,
@@ -66,24 +67,29 @@ impl From<Error> for Refusal {
 
 /// Builds a large response on the blocking thread pool.
 pub(super) async fn build_blocking<T: Serialize + Send + 'static>(
-    make: impl FnOnce() -> Result<T, Error> + Send + 'static,
+    build: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> ApiResult<T> {
-    let made = spawn_blocking(make).await;
-    let stopped = |_| Refusal(StatusCode::SERVICE_UNAVAILABLE, "stopping".to_string());
-    Ok(Json(made.map_err(stopped)??))
+    match spawn_blocking(build).await {
+        Ok(result) => Ok(Json(result?)),
+        Err(_) => Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, "stopping".to_string())),
+    }
 }
 
 /// Builds and serialises a response on the blocking thread pool, without indentation.
 pub(super) async fn compact_response<T: Serialize>(
     build: impl FnOnce() -> crate::Result<T> + Send + 'static,
 ) -> Result<Response, Refusal> {
-    let serialised = move || Ok(serde_json::to_string(&build()?).expect("it is plain data"));
-    let Json(text) = build_blocking(serialised).await?;
+    let Json(text) = build_blocking(move || {
+        let response = build()?;
+        Ok(serde_json::to_string(&response).expect("a response can be serialised as JSON"))
+    })
+    .await?;
+
     let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
     Ok((headers, text).into_response())
 }
 
 /// Puts the fields of a response in alphabetical order, whatever their order in its type.
-pub(super) fn to_sorted_json(shape: impl Serialize) -> Value {
-    json!(shape)
+pub(super) fn to_sorted_json(response: impl Serialize) -> Value {
+    json!(response)
 }

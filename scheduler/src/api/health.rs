@@ -1,5 +1,6 @@
-//! The [verdict on health](crate::health), whose facts the page and `/metrics` share; alarms; and stores that are lost
-//! or corrupted. These paths are Skerry's own.
+//! The [health report](crate::health), alarms, and lost or corrupted stores. These paths are Skerry extensions.
+//!
+//! This module also gathers the inputs of the health checks, which the web UI and `/metrics` use too.
 
 use std::sync::Arc;
 
@@ -31,13 +32,14 @@ pub(super) fn router() -> Router<Api> {
         .route(paths::ALARMS, get(alarms).post(raise_alarm).delete(disarm))
 }
 
+/// Declares a store lost, so that it can never rejoin the cluster.
 async fn declare_lost(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<String> {
     let id = parse_store_id(&id)?;
     api.leader_state.decide(move |cluster, now| cluster.declare_lost(id, now)).await?;
-    Ok(Json("The store is refused from now on.".to_string()))
+    Ok(Json("The store will be rejected from now on.".to_string()))
 }
 
-/// A store asks to be released from corrupted replicas.
+/// Handles a store's request for permission to drop its corrupted replicas.
 async fn release(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -45,26 +47,26 @@ async fn release(
 ) -> ApiResult<ReleaseResponse> {
     let id = parse_store_id(&id)?;
     let request = parse_body::<ReleaseRequest>(&body)?;
-    let what = request.what.clone();
-    let release = api
+    let description = request.what.clone();
+
+    let response = api
         .leader_state
         .decide(move |cluster, now| cluster.release_corrupted_replicas(id, &request, now))
         .await?;
     api.leader_state.wake_streams();
-    if release == ReleaseResponse::Done {
-        warn!(api.leader_state.logger, "a store has given up corrupted replicas"; "store" => id.get(), "corrupted" => what);
+
+    if response == ReleaseResponse::Done {
+        warn!(api.leader_state.logger, "a store has released corrupted replicas";
+            "store" => id.get(), "corrupted" => description);
     }
-    Ok(Json(release))
+    Ok(Json(response))
 }
 
+/// Describes each corruption that stores have reported.
 async fn corruptions(State(api): State<Api>) -> Json<Vec<String>> {
-    Json(
-        api.leader_state
-            .cluster()
-            .corruptions(api.leader_state.now())
-            .map(|it| it.to_string())
-            .collect(),
-    )
+    let cluster = api.leader_state.cluster();
+    let corruptions = cluster.corruptions(api.leader_state.now());
+    Json(corruptions.map(|corruption| corruption.to_string()).collect())
 }
 
 async fn alarms(State(api): State<Api>) -> Json<Vec<Alarm>> {
@@ -79,82 +81,97 @@ async fn raise_alarm(State(api): State<Api>, body: Bytes) -> ApiResult<()> {
     Ok(Json(()))
 }
 
+/// Disarms the alarms, and returns them.
 async fn disarm(State(api): State<Api>) -> ApiResult<Vec<Alarm>> {
     Ok(Json(api.leader_state.decide(|cluster, now| Ok(cluster.disarm_alarms(now))).await?))
 }
 
+/// Runs all health checks.
 async fn verdict(State(api): State<Api>) -> ApiResult<Value> {
     build_blocking(move || {
-        let facts = api.health_inputs()?;
-        let silent = facts.stores.iter().filter(|it| facts.is_silent(it));
-        let HealthReport { healthy, findings } = facts.evaluate();
-        let time_left_in = |unit_s: u64| {
-            let certificates = facts.certificates().into_iter();
-            let now_s = facts.now.wall_ms / 1_000;
+        let inputs = api.health_inputs()?;
+        let silent_stores = inputs.stores.iter().filter(|store| inputs.is_silent(store));
+        let HealthReport { healthy, findings } = inputs.evaluate();
+        let certificate_time_left = |unit_seconds: u64| {
+            let certificates = inputs.certificates().into_iter();
+            let now_seconds = inputs.now.wall_ms / 1_000;
             certificates
                 .map(|(holder, validity)| {
-                    (holder.to_string(), validity.seconds_left(now_s) / unit_s)
+                    (holder.to_string(), validity.seconds_left(now_seconds) / unit_seconds)
                 })
                 .collect()
         };
+
         Ok(to_sorted_json(HealthResponse {
             healthy,
             findings,
-            silent_stores: silent.map(|it| it.record.store.id).collect(),
-            leaderless_regions: facts.region_ids(RegionCondition::Leaderless).count(),
-            certificate_days_left: time_left_in(DAY_S),
-            certificate_seconds_left: time_left_in(1),
-            recovery_point: RecoveryPointInfo::from_state(&facts.backups, facts.now.wall_ms),
-            standby: LagInfo::for_standby(&facts.backups, facts.now.wall_ms),
+            silent_stores: silent_stores.map(|store| store.record.store.id).collect(),
+            leaderless_regions: inputs.region_ids(RegionCondition::Leaderless).count(),
+            certificate_days_left: certificate_time_left(DAY_S),
+            certificate_seconds_left: certificate_time_left(1),
+            recovery_point: RecoveryPointInfo::from_state(&inputs.backups, inputs.now.wall_ms),
+            standby: LagInfo::for_standby(&inputs.backups, inputs.now.wall_ms),
         }))
     })
     .await
 }
 
 impl Api {
-    /// Returns every region with its condition, in the order of keys; none before bootstrap.
+    /// Returns every region with its condition, in key order. The list is empty before bootstrap.
     pub(super) fn region_conditions(&self) -> Result<Vec<(Arc<RegionRecord>, RegionCondition)>> {
         if !self.leader_state.cluster().is_bootstrapped() {
             return Ok(Vec::new());
         }
-        let survey = RegionClassifier::new(&self.leader_state.cluster(), self.leader_state.now())?;
-        Ok(survey.classify_all(self.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?))
+
+        let classifier =
+            RegionClassifier::new(&self.leader_state.cluster(), self.leader_state.now())?;
+        Ok(classifier.classify_all(self.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?))
     }
 
-    /// Visits all regions, and so belongs on a blocking thread.
+    /// Gathers the inputs of the health checks. It visits all regions, so call it on a blocking thread.
     pub(super) fn health_inputs(&self) -> Result<HealthInputs> {
         let leader_state = &self.leader_state;
         let regions = self.region_conditions()?;
         let members = leader_state.members(&self.address);
-        let knows_time = leader_state.is_time_settled();
-        let mut facts = HealthInputs::new(&leader_state.cluster(), regions, leader_state.now());
-        facts.is_time_settled = knows_time;
-        facts.clock_conflict = leader_state.clock_conflict();
+        let is_time_settled = leader_state.is_time_settled();
+
+        let mut inputs = HealthInputs::new(&leader_state.cluster(), regions, leader_state.now());
+        inputs.is_time_settled = is_time_settled;
+        inputs.clock_conflict = leader_state.clock_conflict();
+
+        // The majority clock holds the latest report of each node. Collect those of the schedulers and stores that
+        // respond.
         let clock = leader_state.majority_clock.as_ref();
         let mut nodes = Vec::new();
-        for listed in members {
-            let address = listed.address();
-            let name = format!("{} at {address}", listed.member.name);
-            if let Some(clock) = clock.filter(|_| listed.is_voter) {
-                let stores = facts.stores.iter().map(|summary| &summary.record);
-                let beside =
+        for status in members {
+            let address = status.address();
+            let name = format!("{} at {address}", status.member.name);
+            if let Some(clock) = clock
+                && status.is_voter
+            {
+                let stores = inputs.stores.iter().map(|summary| &summary.record);
+                let colocated =
                     stores.filter(|record| clock.is_same_machine(address, &record.store.address));
-                facts.colocated_stores.push(beside.map(|record| record.id()).collect());
+                inputs.colocated_stores.push(colocated.map(|record| record.id()).collect());
             }
-            match (listed.is_leader, listed.is_healthy) {
-                (true, _) => nodes.push((name, clock.map(|it| it.own_report(&self.dialer)))),
-                (false, true) => nodes.push((name, clock.and_then(|it| it.report_of(address)))),
-                (false, false) => facts.silent_members.push(name),
+
+            if status.is_leader {
+                nodes.push((name, clock.map(|clock| clock.own_report(&self.dialer))));
+            } else if status.is_healthy {
+                nodes.push((name, clock.and_then(|clock| clock.report_of(address))));
+            } else {
+                inputs.silent_members.push(name);
             }
         }
-        for store in
-            facts.stores.iter().filter(|it| !facts.is_silent(it)).map(|it| &it.record.store)
-        {
+
+        for summary in inputs.stores.iter().filter(|summary| !inputs.is_silent(summary)) {
+            let store = &summary.record.store;
             let name = format!("store {} at {}", store.id, store.address);
-            nodes.push((name, clock.and_then(|it| it.report_of(&store.address))));
+            nodes.push((name, clock.and_then(|clock| clock.report_of(&store.address))));
         }
-        facts.nodes =
+
+        inputs.nodes =
             nodes.into_iter().filter_map(|(name, report)| Some((name, report?))).collect();
-        Ok(facts)
+        Ok(inputs)
     }
 }

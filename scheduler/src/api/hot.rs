@@ -1,5 +1,5 @@
-//! `/hotspot`: where the load is. A region is hot when it is among the busiest that its store leads; rates are bytes
-//! and keys per second, as leaders report them. No history is kept.
+//! `/hotspot`: the regions and stores with the highest load. A region is hot when it is among the busiest that its
+//! store leads. Rates are in bytes and keys per second, as leaders report them. No history is kept.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub(super) fn router() -> Router<Api> {
         .route("/hotspot/buckets", get(async || Json(json!({}))))
 }
 
-/// The most regions listed per store.
+/// The maximum number of hot regions that are listed for each leader store.
 const REGIONS_PER_STORE_MAX: usize = 20;
 
 /// A store's load from its hot regions.
@@ -35,6 +35,7 @@ struct HotStore {
     statistics: Vec<HotRegionInfo>,
 }
 
+/// The load that one hot region puts on one store.
 #[derive(Serialize)]
 struct HotRegionInfo {
     store_id: u64,
@@ -44,51 +45,58 @@ struct HotRegionInfo {
     flow_keys: f64,
 }
 
+/// Lists the hot regions by store, for `read` or `write` load. `?store_id=` restricts the list to some stores.
 async fn regions(State(api): State<Api>, Path(kind): Path<String>, uri: Uri) -> ApiResult<Value> {
     let is_write = match &kind[..] {
         "read" => false,
         "write" => true,
         _ => {
-            let sentence = format!("hot regions are listed by read or write, not by {kind:?}");
-            return Err(Refusal(StatusCode::NOT_FOUND, sentence));
+            let message = format!("hot regions are listed by read or write, not by {kind:?}");
+            return Err(Refusal(StatusCode::NOT_FOUND, message));
         }
     };
-    let wanted: Result<Vec<StoreId>, Refusal> = QueryParameters::from_uri(&uri)
+
+    let store_filter = QueryParameters::from_uri(&uri)
         .values("store_id")
         .map(|text| parse_store_id(&text))
-        .collect();
-    let wanted = wanted?;
+        .collect::<Result<Vec<StoreId>, Refusal>>()?;
+
     let mut as_leader = BTreeMap::<u64, HotStore>::new();
     let mut as_peer = BTreeMap::new();
-    for (leader, hot) in hottest_regions(&api, REGIONS_PER_STORE_MAX)? {
-        if rates(&hot, is_write) == (0.0, 0.0) {
+    for (leader, record) in hottest_regions(&api, REGIONS_PER_STORE_MAX)? {
+        if rates(&record, is_write) == (0.0, 0.0) {
             continue;
         }
-        add(&mut as_leader, leader, true, &hot, is_write);
+        add_hot_region(&mut as_leader, leader, true, &record, is_write);
+
         // Writes load every replica; reads only the leader.
-        let others = hot.region.peers.iter().map(|peer| peer.store());
-        for store in others.filter(|store| is_write || *store == leader) {
-            add(&mut as_peer, store, store == leader, &hot, is_write);
+        let peer_stores = record.region.peers.iter().map(|peer| peer.store());
+        for store in peer_stores.filter(|store| is_write || *store == leader) {
+            add_hot_region(&mut as_peer, store, store == leader, &record, is_write);
         }
     }
+
     for stores in [&mut as_leader, &mut as_peer] {
-        stores.retain(|id, _| wanted.is_empty() || wanted.contains(&StoreId::new(*id)));
+        stores.retain(|id, _| store_filter.is_empty() || store_filter.contains(&StoreId::new(*id)));
     }
     Ok(Json(json!({ "as_peer": as_peer, "as_leader": as_leader })))
 }
 
-/// Up to `limit` of the busiest regions that each store leads.
+/// Returns up to `limit` of the busiest regions that each store leads, each with the id of that store.
 fn hottest_regions(api: &Api, limit: usize) -> crate::Result<Vec<(StoreId, Arc<RegionRecord>)>> {
     let cluster = api.leader_state.cluster();
-    let leaders = cluster.stores()?.map(|store| store.id());
-    let of_each =
-        |leader| cluster.hot_regions(leader, limit).into_iter().map(move |it| (leader, it));
-    Ok(leaders.flat_map(of_each).collect())
+    let mut regions = Vec::new();
+    for store in cluster.stores()? {
+        for record in cluster.hot_regions(store.id(), limit) {
+            regions.push((store.id(), record));
+        }
+    }
+    Ok(regions)
 }
 
-/// Bytes and keys a second.
-fn rates(hot: &RegionRecord, is_write: bool) -> (f64, f64) {
-    let rates = hot.rates();
+/// Returns the bytes and the keys per second that are written to, or read from, a region.
+fn rates(record: &RegionRecord, is_write: bool) -> (f64, f64) {
+    let rates = record.rates();
     if is_write {
         (rates.bytes_written as f64, rates.keys_written as f64)
     } else {
@@ -96,43 +104,48 @@ fn rates(hot: &RegionRecord, is_write: bool) -> (f64, f64) {
     }
 }
 
-fn add(
+/// Adds a region and its load to the entry of `store`.
+fn add_hot_region(
     stores: &mut BTreeMap<u64, HotStore>,
     store: StoreId,
     is_leader: bool,
-    hot: &RegionRecord,
+    record: &RegionRecord,
     is_write: bool,
 ) {
-    let (flow_bytes, flow_keys) = rates(hot, is_write);
-    let of_store = stores.entry(store.get()).or_default();
-    of_store.total_flow_bytes += flow_bytes;
-    of_store.total_flow_keys += flow_keys;
-    of_store.regions_count += 1;
-    of_store.statistics.push(HotRegionInfo {
+    let (flow_bytes, flow_keys) = rates(record, is_write);
+    let hot_store = stores.entry(store.get()).or_default();
+    hot_store.total_flow_bytes += flow_bytes;
+    hot_store.total_flow_keys += flow_keys;
+    hot_store.regions_count += 1;
+    hot_store.statistics.push(HotRegionInfo {
         store_id: store.get(),
-        region_id: hot.id().get(),
+        region_id: record.id().get(),
         is_leader,
         flow_bytes,
         flow_keys,
     });
 }
 
-/// Per-store rates, summed over hot regions only.
+/// Returns the read and write rates of each store, summed over hot regions only.
 async fn stores(State(api): State<Api>) -> ApiResult<Value> {
-    let hot = hottest_regions(&api, usize::MAX)?;
-    let mut answer = json!({});
-    for (way, is_write) in [("read", false), ("write", true)] {
+    let hot_regions = hottest_regions(&api, usize::MAX)?;
+
+    let mut response = json!({});
+    for (kind, is_write) in [("read", false), ("write", true)] {
         let mut bytes = BTreeMap::<u64, f64>::new();
         let mut keys = BTreeMap::<u64, f64>::new();
-        for (leader, record) in &hot {
+        for (leader, record) in &hot_regions {
             let (byte_rate, key_rate) = rates(record, is_write);
-            for peer in record.region.peers.iter().filter(|it| is_write || it.store() == *leader) {
+            // Writes load every replica; reads only the leader.
+            let peers = record.region.peers.iter();
+            for peer in peers.filter(|peer| is_write || peer.store() == *leader) {
                 *bytes.entry(peer.store_id).or_default() += byte_rate;
                 *keys.entry(peer.store_id).or_default() += key_rate;
             }
         }
-        answer[format!("bytes-{way}-rate")] = json!(bytes);
-        answer[format!("keys-{way}-rate")] = json!(keys);
+
+        response[format!("bytes-{kind}-rate")] = json!(bytes);
+        response[format!("keys-{kind}-rate")] = json!(keys);
     }
-    Ok(Json(answer))
+    Ok(Json(response))
 }

@@ -30,7 +30,7 @@ pub(super) fn parse_list_body<T: DeserializeOwned>(body: &Bytes) -> Result<Vec<T
         .map_err(|error| bad_request(format!("the body is not the expected list: {error}")))
 }
 
-/// A 400 error.
+/// Builds an error with status 400.
 pub(super) fn bad_request(reason: impl Into<String>) -> Refusal {
     Refusal(StatusCode::BAD_REQUEST, reason.into())
 }
@@ -47,62 +47,71 @@ fn parse_id(text: &str) -> Result<u64, Refusal> {
     text.parse().map_err(|_| bad_request(format!("{text:?} is not an id")))
 }
 
-/// Returns 0 unless the request is from the writer of a standby.
+/// Returns the id by which a standby's writer identifies itself in a request, or 0 for any other caller.
 pub(super) fn standby_writer(uri: &Uri) -> Result<u64, Refusal> {
     QueryParameters::from_uri(uri).number(super::paths::STANDBY_WRITER, 0)
 }
 
-/// Decoded query parameters.
-pub(super) struct QueryParameters(Vec<(String, Vec<u8>)>);
+/// The decoded query parameters of a request. Values are bytes, because they may be keys.
+pub(super) struct QueryParameters {
+    pairs: Vec<(String, Vec<u8>)>,
+}
 
 impl QueryParameters {
     pub(super) fn from_uri(uri: &Uri) -> QueryParameters {
-        let pairs = uri.query().unwrap_or("").split('&').filter(|pair| !pair.is_empty());
-        let decoded = |text: &str| percent_decode(&text.replace('+', " "));
-        let pair = |pair: &str| {
+        let query = uri.query().unwrap_or("");
+        let decode = |text: &str| percent_decode(&text.replace('+', " "));
+
+        let mut pairs = Vec::new();
+        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (String::from_utf8_lossy(&decoded(name)).into_owned(), decoded(value))
-        };
-        QueryParameters(pairs.map(pair).collect())
+            pairs.push((String::from_utf8_lossy(&decode(name)).into_owned(), decode(value)));
+        }
+        QueryParameters { pairs }
     }
 
-    /// All values of one name, as text.
+    /// Returns all values of the parameter `name` as text.
     pub(super) fn values(&self, name: &str) -> impl Iterator<Item = String> {
-        let named = self.0.iter().filter(move |(known, _)| known == name);
-        named.map(|(_, value)| String::from_utf8_lossy(value).into_owned())
+        let pairs = self.pairs.iter().filter(move |(key, _)| key == name);
+        pairs.map(|(_, value)| String::from_utf8_lossy(value).into_owned())
     }
 
     /// Whether a flag is present and not `false` or `0`.
     pub(super) fn is_enabled(&self, name: &str) -> bool {
-        self.values(name).any(|value| !["false", "0"].contains(&&value[..]))
+        self.values(name).any(|value| value != "false" && value != "0")
     }
 
-    /// A parameter's raw bytes; empty if it is absent.
+    /// Returns the raw bytes of a parameter, which are empty if it is absent.
     pub(super) fn bytes(&self, name: &str) -> &[u8] {
-        let named = self.0.iter().find(|(known, _)| known == name);
-        named.map_or(&[], |(_, value)| value)
+        let pair = self.pairs.iter().find(|(key, _)| key == name);
+        pair.map_or(&[], |(_, value)| value)
     }
 
-    /// The `limit` parameter. As in PD, 0 or less means no limit.
+    /// Parses the `limit` parameter. As in PD, 0 or less means no limit.
     pub(super) fn limit(&self, default: usize) -> Result<usize, Refusal> {
         let Some(text) = self.values("limit").next() else { return Ok(default) };
-        let wrong = || bad_request(format!("limit is {text:?}, not a number"));
-        let limit: i64 = text.parse().map_err(|_| wrong())?;
+        let Ok(limit) = text.parse::<i64>() else {
+            return Err(bad_request(format!("limit is {text:?}, not a number")));
+        };
         Ok(usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX))
     }
 
-    /// A time in whole seconds.
+    /// Parses an optional parameter as a duration in whole seconds.
     pub(super) fn seconds(&self, name: &str) -> Result<Option<Duration>, Refusal> {
         let Some(text) = self.values(name).next() else { return Ok(None) };
-        let wrong = |_| bad_request(format!("{name} is {text:?}, not a number of seconds"));
-        text.parse().map(|seconds| Some(Duration::from_secs(seconds))).map_err(wrong)
+        match text.parse() {
+            Ok(seconds) => Ok(Some(Duration::from_secs(seconds))),
+            Err(_) => Err(bad_request(format!("{name} is {text:?}, not a number of seconds"))),
+        }
     }
 
-    /// A positive integer.
+    /// Parses a parameter as a positive integer. Returns `default` if it is absent.
     pub(super) fn number(&self, name: &str, default: u64) -> Result<u64, Refusal> {
         let Some(text) = self.values(name).next() else { return Ok(default) };
-        let wrong = || bad_request(format!("{name} is {text:?}, not a positive number"));
-        text.parse().ok().filter(|number| *number > 0).ok_or_else(wrong)
+        match text.parse::<u64>() {
+            Ok(number) if number > 0 => Ok(number),
+            _ => Err(bad_request(format!("{name} is {text:?}, not a positive number"))),
+        }
     }
 }
 
@@ -113,6 +122,7 @@ pub(super) fn parse_hex_keys(texts: &[String]) -> Result<Vec<bytes::Bytes>, Refu
 
 /// Decodes a hexadecimal key.
 pub(super) fn parse_hex_key(text: &str) -> Result<bytes::Bytes, Refusal> {
-    let wrong = || bad_request(format!("{text:?} is not a key in hexadecimal"));
-    from_hex(text).map(bytes::Bytes::from).ok_or_else(wrong)
+    from_hex(text)
+        .map(bytes::Bytes::from)
+        .ok_or_else(|| bad_request(format!("{text:?} is not a key in hexadecimal")))
 }

@@ -1,4 +1,5 @@
-//! The members of the scheduler's group, and its leader.
+//! `/members`, `/leader` and `/health`: lists and removes the members of the scheduler's Raft group, and transfers its
+//! leadership.
 
 use axum::Router;
 use axum::body::Bytes;
@@ -24,10 +25,11 @@ pub(super) fn router() -> Router<Api> {
         .route(paths::LEADER_TRANSFER, post(transfer))
 }
 
+/// Lists the members with their health and role.
 pub(super) async fn health(State(api): State<Api>) -> Json<Value> {
-    let shape = |listed: MemberStatus| {
-        let role = listed.role();
-        let MemberStatus { member, is_healthy, .. } = listed;
+    let to_json = |status: MemberStatus| {
+        let role = status.role();
+        let MemberStatus { member, is_healthy, .. } = status;
         to_sorted_json(MemberHealth {
             name: member.name,
             member_id: member.member_id,
@@ -37,15 +39,19 @@ pub(super) async fn health(State(api): State<Api>) -> Json<Value> {
             leader_priority: member.leader_priority,
         })
     };
-    Json(api.leader_state.members(&api.address).into_iter().map(shape).collect())
+
+    Json(api.leader_state.members(&api.address).into_iter().map(to_json).collect())
 }
 
+/// Lists the members and the leader in PD's format.
 async fn members(State(api): State<Api>) -> Json<Value> {
-    let listed = api.leader_state.members(&api.address);
+    let statuses = api.leader_state.members(&api.address);
     let leader = MemberInfo::new(&api.leader_state.leader(&api.address));
+    let members: Vec<_> = statuses.iter().map(|status| MemberInfo::new(&status.member)).collect();
+
     Json(json!({
         "header": { "cluster_id": api.leader_state.cluster_id.get() },
-        "members": listed.iter().map(|listed| MemberInfo::new(&listed.member)).collect::<Vec<_>>(),
+        "members": members,
         "leader": leader,
         "etcd_leader": leader,
     }))
@@ -55,27 +61,32 @@ async fn leader(State(api): State<Api>) -> Json<MemberInfo> {
     Json(MemberInfo::new(&api.leader_state.leader(&api.address)))
 }
 
+/// Transfers the leadership to any other member.
 async fn resign(State(api): State<Api>) -> ApiResult<&'static str> {
     api.leader_state.transfer_leader(None).await?;
     Ok(Json("another member is taking over"))
 }
 
+/// Transfers the leadership to the member `name`.
 async fn transfer(State(api): State<Api>, Path(name): Path<String>) -> ApiResult<String> {
     api.leader_state.transfer_leader(Some(&name)).await?;
     Ok(Json(format!("{name} is taking over")))
 }
 
+/// Sets a member's priority for becoming the leader.
 async fn set_priority(
     State(api): State<Api>,
     Path(name): Path<String>,
     body: Bytes,
 ) -> ApiResult<String> {
     let PriorityRequest { leader_priority } = parse_body(&body)?;
-    let edited = api.leader_state.edit_member_list(|member_list, _| {
-        member_list.member_mut(member_list.find_id(&name)?)?.priority = leader_priority;
+
+    let edit = api.leader_state.edit_member_list(|member_list, _| {
+        let id = member_list.find_id(&name)?;
+        member_list.member_mut(id)?.priority = leader_priority;
         Ok(())
     });
-    edited.await?;
+    edit.await?;
     Ok(Json(format!("{name} has priority {leader_priority}")))
 }
 

@@ -1,7 +1,8 @@
 //! `/metrics`: the scheduler's state in Prometheus format. Only the leader describes the cluster, so a sum over all
 //! members counts nothing twice.
 //!
-//! Counting faulty regions visits all regions, in chunks and on a blocking thread. Everything else comes from tallies.
+//! Counting faulty regions visits all regions, in chunks and on a blocking thread. Everything else comes from running
+//! totals.
 
 use axum::extract::State;
 use axum::http::header;
@@ -21,14 +22,18 @@ use crate::state::moment::Moment;
 use crate::state::region_tree::totals::StoreTotals;
 use crate::state::stores::Liveness;
 
-/// A per-store gauge: name, help text and getter.
-type StoreGauge = (&'static str, &'static str, fn(&StoreSummary, &StoreTotals) -> u64);
+/// A gauge that has one sample for each store.
+struct StoreGauge {
+    name: &'static str,
+    help: &'static str,
+    value: fn(&StoreSummary, &StoreTotals) -> u64,
+}
 
 const MIB: u64 = 1 << 20;
-/// Further quota scopes are added up under one label.
+/// The maximum number of quota scopes with a label of their own. The rest are summed under the label `other`.
 const QUOTA_SCOPES_MAX: usize = 100;
 
-const KINDS: [OperatorKind; 7] = [
+const OPERATOR_KINDS: [OperatorKind; 7] = [
     OperatorKind::Admin,
     OperatorKind::Replica,
     OperatorKind::Region,
@@ -38,6 +43,7 @@ const KINDS: [OperatorKind; 7] = [
     OperatorKind::Merge,
 ];
 
+/// The region faults that are counted, each with its label.
 const FAULTS: [(&str, RegionFault); 3] = [
     ("miss-peer", RegionFault::MissPeer),
     ("down-peer", RegionFault::DownPeer),
@@ -45,63 +51,80 @@ const FAULTS: [(&str, RegionFault); 3] = [
 ];
 
 const STORE_GAUGES: [StoreGauge; 8] = [
-    (
-        "skerry_scheduler_store_up",
-        "1 while the store sends heartbeats and is not being emptied.",
-        |summary, _| u64::from(summary.liveness == Liveness::Up),
-    ),
-    ("skerry_scheduler_store_replicas", "Replicas on the store.", |_, held| {
-        held.replicas.len() as u64
-    }),
-    ("skerry_scheduler_store_leaders", "Regions led by the store.", |_, held| {
-        held.leaders.len() as u64
-    }),
-    ("skerry_scheduler_store_replica_bytes", "Data size of the store's replicas.", |_, held| {
-        held.size_mib * MIB
-    }),
-    (
-        "skerry_scheduler_store_pending_replicas",
-        "Replicas on the store that lack much of their region.",
-        |_, held| held.pending.len() as u64,
-    ),
-    ("skerry_scheduler_store_capacity_bytes", "Capacity of the store's disk.", |summary, _| {
-        summary.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.capacity)
-    }),
-    ("skerry_scheduler_store_available_bytes", "Free space on the store's disk.", |summary, _| {
-        summary.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.available)
-    }),
-    (
-        "skerry_scheduler_store_slow_score",
-        "The store's slow score, from 1 (healthy) to 100.",
-        |summary, _| {
+    StoreGauge {
+        name: "skerry_scheduler_store_up",
+        help: "1 while the store sends heartbeats and is not being emptied.",
+        value: |summary, _| u64::from(summary.liveness == Liveness::Up),
+    },
+    StoreGauge {
+        name: "skerry_scheduler_store_replicas",
+        help: "Replicas on the store.",
+        value: |_, totals| totals.replicas.len() as u64,
+    },
+    StoreGauge {
+        name: "skerry_scheduler_store_leaders",
+        help: "Regions led by the store.",
+        value: |_, totals| totals.leaders.len() as u64,
+    },
+    StoreGauge {
+        name: "skerry_scheduler_store_replica_bytes",
+        help: "Data size of the store's replicas.",
+        value: |_, totals| totals.size_mib * MIB,
+    },
+    StoreGauge {
+        name: "skerry_scheduler_store_pending_replicas",
+        help: "Replicas on the store that lack much of their region.",
+        value: |_, totals| totals.pending.len() as u64,
+    },
+    StoreGauge {
+        name: "skerry_scheduler_store_capacity_bytes",
+        help: "Capacity of the store's disk.",
+        value: |summary, _| {
+            summary.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.capacity)
+        },
+    },
+    StoreGauge {
+        name: "skerry_scheduler_store_available_bytes",
+        help: "Free space on the store's disk.",
+        value: |summary, _| {
+            summary.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.available)
+        },
+    },
+    StoreGauge {
+        name: "skerry_scheduler_store_slow_score",
+        help: "The store's slow score, from 1 (healthy) to 100.",
+        value: |summary, _| {
             summary.record.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.slow_score)
         },
-    ),
+    },
 ];
 
+/// Serves the leader's metrics, which describe the cluster and this process.
 pub(super) async fn leader_metrics(State(api): State<Api>) -> Response {
-    let readings = tokio::task::spawn_blocking(move || leader_readings(&api)).await;
-    respond(true, readings.unwrap_or_default())
+    let samples = tokio::task::spawn_blocking(move || leader_samples(&api)).await;
+    respond(true, samples.unwrap_or_default())
 }
 
-/// The page of a member that does not lead.
+/// Serves a follower's metrics, which describe only its process.
 pub(crate) fn follower_metrics() -> Response {
     respond(false, Vec::new())
 }
 
-fn respond(leads: bool, mut readings: Vec<MetricSample>) -> Response {
+/// Renders `samples` together with the metrics that every member has.
+fn respond(is_leader: bool, mut samples: Vec<MetricSample>) -> Response {
     let help = "1 on the leader. Only the leader describes the cluster.";
-    readings.push(MetricSample::new("skerry_scheduler_leads", help, u64::from(leads)));
-    readings.extend(process::process_samples());
-    let kind = (header::CONTENT_TYPE, "text/plain; version=0.0.4");
-    ([kind], render(Vec::new(), &readings)).into_response()
+    samples.push(MetricSample::new("skerry_scheduler_leads", help, u64::from(is_leader)));
+    samples.extend(process::process_samples());
+
+    let content_type = (header::CONTENT_TYPE, "text/plain; version=0.0.4");
+    ([content_type], render(Vec::new(), &samples)).into_response()
 }
 
-fn leader_readings(api: &Api) -> Vec<MetricSample> {
+fn leader_samples(api: &Api) -> Vec<MetricSample> {
     let leader_state = &api.leader_state;
     let now = api.leader_state.now();
     let is_bootstrapped = u64::from(leader_state.cluster().is_bootstrapped());
-    let mut readings = vec![
+    let mut samples = vec![
         MetricSample::new(
             "skerry_scheduler_bootstrapped",
             "1 if there is a cluster.",
@@ -113,73 +136,79 @@ fn leader_readings(api: &Api) -> Vec<MetricSample> {
             leader_state.timestamps_allocated(),
         ),
     ];
+
     let name = "skerry_scheduler_member_up";
     let help = "1 while the member responds to its leader.";
-    readings.extend(leader_state.members(&api.address).iter().map(|listed| {
-        MetricSample::new(name, help, u64::from(listed.is_healthy))
-            .with_label("member", &listed.member.name)
+    samples.extend(leader_state.members(&api.address).iter().map(|status| {
+        MetricSample::new(name, help, u64::from(status.is_healthy))
+            .with_label("member", &status.member.name)
     }));
+
     // These fail before bootstrap, when there is nothing to describe.
-    for of_cluster in [store_readings, operator_readings, gc_readings] {
-        readings.extend(of_cluster(&leader_state.cluster(), now).unwrap_or_default());
+    for collect_samples in [store_samples, operator_samples, gc_samples] {
+        samples.extend(collect_samples(&leader_state.cluster(), now).unwrap_or_default());
     }
-    if let Ok(facts) = api.health_inputs() {
-        readings.extend(region_readings(api, &facts).unwrap_or_default());
-        readings.extend(health_readings(&facts));
-        readings.extend(quota_readings(&facts.quota_usages));
+    if let Ok(inputs) = api.health_inputs() {
+        samples.extend(region_samples(api, &inputs).unwrap_or_default());
+        samples.extend(health_samples(&inputs));
+        samples.extend(quota_samples(&inputs.quota_usages));
     }
-    readings
+    samples
 }
 
-fn store_readings(cluster: &Cluster, now: Moment) -> Result<Vec<MetricSample>> {
+fn store_samples(cluster: &Cluster, now: Moment) -> Result<Vec<MetricSample>> {
     let mut summaries = cluster.store_summaries(now)?;
     summaries.retain(|summary| summary.liveness != Liveness::Tombstone);
-    let mut readings = Vec::new();
-    for (name, help, number) in STORE_GAUGES {
+
+    let mut samples = Vec::new();
+    for gauge in STORE_GAUGES {
         for summary in &summaries {
             let id = summary.record.id();
-            let number = number(summary, cluster.store_totals(id)?);
-            readings.push(MetricSample::new(name, help, number).with_label("store", id.get()));
+            let value = (gauge.value)(summary, cluster.store_totals(id)?);
+            let sample = MetricSample::new(gauge.name, gauge.help, value);
+            samples.push(sample.with_label("store", id.get()));
         }
     }
+
     let name = "skerry_scheduler_store_heartbeat_age_seconds";
     let help = "Time since the last heartbeat.";
-    readings.extend(summaries.iter().map(|StoreSummary { record, .. }| {
+    samples.extend(summaries.iter().map(|StoreSummary { record, .. }| {
         MetricSample::new(name, help, record.heartbeat_age(now).as_secs())
             .with_label("store", record.id().get())
             .with_label("address", &record.store.address)
     }));
-    Ok(readings)
+    Ok(samples)
 }
 
-fn operator_readings(cluster: &Cluster, _: Moment) -> Result<Vec<MetricSample>> {
-    let mut readings = Vec::new();
+fn operator_samples(cluster: &Cluster, _: Moment) -> Result<Vec<MetricSample>> {
+    let mut samples = Vec::new();
     let name = "skerry_scheduler_operators";
-    let help = "Changes of regions that are under way.";
-    for kind in KINDS {
+    let help = "Operators that are running.";
+    for kind in OPERATOR_KINDS {
         let running = cluster.operators()?.filter(|operator| operator.kind == kind).count();
-        readings
-            .push(MetricSample::new(name, help, running as u64).with_label("kind", kind.name()));
+        samples.push(MetricSample::new(name, help, running as u64).with_label("kind", kind.name()));
     }
+
     let name = "skerry_scheduler_operators_ended_total";
-    let help = "Changes that are over.";
-    for kind in KINDS {
+    let help = "Operators that have finished.";
+    for kind in OPERATOR_KINDS {
         for (result, is_done) in [("done", true), ("abandoned", false)] {
-            let reading =
+            let sample =
                 MetricSample::new(name, help, cluster.finished_operator_count(kind, is_done));
-            readings.push(reading.with_label("kind", kind.name()).with_label("result", result));
+            samples.push(sample.with_label("kind", kind.name()).with_label("result", result));
         }
     }
-    Ok(readings)
+    Ok(samples)
 }
 
-fn gc_readings(cluster: &Cluster, now: Moment) -> Result<Vec<MetricSample>> {
+fn gc_samples(cluster: &Cluster, now: Moment) -> Result<Vec<MetricSample>> {
     let gc = cluster.gc_status(now)?;
-    // A timestamp of 0 was never set, so it has lagged for at least as long as this leader has watched.
+    // A timestamp of 0 was never set, so it has lagged for at least as long as this leader has led.
     let lag = |ts: u64| match ts {
         0 => now.since(cluster.started_at()).as_secs(),
         ts => now.wall_ms.saturating_sub(Ts::from(ts).physical_ms()) / 1_000,
     };
+
     Ok(vec![
         MetricSample::new(
             "skerry_scheduler_gc_lag_seconds",
@@ -207,86 +236,99 @@ fn gc_readings(cluster: &Cluster, now: Moment) -> Result<Vec<MetricSample>> {
     ])
 }
 
-fn quota_readings(usages: &[QuotaUsage]) -> Vec<MetricSample> {
-    let stored = |scope: &str, bytes| {
+/// Returns the size and quota of each quota scope. For compatibility, these metrics call a scope `tenant`.
+fn quota_samples(usages: &[QuotaUsage]) -> Vec<MetricSample> {
+    let stored_sample = |scope: &str, bytes| {
         let help = "Keys and values of a keyspace or a limited client, in one replica.";
         MetricSample::new("skerry_scheduler_tenant_stored_bytes", help, bytes)
             .with_label("tenant", scope)
     };
-    let quota = |it: &QuotaUsage| {
-        let reading = MetricSample::new(
-            "skerry_scheduler_tenant_quota_bytes",
-            "What the tenant may store.",
-            it.quota_bytes?,
-        );
-        Some(reading.with_label("tenant", &it.scope))
-    };
-    let (named, others) = usages.split_at(usages.len().min(QUOTA_SCOPES_MAX));
-    let others = others.iter().map(|it| it.stored_bytes).reduce(u64::saturating_add);
-    let mut readings: Vec<_> =
-        named.iter().map(|it| stored(&it.scope.to_string(), it.stored_bytes)).collect();
-    readings.extend(others.map(|bytes| stored("other", bytes)));
-    readings.extend(named.iter().filter_map(quota));
-    readings
+    let (labelled, others) = usages.split_at(usages.len().min(QUOTA_SCOPES_MAX));
+
+    let mut samples = Vec::new();
+    for usage in labelled {
+        samples.push(stored_sample(&usage.scope.to_string(), usage.stored_bytes));
+    }
+    if let Some(bytes) = others.iter().map(|usage| usage.stored_bytes).reduce(u64::saturating_add) {
+        samples.push(stored_sample("other", bytes));
+    }
+
+    let name = "skerry_scheduler_tenant_quota_bytes";
+    let help = "The storage quota of a keyspace, a client or an etcd tenant.";
+    for usage in labelled {
+        if let Some(quota) = usage.quota_bytes {
+            samples.push(MetricSample::new(name, help, quota).with_label("tenant", &usage.scope));
+        }
+    }
+    samples
 }
 
-fn health_readings(facts: &HealthInputs) -> Vec<MetricSample> {
-    let verdict = facts.evaluate();
+/// Returns the results of the health checks, and the age and lag of backups.
+fn health_samples(inputs: &HealthInputs) -> Vec<MetricSample> {
+    let report = inputs.evaluate();
     let help = "1 while `skerry ctl health` says that the cluster is healthy.";
-    let mut readings =
-        vec![MetricSample::new("skerry_scheduler_healthy", help, verdict.healthy.into())];
+    let mut samples =
+        vec![MetricSample::new("skerry_scheduler_healthy", help, report.healthy.into())];
+
     let name = "skerry_scheduler_health_check";
     let help = "0 if the check finds nothing, 1 for a warning, 2 for a fault.";
-    readings.extend(verdict.checks().map(|(check, worst)| {
-        let number = worst.map_or(0, |level| if level == FindingLevel::Fault { 2 } else { 1 });
-        MetricSample::new(name, help, number).with_label("check", check)
+    samples.extend(report.checks().map(|(check, worst)| {
+        let value = match worst {
+            None => 0,
+            Some(FindingLevel::Fault) => 2,
+            Some(_) => 1,
+        };
+        MetricSample::new(name, help, value).with_label("check", check)
     }));
-    if let Some(status) = &facts.backups.status
-        && let Some(age) = status.age(facts.now.wall_ms)
+
+    if let Some(status) = &inputs.backups.status
+        && let Some(age) = status.age(inputs.now.wall_ms)
     {
         let help = "The age of the last scheduled backup.";
-        readings.push(MetricSample::new(
-            "skerry_scheduler_backup_age_seconds",
-            help,
-            age.as_secs(),
-        ));
+        samples.push(MetricSample::new("skerry_scheduler_backup_age_seconds", help, age.as_secs()));
     }
-    let recovery_point = RecoveryPointInfo::from_state(&facts.backups, facts.now.wall_ms);
+
+    let recovery_point = RecoveryPointInfo::from_state(&inputs.backups, inputs.now.wall_ms);
     if let Some(age) = recovery_point.and_then(|point| point.age_seconds) {
         let help = "The age of the newest moment that can be restored; absent if there is none.";
-        readings.push(MetricSample::new("skerry_scheduler_recovery_point_age_seconds", help, age));
+        samples.push(MetricSample::new("skerry_scheduler_recovery_point_age_seconds", help, age));
     }
-    let standby = facts.backups.standby.as_ref().map(|standby| &standby.log);
-    for (copy, log) in [("log", facts.backups.log.as_ref()), ("standby", standby)] {
+
+    let standby = inputs.backups.standby.as_ref().map(|standby| &standby.log);
+    for (copy, log) in [("log", inputs.backups.log.as_ref()), ("standby", standby)] {
         let help = "How far the continuous backup, or this standby, is behind; 0 without one.";
-        let lag = log.map_or(0, |log| log.lag(facts.now.wall_ms).as_secs());
-        let reading = MetricSample::new("skerry_scheduler_backup_lag_seconds", help, lag);
-        readings.push(reading.with_label("copy", copy));
+        let lag = log.map_or(0, |log| log.lag(inputs.now.wall_ms).as_secs());
+        let sample = MetricSample::new("skerry_scheduler_backup_lag_seconds", help, lag);
+        samples.push(sample.with_label("copy", copy));
     }
-    readings
+    samples
 }
 
-fn region_readings(api: &Api, facts: &HealthInputs) -> Result<Vec<MetricSample>> {
-    let check = api.leader_state.cluster().fault_check(facts.now)?;
-    let regions = &facts.regions;
-    let faulty = |fault: &str, count: usize| {
+/// Returns the number of regions, in total and by fault.
+fn region_samples(api: &Api, inputs: &HealthInputs) -> Result<Vec<MetricSample>> {
+    let check = api.leader_state.cluster().fault_check(inputs.now)?;
+    let regions = &inputs.regions;
+    let fault_sample = |fault: &str, count: usize| {
         MetricSample::new("skerry_scheduler_faulty_regions", "Regions by fault.", count as u64)
             .with_label("fault", fault)
     };
-    let leaderless = regions
-        .iter()
-        .filter(|(it, condition)| it.leader.is_none() || *condition == RegionCondition::Leaderless);
-    let mut readings = vec![
+
+    let leaderless = regions.iter().filter(|(record, condition)| {
+        record.leader.is_none() || *condition == RegionCondition::Leaderless
+    });
+    let mut samples = vec![
         MetricSample::new(
             "skerry_scheduler_regions",
             "Regions that are known.",
             regions.len() as u64,
         ),
-        faulty("no-leader", leaderless.count()),
+        fault_sample("no-leader", leaderless.count()),
     ];
-    let count = |fault| regions.iter().filter(|(it, _)| check.has_fault(fault, it)).count();
-    readings.extend(FAULTS.map(|(name, fault)| faulty(name, count(fault))));
-    Ok(readings)
+    for (name, fault) in FAULTS {
+        let count = regions.iter().filter(|(record, _)| check.has_fault(fault, record)).count();
+        samples.push(fault_sample(name, count));
+    }
+    Ok(samples)
 }
 
 #[cfg(test)]
@@ -302,8 +344,8 @@ mod tests {
             has_alarm: false,
             raised_alarm: None,
         };
-        let readings = quota_readings(&(0..1_000).map(usage).collect::<Vec<_>>());
-        assert_eq!(readings.len(), 201);
-        assert!(render(Vec::new(), &readings).contains(r#"{tenant="other"} 1800"#));
+        let samples = quota_samples(&(0..1_000).map(usage).collect::<Vec<_>>());
+        assert_eq!(samples.len(), 201);
+        assert!(render(Vec::new(), &samples).contains(r#"{tenant="other"} 1800"#));
     }
 }

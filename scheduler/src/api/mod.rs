@@ -1,18 +1,17 @@
-//! The JSON interface: HTTP/1.1 (or 2) under `/pd/api/v1` on the port of the gRPC services, for people,
-//! scripts and the tools of clients.
+//! The scheduler's HTTP API: JSON under `/pd/api/v1`, for people, scripts and PD's tools. It is served over HTTP/1.1 or
+//! HTTP/2 on the same port as the gRPC services.
 //!
 //! 1. A request is routed to a module by its path (`regions`, `stores`, `operators`, `schedulers`,
-//!    `settings`, `rules`, `gc`, `status` and others) and validated
-//!    (`input`).
-//! 2. Queries read the cluster. Changes are decisions, as with gRPC: the cluster validates them, and they are persisted
-//!    before the response.
-//! 3. Responses are `responses` or strings. An error describes the problem in one sentence, and means that nothing
-//!    changed.
+//!    `settings`, `rules`, `gc`, `status` and others), which parses it with the help of `input`.
+//! 2. A query reads the cluster state. A change goes through `LeaderState::decide`, as with gRPC: the cluster
+//!    validates it, and it is persisted before the response is sent.
+//! 3. The response is a type from `responses`, or a string. An error describes the problem in one sentence, and means
+//!    that nothing has changed.
 //!
 //! * [`paths`], [`requests`] and [`responses`] describe the interface for both ends: `skerry ctl` uses them too.
 //! * `/metrics` is for Prometheus (`metrics`), and has no prefix. `targets` lists all ports that serve it.
-//! * `/` and `/page` are the page for browsers (`web_ui`).
-//! * Paths and shapes are those that existing tools expect; hexadecimal keys are upper case.
+//! * `/` and `/page` are the web UI (`web_ui`).
+//! * Paths and JSON formats are those that existing tools expect; hexadecimal keys are upper case.
 //! * HEAD on a path that has GET is 405: clients' readiness probes rely on it.
 //! * An unknown path gets 404 in JSON, or UNIMPLEMENTED for a gRPC request.
 //!
@@ -68,9 +67,9 @@ pub(crate) use self::settings::overridden_settings;
 pub use self::text::format_rfc3339;
 use crate::leader_state::LeaderState;
 
-/// The router with its fallback, to which the gRPC services are added.
+/// Builds the router of the whole HTTP API. The caller adds the gRPC services to it.
 pub(crate) fn router(leader_state: Arc<LeaderState>, address: &str, dialer: Dialer) -> Router {
-    let paths = Router::new()
+    let v1_routes = Router::new()
         .route("/ping", get(async || ()))
         .route(paths::PROMETHEUS_TARGETS, get(targets::list))
         .route(paths::EVENTS, get(events::list))
@@ -92,8 +91,9 @@ pub(crate) fn router(leader_state: Arc<LeaderState>, address: &str, dialer: Dial
         .merge(status::router())
         .merge(unsupported::router())
         .route_layer(from_fn(refuse_head));
+
     Router::new()
-        .nest(PREFIX, paths)
+        .nest(PREFIX, v1_routes)
         .nest(KEYSPACES_PREFIX, keyspaces::router())
         .merge(unsupported::root_router())
         .merge(web_ui::router())
@@ -107,7 +107,7 @@ pub(crate) fn router(leader_state: Arc<LeaderState>, address: &str, dialer: Dial
         .with_state(Api { leader_state, address: address.into(), dialer })
 }
 
-/// The router would answer HEAD wherever there is GET.
+/// Rejects HEAD requests, which axum would otherwise serve on every GET route.
 async fn refuse_head(request: Request, next: Next) -> Response {
     if request.method() == Method::HEAD {
         return (StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "GET")]).into_response();
@@ -115,18 +115,21 @@ async fn refuse_head(request: Request, next: Next) -> Response {
     next.run(request).await
 }
 
+/// Handles a request that matches no route, responding in the caller's protocol.
 async fn unknown_path(headers: HeaderMap, uri: Uri) -> Response {
     if is_grpc(&headers) {
         // Avoid "is not served": the Go client takes those words to mean that the leader has changed.
         let status = tonic::Status::unimplemented(format!("{} does not exist here", uri.path()));
         return status.into_http::<axum::body::Body>();
     }
-    let text = format!("nothing is at {}; try /health, {PREFIX}/stores or /metrics", uri.path());
-    Refusal(StatusCode::NOT_FOUND, text).into_response()
+
+    let message = format!("nothing is at {}; try /health, {PREFIX}/stores or /metrics", uri.path());
+    Refusal(StatusCode::NOT_FOUND, message).into_response()
 }
 
+/// Whether the content type marks a request as gRPC.
 pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     headers
         .get(header::CONTENT_TYPE)
-        .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+        .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
 }

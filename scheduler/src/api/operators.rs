@@ -1,4 +1,5 @@
-//! `/operators`: lists, creates, cancels and explains operators.
+//! `/operators`: lists, creates, cancels and explains operators. An operator is a sequence of steps that changes one
+//! region, for example by moving a replica.
 
 use axum::Router;
 use axum::body::Bytes;
@@ -31,8 +32,8 @@ pub(super) fn router() -> Router<Api> {
 }
 
 impl FinishedOperatorInfo {
-    pub(super) fn new(ended: &FinishedOperator) -> FinishedOperatorInfo {
-        let FinishedOperator { operator, status, finished_at } = ended;
+    pub(super) fn new(finished: &FinishedOperator) -> FinishedOperatorInfo {
+        let FinishedOperator { operator, status, finished_at } = finished;
         let operator = OperatorInfo::new(operator, *finished_at);
         FinishedOperatorInfo { operator, ending: status.to_string(), ended_ms: finished_at.wall_ms }
     }
@@ -56,21 +57,23 @@ impl OperatorInfo {
 async fn operators(State(api): State<Api>, uri: Uri) -> Result<Response, Refusal> {
     let parameters = QueryParameters::from_uri(&uri);
     let kinds: Vec<String> = parameters.values("kind").collect();
-    let is_wanted =
-        |it: &&Operator| kinds.is_empty() || kinds.iter().any(|kind| kind == it.kind.name());
+    let matches_kind = |operator: &&Operator| {
+        kinds.is_empty() || kinds.iter().any(|kind| kind == operator.kind.name())
+    };
     let running: Vec<Operator> =
-        api.leader_state.cluster().operators()?.filter(is_wanted).cloned().collect();
+        api.leader_state.cluster().operators()?.filter(matches_kind).cloned().collect();
+
     if !parameters.is_enabled("object") {
-        return Ok(
-            Json(running.iter().map(Operator::to_string).collect::<Vec<_>>()).into_response()
-        );
+        let descriptions: Vec<_> = running.iter().map(Operator::to_string).collect();
+        return Ok(Json(descriptions).into_response());
     }
+
     let now = api.leader_state.now();
-    let shapes = running.iter().map(|it| OperatorInfo::new(it, now));
-    Ok(Json(shapes.collect::<Vec<_>>()).into_response())
+    let infos = running.iter().map(|operator| OperatorInfo::new(operator, now));
+    Ok(Json(infos.collect::<Vec<_>>()).into_response())
 }
 
-/// The reason for operators of this name, worded to follow "because".
+/// Returns the reason why operators of this name are created, worded to follow "because".
 fn operator_reason(name: &str) -> &'static str {
     match name {
         "make-up-replica" => "a replica is missing",
@@ -111,37 +114,45 @@ fn operator_reason(name: &str) -> &'static str {
 /// earliest end time in Unix seconds.
 async fn records(State(api): State<Api>, uri: Uri) -> Result<Response, Refusal> {
     let parameters = QueryParameters::from_uri(&uri);
-    let from = match parameters.values("from").next().as_deref() {
+    let from_seconds = match parameters.values("from").next().as_deref() {
         None | Some("") => 0,
-        Some(text) => {
-            let refusal = |_| bad_request(format!("from is {text:?}; expected seconds since 1970"));
-            text.parse::<u64>().map_err(refusal)?
-        }
+        Some(text) => text
+            .parse::<u64>()
+            .map_err(|_| bad_request(format!("from is {text:?}; expected seconds since 1970")))?,
     };
-    let is_wanted = |ended: &&FinishedOperator| ended.finished_at.wall_ms / 1_000 >= from;
-    let mut ended: Vec<FinishedOperator> =
-        api.leader_state.cluster().finished_operators()?.take_while(is_wanted).cloned().collect();
-    ended.reverse();
+
+    // The cluster lists the newest operator first.
+    let is_recent =
+        |finished: &&FinishedOperator| finished.finished_at.wall_ms / 1_000 >= from_seconds;
+    let mut finished: Vec<FinishedOperator> =
+        api.leader_state.cluster().finished_operators()?.take_while(is_recent).cloned().collect();
+    finished.reverse();
+
     if parameters.is_enabled("object") {
-        let shapes: Vec<FinishedOperatorInfo> =
-            ended.iter().map(FinishedOperatorInfo::new).collect();
-        return Ok(Json(shapes).into_response());
+        let infos: Vec<FinishedOperatorInfo> =
+            finished.iter().map(FinishedOperatorInfo::new).collect();
+        return Ok(Json(infos).into_response());
     }
-    let sentence = |ended: &FinishedOperator| format!("{}: {}", ended.operator, ended.status);
-    Ok(Json(ended.iter().map(sentence).collect::<Vec<_>>()).into_response())
+    Ok(Json(finished.iter().map(describe_finished).collect::<Vec<_>>()).into_response())
 }
 
+fn describe_finished(finished: &FinishedOperator) -> String {
+    format!("{}: {}", finished.operator, finished.status)
+}
+
+/// Describes a region's running operator, or else the one that finished last.
 async fn operator(State(api): State<Api>, Path(region): Path<String>) -> ApiResult<String> {
     let region = parse_region_id(&region)?;
     let cluster = api.leader_state.cluster();
-    let running = cluster.operator(region)?.map(Operator::to_string);
-    let ended = || {
-        let mut ended = cluster.finished_operators().ok()?;
-        let last = ended.find(|ended| ended.operator.region == region)?;
-        Some(format!("{}: {}", last.operator, last.status))
-    };
-    let known = running.or_else(ended).ok_or(Error::NoOperator(region.get()))?;
-    Ok(Json(known))
+    if let Some(running) = cluster.operator(region)? {
+        return Ok(Json(running.to_string()));
+    }
+
+    let latest = cluster
+        .finished_operators()?
+        .find(|finished| finished.operator.region == region)
+        .ok_or(Error::NoOperator(region.get()))?;
+    Ok(Json(describe_finished(latest)))
 }
 
 async fn cancel(State(api): State<Api>, Path(region): Path<String>) -> ApiResult<String> {
@@ -150,6 +161,7 @@ async fn cancel(State(api): State<Api>, Path(region): Path<String>) -> ApiResult
     if cluster.operator(region)?.is_none() {
         return Err(Error::NoOperator(region.get()).into());
     }
+
     cluster.cancel_operator(region, "by hand", api.leader_state.now())?;
     Ok(Json("The pending operator is canceled.".to_string()))
 }
@@ -163,7 +175,7 @@ async fn cancel_all(State(api): State<Api>) -> ApiResult<String> {
     Ok(Json(format!("{} operators are cancelled.", regions.len())))
 }
 
-/// Skerry extension: why a region is, or is not, being scheduled.
+/// Explains why a region is, or is not, being scheduled. This is a Skerry extension.
 async fn explain(State(api): State<Api>, Path(region): Path<String>) -> ApiResult<Value> {
     let region = parse_region_id(&region)?;
     let lines = api.leader_state.cluster().explain(region, api.leader_state.now())?;
@@ -173,6 +185,7 @@ async fn explain(State(api): State<Api>, Path(region): Path<String>) -> ApiResul
 // ---- Manual operators -------------------------------------------------------------------------------
 
 impl OperatorRequest {
+    /// Unwraps `value`, or returns an error that names the missing `field`.
     fn required(&self, field: &str, value: Option<u64>) -> Result<u64, Refusal> {
         value.ok_or_else(|| bad_request(format!("{} needs {field}", self.name)))
     }
@@ -181,6 +194,7 @@ impl OperatorRequest {
         Ok(StoreId::new(self.required(field, value)?))
     }
 
+    /// Validates the fields that the named operator needs, and converts them to a request for the cluster.
     fn to_admin_request(&self) -> Result<AdminRequest, Refusal> {
         let to = || self.required_store("to_store_id", self.to_store_id);
         let store = || self.required_store("store_id", self.store_id);
@@ -200,14 +214,15 @@ impl OperatorRequest {
             )),
             other => {
                 return Err(bad_request(format!(
-                    "no operator is called {other:?}; there are transfer-leader, transfer-peer, \
-                     transfer-region, add-peer, add-learner, remove-peer, split-region, merge-region and \
+                    "unknown operator {other:?}; expected transfer-leader, transfer-peer, \
+                     transfer-region, add-peer, add-learner, remove-peer, split-region, merge-region or \
                      scatter-region"
                 )));
             }
         })
     }
 
+    /// Converts a `transfer-region` request, which lists the stores that are to hold the region's voters.
     fn transfer_region(&self) -> Result<AdminRequest, Refusal> {
         let voters: Vec<StoreId> = self.to_store_ids.iter().copied().map(StoreId::new).collect();
         let mut seen = std::collections::BTreeSet::new();
@@ -219,31 +234,39 @@ impl OperatorRequest {
         if self.peer_roles.iter().filter(|role| **role == Role::Leader).count() > 1 {
             return Err(bad_request("peer_roles has more than one leader"));
         }
-        if ![0, voters.len()].contains(&self.peer_roles.len()) {
+        if !self.peer_roles.is_empty() && self.peer_roles.len() != voters.len() {
             return Err(bad_request("peer_roles must have one role for each of to_store_ids"));
         }
         if self.peer_roles.contains(&Role::Learner) {
             return Err(bad_request("transfer-region places voters: add-learner adds a learner"));
         }
-        let first = |role| self.peer_roles.iter().position(|it| *it == role).map(|at| voters[at]);
-        let instead_of_followers = first(Role::Follower).and(first(Role::Voter));
-        Ok(AdminRequest::TransferRegion {
-            leader: first(Role::Leader).or(instead_of_followers),
-            voters,
-        })
+
+        let first_with_role = |role: Role| {
+            let index = self.peer_roles.iter().position(|other| *other == role)?;
+            Some(voters[index])
+        };
+        let mut leader = first_with_role(Role::Leader);
+        if leader.is_none() && self.peer_roles.contains(&Role::Follower) {
+            // A follower must not lead, so choose a replica that may.
+            leader = first_with_role(Role::Voter);
+        }
+        Ok(AdminRequest::TransferRegion { leader, voters })
     }
 
+    /// Converts a `split-region` request.
     fn split(&self) -> Result<AdminRequest, Refusal> {
-        let usual = if self.keys.is_empty() { "scan" } else { "usekey" };
-        let policy = match self.policy.as_deref().unwrap_or(usual).to_lowercase().as_str() {
+        let default_policy = if self.keys.is_empty() { "scan" } else { "usekey" };
+        let policy = match self.policy.as_deref().unwrap_or(default_policy).to_lowercase().as_str()
+        {
             "scan" => CheckPolicy::Scan,
             "approximate" => CheckPolicy::Approximate,
             "usekey" => CheckPolicy::Usekey,
             other => {
-                let reason = format!("policy is {other:?}; there are scan, approximate and usekey");
+                let reason = format!("policy is {other:?}; expected scan, approximate or usekey");
                 return Err(bad_request(reason));
             }
         };
+
         if policy != CheckPolicy::Usekey && !self.keys.is_empty() {
             return Err(bad_request("only the policy usekey takes keys"));
         }
@@ -251,27 +274,35 @@ impl OperatorRequest {
     }
 }
 
+/// Creates a manual operator.
 async fn add(State(api): State<Api>, body: Bytes) -> ApiResult<String> {
     let request: OperatorRequest = parse_body(&body)?;
-    let created = Json("The operator is created.".to_string());
-    if ["scatter-region", "scatter-regions"].contains(&&request.name[..]) {
+    let response = Json("The operator is created.".to_string());
+
+    // Scattering may apply to several regions, whereas an `AdminRequest` applies to one.
+    if matches!(request.name.as_str(), "scatter-region" | "scatter-regions") {
         let mut regions: Vec<RegionId> =
             request.region_ids.iter().copied().map(RegionId::new).collect();
         if regions.is_empty() {
             regions.push(RegionId::new(request.required("region_id", request.region_id)?));
         }
-        let several = region_admin::scatter(&api.leader_state, "", &regions).await?;
-        return match several.failed.into_values().next() {
+
+        let outcome = region_admin::scatter(&api.leader_state, "", &regions).await?;
+        return match outcome.failed.into_values().next() {
             Some(reason) => Err(bad_request(reason)),
-            None => Ok(created),
+            None => Ok(response),
         };
     }
-    let wish = request.to_admin_request()?;
-    let region = RegionId::new(match wish {
+
+    let admin_request = request.to_admin_request()?;
+    let region = RegionId::new(match admin_request {
         AdminRequest::Merge(_) => request.required("source_region_id", request.source_region_id)?,
         _ => request.required("region_id", request.region_id)?,
     });
-    api.leader_state.decide(move |cluster, now| cluster.add_operator(region, &wish, now)).await?;
+
+    api.leader_state
+        .decide(move |cluster, now| cluster.add_operator(region, &admin_request, now))
+        .await?;
     api.leader_state.wake_streams();
-    Ok(created)
+    Ok(response)
 }

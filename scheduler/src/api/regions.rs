@@ -77,9 +77,11 @@ async fn count(State(api): State<Api>) -> ApiResult<Value> {
     Ok(Json(json!({ "count": count })))
 }
 
+/// Lists the regions that overlap the range from `?key=` to `?end_key=`.
 async fn by_range(State(api): State<Api>, uri: Uri) -> ApiResult<RegionList> {
     let parameters = QueryParameters::from_uri(&uri);
     let limit = parameters.limit(DEFAULT_LIMIT)?;
+
     build_blocking(move || {
         let range = KeyBounds::new(parameters.bytes("key"), parameters.bytes("end_key"));
         let records = api.leader_state.regions_in(range, limit)?;
@@ -96,17 +98,21 @@ async fn by_store(
 ) -> ApiResult<RegionList> {
     let id = parse_store_id(&id)?;
     let kind = QueryParameters::from_uri(&uri).values("type").next().unwrap_or_default();
-    let is_wanted: fn(&RegionRecord, &Peer) -> bool = match &kind[..] {
+    let matches_kind: fn(&RegionRecord, &Peer) -> bool = match &kind[..] {
         "" | "all" => |_, _| true,
         "leader" => |record, peer| record.has_leader_on(peer.store()),
         "follower" => |record, peer| !peer.is_learner() && !record.has_leader_on(peer.store()),
         "learner" => |_, peer| peer.is_learner(),
         "pending" => |record, peer| record.pending_since(peer).is_some(),
-        _ => return Err(bad_request("a type is all, leader, follower, learner or pending")),
+        _ => return Err(bad_request("type must be all, leader, follower, learner or pending")),
     };
+
     build_blocking(move || {
         let mut records = api.leader_state.regions_on(id)?;
-        records.retain(|it| it.region.peer_on_store(id).is_some_and(|peer| is_wanted(it, peer)));
+        records.retain(|record| {
+            let peer = record.region.peer_on_store(id);
+            peer.is_some_and(|peer| matches_kind(record, peer))
+        });
         Ok(to_region_list(records))
     })
     .await
@@ -118,16 +124,21 @@ async fn by_keyspace(
     Path(id): Path<String>,
     uri: Uri,
 ) -> ApiResult<RegionList> {
-    let number = id.parse::<u32>().ok().and_then(|id| KeyspaceId::try_from(id).ok());
-    let id = number.ok_or_else(|| bad_request(format!("{id:?} is not a keyspace id")))?;
+    let parsed_id = id.parse::<u32>().ok().and_then(|id| KeyspaceId::try_from(id).ok());
+    let id = parsed_id.ok_or_else(|| bad_request(format!("{id:?} is not a keyspace id")))?;
     let limit = QueryParameters::from_uri(&uri).limit(DEFAULT_LIMIT)?;
+
     build_blocking(move || {
+        // Fail if the keyspace does not exist.
         api.leader_state.cluster().keyspace_by_id(id.get())?;
+
         let mut records = Vec::new();
         for mode in [KeyMode::Raw, KeyMode::Transactional] {
             let (start, end) = keyspace_bounds(mode, id);
             records.extend(api.leader_state.regions_in(KeyBounds::new(&start, &end), limit)?);
         }
+
+        // One region may overlap both ranges.
         records.dedup_by_key(|record| record.id());
         records.truncate(limit);
         Ok(to_region_list(records))
@@ -135,24 +146,28 @@ async fn by_keyspace(
     .await
 }
 
-/// The adjacent regions on both sides, where known.
+/// Lists the regions before and after a region, as far as they are known.
 async fn siblings(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<RegionList> {
     let id = parse_region_id(&id)?;
     let cluster = api.leader_state.cluster();
     let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
-    let before = cluster.region_before_key(&record.region.start_key)?;
-    let behind = match &record.region.end_key[..] {
+
+    let previous = cluster.region_before_key(&record.region.start_key)?;
+    let next = match &record.region.end_key[..] {
         [] => None,
         end => cluster.region_by_key(end)?,
     };
     drop(cluster);
-    Ok(Json(to_region_list(before.into_iter().chain(behind).collect())))
+
+    Ok(Json(to_region_list(previous.into_iter().chain(next).collect())))
 }
 
+/// Lists the regions that have the fault named in the path, ordered by id.
 async fn check(State(api): State<Api>, Path(fault): Path<String>) -> ApiResult<RegionList> {
-    let unknown =
-        || Refusal(StatusCode::NOT_FOUND, format!("regions are not checked for {fault:?}"));
-    let fault = RegionFault::parse(&fault).ok_or_else(unknown)?;
+    let Some(fault) = RegionFault::parse(&fault) else {
+        return Err(Refusal(StatusCode::NOT_FOUND, format!("unknown region check {fault:?}")));
+    };
+
     build_blocking(move || {
         let fault_check = api.leader_state.cluster().fault_check(api.leader_state.now())?;
         let mut records = api.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
@@ -163,12 +178,12 @@ async fn check(State(api): State<Api>, Path(fault): Path<String>) -> ApiResult<R
     .await
 }
 
-/// A histogram of region sizes in MiB.
+/// Returns a histogram of region sizes in MiB.
 async fn size_histogram(State(api): State<Api>, uri: Uri) -> ApiResult<Vec<HistogramBucket>> {
     histogram(api, uri, SIZE_BOUND_MIB, |record| record.size_mib).await
 }
 
-/// A histogram of key counts.
+/// Returns a histogram of the number of keys per region.
 async fn key_count_histogram(State(api): State<Api>, uri: Uri) -> ApiResult<Vec<HistogramBucket>> {
     histogram(api, uri, KEYS_BOUND, |record| record.keys).await
 }
@@ -181,50 +196,58 @@ struct HistogramBucket {
     count: u64,
 }
 
-/// Returns the non-empty buckets. `?bound=` sets their width.
+/// Builds a histogram of `measure` over all regions, without the empty buckets. `?bound=` sets the bucket width.
 async fn histogram(
     api: Api,
     uri: Uri,
-    usual: u64,
+    default_width: u64,
     measure: fn(&RegionRecord) -> u64,
 ) -> ApiResult<Vec<HistogramBucket>> {
-    let width = QueryParameters::from_uri(&uri).number("bound", usual)?;
+    let width = QueryParameters::from_uri(&uri).number("bound", default_width)?;
+
     build_blocking(move || {
         let records = api.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
         let mut counts: BTreeMap<u64, u64> = BTreeMap::new();
         for record in &records {
             *counts.entry(measure(record) / width).or_default() += 1;
         }
-        let bar = |(place, count): (u64, u64)| HistogramBucket {
-            start: place * width,
-            end: (place * width).saturating_add(width - 1),
-            count,
-        };
-        Ok(counts.into_iter().map(bar).collect())
+
+        let buckets = counts.into_iter().map(|(index, count)| {
+            let start = index * width;
+            HistogramBucket { start, end: start.saturating_add(width - 1), count }
+        });
+        Ok(buckets.collect())
     })
     .await
 }
 
-/// The ranges that no known region covers.
+/// Lists the key ranges that no known region covers.
 async fn holes(State(api): State<Api>) -> ApiResult<Vec<[String; 2]>> {
     build_blocking(move || {
         let records = api.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
+
         let mut holes = Vec::new();
-        let mut covered = Some(&b""[..]);
+        // The end of the previous region, or `None` if it reaches the end of the key space.
+        let mut previous_end = Some(&b""[..]);
         for record in &records {
             let region = &record.region;
-            if let Some(end) = covered.filter(|end| *end < &region.start_key[..]) {
+            if let Some(end) = previous_end
+                && end < &region.start_key[..]
+            {
                 holes.push([to_hex(end), to_hex(&region.start_key)]);
             }
-            covered = Some(&region.end_key[..]).filter(|end| !end.is_empty());
+            previous_end = Some(&region.end_key[..]).filter(|end| !end.is_empty());
         }
-        holes.extend(covered.map(|end| [to_hex(end), String::new()]));
+
+        if let Some(end) = previous_end {
+            holes.push([to_hex(end), String::new()]);
+        }
         Ok(holes)
     })
     .await
 }
 
-/// The top regions by the measure named in the path.
+/// Lists the regions with the highest value of the measure named in the path.
 async fn top(State(api): State<Api>, Path(order): Path<String>, uri: Uri) -> ApiResult<RegionList> {
     let measure: fn(&RegionRecord) -> u64 = match &order[..] {
         "writeflow" => |record| record.flow.bytes_written,
@@ -234,11 +257,12 @@ async fn top(State(api): State<Api>, Path(order): Path<String>, uri: Uri) -> Api
         "size" => |record| record.size_mib,
         "keys" => |record| record.keys,
         _ => {
-            let sentence = format!("regions are not ordered by {order:?}");
-            return Err(Refusal(StatusCode::NOT_FOUND, sentence));
+            let message = format!("regions cannot be ordered by {order:?}");
+            return Err(Refusal(StatusCode::NOT_FOUND, message));
         }
     };
     let limit = QueryParameters::from_uri(&uri).limit(DEFAULT_LIMIT)?;
+
     build_blocking(move || {
         let mut records = api.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
         records.sort_by_key(|record| (Reverse(measure(record)), record.id()));
@@ -250,59 +274,63 @@ async fn top(State(api): State<Api>, Path(order): Path<String>, uri: Uri) -> Api
 
 async fn by_id(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<RegionInfo> {
     let id = parse_region_id(&id)?;
-    let found = api.leader_state.cluster().region_by_id(id)?;
-    let record = found.ok_or(Error::UnknownRegion(id.get()))?;
+    let record = api.leader_state.cluster().region_by_id(id)?;
+    let record = record.ok_or(Error::UnknownRegion(id.get()))?;
     Ok(Json(RegionInfo::new(&record)))
 }
 
-/// Decodes the key from the raw path: it may be any bytes, and the router's `Path` extractor requires UTF-8.
+/// Returns the region that contains a key. The key is decoded from the raw path, because it may be any bytes and the
+/// router's `Path` extractor requires UTF-8.
 async fn by_key(State(api): State<Api>, uri: Uri) -> ApiResult<RegionInfo> {
     let escaped = uri.path().rsplit_once("/region/key/").map_or("", |(_, key)| key);
     // Clients use query escaping, where a plus is a space.
     let key = percent_decode(&escaped.replace('+', " "));
-    let found = api.leader_state.cluster().region_by_key(&key)?;
-    let none = || {
-        let sentence = format!("no region is known that contains key {}", to_hex(&key));
-        Refusal(StatusCode::NOT_FOUND, sentence)
+
+    let Some(record) = api.leader_state.cluster().region_by_key(&key)? else {
+        let message = format!("no known region contains key {}", to_hex(&key));
+        return Err(Refusal(StatusCode::NOT_FOUND, message));
     };
-    let record = found.ok_or_else(none)?;
     Ok(Json(RegionInfo::new(&record)))
 }
 
 // ---- Split and scatter ------------------------------------------------------------------------------
 
+/// Splits regions at the given keys.
 async fn split(State(api): State<Api>, body: Bytes) -> ApiResult<Value> {
     let request: SplitRegionsBody = parse_body(&body)?;
     let keys = parse_hex_keys(&request.split_keys)?;
     if keys.is_empty() {
         return Err(bad_request("no keys to split at"));
     }
-    let several = region_admin::split(
+
+    let outcome = region_admin::split(
         &api.leader_state,
         &keys,
         request.retry_limit,
         region_admin::Caller::Admin,
     )
     .await?;
-    let ids: Vec<u64> = several.succeeded.iter().map(|id| id.get()).collect();
-    let percentage = several.percentage();
-    Ok(Json(to_sorted_json(SplitOutcome { processed_percentage: percentage, regions_id: ids })))
+    Ok(Json(to_sorted_json(SplitOutcome {
+        processed_percentage: outcome.percentage(),
+        regions_id: outcome.succeeded.iter().map(|id| id.get()).collect(),
+    })))
 }
 
-/// Selects regions by id, or else by range.
-#[derive(Deserialize)]
+/// The body of `/regions/scatter`. It selects regions by id or, if there are no ids, by key range.
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-#[derive(Default)]
 struct ScatterRequest {
     regions_id: Vec<u64>,
     start_key: Option<String>,
     end_key: Option<String>,
     /// Regions of the same group are spread evenly.
     group: String,
+    /// Accepted for compatibility with PD, and ignored.
     #[serde(rename = "retry_limit")]
     _retry_limit: u64,
 }
 
+/// Spreads the selected regions over the stores.
 async fn scatter(State(api): State<Api>, body: Bytes) -> ApiResult<Value> {
     let request: ScatterRequest = parse_body(&body)?;
     let mut regions: Vec<RegionId> = request.regions_id.into_iter().map(RegionId::new).collect();
@@ -317,14 +345,17 @@ async fn scatter(State(api): State<Api>, body: Bytes) -> ApiResult<Value> {
         let records = api.leader_state.regions_in(KeyBounds::new(&start, &end), usize::MAX)?;
         regions = records.iter().map(|record| record.id()).collect();
     }
-    let several = region_admin::scatter(&api.leader_state, &request.group, &regions).await?;
-    let failed = several.failed.iter().map(|(id, reason)| (id.get().to_string(), reason.clone()));
-    let failed: serde_json::Map<String, Value> =
-        failed.map(|(id, reason)| (id, Value::from(reason))).collect();
-    Ok(Json(json!({ "processed-percentage": several.percentage(), "failed": failed })))
+
+    let outcome = region_admin::scatter(&api.leader_state, &request.group, &regions).await?;
+    let failed: serde_json::Map<String, Value> = outcome
+        .failed
+        .iter()
+        .map(|(id, reason)| (id.get().to_string(), Value::from(reason.clone())))
+        .collect();
+    Ok(Json(json!({ "processed-percentage": outcome.percentage(), "failed": failed })))
 }
 
-/// Sizes are in MiB. Maps are keyed by store id.
+/// Totals over the regions of a key range. Sizes are in MiB, and maps are keyed by store id.
 #[derive(Default, Serialize)]
 struct RegionStatistics {
     count: usize,
@@ -345,11 +376,13 @@ impl RegionStatistics {
         self.empty_count += usize::from(record.is_nearly_empty());
         self.storage_size += record.size_mib;
         self.storage_keys += record.keys;
+
         for peer in &record.region.peers {
             *self.store_peer_count.entry(peer.store_id).or_default() += 1;
             *self.store_peer_size.entry(peer.store_id).or_default() += record.size_mib;
             *self.store_peer_keys.entry(peer.store_id).or_default() += record.keys;
         }
+
         if let Some(leader) = record.leader {
             *self.store_leader_count.entry(leader.store_id).or_default() += 1;
             *self.store_leader_size.entry(leader.store_id).or_default() += record.size_mib;
@@ -364,11 +397,14 @@ async fn statistics(State(api): State<Api>, uri: Uri) -> ApiResult<RegionStatist
     build_blocking(move || {
         let range = KeyBounds::new(parameters.bytes("start_key"), parameters.bytes("end_key"));
         let records = api.leader_state.regions_in(range, usize::MAX)?;
+
         let mut statistics = RegionStatistics::default();
         if parameters.is_enabled("count") {
             statistics.count = records.len();
         } else {
-            records.iter().for_each(|record| statistics.add(record))
+            for record in &records {
+                statistics.add(record);
+            }
         }
         Ok(statistics)
     })

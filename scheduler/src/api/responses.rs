@@ -1,7 +1,7 @@
 //! JSON response types, with the fields that PD's tools expect. The scheduler writes them, and `skerry ctl` reads them.
 //!
-//! The two ends may be of different releases, so a missing field has its default and an unknown one is ignored. A type
-//! parameter lets a reader keep the JSON of a list's entries too.
+//! The two ends may be of different releases, so a missing field gets its default and an unknown one is ignored. Some
+//! types are generic over the entries of a list, so that a reader can also keep the entries as raw JSON.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,7 +46,7 @@ impl MemberInfo {
     }
 }
 
-/// `/regions`.
+/// The response of `/regions`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RegionList {
@@ -54,7 +54,7 @@ pub struct RegionList {
     pub regions: Vec<RegionInfo>,
 }
 
-/// A region. Keys are upper-case hexadecimal, sizes MiB.
+/// A region. Keys are in upper-case hexadecimal, and sizes in MiB.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RegionInfo {
@@ -63,7 +63,7 @@ pub struct RegionInfo {
     pub end_key: String,
     pub epoch: EpochInfo,
     pub peers: Vec<PeerInfo>,
-    /// An empty object if unknown: tools dereference it without checking.
+    /// Written as an empty object if the leader is unknown, because PD's tools dereference it without checking.
     #[serde(serialize_with = "serialize_or_empty")]
     pub leader: Option<PeerInfo>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -80,6 +80,7 @@ pub struct RegionInfo {
     pub approximate_keys: u64,
 }
 
+/// A region's epoch: `conf_ver` grows with membership changes, and `version` with splits and merges.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EpochInfo {
@@ -87,6 +88,7 @@ pub struct EpochInfo {
     pub version: u64,
 }
 
+/// One replica of a region.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PeerInfo {
@@ -100,6 +102,7 @@ pub struct PeerInfo {
     pub is_learner: bool,
 }
 
+/// A replica that does not respond to its leader.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DownPeerInfo {
@@ -107,10 +110,14 @@ pub struct DownPeerInfo {
     pub peer: PeerInfo,
 }
 
-fn serialize_or_empty<S: Serializer>(peer: &Option<PeerInfo>, to: S) -> Result<S::Ok, S::Error> {
+/// Serialises `None` as an empty object instead of null.
+fn serialize_or_empty<S: Serializer>(
+    peer: &Option<PeerInfo>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     match peer {
-        Some(peer) => peer.serialize(to),
-        None => Map::new().serialize(to),
+        Some(peer) => peer.serialize(serializer),
+        None => Map::new().serialize(serializer),
     }
 }
 
@@ -181,7 +188,7 @@ impl StoreLimitInfo {
     }
 }
 
-/// `/stores`.
+/// The response of `/stores`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoreList<S = StoreInfo> {
@@ -197,12 +204,12 @@ pub struct StoreInfo {
     pub status: StoreStatus,
 }
 
-/// The durable half.
+/// The persisted part of a [`StoreInfo`].
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoreMetadata {
     pub id: u64,
-    /// The short name of its host; omitted on the loopback.
+    /// The short name of the store's host. Omitted for a loopback address.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
     pub address: String,
@@ -222,6 +229,7 @@ pub struct StoreMetadata {
     pub state_name: Liveness,
 }
 
+/// A store label, such as `zone=east`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LabelInfo {
@@ -229,7 +237,7 @@ pub struct LabelInfo {
     pub value: String,
 }
 
-/// The half that comes from heartbeats. Times are omitted until they are known.
+/// The part of a [`StoreInfo`] that comes from heartbeats. Times are omitted until they are known.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoreStatus {
@@ -260,8 +268,11 @@ pub struct StoreStatus {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DrainInfo {
+    /// The number of regions that still have a replica on the store.
     pub left: usize,
+    /// The number of regions when this scheduler first saw the store offline.
     pub at_first: usize,
+    /// The number of sampled regions that cannot move now.
     pub stuck: usize,
     /// The number of stuck regions per reason.
     pub reasons: BTreeMap<String, usize>,
@@ -269,9 +280,9 @@ pub struct DrainInfo {
 }
 
 impl DrainInfo {
-    fn new(leaving: &DrainProgress) -> DrainInfo {
-        let summary = leaving.to_string();
-        let DrainProgress { remaining, initial, stuck, reasons } = leaving.clone();
+    fn new(progress: &DrainProgress) -> DrainInfo {
+        let summary = progress.to_string();
+        let DrainProgress { remaining, initial, stuck, reasons } = progress.clone();
         DrainInfo { left: remaining, at_first: initial, stuck, reasons, summary }
     }
 }
@@ -285,12 +296,15 @@ impl StoreInfo {
 
 impl StoreMetadata {
     fn new(store: metapb::Store, state_name: Liveness) -> StoreMetadata {
-        let label = |label: metapb::StoreLabel| LabelInfo { key: label.key, value: label.value };
         StoreMetadata {
             id: store.id,
             name: host_name(&store.address).unwrap_or_default().to_string(),
             address: store.address,
-            labels: store.labels.into_iter().map(label).collect(),
+            labels: store
+                .labels
+                .into_iter()
+                .map(|label| LabelInfo { key: label.key, value: label.value })
+                .collect(),
             version: store.version,
             peer_address: store.peer_address,
             status_address: store.status_address,
@@ -312,6 +326,11 @@ impl StoreStatus {
         let started_ms =
             u64::try_from(record.store.start_timestamp).unwrap_or(0).saturating_mul(1_000);
         let heartbeat_ms = record.heartbeat.as_ref().map(|heartbeat| heartbeat.at.wall_ms);
+        let uptime_ms = match heartbeat_ms {
+            Some(heartbeat_ms) if started_ms > 0 => heartbeat_ms.checked_sub(started_ms),
+            _ => None,
+        };
+
         StoreStatus {
             capacity: format_size(stats.map_or(0, |stats| stats.capacity)),
             available: format_size(stats.map_or(0, |stats| stats.available)),
@@ -327,11 +346,7 @@ impl StoreStatus {
             slow_score: stats.map_or(0, |stats| stats.slow_score),
             start_ts: (started_ms > 0).then(|| format_rfc3339(started_ms)),
             last_heartbeat_ts: heartbeat_ms.map(format_rfc3339),
-            uptime: heartbeat_ms
-                .filter(|heartbeat_ms| started_ms > 0 && *heartbeat_ms >= started_ms)
-                .map(|heartbeat_ms| {
-                    format_duration(Duration::from_millis(heartbeat_ms - started_ms))
-                }),
+            uptime: uptime_ms.map(Duration::from_millis).map(format_duration),
             leaving: summary.drain_progress.as_ref().map(DrainInfo::new),
         }
     }
@@ -344,9 +359,9 @@ pub struct BalancerDiagnosis {
     pub name: String,
     pub status: String,
     pub summary: String,
-    /// When it decided that, in seconds since 1970.
+    /// The time of the latest decision, in seconds since 1970.
     pub timestamp: u64,
-    /// The obstacles it met. This and the following fields are Skerry extensions.
+    /// The reasons why the balancer could not schedule. This and the following fields are Skerry extensions.
     pub reasons: Vec<String>,
     pub stores: Vec<u64>,
     pub paused_seconds: u64,
@@ -356,7 +371,7 @@ pub struct BalancerDiagnosis {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeyspaceInfo {
-    /// Always written. A missing id must not be read as 0, which is DEFAULT.
+    /// The scheduler always sends the id. It is optional so that a missing id is not read as 0, the keyspace `DEFAULT`.
     pub id: Option<u32>,
     pub name: String,
     pub state: String,
@@ -365,6 +380,7 @@ pub struct KeyspaceInfo {
     pub config: BTreeMap<String, String>,
 }
 
+/// One page of `/keyspaces`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeyspaceList {
@@ -378,11 +394,13 @@ pub struct KeyspaceList {
 #[serde(default)]
 pub struct OperatorInfo {
     pub region_id: u64,
+    /// The operator's name, such as `balance-leader`.
     pub desc: String,
     /// Skerry extension: why operators of this name are started.
     pub why: String,
     pub kind: String,
     pub steps: Vec<String>,
+    /// The number of finished steps.
     pub done: usize,
     pub running_seconds: u64,
 }
@@ -411,7 +429,7 @@ pub struct MemberHealth {
     pub leader_priority: i32,
 }
 
-/// `/status`. The fields from `skerry_version` on are Skerry extensions.
+/// The response of `/status`. The fields from `skerry_version` on are Skerry extensions.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SchedulerStatus {
@@ -420,12 +438,15 @@ pub struct SchedulerStatus {
     pub git_hash: String,
     pub start_timestamp: u64,
     pub skerry_version: String,
+    /// The cluster's data format.
     pub format: u32,
+    /// The cluster's time in Unix milliseconds, if it is known.
     pub now_ms: Option<u64>,
+    /// The start and end, in Unix milliseconds, of the last period in which timestamps were ahead of the clock.
     pub timestamp_lead: Option<[u64; 2]>,
 }
 
-/// `/verdict`.
+/// The response of `/verdict`: the result of the health checks.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HealthResponse<F = Finding> {
@@ -433,9 +454,9 @@ pub struct HealthResponse<F = Finding> {
     pub findings: Vec<F>,
     pub silent_stores: Vec<u64>,
     pub leaderless_regions: usize,
-    /// By holder.
+    /// The days until each certificate expires, by holder.
     pub certificate_days_left: BTreeMap<String, u64>,
-    /// The same in seconds. Release 0.1.0 does not send it.
+    /// The seconds until each certificate expires, by holder. Release 0.1.0 does not send this field.
     pub certificate_seconds_left: BTreeMap<String, u64>,
     /// Set whenever backups are scheduled.
     pub recovery_point: Option<RecoveryPointInfo>,
@@ -447,11 +468,12 @@ pub struct HealthResponse<F = Finding> {
 #[serde(default)]
 pub struct RecoveryPointInfo {
     pub url: String,
-    /// These three are missing unless the last inspection found something to restore.
+    /// The timestamp of the recovery point. Like `time_ms` and `age_seconds`, it is `None` unless the last inspection
+    /// found something to restore.
     pub ts: Option<u64>,
     pub time_ms: Option<u64>,
     pub age_seconds: Option<u64>,
-    /// These two are missing until the location has been inspected.
+    /// When the location was last inspected. Like `checked_seconds_ago`, it is `None` before the first inspection.
     pub checked_ms: Option<u64>,
     pub checked_seconds_ago: Option<u64>,
 }
@@ -495,31 +517,35 @@ impl LagInfo {
         }
     }
 
+    /// Returns `None` unless this cluster is a standby.
     pub(super) fn for_standby(state: &BackupState, now_ms: u64) -> Option<LagInfo> {
         state.standby.as_ref().map(|standby| LagInfo::new(&standby.log, now_ms))
     }
 }
 
-/// `/upgrade`.
+/// The response of `/upgrade`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UpgradeStatus {
+    /// The data format that the cluster uses.
     pub format: u32,
+    /// The newest data format that the scheduler supports.
     pub newest_format: u32,
     pub stores: Vec<StoreFormat>,
 }
 
+/// The data formats that a store supports and uses.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoreFormat {
     pub id: u64,
     pub address: String,
     pub newest_format: Option<u32>,
-    /// The format that its data is marked with, once it has sent a heartbeat.
+    /// The format that the store's data is marked with, once it has sent a heartbeat.
     pub format: Option<u32>,
 }
 
-/// `/regions/split`.
+/// The response of `/regions/split`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SplitOutcome {
@@ -537,7 +563,7 @@ pub struct Explanation {
     pub lines: Vec<String>,
 }
 
-/// `/config`. Each field maps the names of settings to values.
+/// The response of `/config`. Each field maps the names of settings to values.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConfigResponse {
@@ -546,11 +572,12 @@ pub struct ConfigResponse {
     /// The configuration file's values of the overridden settings.
     #[serde(skip_serializing_if = "Map::is_empty")]
     pub file: Map<String, Value>,
+    /// The temporary overrides, each with its value and remaining time.
     #[serde(skip_serializing_if = "Map::is_empty")]
     pub temporary: Map<String, Value>,
 }
 
-/// `/gc/status`. A safe point of 0 was never set.
+/// The response of `/gc/status`. A safe point of 0 was never set.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GcStatusResponse {
@@ -561,6 +588,7 @@ pub struct GcStatusResponse {
     pub gc_safe_point: u64,
     pub life_time_ms: u64,
     pub interval_ms: u64,
+    /// A description of whatever blocks garbage collection.
     pub held_back_by: Option<String>,
     pub first_unresolved_key: Option<String>,
     pub barriers: Vec<GcBarrierStatus>,
@@ -569,15 +597,18 @@ pub struct GcStatusResponse {
     pub stores: Vec<GcStoreInfo>,
 }
 
+/// A barrier, which keeps the versions at `ts` from being collected.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GcBarrierStatus {
     pub name: String,
     pub global: bool,
     pub ts: u64,
+    /// `None` if the barrier never expires.
     pub seconds_left: Option<i64>,
 }
 
+/// A finished round of garbage collection.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GcRoundInfo {
@@ -586,20 +617,25 @@ pub struct GcRoundInfo {
     pub ended_seconds_ago: u64,
 }
 
+/// A store's progress in garbage collection.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GcStoreInfo {
     pub store_id: u64,
+    /// The safe point that the store enforces: it serves no read below it.
     pub keeps: u64,
+    /// The timestamp up to which old versions are being dropped, or have been.
     pub collecting_to: u64,
     pub regions: u64,
     pub regions_left: u64,
     pub records_dropped: u64,
+    /// What blocks the store's progress. Empty if nothing does.
     pub obstacle: String,
+    /// The time since the store's last report.
     pub silent_ms: u64,
 }
 
-/// The body of a refusal.
+/// The body of an error response.
 #[derive(Serialize, Deserialize)]
 pub struct ErrorResponse {
     pub error: String,

@@ -1,5 +1,5 @@
-//! The two calls of a [rolling restart](crate::cluster::restarts). For a node they also check the scheduler's members.
-//! These paths are Skerry's own.
+//! The two requests that a store makes during a [rolling restart](crate::cluster::restarts). If a scheduler runs in the
+//! same process, they also check the health of the scheduler's group. These paths are Skerry extensions.
 
 use axum::Router;
 use axum::body::Bytes;
@@ -19,22 +19,28 @@ pub(super) fn router() -> Router<Api> {
         .route(paths::STORE_FINISH_START, post(finish_start))
 }
 
+/// Allows a store to stop, or returns the reason why it must wait.
 async fn prepare_stop(
     State(api): State<Api>,
     Path(id): Path<String>,
     body: Bytes,
 ) -> ApiResult<WaitReason> {
     let id = parse_store_id(&id)?;
-    let (own, others) = partition_members(&api, &parse_body(&body)?);
-    let is_member = !own.is_empty();
-    if is_member && let Some(other) = others.iter().find(|it| !it.is_healthy) {
+    let request: RestartRequest = parse_body(&body)?;
+
+    // Stopping a member while another one is unhealthy could cost the group its quorum.
+    let (callers, others) = partition_members(&api, &request);
+    let is_member = !callers.is_empty();
+    if is_member && let Some(other) = others.iter().find(|status| !status.is_healthy) {
         return Ok(Json(Some(format!("the scheduler {} is not healthy", other.member.name))));
     }
-    let decided =
+
+    let decision =
         api.leader_state.decide(move |cluster, now| cluster.prepare_stop(id, is_member, now));
-    Ok(Json(decided.await?))
+    Ok(Json(decision.await?))
 }
 
+/// Completes a store's restart, or returns the reason why it must wait.
 async fn finish_start(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -42,11 +48,14 @@ async fn finish_start(
 ) -> ApiResult<WaitReason> {
     let id = parse_store_id(&id)?;
     let request = parse_body::<RestartRequest>(&body)?;
-    if request.member.is_some()
-        && !partition_members(&api, &request).0.iter().any(|it| it.is_healthy)
-    {
-        return Ok(Json(Some("this node's scheduler is behind, or not a member".to_string())));
+
+    if request.member.is_some() {
+        let (callers, _) = partition_members(&api, &request);
+        if !callers.iter().any(|status| status.is_healthy) {
+            return Ok(Json(Some("this node's scheduler is behind, or not a member".to_string())));
+        }
     }
+
     Ok(Json(api.leader_state.decide(move |cluster, now| cluster.finish_start(id, now)).await?))
 }
 
@@ -55,8 +64,8 @@ fn partition_members(
     api: &Api,
     request: &RestartRequest,
 ) -> (Vec<MemberStatus>, Vec<MemberStatus>) {
-    api.leader_state.members(&api.address).into_iter().partition(|listed| {
-        let address = listed.member.client_urls[0].split_once("://").unwrap_or_default().1;
+    api.leader_state.members(&api.address).into_iter().partition(|status| {
+        let (_scheme, address) = status.member.client_urls[0].split_once("://").unwrap_or_default();
         Some(address) == request.member.as_deref()
     })
 }

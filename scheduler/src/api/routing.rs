@@ -1,4 +1,4 @@
-//! The functions of `axum::routing`, for handlers whose type is erased.
+//! Replacements for the functions of `axum::routing` that erase the type of the handler.
 //!
 //! axum compiles several layers of services for each type of handler. The API has more than a hundred handlers, and
 //! this way they share one copy (`docs/decisions/building.md`).
@@ -13,6 +13,7 @@ use futures_util::future::BoxFuture;
 
 use super::handler::Api;
 
+/// A handler behind a trait object, so that axum sees the same type for all handlers.
 #[derive(Clone)]
 struct ErasedHandler(Arc<dyn Fn(Request, Api) -> BoxFuture<'static, Response> + Send + Sync>);
 

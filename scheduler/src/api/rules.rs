@@ -42,21 +42,24 @@ pub(super) fn router() -> Router<Api> {
         .route("/regions/replicated", get(replicated))
 }
 
+/// The result of a handler that responds with a fixed message.
 type MessageResult = ApiResult<&'static str>;
 
+/// Applies all `edits`, or none of them if one is invalid.
 async fn edit(api: &Api, edits: Vec<RuleEdit>) -> MessageResult {
     api.leader_state.decide(move |cluster, _| cluster.edit_rules(edits)).await?;
     Ok(Json("The placement rules are updated."))
 }
 
+/// Returns a copy of all rule groups with their rules.
 fn rule_config(api: &Api) -> crate::Result<RuleConfig> {
     Ok(api.leader_state.cluster().rules()?.config().clone())
 }
 
 // ---- Rules ------------------------------------------------------------------------------------------
 
-fn rules_where(api: &Api, is_wanted: impl Fn(&Rule) -> bool) -> ApiResult<Vec<Rule>> {
-    Ok(Json(rule_config(api)?.rules().filter(|rule| is_wanted(rule)).cloned().collect()))
+fn rules_where(api: &Api, predicate: impl Fn(&Rule) -> bool) -> ApiResult<Vec<Rule>> {
+    Ok(Json(rule_config(api)?.rules().filter(|rule| predicate(rule)).cloned().collect()))
 }
 
 async fn rules(State(api): State<Api>) -> ApiResult<Vec<Rule>> {
@@ -67,7 +70,7 @@ async fn by_group(State(api): State<Api>, Path(group): Path<String>) -> ApiResul
     rules_where(&api, |rule| rule.group_id == group)
 }
 
-/// Overridden rules are listed, too.
+/// Lists the rules whose range contains a key, including overridden rules.
 async fn by_key(State(api): State<Api>, Path(text): Path<String>) -> ApiResult<Vec<Rule>> {
     let key = parse_hex_key(&text)?;
     rules_where(&api, |rule| rule.bounds().contains(&key))
@@ -77,9 +80,11 @@ async fn rule(
     State(api): State<Api>,
     Path((group, id)): Path<(String, String)>,
 ) -> ApiResult<Rule> {
-    let found = rules_where(&api, |rule| rule.group_id == group && rule.id == id)?.0.pop();
-    let unknown = || Refusal(StatusCode::NOT_FOUND, format!("there is no rule {group}/{id}"));
-    found.map(Json).ok_or_else(unknown)
+    let Json(mut rules) = rules_where(&api, |rule| rule.group_id == group && rule.id == id)?;
+    match rules.pop() {
+        Some(rule) => Ok(Json(rule)),
+        None => Err(Refusal(StatusCode::NOT_FOUND, format!("there is no rule {group}/{id}"))),
+    }
 }
 
 async fn put_rule(State(api): State<Api>, body: Bytes) -> MessageResult {
@@ -97,6 +102,7 @@ async fn delete_rule(
     edit(&api, vec![RuleEdit::Delete { group, id, is_prefix: false }]).await
 }
 
+/// One entry in the body of `/config/rules/batch`.
 #[derive(Deserialize)]
 #[serde(tag = "action", rename_all = "lowercase")]
 enum BatchAction {
@@ -121,6 +127,7 @@ async fn batch(State(api): State<Api>, body: Bytes) -> MessageResult {
 
 // ---- Regions under their rules ----------------------------------------------------------------------
 
+/// Lists the rules that apply to a region.
 async fn by_region(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<Vec<Rule>> {
     let id = parse_region_id(&id)?;
     let cluster = api.leader_state.cluster();
@@ -128,17 +135,21 @@ async fn by_region(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<
     Ok(Json(cluster.rules()?.for_key(&record.region.start_key).cloned().collect()))
 }
 
+/// Shows which of a region's peers satisfy each rule. The peers that no rule needs are orphans.
 async fn fit(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<Value> {
     let id = parse_region_id(&id)?;
     let cluster = api.leader_state.cluster();
     let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
+
     let mut fits = Vec::new();
     let mut orphans = record.region.peers.clone();
     for (rule, stores) in cluster.fit(&record, api.leader_state.now()).assignments() {
-        let serves = |peer: &mut Peer| stores.iter().any(|store| store.id() == peer.store());
-        let peers: Vec<_> = orphans.extract_if(.., serves).map(|it| PeerInfo::new(&it)).collect();
+        let is_assigned = |peer: &mut Peer| stores.iter().any(|store| store.id() == peer.store());
+        let peers: Vec<_> =
+            orphans.extract_if(.., is_assigned).map(|peer| PeerInfo::new(&peer)).collect();
         fits.push(json!({ "rule": rule, "peers": peers }));
     }
+
     let orphans: Vec<_> = orphans.iter().map(PeerInfo::new).collect();
     Ok(Json(json!({ "rule-fits": fits, "orphan-peers": orphans })))
 }
@@ -146,37 +157,39 @@ async fn fit(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<Value>
 /// Whether the regions of a range are fully replicated. Tools poll this after setting a rule.
 async fn replicated(State(api): State<Api>, uri: Uri) -> MessageResult {
     let parameters = QueryParameters::from_uri(&uri);
-    let named = |name| parse_hex_key(&parameters.values(name).next().unwrap_or_default());
-    let start = named("startKey")?;
-    let end = named("endKey")?;
+    let key_parameter = |name| parse_hex_key(&parameters.values(name).next().unwrap_or_default());
+    let start = key_parameter("startKey")?;
+    let end = key_parameter("endKey")?;
+
     build_blocking(move || {
         let range = KeyBounds::new(&start, &end);
         let records = api.leader_state.regions_in(range, usize::MAX)?;
         let now = api.leader_state.now();
-        let is_done = covers(&records, range)
+        let is_replicated = covers(&records, range)
             && records.iter().all(|record| api.leader_state.cluster().is_replicated(record, now));
-        Ok(if is_done { "REPLICATED" } else { "INPROGRESS" })
+        Ok(if is_replicated { "REPLICATED" } else { "INPROGRESS" })
     })
     .await
 }
 
 /// Whether `records`, in key order, leave no hole in `range`.
 fn covers(records: &[Arc<RegionRecord>], range: KeyBounds<'_>) -> bool {
-    let mut rest = range;
+    let mut uncovered = range;
     for record in records {
-        if !record.region.contains_key(rest.start) {
+        if !record.region.contains_key(uncovered.start) {
             return false;
         }
         if record.region.end_key.is_empty() {
             return true;
         }
-        rest.start = &record.region.end_key;
+        uncovered.start = &record.region.end_key;
     }
-    rest.is_empty()
+    uncovered.is_empty()
 }
 
 // ---- Groups -----------------------------------------------------------------------------------------
 
+/// A rule group without its rules, in PD's format.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct RuleGroup {
@@ -188,8 +201,11 @@ struct RuleGroup {
 
 impl RuleGroup {
     fn from_bundle(bundle: &GroupBundle) -> RuleGroup {
-        let id = bundle.group_id.clone();
-        RuleGroup { id, index: bundle.group_index, overrides: bundle.group_override }
+        RuleGroup {
+            id: bundle.group_id.clone(),
+            index: bundle.group_index,
+            overrides: bundle.group_override,
+        }
     }
 }
 
@@ -198,8 +214,11 @@ async fn groups(State(api): State<Api>) -> ApiResult<Vec<RuleGroup>> {
 }
 
 async fn group(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<RuleGroup> {
-    let unknown = || Refusal(StatusCode::NOT_FOUND, format!("there is no group of rules {id}"));
-    rule_config(&api)?.bundle(&id).map(RuleGroup::from_bundle).map(Json).ok_or_else(unknown)
+    let config = rule_config(&api)?;
+    match config.bundle(&id) {
+        Some(bundle) => Ok(Json(RuleGroup::from_bundle(bundle))),
+        None => Err(Refusal(StatusCode::NOT_FOUND, format!("there is no rule group {id}"))),
+    }
 }
 
 async fn put_group(State(api): State<Api>, body: Bytes) -> MessageResult {
@@ -207,6 +226,7 @@ async fn put_group(State(api): State<Api>, body: Bytes) -> MessageResult {
     edit(&api, vec![RuleEdit::SetGroupOrder { group: id, index, overrides }]).await
 }
 
+/// Resets a group's index and override flag. Its rules stay.
 async fn reset_group(State(api): State<Api>, Path(group): Path<String>) -> MessageResult {
     edit(&api, vec![RuleEdit::SetGroupOrder { group, index: 0, overrides: false }]).await
 }
@@ -217,15 +237,21 @@ async fn bundles(State(api): State<Api>) -> ApiResult<RuleConfig> {
     Ok(Json(rule_config(&api)?))
 }
 
+/// Returns a group with its rules. An unknown group is returned as an empty one.
 async fn bundle(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<GroupBundle> {
     Ok(Json(rule_config(&api)?.bundle(&id).cloned().unwrap_or_else(|| GroupBundle::empty(&id))))
 }
 
-/// Replaces all groups; with `?partial` only those that are named.
+/// Replaces all groups or, with `?partial`, only those in the body.
 async fn put_bundles(State(api): State<Api>, uri: Uri, body: Bytes) -> MessageResult {
-    let clear = (!QueryParameters::from_uri(&uri).is_enabled("partial")).then_some(RuleEdit::Clear);
-    let named = parse_list_body(&body)?.into_iter().map(RuleEdit::ReplaceGroup);
-    edit(&api, clear.into_iter().chain(named).collect()).await
+    let bundles: Vec<GroupBundle> = parse_list_body(&body)?;
+
+    let mut edits = Vec::new();
+    if !QueryParameters::from_uri(&uri).is_enabled("partial") {
+        edits.push(RuleEdit::Clear);
+    }
+    edits.extend(bundles.into_iter().map(RuleEdit::ReplaceGroup));
+    edit(&api, edits).await
 }
 
 async fn put_bundle(
@@ -240,6 +266,7 @@ async fn put_bundle(
             bundle.group_id
         )));
     }
+
     edit(&api, vec![RuleEdit::ReplaceGroup(GroupBundle { group_id, ..bundle })]).await
 }
 
@@ -249,5 +276,6 @@ async fn delete_bundle(State(api): State<Api>, Path(id): Path<String>, uri: Uri)
             "groups are not matched by regular expressions: delete each by its id",
         ));
     }
+
     edit(&api, vec![RuleEdit::ReplaceGroup(GroupBundle::empty(&id))]).await
 }

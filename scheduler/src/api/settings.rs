@@ -1,6 +1,6 @@
 //! `/config`: the placement settings, named and grouped as in PD.
 //!
-//! * `replication`: `max-replicas`, `location-labels`, `isolation-level`. All else is `schedule`.
+//! * The group `replication` has `max-replicas`, `location-labels` and `isolation-level`; `schedule` has the rest.
 //! * As in PD, labels are written `zone,host` and durations `10m0s`. A list and `max-store-down-time-ms` also work.
 //! * A request lists only the settings to change, and is applied atomically. A name may be prefixed with its group:
 //!   `schedule.leader-schedule-limit`. The configuration file's names are accepted too ([`crate::config::names`]).
@@ -8,7 +8,7 @@
 //!   shows the file's values of overridden settings.
 //! * `?ttlSecond=300` makes a change temporary (see [`crate::config::effective`]); 0 ends it. Such changes appear only
 //!   under `temporary`, so that a tool that reads a group and writes it back does not make them durable.
-//! * `/config/stores` is Skerry's own: the [overrides](crate::cluster::overrides) of the stores' settings.
+//! * `/config/stores` is a Skerry extension: the [overrides](crate::cluster::overrides) of the stores' settings.
 
 use std::time::Duration;
 
@@ -32,17 +32,20 @@ use crate::config::SchedulerConfig;
 use crate::config::names::{self, OnlineDuration, SettingAlias};
 use crate::config::settings::ScheduleSettings;
 
-/// How many replicas a region should have: recorded with the cluster, not among the settings.
+/// The number of replicas that a region should have. It is stored in the cluster's metadata, not among the settings.
 const REPLICAS_SETTING: &str = "max-replicas";
 
-/// Always on. PD writes it as text, and its tools look for it before they set a rule.
+/// A switch that is always on. PD writes it as a string, and its tools check it before they set a rule.
 const RULES_SETTING: &str = "enable-placement-rules";
 
 /// The other settings of the group `replication`.
 const REPLICATION_SETTINGS: [&str; 2] = ["location-labels", "isolation-level"];
 
-/// PD's names of the settings whose value is a time with a unit. In [`ScheduleSettings`] they end in `-ms`.
+/// PD's names of the settings whose value is a duration with a unit. In [`ScheduleSettings`] they end in `-ms`.
 const DURATION_SETTINGS: [&str; 2] = ["max-store-down-time", "split-merge-interval"];
+
+/// The group names that may precede the name of a setting in a request.
+const GROUP_PREFIXES: [&str; 4] = ["schedule.", "replication.", "scheduler.", "pd-server."];
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
@@ -64,33 +67,43 @@ async fn change_overrides(State(api): State<Api>, body: Bytes) -> ApiResult<()> 
     Ok(Json(api.leader_state.decide(move |cluster, _| cluster.change_overrides(&change)).await?))
 }
 
-/// Both groups as PD writes them.
-fn groups(settings: &ScheduleSettings, replicas: u32) -> (Map<String, Value>, Map<String, Value>) {
+/// The settings in PD's two groups, by name.
+struct SettingGroups {
+    schedule: Map<String, Value>,
+    replication: Map<String, Value>,
+}
+
+/// Converts the settings to PD's groups, names and formats.
+fn groups(settings: &ScheduleSettings, replicas: u32) -> SettingGroups {
     let mut schedule = settings.to_map();
     for name in DURATION_SETTINGS {
-        let length_ms = schedule.remove(&format!("{name}-ms")).and_then(|value| value.as_u64());
-        let length = Duration::from_millis(length_ms.unwrap_or_default());
-        schedule.insert(name.to_string(), format_exact_duration(length).into());
+        let duration_ms = schedule.remove(&format!("{name}-ms")).and_then(|value| value.as_u64());
+        let duration = Duration::from_millis(duration_ms.unwrap_or_default());
+        schedule.insert(name.to_string(), format_exact_duration(duration).into());
     }
+
     let mut replication = Map::new();
     replication.insert(REPLICAS_SETTING.to_string(), replicas.into());
     replication.insert(RULES_SETTING.to_string(), "true".into());
     for name in REPLICATION_SETTINGS {
-        replication.extend(schedule.remove(name).map(|value| (name.to_string(), value)));
+        if let Some(value) = schedule.remove(name) {
+            replication.insert(name.to_string(), value);
+        }
     }
     let labels = settings.location_labels.join(",");
     replication.insert("location-labels".to_string(), labels.into());
-    (schedule, replication)
+
+    SettingGroups { schedule, replication }
 }
 
-/// Both groups, without temporary overrides.
-fn durable_groups(cluster: &Cluster) -> crate::Result<(Map<String, Value>, Map<String, Value>)> {
+/// Returns the cluster's settings in PD's groups, without temporary overrides.
+fn durable_groups(cluster: &Cluster) -> crate::Result<SettingGroups> {
     Ok(groups(cluster.schedule_settings().durable(), cluster.meta()?.max_peer_count))
 }
 
 /// A setting whose value differs from the configuration file.
 pub(crate) struct OverriddenSetting {
-    /// Its name in `/config`.
+    /// The setting's name in `/config`.
     pub(crate) name: String,
     pub(crate) value: Value,
     /// The file's value, or the default.
@@ -102,12 +115,14 @@ pub(crate) fn overridden_settings(
     cluster: &Cluster,
     config: &SchedulerConfig,
 ) -> Vec<OverriddenSetting> {
-    let Ok((schedule, replication)) = durable_groups(cluster) else { return Vec::new() };
-    let (of_schedule, of_replication) =
-        groups(cluster.schedule_settings().file(), config.replicas_max);
-    let held = schedule.into_iter().chain(replication);
-    let in_file = of_schedule.into_iter().chain(of_replication);
-    held.zip(in_file)
+    let Ok(durable) = durable_groups(cluster) else { return Vec::new() };
+    let file = groups(cluster.schedule_settings().file(), config.replicas_max);
+
+    // Both come from `groups`, so they have the same names in the same order.
+    let durable_values = durable.schedule.into_iter().chain(durable.replication);
+    let file_values = file.schedule.into_iter().chain(file.replication);
+    durable_values
+        .zip(file_values)
         .filter(|((_, value), (_, file))| value != file)
         .map(|((name, value), (_, file))| OverriddenSetting { name, value, file })
         .collect()
@@ -116,68 +131,73 @@ pub(crate) fn overridden_settings(
 async fn full_config(State(api): State<Api>) -> ApiResult<Value> {
     let now = api.leader_state.now();
     let cluster = api.leader_state.cluster();
-    let (schedule, replication) = durable_groups(&cluster)?;
-    let others = overridden_settings(&cluster, &api.leader_state.config);
-    let file = others.into_iter().map(|it| (it.name, it.file)).collect();
-    let temporary = |(name, value, left): (&str, &Value, Duration)| {
-        (name.to_string(), json!({ "value": value, "seconds_left": left.as_secs() }))
-    };
-    let temporary: Map<String, Value> =
-        cluster.schedule_settings().temporary(now).map(temporary).collect();
+    let SettingGroups { schedule, replication } = durable_groups(&cluster)?;
+    let overridden = overridden_settings(&cluster, &api.leader_state.config);
+    let file = overridden.into_iter().map(|setting| (setting.name, setting.file)).collect();
+
+    let mut temporary = Map::new();
+    for (name, value, ttl) in cluster.schedule_settings().temporary(now) {
+        let entry = json!({ "value": value, "seconds_left": ttl.as_secs() });
+        temporary.insert(name.to_string(), entry);
+    }
+
     Ok(Json(to_sorted_json(ConfigResponse { schedule, replication, file, temporary })))
 }
 
 async fn defaults() -> Json<Value> {
     let config = SchedulerConfig::default();
-    let (schedule, replication) = groups(&config.settings(), config.replicas_max);
+    let SettingGroups { schedule, replication } = groups(&config.settings(), config.replicas_max);
     Json(json!({ "schedule": schedule, "replication": replication }))
 }
 
 async fn schedule(State(api): State<Api>) -> ApiResult<Value> {
-    Ok(Json(durable_groups(&api.leader_state.cluster())?.0.into()))
+    Ok(Json(durable_groups(&api.leader_state.cluster())?.schedule.into()))
 }
 
 async fn replication(State(api): State<Api>) -> ApiResult<Value> {
-    Ok(Json(durable_groups(&api.leader_state.cluster())?.1.into()))
+    Ok(Json(durable_groups(&api.leader_state.cluster())?.replication.into()))
 }
 
-/// The lowest version among the stores.
+/// Returns the lowest version among the stores.
 async fn cluster_version(State(api): State<Api>) -> ApiResult<String> {
     Ok(Json(api.leader_state.cluster().version()?))
 }
 
+/// Changes the settings in the body: durably or, with `?ttlSecond=`, temporarily.
 async fn change(State(api): State<Api>, uri: Uri, body: Bytes) -> ApiResult<String> {
-    let temporary = QueryParameters::from_uri(&uri).seconds("ttlSecond")?;
+    let ttl = QueryParameters::from_uri(&uri).seconds("ttlSecond")?;
     let SettingsChange { replicas, settings, ignored } =
         translate_change(parse_body(&body)?, api.leader_state.config.replicas_max)?;
-    if temporary.is_some() && replicas.is_some() {
+    if ttl.is_some() && replicas.is_some() {
         return Err(bad_request(format!("{REPLICAS_SETTING} cannot be changed temporarily")));
     }
-    let decided = api.leader_state.decide(move |cluster, now| {
-        if let Some(time) = temporary {
-            cluster.change_settings_temporarily(&settings, time, now)?;
+
+    let decision = api.leader_state.decide(move |cluster, now| {
+        if let Some(ttl) = ttl {
+            cluster.change_settings_temporarily(&settings, ttl, now)?;
             return Ok(cluster.save_temporary_settings(now));
         }
+
         let mut changes = cluster.change_settings(&settings)?.changes;
         if let Some(max_peer_count) = replicas {
-            let wanted = metapb::Cluster { max_peer_count, ..cluster.meta()? };
-            changes.extend(cluster.put_meta(Some(wanted))?.changes);
+            let meta = metapb::Cluster { max_peer_count, ..cluster.meta()? };
+            changes.extend(cluster.put_meta(Some(meta))?.changes);
         }
         Ok(Decision { response: (), changes })
     });
-    decided.await?;
-    let mut answer = "The config is updated.".to_string();
+    decision.await?;
+
+    let mut message = "The config is updated.".to_string();
     if !ignored.is_empty() {
         let names = ignored.join(", ");
-        // pd-ctl does not print the answer.
+        // Log the names too, because pd-ctl does not print the response.
         warn!(api.leader_state.logger, "these PD settings have no effect here"; "names" => &names);
-        answer += &format!(" Without effect here: {names}.");
+        message += &format!(" Without effect here: {names}.");
     }
-    Ok(Json(answer))
+    Ok(Json(message))
 }
 
 /// A change request, translated to Skerry's names and units.
-#[derive(Default)]
 struct SettingsChange {
     replicas: Option<u32>,
     settings: Map<String, Value>,
@@ -190,54 +210,67 @@ fn translate_change(
     body: Map<String, Value>,
     replicas_max: u32,
 ) -> Result<SettingsChange, Refusal> {
-    let SettingsChange { mut replicas, mut settings, mut ignored } = SettingsChange::default();
-    let known = ScheduleSettings::default().to_map();
+    let mut replicas = None;
+    let mut settings = Map::new();
+    let mut ignored = Vec::new();
+    let defaults = ScheduleSettings::default().to_map();
+
     for (name, value) in body {
-        let prefixes = ["schedule.", "replication.", "scheduler.", "pd-server."];
-        let short = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(&name);
-        let (short, value) = match SettingAlias::by_file_name(short) {
-            Some(pair) if value.is_null() => (pair.online, value),
-            Some(pair) => (pair.online, pair.to_online(&value)?),
-            None => (short, value),
+        // Normalise first, so that the rest sees only the names and units of `/config`.
+        let key =
+            GROUP_PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(&name);
+        let (key, value) = match SettingAlias::by_file_name(key) {
+            Some(alias) if value.is_null() => (alias.online, value),
+            Some(alias) => (alias.online, alias.to_online(&value)?),
+            None => (key, value),
         };
-        if names::is_fixed(short, &value)? {
+
+        // A fixed switch may be set to the value that it already has, which changes nothing.
+        if names::is_fixed(key, &value)? {
             continue;
         }
-        if let Some(duration) = OnlineDuration::find(short) {
-            let count = duration.to_count(short, &value)?;
+
+        if let Some(duration) = OnlineDuration::find(key) {
+            let count = duration.to_count(key, &value)?;
+            // A duration has two names, so a request can contain it twice.
             if settings.insert(duration.stored_name.to_string(), count).is_some() {
                 return Err(bad_request(format!("{} is given twice", duration.setting.name)));
             }
             continue;
         }
-        match (short, &value) {
+
+        match (key, &value) {
             ("schedule" | "replication" | "pd-server", Value::Object(group)) => {
-                let more = translate_change(group.clone(), replicas_max)?;
-                replicas = more.replicas.or(replicas);
-                settings.extend(more.settings);
-                ignored.extend(more.ignored);
+                let nested = translate_change(group.clone(), replicas_max)?;
+                replicas = nested.replicas.or(replicas);
+                settings.extend(nested.settings);
+                ignored.extend(nested.ignored);
             }
             (REPLICAS_SETTING, Value::Null) => replicas = Some(replicas_max),
             (REPLICAS_SETTING, _) => {
-                let count = value.as_u64().and_then(|count| u32::try_from(count).ok());
-                let wrong = || bad_request(format!("{REPLICAS_SETTING} is {value}, not a number"));
-                replicas = Some(count.ok_or_else(wrong)?);
+                let Some(count) = value.as_u64().and_then(|count| u32::try_from(count).ok()) else {
+                    return Err(bad_request(format!(
+                        "{REPLICAS_SETTING} is {value}, not a number"
+                    )));
+                };
+                replicas = Some(count);
             }
             ("location-labels", Value::String(labels)) => {
                 let labels = labels.split(',').map(str::trim).filter(|label| !label.is_empty());
-                settings.insert(short.to_string(), labels.collect());
+                settings.insert(key.to_string(), labels.collect());
             }
             // PD's tools write switches as text.
-            (name, Value::String(text)) if known.get(name).is_some_and(Value::is_boolean) => {
+            (name, Value::String(text)) if defaults.get(name).is_some_and(Value::is_boolean) => {
                 let switch = text.parse().map_or(value.clone(), Value::Bool);
                 settings.insert(name.to_string(), switch);
             }
-            (name, _) if known.contains_key(name) => {
+            (name, _) if defaults.contains_key(name) => {
                 settings.insert(name.to_string(), value);
             }
             (name, _) if names::has_no_effect(name) => ignored.push(name.to_string()),
             (name, _) => return Err(bad_request(names::unknown_setting_message(name))),
         }
     }
+
     Ok(SettingsChange { replicas, settings, ignored })
 }

@@ -1,4 +1,5 @@
-//! The versions and the status of the scheduler and the cluster. `/upgrade`, about data formats, is Skerry's own.
+//! `/version`, `/status` and `/cluster`: the version and status of the scheduler and the cluster. `/upgrade`, a Skerry
+//! extension, shows and upgrades the data format.
 
 use axum::Router;
 use axum::extract::State;
@@ -24,18 +25,18 @@ pub(super) fn router() -> Router<Api> {
         .route(paths::UPGRADE_FINISH, post(finish))
 }
 
+/// Returns the data formats of the cluster and of each store.
 async fn upgrade(State(api): State<Api>) -> ApiResult<Value> {
-    let store = |record: &StoreRecord| {
-        let marked = record.heartbeat.as_ref().map(|heartbeat| heartbeat.stats.format);
-        StoreFormat {
-            id: record.store.id,
-            address: record.store.address.clone(),
-            newest_format: Some(newest_format(&record.store)),
-            format: marked,
-        }
+    let store_format = |record: &StoreRecord| StoreFormat {
+        id: record.store.id,
+        address: record.store.address.clone(),
+        newest_format: Some(newest_format(&record.store)),
+        format: record.heartbeat.as_ref().map(|heartbeat| heartbeat.stats.format),
     };
+
     let cluster = api.leader_state.cluster();
-    let stores = cluster.stores()?.filter(|it| !it.is_tombstone()).map(store).collect();
+    let stores =
+        cluster.stores()?.filter(|record| !record.is_tombstone()).map(store_format).collect();
     Ok(Json(to_sorted_json(UpgradeStatus {
         format: cluster.format(),
         newest_format: format::NEWEST,
@@ -43,11 +44,12 @@ async fn upgrade(State(api): State<Api>) -> ApiResult<Value> {
     })))
 }
 
-/// The caller must have checked that all schedulers of a group read the new format.
+/// Switches the cluster to the newest data format. The caller must have checked that all schedulers can read it.
 async fn finish(State(api): State<Api>) -> ApiResult<u32> {
     Ok(Json(api.leader_state.decide(|cluster, _| cluster.finish_upgrade()).await?))
 }
 
+/// Returns the PD version that Skerry is compatible with, and Skerry's own version.
 async fn version() -> Json<Value> {
     let compatible = format!("v{COMPATIBLE_VERSION}");
     Json(json!({ "version": compatible, "skerry_version": env!("CARGO_PKG_VERSION") }))
@@ -57,13 +59,14 @@ async fn status(State(api): State<Api>) -> Json<Value> {
     let now_ms = api.leader_state.wait_for_time().await;
     let timestamp_lead = api.leader_state.cluster().timestamp_lead();
     let format = api.leader_state.cluster().format();
-    let began_ms = api.leader_state.cluster().started_at().wall_ms;
+    let started_ms = api.leader_state.cluster().started_at().wall_ms;
+
     Json(to_sorted_json(SchedulerStatus {
         version: format!("v{COMPATIBLE_VERSION}"),
         skerry_version: env!("CARGO_PKG_VERSION").into(),
         build_ts: String::new(),
         git_hash: String::new(),
-        start_timestamp: began_ms / 1_000,
+        start_timestamp: started_ms / 1_000,
         format,
         now_ms,
         timestamp_lead,
@@ -71,22 +74,26 @@ async fn status(State(api): State<Api>) -> Json<Value> {
 }
 
 async fn cluster(State(api): State<Api>) -> ApiResult<Value> {
-    let settings = api.leader_state.cluster().meta()?;
-    Ok(Json(json!({ "id": settings.id, "max_peer_count": settings.max_peer_count })))
+    let meta = api.leader_state.cluster().meta()?;
+    Ok(Json(json!({ "id": meta.id, "max_peer_count": meta.max_peer_count })))
 }
 
-/// `is_initialized` is true once the first region is fully replicated, or there is more than one region.
+/// Returns when the cluster was bootstrapped, and whether it is initialised: its first region is fully replicated, or
+/// it has more than one region.
 async fn cluster_status(State(api): State<Api>) -> ApiResult<Value> {
     let cluster = api.leader_state.cluster();
-    let wanted = cluster.rules()?.voters_at(b"");
-    let first = cluster.region_by_key(b"")?;
-    let is_whole = first
-        .is_some_and(|record| record.voters().count() >= wanted && record.pending_peers.is_empty());
-    let is_initialized = is_whole || cluster.region_count()? > 1;
-    let born = cluster.keyspace_by_id(0)?.created_at;
-    let born_ms = u64::try_from(born).unwrap_or(0).saturating_mul(1_000);
+    let required_voters = cluster.rules()?.voters_at(b"");
+    let first_region = cluster.region_by_key(b"")?;
+    let is_replicated = first_region.is_some_and(|record| {
+        record.voters().count() >= required_voters && record.pending_peers.is_empty()
+    });
+    let is_initialized = is_replicated || cluster.region_count()? > 1;
+
+    // The default keyspace is created at bootstrap.
+    let bootstrap_seconds = cluster.keyspace_by_id(0)?.created_at;
+    let bootstrap_ms = u64::try_from(bootstrap_seconds).unwrap_or(0).saturating_mul(1_000);
     Ok(Json(json!({
-        "raft_bootstrap_time": format_rfc3339(born_ms),
+        "raft_bootstrap_time": format_rfc3339(bootstrap_ms),
         "is_initialized": is_initialized,
         "replication_status": "",
     })))

@@ -37,40 +37,41 @@ pub(super) fn router() -> Router<Api> {
 
 // ---- Queries ----------------------------------------------------------------------------------------
 
-/// All stores in these states.
+/// Lists the stores that are in one of `states`.
 async fn list_by_state(api: Api, states: Vec<Liveness>) -> ApiResult<StoreList> {
     build_blocking(move || {
         let summaries = api.leader_state.cluster().store_summaries(api.leader_state.now())?;
-        let wanted = summaries.iter().filter(|summary| states.contains(&summary.liveness));
-        let stores: Vec<_> = wanted.map(StoreInfo::new).collect();
+        let matching = summaries.iter().filter(|summary| states.contains(&summary.liveness));
+        let stores: Vec<_> = matching.map(StoreInfo::new).collect();
         Ok(StoreList { count: stores.len(), stores })
     })
     .await
 }
 
-/// Filters by PD's numeric states: `?state=0&state=1`. Tombstones are only listed on request.
+/// Lists stores, filtered by PD's numeric states: `?state=0&state=1`. Tombstones are listed only on request.
 async fn stores(State(api): State<Api>, uri: Uri) -> ApiResult<StoreList> {
-    let up = [Liveness::Up, Liveness::Disconnected, Liveness::Down];
+    let up_states = [Liveness::Up, Liveness::Disconnected, Liveness::Down];
     let mut states = Vec::new();
     for text in QueryParameters::from_uri(&uri).values("state") {
         match &text[..] {
-            "0" => states.extend(up),
+            "0" => states.extend(up_states),
             "1" => states.push(Liveness::Offline),
             "2" => states.push(Liveness::Tombstone),
             _ => {
                 let reason =
-                    format!("state is {text:?}; there are 0 (up), 1 (offline), 2 (tombstone)");
+                    format!("state is {text:?}; expected 0 (up), 1 (offline) or 2 (tombstone)");
                 return Err(bad_request(reason));
             }
         }
     }
     if states.is_empty() {
-        states = [&up[..], &[Liveness::Offline]].concat();
+        states = [&up_states[..], &[Liveness::Offline]].concat();
     }
+
     list_by_state(api, states).await
 }
 
-/// Filters by state name: `?state=Down`.
+/// Lists stores, filtered by the name of their state: `?state=Down`.
 async fn check(State(api): State<Api>, uri: Uri) -> ApiResult<StoreList> {
     let parameters = QueryParameters::from_uri(&uri);
     let states: Result<_, Refusal> =
@@ -79,15 +80,17 @@ async fn check(State(api): State<Api>, uri: Uri) -> ApiResult<StoreList> {
 }
 
 fn parse_liveness(text: &str) -> Result<Liveness, Refusal> {
-    let all = [
+    let states = [
         Liveness::Up,
         Liveness::Disconnected,
         Liveness::Down,
         Liveness::Offline,
         Liveness::Tombstone,
     ];
-    let named = all.into_iter().find(|state| state.to_string().eq_ignore_ascii_case(text));
-    named.ok_or_else(|| bad_request(format!("no state is called {text:?}; there are {all:?}")))
+    states
+        .into_iter()
+        .find(|state| state.to_string().eq_ignore_ascii_case(text))
+        .ok_or_else(|| bad_request(format!("unknown state {text:?}; expected one of {states:?}")))
 }
 
 async fn store(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<StoreInfo> {
@@ -99,31 +102,34 @@ async fn store(State(api): State<Api>, Path(id): Path<String>) -> ApiResult<Stor
     .await
 }
 
-/// The distinct labels of all stores.
+/// Lists the distinct labels of all stores.
 async fn labels(State(api): State<Api>) -> ApiResult<Vec<Value>> {
     let cluster = api.leader_state.cluster();
-    let all = cluster.stores()?.flat_map(|record| &record.store.labels);
-    let distinct: BTreeSet<_> = all.map(|label| (&label.key, &label.value)).collect();
+    let labels = cluster.stores()?.flat_map(|record| &record.store.labels);
+    let distinct: BTreeSet<_> = labels.map(|label| (&label.key, &label.value)).collect();
     Ok(Json(distinct.iter().map(|(key, value)| json!({ "key": key, "value": value })).collect()))
 }
 
-/// The stores with a label whose key contains `name` and whose value contains `value`, ignoring case.
+/// Lists the stores with a label whose key contains `name` and whose value contains `value`, ignoring case.
 async fn by_label(State(api): State<Api>, uri: Uri) -> ApiResult<StoreList> {
     let parameters = QueryParameters::from_uri(&uri);
-    let [name, value] =
-        ["name", "value"].map(|it| parameters.values(it).next().unwrap_or_default().to_lowercase());
+    let name = parameters.values("name").next().unwrap_or_default().to_lowercase();
+    let value = parameters.values("value").next().unwrap_or_default().to_lowercase();
     if [&name, &value].iter().any(|text| text.contains(['^', '*', '?', '|', '(', '[', '\\'])) {
         return Err(bad_request("labels are matched by substring, not by regular expressions"));
     }
+
     let matches = |label: &StoreLabel| {
         label.key.to_lowercase().contains(&name) && label.value.to_lowercase().contains(&value)
     };
     let summaries = api.leader_state.cluster().store_summaries(api.leader_state.now())?;
-    let wanted = summaries.iter().filter(|summary| summary.record.store.labels.iter().any(matches));
-    let stores: Vec<_> = wanted.map(StoreInfo::new).collect();
+    let matching =
+        summaries.iter().filter(|summary| summary.record.store.labels.iter().any(matches));
+    let stores: Vec<_> = matching.map(StoreInfo::new).collect();
     Ok(Json(StoreList { count: stores.len(), stores }))
 }
 
+/// Returns the limits of all stores except tombstones, by store id.
 async fn limits(State(api): State<Api>) -> ApiResult<BTreeMap<u64, StoreLimitInfo>> {
     let summaries = api.leader_state.cluster().store_summaries(api.leader_state.now())?;
     let alive = summaries.iter().filter(|summary| summary.liveness != Liveness::Tombstone);
@@ -139,23 +145,25 @@ async fn remove(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> Api
     set_offline(&api, id, is_destroyed).await
 }
 
+/// Marks a store as offline. The response warns if its replicas cannot all be moved away.
 async fn set_offline(api: &Api, id: StoreId, is_destroyed: bool) -> ApiResult<String> {
-    let decided =
+    let decision =
         api.leader_state.decide(|cluster, now| cluster.remove_store(id, is_destroyed, now));
-    let warning = decided.await?;
+    let warning = decision.await?;
     api.leader_state.wake_streams();
-    let begun = "The store is set as Offline.".to_string();
-    Ok(Json(
-        warning.map_or(begun.clone(), |warning| {
-            format!("{begun} It will not become empty: {warning}.")
-        }),
-    ))
+
+    let message = "The store is set as Offline.";
+    Ok(Json(match warning {
+        Some(warning) => format!("{message} It will not become empty: {warning}."),
+        None => message.to_string(),
+    }))
 }
 
+/// Starts (`?state=Offline`) or cancels (`?state=Up`) the removal of a store.
 async fn set_state(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> ApiResult<String> {
     let id = parse_store_id(&id)?;
-    let wanted = QueryParameters::from_uri(&uri).values("state").next().unwrap_or_default();
-    match StoreState::from_str_name(&wanted) {
+    let state = QueryParameters::from_uri(&uri).values("state").next().unwrap_or_default();
+    match StoreState::from_str_name(&state) {
         Some(StoreState::Up) => {
             api.leader_state.decide(|cluster, _| cluster.cancel_store_removal(id)).await?;
             Ok(Json("The store's state is updated.".to_string()))
@@ -164,7 +172,7 @@ async fn set_state(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> 
         Some(StoreState::Tombstone) => Err(bad_request(
             "a store becomes Tombstone by itself, when it is Offline and nothing is left on it",
         )),
-        None => Err(bad_request(format!("state is {wanted:?}; it must be Up or Offline"))),
+        None => Err(bad_request(format!("state is {state:?}; it must be Up or Offline"))),
     }
 }
 
@@ -175,8 +183,8 @@ async fn remove_tombstones(State(api): State<Api>) -> ApiResult<String> {
 
 // ---- Labels, weights and limits ---------------------------------------------------------------------
 
-/// The body maps labels to values; an empty value deletes a label. `?force=true` deletes all other labels except the
-/// reserved ones.
+/// Sets a store's labels. The body maps keys to values, and an empty value deletes a label. `?force=true` also deletes
+/// all other labels except the reserved ones.
 async fn set_labels(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -184,21 +192,26 @@ async fn set_labels(
     body: Bytes,
 ) -> ApiResult<String> {
     let id = parse_store_id(&id)?;
-    let wanted = parse_body::<BTreeMap<String, String>>(&body)?;
-    let is_only = QueryParameters::from_uri(&uri).is_enabled("force");
-    let decided = api.leader_state.decide(move |cluster, _| {
-        let label = |(key, value)| StoreLabel { key, value };
-        let mut labels: Vec<StoreLabel> = wanted.clone().into_iter().map(label).collect();
-        let known = cluster.store(id)?.store.labels.iter().filter(|it| !is_reserved_label(&it.key));
-        let others = known.filter(|it| is_only && !wanted.contains_key(&it.key));
-        labels.extend(others.map(|it| StoreLabel { key: it.key.clone(), value: String::new() }));
+    let new_labels = parse_body::<BTreeMap<String, String>>(&body)?;
+    let deletes_others = QueryParameters::from_uri(&uri).is_enabled("force");
+
+    let decision = api.leader_state.decide(move |cluster, _| {
+        let mut labels: Vec<StoreLabel> = new_labels
+            .iter()
+            .map(|(key, value)| StoreLabel { key: key.clone(), value: value.clone() })
+            .collect();
+        for StoreLabel { key, .. } in &cluster.store(id)?.store.labels {
+            if deletes_others && !is_reserved_label(key) && !new_labels.contains_key(key) {
+                labels.push(StoreLabel { key: key.clone(), value: String::new() });
+            }
+        }
         cluster.set_labels(id, &labels)
     });
-    decided.await?;
+    decision.await?;
     Ok(Json("The store's label is updated.".to_string()))
 }
 
-/// The body is the key, as a string.
+/// Deletes one label of a store. The body is the label's key as a JSON string.
 async fn delete_label(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -207,6 +220,7 @@ async fn delete_label(
     let key =
         serde_json::from_slice(&body).map_err(|_| bad_request("the body is not a label key"))?;
     let id = parse_store_id(&id)?;
+
     let label = StoreLabel { key, value: String::new() };
     api.leader_state.decide(move |cluster, _| cluster.set_labels(id, &[label])).await?;
     Ok(Json("The store's label is deleted.".to_string()))
@@ -218,18 +232,20 @@ async fn set_weights(
     body: Bytes,
 ) -> ApiResult<String> {
     let id = parse_store_id(&id)?;
-    let wanted: WeightsRequest = parse_body(&body)?;
-    let decided = api.leader_state.decide(move |cluster, _| {
-        let known = cluster.store(id)?.tuning;
-        let leader = wanted.leader.unwrap_or(known.leader_weight);
-        let region = wanted.region.unwrap_or(known.region_weight);
+    let request: WeightsRequest = parse_body(&body)?;
+
+    let decision = api.leader_state.decide(move |cluster, _| {
+        let tuning = cluster.store(id)?.tuning;
+        let leader = request.leader.unwrap_or(tuning.leader_weight);
+        let region = request.region.unwrap_or(tuning.region_weight);
         cluster.set_weights(id, leader, region)
     });
-    decided.await?;
+    decision.await?;
     Ok(Json("The store's weight is updated.".to_string()))
 }
 
 impl StoreLimitRequest {
+    /// Returns the limits that the request sets: for adding replicas, for removing them, or both.
     fn limit_kinds(&self) -> Result<Vec<StoreLimitKind>, Refusal> {
         match self.way.as_deref() {
             None | Some("") => Ok(vec![StoreLimitKind::Add, StoreLimitKind::Remove]),
@@ -241,9 +257,10 @@ impl StoreLimitRequest {
         }
     }
 
+    /// Returns the changes that set the limit on those of `stores` that have all the requested labels.
     fn decide(
         &self,
-        ways: &[StoreLimitKind],
+        kinds: &[StoreLimitKind],
         stores: &[StoreId],
         cluster: &Cluster,
     ) -> crate::Result<Decision<()>> {
@@ -251,33 +268,37 @@ impl StoreLimitRequest {
         for store in stores {
             let record = cluster.store(*store)?;
             if self.labels.iter().all(|(key, value)| record.label(key) == Some(value)) {
-                changes.extend(cluster.set_limit(*store, ways, self.rate)?.changes);
+                changes.extend(cluster.set_limit(*store, kinds, self.rate)?.changes);
             }
         }
         Ok(Decision { response: (), changes })
     }
 }
 
+/// Sets the limit of one store.
 async fn set_limit(
     State(api): State<Api>,
     Path(id): Path<String>,
     body: Bytes,
 ) -> ApiResult<String> {
     let id = parse_store_id(&id)?;
-    let limit: StoreLimitRequest = parse_body(&body)?;
-    let ways = limit.limit_kinds()?;
-    api.leader_state.decide(move |cluster, _| limit.decide(&ways, &[id], cluster)).await?;
+    let request: StoreLimitRequest = parse_body(&body)?;
+    let kinds = request.limit_kinds()?;
+
+    api.leader_state.decide(move |cluster, _| request.decide(&kinds, &[id], cluster)).await?;
     Ok(Json("The store's limit is updated.".to_string()))
 }
 
+/// Sets the limit of all stores except tombstones.
 async fn set_limits(State(api): State<Api>, body: Bytes) -> ApiResult<String> {
-    let limit: StoreLimitRequest = parse_body(&body)?;
-    let ways = limit.limit_kinds()?;
-    let decided = api.leader_state.decide(move |cluster, _| {
+    let request: StoreLimitRequest = parse_body(&body)?;
+    let kinds = request.limit_kinds()?;
+
+    let decision = api.leader_state.decide(move |cluster, _| {
         let alive = cluster.stores()?.filter(|record| !record.is_tombstone());
         let stores: Vec<StoreId> = alive.map(|record| record.id()).collect();
-        limit.decide(&ways, &stores, cluster)
+        request.decide(&kinds, &stores, cluster)
     });
-    decided.await?;
+    decision.await?;
     Ok(Json("The limits of all stores are updated.".to_string()))
 }

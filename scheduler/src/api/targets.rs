@@ -2,8 +2,9 @@
 //!
 //! A member or a store is listed until it is removed, so a dead one shows as `up == 0`.
 //!
-//! Prometheus asks every scheduler, keeps the last list of one that is down, and merges equal targets. So all labels
-//! begin with `__meta_`, which it drops after relabeling: a store's new id would otherwise double its target.
+//! Prometheus queries every scheduler, keeps the last list of one that is down, and merges equal targets. All labels
+//! therefore begin with `__meta_`, which Prometheus drops after relabeling. Otherwise a store that got a new id would
+//! be scraped twice.
 
 use std::collections::BTreeMap;
 
@@ -13,30 +14,36 @@ use serde_json::{Value, json};
 use super::handler::{Api, Json};
 use crate::state::host::host_name;
 
+/// Returns one target group for each scheduler and store, ordered by address.
 pub(super) async fn list(State(api): State<Api>) -> Json<Vec<Value>> {
     let mut groups = BTreeMap::new();
-    let mut add = |address: &str, component: &str, id: u64, name: &str| {
+    let mut add_target = |address: &str, component: &str, id: u64, name: &str| {
         let labels = json!({
-            "__meta_skerry_component": component, "__meta_skerry_id": id.to_string(), "__meta_skerry_name": name,
+            "__meta_skerry_component": component,
+            "__meta_skerry_id": id.to_string(),
+            "__meta_skerry_name": name,
         });
         // Ids ascend, so a store replaces its predecessor at the same address.
         groups.insert(address.to_string(), json!({ "targets": [address], "labels": labels }));
     };
-    for member in api.leader_state.members(&api.address).into_iter().map(|it| it.member) {
+
+    for member in api.leader_state.members(&api.address).into_iter().map(|status| status.member) {
         for (_, address) in member.client_urls.iter().filter_map(|url| url.split_once("://")) {
-            add(address, "scheduler", member.member_id, &member.name);
+            add_target(address, "scheduler", member.member_id, &member.name);
         }
     }
+
     let cluster = api.leader_state.cluster();
-    // Before the first store has joined, the list is an error.
-    for record in cluster.stores().into_iter().flatten().filter(|it| !it.is_tombstone()) {
-        let status = &record.store.status_address;
+    // `stores` fails before bootstrap, when there are no stores to list.
+    for record in cluster.stores().into_iter().flatten().filter(|record| !record.is_tombstone()) {
+        let status_address = &record.store.status_address;
         let name = host_name(&record.store.address);
-        // At another machine's loopback address, Prometheus would scrape its own machine.
-        let is_hidden = name.is_some() && host_name(status).is_none();
-        if !status.is_empty() && !is_hidden {
-            add(status, "store", record.store.id, name.unwrap_or_default());
+        // Skip a status port on another machine's loopback address: Prometheus would scrape its own machine instead.
+        let is_unreachable = name.is_some() && host_name(status_address).is_none();
+        if !status_address.is_empty() && !is_unreachable {
+            add_target(status_address, "store", record.store.id, name.unwrap_or_default());
         }
     }
+
     Json(groups.into_values().collect())
 }

@@ -1,4 +1,4 @@
-//! How the JSON interface writes sizes, dates and keys. Used by the shapes and the router.
+//! The text formats of keys, sizes, dates and durations in the HTTP API.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -10,13 +10,14 @@ pub(super) fn percent_decode(text: &str) -> Vec<u8> {
     percent_decode_str(text).collect()
 }
 
-/// A size as PD writes it, in the largest unit that leaves at least 1, with up to three decimals: `1.816TiB`.
+/// Formats a size as PD does, such as `1.816TiB`: in the largest unit that gives at least 1, with up to three decimals.
 pub(super) fn format_size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let mut unit = 0;
     while unit + 1 < UNITS.len() && bytes >> (10 * (unit + 1)) > 0 {
         unit += 1;
     }
+
     // Three decimals are exact enough for a size that people read.
     let scaled = bytes as f64 / (1u64 << (10 * unit)) as f64;
     let number = format!("{scaled:.3}");
@@ -33,9 +34,9 @@ pub fn format_rfc3339(wall_ms: u64) -> String {
 }
 
 /// Like [`format_duration`], but with milliseconds, as in PD's configuration: `1m0.5s`.
-pub(super) fn format_exact_duration(length: Duration) -> String {
-    let text = format_duration(length);
-    match length.subsec_millis() {
+pub(super) fn format_exact_duration(duration: Duration) -> String {
+    let text = format_duration(duration);
+    match duration.subsec_millis() {
         0 => text,
         milliseconds => {
             let fraction = format!("{milliseconds:03}");
@@ -45,8 +46,8 @@ pub(super) fn format_exact_duration(length: Duration) -> String {
 }
 
 /// Formats a duration as `26h3m9s`.
-pub(super) fn format_duration(length: Duration) -> String {
-    let seconds = length.as_secs();
+pub(super) fn format_duration(duration: Duration) -> String {
+    let seconds = duration.as_secs();
     let hours = seconds / 3_600;
     let minutes = seconds / 60 % 60;
     match (hours, minutes) {
@@ -72,8 +73,8 @@ mod tests {
     #[test]
     fn lengths_are_read_as_they_are_written() {
         for text in ["0s", "10s", "0.25s", "10m0s", "1h0m1.5s", "26h3m4s"] {
-            let length: ReadableDuration = text.parse().expect(text);
-            assert_eq!(format_exact_duration(length.into()), text);
+            let duration: ReadableDuration = text.parse().expect(text);
+            assert_eq!(format_exact_duration(duration.into()), text);
         }
     }
 

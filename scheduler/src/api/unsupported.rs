@@ -14,7 +14,7 @@ use super::routing::{any, get, post};
 /// Groups of names, each with the reason why it is unsupported.
 type Reasons = &'static [(&'static [&'static str], &'static str)];
 
-/// Paths under `/pd/api/v1`.
+/// The unsupported paths under `/pd/api/v1`.
 const PATHS: Reasons = &[
     (
         &["/config/region-label/{*rest}", "/region/id/{id}/labels", "/region/id/{id}/label/{key}"],
@@ -23,7 +23,7 @@ const PATHS: Reasons = &[
     (&["/config/pd-server"], "the process is set up by the scheduler's configuration file alone"),
     (&["/admin/log"], "use `skerry ctl config set log.level info`"),
     (&["/admin/unsafe/remove-failed-stores"], "`skerry ctl recover --lost STORE,...` does that"),
-    (&["/admin/unsafe/remove-failed-stores/abort"], "nothing is under way"),
+    (&["/admin/unsafe/remove-failed-stores/abort"], "no recovery is in progress"),
     (
         &["/admin/base-alloc-id"],
         "ids advance automatically; after data loss: skerry scheduler --recover",
@@ -47,7 +47,7 @@ const PATHS: Reasons = &[
     (&["/service-middleware/{*rest}"], "there are no per-service limits"),
     (
         &["/regions/writequery", "/regions/readquery", "/regions/cpu"],
-        "stores report bytes and keys of a region, not queries or processor time",
+        "stores report bytes and keys of a region, not queries or CPU time",
     ),
     (&["/stores/limit/scene"], "a store has one limit, whatever the load"),
     (&["/stores/progress"], "a store that is being emptied shows its progress in its own entry"),
@@ -56,7 +56,7 @@ const PATHS: Reasons = &[
     (&["/debug/pprof/{name}"], "these profiles are specific to the Go runtime"),
 ];
 
-/// Other paths, from the root.
+/// The unsupported paths outside `/pd/api/v1`.
 const OTHER_PATHS: Reasons = &[
     (
         // pd-ctl doubles the leading slash of this path.
@@ -68,11 +68,11 @@ const OTHER_PATHS: Reasons = &[
         "there are no affinity groups: a placement rule keeps a range on chosen stores",
     ),
     (&["/autoscaling"], "stores are added manually or by an orchestrator"),
-    (&["/dashboard/", "/swagger/"], "there is no web dashboard"),
-    (&["/resource-manager/{*rest}"], "there are no resource groups"),
+    (&["/dashboard/", "/swagger/"], "Skerry's own web UI is at the root path"),
+    (&["/resource-manager/{*rest}"], "PD's resource manager is not supported"),
 ];
 
-/// Balancers, without `-scheduler`.
+/// The unsupported balancers, named without the suffix `-scheduler`.
 const BALANCERS: Reasons = &[
     (&["balance-range", "scatter-range"], RANGES_MESSAGE),
     (&["balance-witness", "transfer-witness-leader"], "there are no witnesses"),
@@ -87,48 +87,58 @@ const BALANCERS: Reasons = &[
 const RANGES_MESSAGE: &str = "ranges are not balanced separately: scatter their regions";
 const MAJORITY_MESSAGE: &str = "the only mode of replication is majority";
 
-/// The error for a PD-only feature.
-pub(super) fn unsupported(sentence: &str) -> Refusal {
-    Refusal(StatusCode::PRECONDITION_FAILED, sentence.to_string())
+/// Returns the error for a PD-only feature.
+pub(super) fn unsupported(message: &str) -> Refusal {
+    Refusal(StatusCode::PRECONDITION_FAILED, message.to_string())
 }
 
 /// Returns the error for a PD-only balancer.
 pub(super) fn balancer_refusal(name: &str) -> Option<Refusal> {
-    let short = name.strip_suffix("-scheduler").unwrap_or(name);
-    BALANCERS.iter().find(|(names, _)| names.contains(&short)).map(|(_, why)| unsupported(why))
+    let short_name = name.strip_suffix("-scheduler").unwrap_or(name);
+    BALANCERS
+        .iter()
+        .find(|(names, _)| names.contains(&short_name))
+        .map(|(_, reason)| unsupported(reason))
 }
 
-/// Routes under `/pd/api/v1`.
+/// Returns the routes under `/pd/api/v1`.
 pub(super) fn router() -> Router<Api> {
-    let nothing = get(async || Json(json!([{ "info": "No on-going operation" }])));
-    let mode = get(async || Json(json!({ "replication-mode": "majority" }))).post(set_mode);
-    let no_hurry = post(async || Json("scheduling needs no acceleration"));
-    let no_properties =
+    let recovery_status = get(async || Json(json!([{ "info": "No on-going operation" }])));
+    let replication_mode =
+        get(async || Json(json!({ "replication-mode": "majority" }))).post(set_mode);
+    let accelerate = post(async || Json("scheduling needs no acceleration"));
+    let set_label_property =
         async || unsupported("a placement rule with the role follower keeps leaders away");
-    let no_version =
+    let set_cluster_version =
         async || unsupported("the version of the cluster is the lowest among its stores");
+
     refusal_router(PATHS)
-        .route("/admin/unsafe/remove-failed-stores/show", nothing)
-        .route("/config/label-property", get(async || Json(json!({}))).post(no_properties))
-        .route("/config/cluster-version", post(no_version))
-        .route("/config/replication-mode", mode)
+        .route("/admin/unsafe/remove-failed-stores/show", recovery_status)
+        .route("/config/label-property", get(async || Json(json!({}))).post(set_label_property))
+        .route("/config/cluster-version", post(set_cluster_version))
+        .route("/config/replication-mode", replication_mode)
         .route("/replication_mode/status", get(async || Json(json!({ "mode": "majority" }))))
-        .route("/regions/accelerate-schedule", no_hurry.clone())
-        .route("/regions/accelerate-schedule/batch", no_hurry)
+        .route("/regions/accelerate-schedule", accelerate.clone())
+        .route("/regions/accelerate-schedule/batch", accelerate)
 }
 
-/// Routes outside that prefix.
+/// Returns the routes outside `/pd/api/v1`.
 pub(super) fn root_router() -> Router<Api> {
     refusal_router(OTHER_PATHS)
 }
 
+/// Builds a router that rejects every request to the given paths with the path's reason.
 fn refusal_router(reasons: Reasons) -> Router<Api> {
-    let each = reasons.iter().flat_map(|(paths, why)| paths.iter().map(|path| (*path, *why)));
-    each.fold(Router::new(), |router, (path, why)| {
-        router.route(path, any(async move || unsupported(why)))
-    })
+    let mut router = Router::new();
+    for &(paths, reason) in reasons {
+        for path in paths {
+            router = router.route(path, any(async move || unsupported(reason)));
+        }
+    }
+    router
 }
 
+/// Accepts a request to set the replication mode only if it names `majority`, the sole mode.
 async fn set_mode(body: Bytes) -> ApiResult<&'static str> {
     if parse_body::<Value>(&body)? == json!({ "replication-mode": "majority" }) {
         Ok(Json(MAJORITY_MESSAGE))

@@ -24,7 +24,7 @@ use crate::{Error, Result};
 /// The longest lifetime of a temporary override.
 pub(crate) const TTL_MAX: Duration = Duration::from_secs(30 * 86_400);
 
-/// The three layers of settings. See the module docs.
+/// The settings of the configuration file, with the durable and temporary overrides on top of them.
 #[derive(Debug)]
 pub struct LayeredSettings {
     file: ScheduleSettings,
@@ -34,10 +34,17 @@ pub struct LayeredSettings {
     conflict: Option<String>,
     /// The file plus durable overrides.
     durable: ScheduleSettings,
-    /// Temporary overrides, with their expiry.
-    temporary: BTreeMap<String, (Value, Moment)>,
-    /// All three layers.
+    /// Temporary overrides, by name.
+    temporary: BTreeMap<String, TemporaryOverride>,
+    /// The result of all three layers.
     current: ScheduleSettings,
+}
+
+/// A value that overrides a setting until it expires.
+#[derive(Clone, Debug)]
+struct TemporaryOverride {
+    value: Value,
+    expires_at: Moment,
 }
 
 impl LayeredSettings {
@@ -81,53 +88,62 @@ impl LayeredSettings {
     /// Returns the overrides as they would be after `change`. Null resets a setting to the file's value.
     pub fn overrides_with(&self, change: &Map<String, Value>) -> Result<Map<String, Value>> {
         let file = self.file.to_map();
-        let mut set = self.overrides.clone();
+        let mut overrides = self.overrides.clone();
         for (name, value) in change {
-            match value {
-                Value::Null if file.contains_key(name) => set.remove(name),
-                value => set.insert(name.clone(), value.clone()),
-            };
+            if value.is_null() && file.contains_key(name) {
+                overrides.remove(name);
+            } else {
+                overrides.insert(name.clone(), value.clone());
+            }
         }
-        let all = self.file.with_changes(&set)?.to_map();
-        Ok(all.into_iter().filter(|(name, value)| file[name] != *value).collect())
+
+        // Validate the overrides together, and keep only those that differ from the file.
+        let merged = self.file.with_changes(&overrides)?.to_map();
+        Ok(merged.into_iter().filter(|(name, value)| file[name] != *value).collect())
     }
 
     /// The temporary overrides, with their remaining time.
     pub fn temporary(&self, now: Moment) -> impl Iterator<Item = (&str, &Value, Duration)> {
-        self.temporary.iter().map(move |(name, (value, end))| (&name[..], value, end.since(now)))
+        self.temporary
+            .iter()
+            .map(move |(name, entry)| (name.as_str(), &entry.value, entry.expires_at.since(now)))
     }
 
     /// Applies persisted overrides. The file may have changed since; if they conflict, only the file applies.
-    pub fn install(&mut self, set: Map<String, Value>) {
-        let together = self.file.with_changes(&set);
-        self.conflict = together.as_ref().err().map(ToString::to_string);
-        self.durable = together.unwrap_or_else(|_| self.file.clone());
-        self.overrides = set;
+    pub fn install(&mut self, overrides: Map<String, Value>) {
+        let merged = self.file.with_changes(&overrides);
+        self.conflict = merged.as_ref().err().map(ToString::to_string);
+        self.durable = merged.unwrap_or_else(|_| self.file.clone());
+        self.overrides = overrides;
         self.recompute();
     }
 
-    /// Sets temporary overrides for `time`, or clears them if `time` is zero. All or nothing.
+    /// Sets temporary overrides for `ttl`, or clears them if `ttl` is zero. On an error, nothing changes.
     pub fn set_temporary(
         &mut self,
         change: &Map<String, Value>,
-        time: Duration,
+        ttl: Duration,
         now: Moment,
     ) -> Result<()> {
-        if time > TTL_MAX {
+        if ttl > TTL_MAX {
             let days = TTL_MAX.as_secs() / 86_400;
             return Err(Error::InvalidValue(format!(
                 "a temporary setting must expire within {days} days"
             )));
         }
+
+        // Work on a copy until the result has been validated.
         let mut temporary = self.temporary.clone();
-        let end = Moment { monotonic: now.monotonic + time, wall_ms: now.wall_ms };
+        let expires_at = Moment { monotonic: now.monotonic + ttl, wall_ms: now.wall_ms };
         for (name, value) in change {
-            if time.is_zero() {
-                temporary.remove(name)
+            if ttl.is_zero() {
+                temporary.remove(name);
             } else {
-                temporary.insert(name.clone(), (value.clone(), end))
-            };
+                let entry = TemporaryOverride { value: value.clone(), expires_at };
+                temporary.insert(name.clone(), entry);
+            }
         }
+
         self.current = merge_layers(&self.durable, &temporary)?;
         self.temporary = temporary;
         Ok(())
@@ -135,29 +151,33 @@ impl LayeredSettings {
 
     /// Drops expired overrides.
     pub fn tick(&mut self, now: Moment) {
-        let before = self.temporary.len();
-        self.temporary.retain(|_, (_, end)| end.monotonic > now.monotonic);
-        if self.temporary.len() < before {
+        let count_before = self.temporary.len();
+        self.temporary.retain(|_, entry| entry.expires_at.monotonic > now.monotonic);
+        if self.temporary.len() < count_before {
             self.recompute();
         }
     }
 
     /// Recomputes `current`. Drops all temporary overrides if they conflict with the durable settings.
     fn recompute(&mut self) {
-        self.current = merge_layers(&self.durable, &self.temporary).unwrap_or_else(|_| {
-            self.temporary.clear();
-            self.durable.clone()
-        });
+        match merge_layers(&self.durable, &self.temporary) {
+            Ok(settings) => self.current = settings,
+            Err(_) => {
+                self.temporary.clear();
+                self.current = self.durable.clone();
+            }
+        }
     }
 }
 
+/// Applies the temporary overrides to the durable settings. Fails if the result is invalid.
 fn merge_layers(
     durable: &ScheduleSettings,
-    temporary: &BTreeMap<String, (Value, Moment)>,
+    temporary: &BTreeMap<String, TemporaryOverride>,
 ) -> Result<ScheduleSettings> {
     if temporary.is_empty() {
         Ok(durable.clone())
     } else {
-        durable.with_changes(temporary.iter().map(|(name, (value, _))| (name, value)))
+        durable.with_changes(temporary.iter().map(|(name, entry)| (name, &entry.value)))
     }
 }

@@ -20,33 +20,36 @@ pub(crate) mod settings;
 /// The highest `replicas-max`, in the file and at runtime, so that a typo cannot copy every region to every store.
 pub(crate) const REPLICAS_LIMIT: u32 = 9;
 
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
+
 skerry_base::section! {
     /// The scheduler (placement driver), alone or inside a playground.
     pub struct SchedulerConfig in "scheduler" {
-        /// Host and port to listen on, for gRPC and HTTP alike. Port 0 is any free one.
+        /// Host and port to listen on, for both gRPC and HTTP. Port 0 selects any free port.
         stable addr: String = "127.0.0.1:2379".to_string(),
-        /// Host and port advertised to clients and stores, if they cannot use `addr` as it stands. Required when `addr`
-        /// means every interface.
+        /// Host and port advertised to clients and stores, if they cannot connect to `addr`. Required when `addr`
+        /// listens on every interface.
         stable advertise_addr: String = String::new(),
         /// Host names, without a port, under which browsers may use this scheduler and the status pages of stores,
         /// besides IP addresses, `localhost` and the advertised name. Other clients may use any name.
         stable allowed_hosts: Vec<String> = Vec::new(),
-        /// The name under which this scheduler joins. Empty means its host without the domain, or `scheduler-N` on the
-        /// loopback and where the name is taken. Flag: `--name`.
+        /// The name under which this scheduler joins. If empty, it is the host name without the domain, or
+        /// `scheduler-N` on a loopback address or if that name is taken. Flag: `--name`.
         stable name: String = String::new(),
-        /// Addresses of schedulers; the default port is 2379. Without data, this one joins their cluster, or founds one
-        /// with them if none of them has data. Empty: it founds a cluster by itself, but a node refuses to start. Flag:
-        /// `--join`.
+        /// Addresses of schedulers; the default port is 2379. A scheduler without data joins their cluster, or
+        /// bootstraps one with them if none of them has data. If the list is empty, a scheduler bootstraps a cluster by
+        /// itself, but a node refuses to start. Flag: `--join`.
         stable join: Vec<String> = Vec::new(),
         /// With several schedulers, confirm the leader by a round of messages for each batch of timestamps, instead of
         /// by its lease. Safe even if a virtual machine is frozen together with its clock.
         stable strict_timestamps: bool = false,
         /// Replicas that every region should have, if there are enough stores. Recorded at bootstrap.
         stable replicas_max: u32 = 3,
-        /// Timestamps are handed out from memory up to a limit on disk; this is how far ahead the limit is put. After a
-        /// crash timestamps may run ahead of the clock by as much.
+        /// Timestamps are allocated from memory up to a persisted limit, which is set this far ahead. After a crash,
+        /// timestamps may run ahead of the clock by this much.
         advanced tso_window_ms as "tso-window": u64 = 3_000,
-        /// Ids of regions and peers that one write to disk reserves. A crash wastes what is left of them.
+        /// The number of region and peer ids that one disk write reserves. After a crash, the unused ones are skipped.
         advanced id_batch: u64 = 1_000,
         /// The time without a heartbeat after which a store is shown as disconnected and gets no new replicas.
         advanced store_disconnected_ms as "store-disconnect-timeout": u64 = 20_000,
@@ -57,7 +60,7 @@ skerry_base::section! {
         /// Replicas of a region are kept as far apart as they can be.
         stable location_labels: Vec<String> = Vec::new(),
         /// The label of `location-labels` whose value no two replicas of a region may share, even if a replica stays
-        /// missing as a result. If empty, they share one only while no other has a usable store.
+        /// missing as a result. If empty, replicas share a location only while no other location has a usable store.
         stable isolation_level: String = String::new(),
         /// Maximum concurrent leader transfers for balancing.
         advanced leader_schedule_limit: u32 = 16,
@@ -93,13 +96,13 @@ skerry_base::section! {
         /// How long a region is not merged after it was split, or after the scheduler has started. Regions that were
         /// split ahead of a load get this long to fill.
         advanced split_merge_interval_ms as "split-merge-interval": u64 = 3_600_000,
-        /// How long a region is hot before the scheduler moves its replicas, or splits it, to even out the load. 0:
-        /// only leaders are moved.
+        /// How long a region must be hot before the scheduler moves its replicas, or splits it, to even out the load.
+        /// If 0, only leaders are moved.
         advanced hot_region_seconds as "hot-region-delay": u64 = 300,
         /// The time between checks for repairs, balancing and operator timeouts.
         advanced schedule_interval_ms as "schedule-interval": u64 = 100,
-        /// How long old versions can be read, and so the longest life of a transaction. 0: nothing is collected unless
-        /// a client asks for it.
+        /// How long old versions stay readable, which also limits the duration of a transaction. If 0, garbage is
+        /// collected only at a client's request.
         stable gc_life_time_ms as "gc-life-time": u64 = 600_000,
         /// The time from one round of garbage collection to the next.
         stable gc_interval_ms as "gc-interval": u64 = 600_000,
@@ -107,7 +110,7 @@ skerry_base::section! {
         advanced keepalive_interval_ms as "keepalive-interval": u64 = 60_000,
         /// The time between writes of changed regions. Later heartbeats restore any changes lost in a crash.
         advanced region_save_ms as "region-save-interval": u64 = 1_000,
-        /// Largest request that is read. The gRPC calls of clients may have at most 4 MiB.
+        /// The maximum size of a request. The gRPC calls of clients may have at most 4 MiB.
         advanced request_size_max: ByteSize = ByteSize::mib(64),
         /// Concurrent requests per connection; further ones fail with RESOURCE_EXHAUSTED.
         advanced requests_per_connection_max: u32 = 16_384,
@@ -127,6 +130,7 @@ impl SchedulerConfig {
         if self.advertise_addr.is_empty() { &self.addr } else { &self.advertise_addr }
     }
 
+    /// The configured name of this scheduler, or else one derived from its advertised address.
     pub fn member_name(&self) -> &str {
         match &*self.name {
             "" => host_name(self.advertised_address()).unwrap_or("scheduler-1"),
@@ -140,53 +144,53 @@ impl SchedulerConfig {
         if problems.is_empty() { Ok(()) } else { Err(Error::Config(problems.join("; "))) }
     }
 
-    /// Everything that is wrong with these values, each as a sentence that begins with the key.
+    /// Returns a message for each invalid value. Each message begins with the key.
     pub fn problems(&self) -> Vec<String> {
         let mut check = SectionValidator::new(Self::SECTION);
         check.problems.extend(self.address_problems());
         check.within("replicas-max", self.replicas_max, 1..=REPLICAS_LIMIT);
         check.duration_within("tso-window", self.tso_window_ms, 100..=60_000, Milliseconds);
         check.within("id-batch", self.id_batch, 1..=1_000_000);
+
         check.duration_within(
             "store-disconnect-timeout",
             self.store_disconnected_ms,
-            1_000..=3_600_000,
+            1_000..=HOUR_MS,
             Milliseconds,
         );
-        let down = Milliseconds.duration(self.store_down_ms);
-        let allowed = Milliseconds.duration(self.store_disconnected_ms)
-            ..=Milliseconds.duration(30 * 86_400_000);
+        let down_time = Milliseconds.duration(self.store_down_ms);
+        let allowed =
+            Milliseconds.duration(self.store_disconnected_ms)..=Milliseconds.duration(30 * DAY_MS);
         let reason = "the value of store-disconnect-timeout";
-        check.at_least("max-store-down-time", down, allowed, reason);
+        check.at_least("max-store-down-time", down_time, allowed, reason);
+
         let high = self.high_space_percent;
         let low = self.low_space_percent;
         check.at_most("high-space-percent", high, 0..=low, "the value of low-space-percent");
         check.within("low-space-percent", low, 1..=100);
+
         check.duration_within(
             "schedule-interval",
             self.schedule_interval_ms,
             10..=10_000,
             Milliseconds,
         );
-        check.duration_within(
-            "gc-life-time",
-            self.gc_life_time_ms,
-            0..=365 * 86_400_000,
-            Milliseconds,
-        );
-        check.duration_within("gc-interval", self.gc_interval_ms, 100..=86_400_000, Milliseconds);
+        check.duration_within("gc-life-time", self.gc_life_time_ms, 0..=365 * DAY_MS, Milliseconds);
+        check.duration_within("gc-interval", self.gc_interval_ms, 100..=DAY_MS, Milliseconds);
+
         // The down time, and the settings that have a different name in the file, were checked above.
         let is_checked = |problem: &String| {
             problem.starts_with("max-store-down-time")
-                || ALIASES.iter().any(|pair| problem.starts_with(pair.online))
+                || ALIASES.iter().any(|alias| problem.starts_with(alias.online))
         };
-        let settings =
+        let schedule_problems =
             self.settings().problems().into_iter().filter(|problem| !is_checked(problem));
-        check.problems.extend(settings.map(|problem| format!("scheduler.{problem}")));
+        check.problems.extend(schedule_problems.map(|problem| format!("scheduler.{problem}")));
+
         check.duration_within(
             "keepalive-interval",
             self.keepalive_interval_ms,
-            10..=3_600_000,
+            10..=HOUR_MS,
             Milliseconds,
         );
         check.duration_within(
@@ -195,28 +199,31 @@ impl SchedulerConfig {
             10..=60_000,
             Milliseconds,
         );
-        let size = ByteSize::mib(1)..=ByteSize::gib(2);
-        check.within("request-size-max", self.request_size_max, size);
+
+        let allowed_sizes = ByteSize::mib(1)..=ByteSize::gib(2);
+        check.within("request-size-max", self.request_size_max, allowed_sizes);
         check.within("requests-per-connection-max", self.requests_per_connection_max, 8..=65_536);
         check.problems
     }
 
+    /// Returns a message for each invalid address or host name.
     fn address_problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
-        let own = [("addr", &self.addr), ("advertise-addr", &self.advertise_addr)];
-        for (name, address) in
-            own.into_iter().chain(self.join.iter().map(|address| ("join", address)))
-        {
+        let own_addresses = [("addr", &self.addr), ("advertise-addr", &self.advertise_addr)];
+        let join_addresses = self.join.iter().map(|address| ("join", address));
+        for (name, address) in own_addresses.into_iter().chain(join_addresses) {
             let is_default = name == "advertise-addr" && address.is_empty();
             if !is_default && host(address).is_none() {
                 let example = "a host and port such as 127.0.0.1:2379";
                 problems.push(format!("scheduler.{name} is {address:?}; expected {example}"));
             }
         }
+
         for name in self.allowed_hosts.iter().filter(|name| name.contains([':', '/', '*'])) {
             let example = "a host name such as skerry.example.com";
             problems.push(format!("scheduler.allowed-hosts has {name:?}; expected {example}"));
         }
+
         let advertised = self.advertised_address();
         if host(advertised).is_some_and(|host| UNSPECIFIED_HOSTS.contains(&host)) {
             problems.push(format!(
@@ -227,7 +234,7 @@ impl SchedulerConfig {
         problems
     }
 
-    /// When silent stores count as disconnected and down.
+    /// The times without a heartbeat after which a store counts as disconnected, and as down.
     pub fn store_timeouts(&self) -> StoreTimeouts {
         StoreTimeouts {
             disconnected: Duration::from_millis(self.store_disconnected_ms),
@@ -243,7 +250,7 @@ impl SchedulerConfig {
         }
     }
 
-    /// The subset that can be changed at runtime.
+    /// The settings that can be changed at runtime, with their values from this configuration.
     pub fn settings(&self) -> ScheduleSettings {
         ScheduleSettings {
             leader_schedule_limit: self.leader_schedule_limit,

@@ -13,9 +13,9 @@ use crate::{Error, Result};
 /// One setting with both of its names.
 #[derive(Debug)]
 pub struct SettingAlias {
-    /// In section `[scheduler]` of the configuration file.
+    /// The name in section `[scheduler]` of the configuration file.
     pub file: &'static str,
-    /// In `/config`, where it can be changed while the scheduler runs.
+    /// The name in `/config`, where the setting can be changed at runtime.
     pub online: &'static str,
     unit: Unit,
 }
@@ -23,7 +23,7 @@ pub struct SettingAlias {
 /// How the values of the two names differ.
 #[derive(Clone, Copy, Debug)]
 enum Unit {
-    /// An integer in both.
+    /// The same integer under both names.
     Count,
     /// A percentage in the file, a ratio in `/config`.
     Ratio,
@@ -97,14 +97,18 @@ const FIXED_SETTINGS: [(&str, bool, &str); 8] = [
 
 /// Whether `name` is a fixed switch. Returns an error if `value` would change it.
 pub fn is_fixed(name: &str, value: &Value) -> Result<bool> {
-    let Some((_, is_on, why)) = FIXED_SETTINGS.iter().find(|it| it.0 == name) else {
+    let Some((_, is_on, reason)) = FIXED_SETTINGS.iter().find(|(fixed, ..)| *fixed == name) else {
         return Ok(false);
     };
-    if value.as_bool().or_else(|| value.as_str()?.parse().ok()) == Some(*is_on) {
+
+    // PD's tools send booleans as strings.
+    let requested: Option<bool> = value.as_bool().or_else(|| value.as_str()?.parse().ok());
+    if requested == Some(*is_on) {
         return Ok(true);
     }
-    let position = if *is_on { "on" } else { "off" };
-    Err(Error::InvalidValue(format!("{name} is always {position}: {why}")))
+
+    let state = if *is_on { "on" } else { "off" };
+    Err(Error::InvalidValue(format!("{name} is always {state}: {reason}")))
 }
 
 /// Whether `name` is a PD setting that is safe to ignore.
@@ -113,54 +117,47 @@ pub fn has_no_effect(name: &str) -> bool {
 }
 
 impl SettingAlias {
-    /// The setting that has this name in the file.
+    /// Finds the setting that has this name in the file.
     pub fn by_file_name(name: &str) -> Option<&'static SettingAlias> {
-        ALIASES.iter().find(|pair| pair.file == name)
+        ALIASES.iter().find(|alias| alias.file == name)
     }
 
-    /// The setting that has this name in `/config`.
+    /// Finds the setting that has this name in `/config`.
     pub fn by_online_name(name: &str) -> Option<&'static SettingAlias> {
-        ALIASES.iter().find(|pair| pair.online == name)
+        ALIASES.iter().find(|alias| alias.online == name)
     }
 
     /// Converts a value from the file's unit to that of `/config`.
     pub fn to_online(&self, value: &Value) -> Result<Value> {
-        let wrong = |wanted| Error::InvalidValue(format!("{} is {value}, not {wanted}", self.file));
+        let invalid =
+            |expected| Error::InvalidValue(format!("{} is {value}, not {expected}", self.file));
         match self.unit {
-            Unit::Count => {
-                if value.is_u64() {
-                    Ok(value.clone())
-                } else {
-                    Err(wrong("a number"))
-                }
-            }
+            Unit::Count if value.is_u64() => Ok(value.clone()),
+            Unit::Count => Err(invalid("a number")),
             Unit::Ratio => {
-                let percent = value.as_f64().ok_or_else(|| wrong("a percentage"))?;
+                let percent = value.as_f64().ok_or_else(|| invalid("a percentage"))?;
                 Ok((percent / 100.0).into())
             }
         }
     }
 
-    /// The inverse of [`SettingAlias::to_online`].
+    /// Converts a value from the unit of `/config` to that of the file.
     pub fn to_file(&self, value: &Value) -> Result<Value> {
-        let wrong =
-            |wanted| Error::InvalidValue(format!("{} is {value}, not {wanted}", self.online));
+        let invalid =
+            |expected| Error::InvalidValue(format!("{} is {value}, not {expected}", self.online));
         match self.unit {
-            Unit::Count => {
-                if value.is_u64() {
-                    Ok(value.clone())
-                } else {
-                    Err(wrong("a number"))
-                }
-            }
+            Unit::Count if value.is_u64() => Ok(value.clone()),
+            Unit::Count => Err(invalid("a number")),
             Unit::Ratio => {
-                let percent = value.as_f64().ok_or_else(|| wrong("a fraction like 0.75"))? * 100.0;
-                let whole = percent.round();
-                let is_whole = (percent - whole).abs() < 1e-6 && (0.0..=100.0).contains(&whole);
+                let percent =
+                    value.as_f64().ok_or_else(|| invalid("a fraction like 0.75"))? * 100.0;
+                let rounded = percent.round();
+                // Allow for floating-point error: 0.29 * 100 is not exactly 29.
+                let is_whole = (percent - rounded).abs() < 1e-6 && (0.0..=100.0).contains(&rounded);
                 if is_whole {
-                    Ok((whole as u64).into())
+                    Ok((rounded as u64).into())
                 } else {
-                    Err(wrong("a fraction in whole percent, like 0.75"))
+                    Err(invalid("a fraction in whole percent, like 0.75"))
                 }
             }
         }
@@ -220,15 +217,20 @@ pub(crate) fn find_setting(name: &str) -> Option<Setting> {
 
 /// The `/config` name of a file setting, if it can be changed at runtime.
 pub fn to_online_name(file: &str) -> Option<&str> {
-    let other: Option<&str> = SettingAlias::by_file_name(file).map(|pair| pair.online);
-    other.or_else(|| online_names().iter().any(|name| name == file).then_some(file))
+    if let Some(alias) = SettingAlias::by_file_name(file) {
+        return Some(alias.online);
+    }
+    online_names().iter().any(|name| name == file).then_some(file)
 }
 
 /// The `/config` names of all runtime settings.
 fn online_names() -> Vec<String> {
     let mut names: Vec<String> = ScheduleSettings::default().to_map().keys().cloned().collect();
+
+    // Some aliases are keys of `ScheduleSettings` too, and must not be listed twice.
     names.retain(|name| SettingAlias::by_online_name(name).is_none());
     names.extend(ALIASES.iter().map(|alias| alias.online.to_string()));
+
     for (name, stored_name) in ONLINE_DURATIONS {
         names.retain(|other| other != stored_name);
         names.push(name.to_string());
@@ -243,11 +245,13 @@ pub fn unknown_setting_message(name: &str) -> String {
             "{name} needs a restart: change it in the configuration file of each scheduler"
         );
     }
-    let live = online_names();
-    let names = live.iter().map(String::as_str).chain(ALIASES.iter().map(|pair| pair.file));
-    let meant = nearest(name, names).map(|meant| format!("; did you mean {meant}?"));
-    let all = || "; `skerry ctl config show` lists them".to_string();
-    format!("no setting is called {name:?}{}", meant.unwrap_or_else(all))
+
+    let online = online_names();
+    let names = online.iter().map(String::as_str).chain(ALIASES.iter().map(|alias| alias.file));
+    match nearest(name, names) {
+        Some(suggestion) => format!("unknown setting {name:?}; did you mean {suggestion}?"),
+        None => format!("unknown setting {name:?}; `skerry ctl config show` lists all settings"),
+    }
 }
 
 #[cfg(test)]
@@ -258,8 +262,8 @@ mod tests {
 
     #[test]
     fn nothing_is_called_without_effect_that_can_be_set() {
-        let live = online_names();
-        assert!(!live.iter().any(|name| has_no_effect(name)));
+        let online = online_names();
+        assert!(!online.iter().any(|name| has_no_effect(name)));
     }
 
     #[test]
@@ -269,17 +273,17 @@ mod tests {
             ("high-space-percent", json!(29), json!(0.29)),
             ("low-space-percent", json!(100), json!(1.0)),
         ];
-        for (name, file, live) in cases {
-            let pair = SettingAlias::by_file_name(name).expect(name);
-            assert_eq!(pair.to_online(&file).expect(name), live);
-            assert_eq!(pair.to_file(&live).expect(name), file);
+        for (name, file, online) in cases {
+            let alias = SettingAlias::by_file_name(name).expect(name);
+            assert_eq!(alias.to_online(&file).expect(name), online);
+            assert_eq!(alias.to_file(&online).expect(name), file);
         }
     }
 
     #[test]
     fn a_value_in_a_wrong_unit_is_refused_by_the_name_that_was_used() {
         let refused = |name: &str, value: Value| match SettingAlias::by_file_name(name) {
-            Some(pair) => pair.to_online(&value).expect_err(name).to_string(),
+            Some(alias) => alias.to_online(&value).expect_err(name).to_string(),
             None => SettingAlias::by_online_name(name)
                 .expect(name)
                 .to_file(&value)
@@ -297,7 +301,7 @@ mod tests {
     fn every_setting_that_can_be_changed_is_in_the_file_under_a_name_that_is_known() {
         let file = SchedulerConfig::reference().settings;
         for name in online_names().iter().filter(|name| *name != "halt-scheduling") {
-            let in_file = SettingAlias::by_online_name(name).map_or(&name[..], |pair| pair.file);
+            let in_file = SettingAlias::by_online_name(name).map_or(&name[..], |alias| alias.file);
             assert!(
                 file.iter().any(|setting| setting.name == in_file),
                 "{name} is not in the file"
@@ -314,7 +318,7 @@ mod tests {
         assert!(unknown_setting_message("gc-life-time-ms").contains("configuration file"));
         assert_eq!(
             unknown_setting_message("moon-phase"),
-            "no setting is called \"moon-phase\"; `skerry ctl config show` lists them"
+            "unknown setting \"moon-phase\"; `skerry ctl config show` lists all settings"
         );
     }
 }

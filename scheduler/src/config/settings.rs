@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use super::SchedulerConfig;
 use crate::{Error, Result};
 
-/// [`SchedulerConfig`] describes each setting, and has its default.
+/// The placement settings that can be changed at runtime. [`SchedulerConfig`] documents each one, and has its default.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct ScheduleSettings {
@@ -45,9 +45,10 @@ impl Default for ScheduleSettings {
 }
 
 impl ScheduleSettings {
+    /// Returns the settings as JSON values, by name.
     pub fn to_map(&self) -> Map<String, Value> {
-        match serde_json::to_value(self).expect("numbers and strings") {
-            Value::Object(all) => all,
+        match serde_json::to_value(self).expect("settings can be serialised as JSON") {
+            Value::Object(values) => values,
             _ => unreachable!("settings are an object"),
         }
     }
@@ -58,10 +59,14 @@ impl ScheduleSettings {
         change: impl IntoIterator<Item = (&'a String, &'a Value)>,
     ) -> Result<ScheduleSettings> {
         let mut settings = self.clone();
+        // Apply one change at a time, so that an error can name the setting that has the wrong type.
         for (name, value) in change {
-            let mut all = settings.to_map();
-            let unknown = || Error::InvalidValue(format!("no setting is called {name:?}"));
-            let wanted = match all.insert(name.clone(), value.clone()).ok_or_else(unknown)? {
+            let mut values = settings.to_map();
+            let Some(old_value) = values.insert(name.clone(), value.clone()) else {
+                return Err(Error::InvalidValue(format!("unknown setting {name:?}")));
+            };
+
+            let expected = match old_value {
                 Value::Bool(_) => "true or false",
                 Value::Number(old) if old.is_f64() => "a number",
                 Value::Number(_) if value.is_number() => "a whole number in its range",
@@ -69,9 +74,11 @@ impl ScheduleSettings {
                 Value::Array(_) => "a list of names",
                 _ => "a name",
             };
-            settings = serde_json::from_value(all.into())
-                .map_err(|_| Error::InvalidValue(format!("{name} is {value}, not {wanted}")))?;
+            settings = serde_json::from_value(values.into())
+                .map_err(|_| Error::InvalidValue(format!("{name} is {value}, not {expected}")))?;
         }
+
+        // Validate only at the end, because the allowed values of some settings depend on others.
         settings.validate()?;
         Ok(settings)
     }
@@ -82,14 +89,15 @@ impl ScheduleSettings {
         if problems.is_empty() { Ok(()) } else { Err(Error::InvalidValue(problems.join("; "))) }
     }
 
-    /// Everything that is wrong with these values, each as a sentence that begins with the name.
+    /// Returns a message for each invalid value. Each message begins with the name of the setting.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
-        let mut within = |name: &str, value: f64, low: f64, high: f64| {
+        let mut check_range = |name: &str, value: f64, low: f64, high: f64| {
             if !(low..=high).contains(&value) {
                 problems.push(format!("{name} is {value}; it must be from {low} to {high}"));
             }
         };
+
         let counts = [
             ("leader-schedule-limit", self.leader_schedule_limit),
             ("region-schedule-limit", self.region_schedule_limit),
@@ -98,32 +106,42 @@ impl ScheduleSettings {
             ("merge-schedule-limit", self.merge_schedule_limit),
         ];
         // Tools use this value for "unlimited".
-        let most = f64::from(i32::MAX);
+        let unlimited = f64::from(i32::MAX);
         for (name, count) in counts {
-            within(name, f64::from(count), 0.0, most);
+            check_range(name, f64::from(count), 0.0, unlimited);
         }
-        within("max-snapshot-count", f64::from(self.max_snapshot_count), 1.0, most);
-        within("max-pending-peer-count", f64::from(self.max_pending_peer_count), 1.0, most);
-        within("store-limit", f64::from(self.store_limit), 1.0, 1_000_000.0);
+        check_range("max-snapshot-count", f64::from(self.max_snapshot_count), 1.0, unlimited);
+        check_range(
+            "max-pending-peer-count",
+            f64::from(self.max_pending_peer_count),
+            1.0,
+            unlimited,
+        );
+        check_range("store-limit", f64::from(self.store_limit), 1.0, 1_000_000.0);
+
         let down_seconds = Duration::from_millis(self.max_store_down_time_ms).as_secs_f64();
-        within("max-store-down-time in seconds", down_seconds, 1.0, 30.0 * 86_400.0);
-        within("high-space-ratio", self.high_space_ratio, 0.0, self.low_space_ratio);
-        within("low-space-ratio", self.low_space_ratio, 0.01, 1.0);
+        check_range("max-store-down-time in seconds", down_seconds, 1.0, 30.0 * 86_400.0);
+        check_range("high-space-ratio", self.high_space_ratio, 0.0, self.low_space_ratio);
+        check_range("low-space-ratio", self.low_space_ratio, 0.01, 1.0);
         let tolerance = f64::from(self.balance_tolerance_percent);
-        within("balance-tolerance-percent", tolerance, 1.0, 50.0);
+        check_range("balance-tolerance-percent", tolerance, 1.0, 50.0);
+
         problems.extend(self.label_problem());
         problems
     }
 
+    /// Returns the first problem with `location-labels` and `isolation-level`, if there is one.
     fn label_problem(&self) -> Option<String> {
         let labels = &self.location_labels;
-        let repeats = (1..labels.len()).find(|at| labels[..*at].contains(&labels[*at]));
-        if let Some(at) = repeats {
-            return Some(format!("location-labels has {} twice", labels[at]));
+        for (index, label) in labels.iter().enumerate() {
+            if labels[..index].contains(label) {
+                return Some(format!("location-labels has {label} twice"));
+            }
         }
         if labels.iter().any(String::is_empty) {
             return Some("location-labels has an empty label".to_string());
         }
+
         if !self.isolation_level.is_empty() && !labels.contains(&self.isolation_level) {
             let level = &self.isolation_level;
             let labels = labels.join(", ");

@@ -22,7 +22,7 @@ fn a_file_overrides_what_it_names_and_unknown_keys_are_refused() {
 fn what_operators_may_change_begins_as_the_file_says_it() {
     let default = serde_json::to_value(SchedulerConfig::default()).expect("serialise");
     let mut file = default.as_object().expect("a table").clone();
-    // No two numbers are the same.
+    // Give every numeric setting a different value, so that a mix-up shows.
     let numbers = file.values_mut().filter(|value| value.is_number());
     for (value, number) in numbers.zip(1..) {
         *value = number.into();

@@ -1,4 +1,4 @@
-//! The part of `/page/overview` about backups. It leaves out the progress of restores, which has keys of users.
+//! The backup section of `/page/overview`. It omits the progress of restores, because that contains user keys.
 
 use std::cmp::Reverse;
 
@@ -7,9 +7,10 @@ use crate::api::responses::{LagInfo, RecoveryPointInfo};
 use crate::health::suggest;
 use crate::state::backup::{BackupState, STANDBY_RESTORE};
 
-/// The most unfinished restores that are listed.
+/// The maximum number of unfinished restores that are listed.
 const RESTORES_MAX: usize = 5;
 
+/// Builds the section from the scheduler's backup records.
 pub(super) fn section(state: &BackupState, now_ms: u64) -> BackupsSection {
     let mut restores = unfinished_restores(state, now_ms);
     let restore_count = restores.len();
@@ -35,6 +36,7 @@ pub(super) fn section(state: &BackupState, now_ms: u64) -> BackupsSection {
     }
 }
 
+/// Describes the backup schedule and its last run. Returns `None` if no backups are scheduled.
 fn schedule(state: &BackupState, now_ms: u64) -> Option<BackupScheduleInfo> {
     let schedule = state.schedule.as_ref()?;
     let status = state.status.as_ref();
@@ -50,6 +52,7 @@ fn schedule(state: &BackupState, now_ms: u64) -> Option<BackupScheduleInfo> {
     })
 }
 
+/// Describes the period that can be restored. Returns `None` if no backups are scheduled.
 fn window(state: &BackupState, now_ms: u64) -> Option<RestorableWindow> {
     let recovery_point = RecoveryPointInfo::from_state(state, now_ms)?;
     let window = state.window.clone().unwrap_or_default();
@@ -62,7 +65,8 @@ fn window(state: &BackupState, now_ms: u64) -> Option<RestorableWindow> {
     })
 }
 
-/// Leaves out a standby's own restore, and those whose alarm an operator has disarmed.
+/// Lists the unfinished restores, most recently active first. Omits a standby's own restore, and those whose alarm was
+/// disarmed.
 fn unfinished_restores(state: &BackupState, now_ms: u64) -> Vec<RestoreRow> {
     let mut rows: Vec<RestoreRow> = state
         .restores

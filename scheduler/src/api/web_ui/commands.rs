@@ -1,4 +1,5 @@
-//! The `ctl` lines that the page offers for copying. `tests/tests/processes/page/` parses every one that it sees.
+//! The `skerry ctl` commands that the web UI offers for copying. The tests in `tests/tests/processes/page/` check that
+//! every command they see can be parsed.
 
 use crate::cluster::summaries::StoreSummary;
 use crate::health::{SuggestedCommand, suggest};
@@ -7,6 +8,7 @@ use crate::schedule::balance::{BalancerName, BalancerStatus};
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::Liveness;
 
+/// Suggests evicting a store's leaders and removing the store, or undoing whichever is in progress.
 pub(super) fn for_store(
     summary: &StoreSummary,
     balancers: &[BalancerStatus],
@@ -15,28 +17,31 @@ pub(super) fn for_store(
     if summary.liveness == Liveness::Offline {
         return vec![suggest("Stop emptying it", format!("store cancel-offline {id}"))];
     }
-    let evicts = |it: &BalancerStatus| {
-        it.spec.name == BalancerName::EvictLeader && it.spec.stores.contains(&id)
+
+    let evicts_store = |balancer: &BalancerStatus| {
+        balancer.spec.name == BalancerName::EvictLeader && balancer.spec.stores.contains(&id)
     };
-    let leaders = if balancers.iter().any(evicts) {
+    let leader_command = if balancers.iter().any(evicts_store) {
         suggest("Let it lead again", format!("scheduler remove evict-leader {id}"))
     } else {
         suggest("Move its leaders away", format!("scheduler add evict-leader {id}"))
     };
-    vec![leaders, suggest("Empty and remove it", format!("store offline {id}"))]
+    vec![leader_command, suggest("Empty and remove it", format!("store offline {id}"))]
 }
 
+/// Suggests transferring a region's leadership to each follower, and splitting the region.
 pub(super) fn for_region(record: &RegionRecord) -> Vec<SuggestedCommand> {
     let id = record.region.id;
     let followers = record.voters().filter(|peer| !record.has_leader_on(peer.store()));
     let transfers = followers.map(|peer| {
         let store = peer.store_id;
-        let words = format!("operator add transfer-leader {id} {store}");
-        suggest(format!("Let store {store} lead"), words)
+        let arguments = format!("operator add transfer-leader {id} {store}");
+        suggest(format!("Let store {store} lead"), arguments)
     });
     transfers.chain([suggest("Split it", format!("operator add split-region {id}"))]).collect()
 }
 
+/// Suggests pausing or resuming a balancer.
 pub(super) fn for_balancer(balancer: &BalancerStatus) -> SuggestedCommand {
     let name = balancer.spec.name.as_str();
     match balancer.pause_remaining {
@@ -45,11 +50,17 @@ pub(super) fn for_balancer(balancer: &BalancerStatus) -> SuggestedCommand {
     }
 }
 
-pub(super) fn for_member(listed: &MemberStatus) -> Option<SuggestedCommand> {
-    // The name comes from another machine's configuration, and the line is pasted into a shell.
-    let name = &listed.member.name;
-    let is_plain = name.chars().all(|it| it.is_ascii_alphanumeric() || "-_.:".contains(it));
+/// Suggests making a member the leader, if it is a healthy voter that does not lead yet.
+pub(super) fn for_member(status: &MemberStatus) -> Option<SuggestedCommand> {
+    if !status.is_voter || !status.is_healthy || status.is_leader {
+        return None;
+    }
+
+    // Quote the name: it comes from another machine's configuration, and the command is pasted into a shell.
+    let name = &status.member.name;
+    let is_plain = name
+        .chars()
+        .all(|character| character.is_ascii_alphanumeric() || "-_.:".contains(character));
     let name = if is_plain { name.clone() } else { format!("'{}'", name.replace('\'', r"'\''")) };
-    (listed.is_voter && listed.is_healthy && !listed.is_leader)
-        .then(|| suggest("Let it lead", format!("scheduler members transfer {name}")))
+    Some(suggest("Let it lead", format!("scheduler members transfer {name}")))
 }

@@ -1,21 +1,21 @@
-//! The page at `/`, and the JSON under `/page` that it shares with `skerry ctl top`. See `docs/operate/page.md`.
+//! The web UI at `/`, and the JSON under `/page` that it shares with `skerry ctl top`. See `docs/operate/page.md`.
 //!
-//! | path | module | holds |
+//! | path | module | content |
 //! | --- | --- | --- |
-//! | `/`, `/page/FILE` | `assets` | the page itself, from `scheduler/page/` |
-//! | `/page/overview` | `overview` | stores, machines, events, operators, balancers, collection, and the `findings` |
+//! | `/`, `/page/FILE` | `assets` | the static files, from `scheduler/page/` |
+//! | `/page/overview` | `overview` | stores, machines, events, operators, balancers, garbage collection, findings |
 //! | `/page/activity` | `overview` | rates, slow requests and hot keys |
 //! | `/page/history?span=day&store=ID` | `overview` | the rates of a day, or of one store |
 //! | `/page/regions` | `regions` | a few numbers for each region, in the order of keys |
 //! | `/page/region/ID` | `regions` | one region's replicas and explanation |
 //!
-//! Every judgement is made by the scheduler ([`crate::health`]), and so is every `ctl` line (`commands`). The page and
-//! the terminal only draw them, so they cannot disagree.
+//! The scheduler evaluates the cluster's health ([`crate::health`]) and builds the suggested commands (`commands`). The
+//! web UI and `skerry ctl top` only display the results, so they cannot disagree.
 //!
 //! **Invariant.** No response contains a key unless the request has `?keys=show`.
 //! Checked by `keys_are_sent_only_on_request`.
 //!
-//! What it does not do: change anything, or keep its shapes stable between versions. Scripts should use `/pd/api/v1`.
+//! These paths are read-only, and their JSON may change between versions. Scripts should use `/pd/api/v1`.
 
 pub(crate) mod assets;
 mod backups;
@@ -41,6 +41,7 @@ pub(super) fn router() -> Router<Api> {
         .route("/page/region/{id}", get(regions::show))
 }
 
+/// Returns a formatter that shows keys as ASCII, with other bytes escaped.
 fn key_formatter(cluster: &Cluster) -> KeyFormatter {
     KeyFormatter {
         has_keyspaces: cluster.has_keyspaces(),

@@ -16,14 +16,15 @@ use crate::api::input::{QueryParameters, parse_region_id};
 use crate::health::{RegionClassifier, RegionCondition};
 use crate::state::region_tree::HOT_RATE;
 
-/// One entry per region in each column, in the order of keys: about 20 bytes for a region.
+/// All regions in columnar form, which takes about 20 bytes per region. The fields from `id` to `placement` have one
+/// entry per region, in key order.
 #[derive(Default, Serialize)]
 struct RegionColumns {
     id: Vec<u64>,
     size_mib: Vec<u64>,
     /// Load per second, as the balancers weigh it.
     rate: Vec<u64>,
-    /// The leader's store, or 0.
+    /// The id of the leader's store, or 0 if there is no leader.
     leader: Vec<u64>,
     /// An index into `conditions`.
     condition: Vec<u8>,
@@ -36,6 +37,7 @@ struct RegionColumns {
     hot_rate: u64,
 }
 
+/// Serves `/page/regions`.
 pub(super) async fn list(State(api): State<Api>) -> Result<Response, Refusal> {
     compact_response(move || {
         let mut columns = RegionColumns {
@@ -43,16 +45,19 @@ pub(super) async fn list(State(api): State<Api>) -> Result<Response, Refusal> {
             hot_rate: HOT_RATE,
             ..RegionColumns::default()
         };
-        let mut indexes = BTreeMap::new();
+        let mut placement_indexes = BTreeMap::new();
+
         for (record, condition) in api.region_conditions()? {
             let leader =
                 record.likely_leader().filter(|_| condition != RegionCondition::Leaderless);
-            let mut stores: Vec<u64> = record.region.peers.iter().map(|it| it.store_id).collect();
+            let mut stores: Vec<u64> =
+                record.region.peers.iter().map(|peer| peer.store_id).collect();
             stores.sort_unstable();
-            let placement = indexes.entry(stores).or_insert_with_key(|stores| {
+            let placement = placement_indexes.entry(stores).or_insert_with_key(|stores| {
                 columns.placements.push(stores.clone());
                 columns.placements.len() - 1
             });
+
             columns.placement.push(*placement);
             columns.id.push(record.region.id);
             columns.size_mib.push(record.size_mib);
@@ -65,6 +70,7 @@ pub(super) async fn list(State(api): State<Api>) -> Result<Response, Refusal> {
     .await
 }
 
+/// Serves `/page/region/ID`.
 pub(super) async fn show(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -72,42 +78,47 @@ pub(super) async fn show(
 ) -> Result<Response, Refusal> {
     let id = parse_region_id(&id)?;
     let shows_keys = QueryParameters::from_uri(&uri).bytes("keys") == b"show";
+
     compact_response(move || {
         let cluster = api.leader_state.cluster();
         let now = api.leader_state.now();
         let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
-        let survey = RegionClassifier::new(&cluster, now)?;
+        let classifier = RegionClassifier::new(&cluster, now)?;
         let explanation = cluster.explain(id, now)?;
-        let etcd_tenant = cluster.etcd_tenant_in(&record.region).map(|it| it.name.clone());
+        let etcd_tenant = cluster.etcd_tenant_in(&record.region).map(|tenant| tenant.name.clone());
         let formatter = super::key_formatter(&cluster);
         drop(cluster);
-        let replica = |peer: &Peer| {
-            let role = match (record.has_leader_on(peer.store()), peer.is_learner()) {
-                (true, _) => "leader",
-                (false, false) => "follower",
-                (false, true) => "learner",
+
+        let replica_json = |peer: &Peer| {
+            let role = if record.has_leader_on(peer.store()) {
+                "leader"
+            } else if peer.is_learner() {
+                "learner"
+            } else {
+                "follower"
             };
-            let trouble = if survey.is_silent(&record, peer) {
+            let trouble = if classifier.is_silent(&record, peer) {
                 Some("not responding")
             } else {
                 record.pending_since(peer).map(|_| "behind")
             };
             json!({ "id": peer.id, "store": peer.store_id, "role": role, "trouble": trouble })
         };
-        let key = |key: &[u8]| shows_keys.then(|| formatter.boundary(key));
+        let format_key = |key: &[u8]| shows_keys.then(|| formatter.boundary(key));
+
         let region = &record.region;
         let rates = record.rates();
         Ok(json!({
             "id": region.id,
-            "condition": survey.condition(&record),
-            "start_key": key(&region.start_key),
-            "end_key": key(&region.end_key),
+            "condition": classifier.condition(&record),
+            "start_key": format_key(&region.start_key),
+            "end_key": format_key(&region.end_key),
             "etcd_tenant": etcd_tenant,
             "size_mib": record.size_mib,
             "keys": record.keys,
             "read_bytes": rates.bytes_read,
             "written_bytes": rates.bytes_written,
-            "replicas": region.peers.iter().map(replica).collect::<Vec<_>>(),
+            "replicas": region.peers.iter().map(replica_json).collect::<Vec<_>>(),
             "explanation": explanation,
             "commands": commands::for_region(&record),
         }))

@@ -1,5 +1,5 @@
-//! The responses of `/page/overview` and `/page/activity`, which `skerry ctl top` reads. As in [`crate::api::responses`],
-//! a missing field has its default.
+//! The responses of `/page/overview` and `/page/activity`, which the web UI and `skerry ctl top` read. As in
+//! [`crate::api::responses`], a missing field gets its default.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +10,7 @@ use crate::health::{Finding, SuggestedCommand};
 use crate::state::activity::Sample;
 use crate::state::events::Event;
 
-/// One field for each section of the page.
+/// The response of `/page/overview`, with one field for each section of the web UI.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Overview {
@@ -22,17 +22,19 @@ pub struct Overview {
     pub region_count: usize,
     pub stores: Vec<StoreRow>,
     pub machines: Vec<MachineRow>,
-    /// The newest first.
+    /// The event log, newest first.
     pub events: Vec<Event>,
     pub operators: OperatorsSection,
     pub balancers: Vec<BalancerRow>,
     #[serde(rename = "tenants")]
     pub quotas: QuotasSection,
     pub members: Vec<MemberRow>,
+    /// The status of garbage collection.
     pub collection: Option<GcSection>,
     pub backups: BackupsSection,
 }
 
+/// A store's state, disk usage and load. Sizes are in bytes.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoreRow {
@@ -40,33 +42,39 @@ pub struct StoreRow {
     pub host: Option<String>,
     pub address: String,
     pub labels: Vec<String>,
-    /// In the words of the findings, not those of PD.
+    /// The state as the health findings word it, such as `Not responding`, rather than PD's name for it.
     pub state: String,
+    /// The time since the last heartbeat, if the store is not responding.
     pub silent_seconds: Option<u64>,
+    /// The progress of emptying the store, if it is being removed.
     pub leaving: Option<String>,
     pub replicas: usize,
     pub leaders: usize,
     pub capacity: u64,
     pub available: u64,
     pub used: u64,
+    /// Whether the store is short of disk space.
     pub is_short: bool,
+    /// Bytes read per second.
     pub read_bytes: u64,
+    /// Bytes written per second.
     pub written_bytes: u64,
     pub commands: Vec<SuggestedCommand>,
 }
 
-/// One process.
+/// One process in the table of machines.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MachineRow {
     pub host: String,
-    /// Its stores and its scheduler.
+    /// The names of the stores and the scheduler that run in the process.
     pub runs: Vec<String>,
     pub is_responding: bool,
-    /// Also missing for an older release.
+    /// `None` if the process has not reported, or is of an older release.
     pub usage: Option<ProcessUsage>,
 }
 
+/// The CPU and memory that a process uses, and how much its machine has.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProcessUsage {
@@ -78,15 +86,17 @@ pub struct ProcessUsage {
     pub memory_bytes: u64,
 }
 
+/// Some of the running and of the recently finished operators.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OperatorsSection {
-    /// Of all running operators, listed or not.
+    /// The number of running operators, including those that are not listed.
     pub count: usize,
     pub running: Vec<OperatorInfo>,
     pub ended: Vec<FinishedOperatorInfo>,
 }
 
+/// A balancer and its latest decision.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BalancerRow {
@@ -97,14 +107,18 @@ pub struct BalancerRow {
     pub command: SuggestedCommand,
 }
 
+/// The usage and quotas of keyspaces, clients and etcd tenants.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct QuotasSection {
+    /// The number of quota scopes, including those that are not listed.
     pub count: usize,
+    /// The first few quota scopes.
     pub first: Vec<QuotaUsage>,
     pub command: SuggestedCommand,
 }
 
+/// A member of the scheduler's group.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberRow {
@@ -115,6 +129,7 @@ pub struct MemberRow {
     pub command: Option<SuggestedCommand>,
 }
 
+/// The status of garbage collection.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GcSection {
@@ -128,13 +143,16 @@ pub struct GcSection {
     pub command: SuggestedCommand,
 }
 
+/// A barrier that holds back garbage collection.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BarrierRow {
     pub name: String,
+    /// The time of the barrier's timestamp, in Unix milliseconds.
     pub at_ms: Option<u64>,
 }
 
+/// The status of scheduled backups, a standby, and restores.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackupsSection {
@@ -142,15 +160,16 @@ pub struct BackupsSection {
     /// Set if and only if there is a schedule.
     pub window: Option<RestorableWindow>,
     pub standby: Option<LagInfo>,
-    /// Describes the cluster that has taken this one's place.
+    /// Describes the cluster that has replaced this one.
     pub replaced_by: Option<String>,
-    /// Of all unfinished restores, listed or not.
+    /// The number of unfinished restores, including those that are not listed.
     pub restore_count: usize,
-    /// The most recently active first.
+    /// The unfinished restores, most recently active first.
     pub restores: Vec<RestoreRow>,
     pub command: SuggestedCommand,
 }
 
+/// The backup schedule and the result of its last run.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackupScheduleInfo {
@@ -162,19 +181,23 @@ pub struct BackupScheduleInfo {
     pub error: Option<String>,
     /// Why this cluster may not write to the location.
     pub refusal: Option<String>,
+    /// The lag of the continuous backup, if there is one.
     pub log: Option<LagInfo>,
 }
 
+/// The period that can be restored from the backup location.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RestorableWindow {
     pub oldest_backup_ms: Option<u64>,
     pub recovery_point: RecoveryPointInfo,
+    /// Describes the damage that an inspection found at the location.
     pub damage: Option<String>,
     /// Why the last inspection failed.
     pub error: Option<String>,
 }
 
+/// An unfinished restore.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RestoreRow {
@@ -183,16 +206,18 @@ pub struct RestoreRow {
     pub updated_ms: u64,
 }
 
-/// The requests of the last hour. Keys are included only on request.
+/// The response of `/page/activity` and `/page/history`. Keys are included only with `?keys=show`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ActivityResponse {
+    /// The time between two samples.
     pub step_seconds: u64,
     pub samples: Vec<Sample>,
     pub slow: Vec<SlowRequestRow>,
     pub hot_keys: Vec<HotKeyRow>,
 }
 
+/// A slow request, with the microseconds that it spent in each stage.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SlowRequestRow {
@@ -209,6 +234,7 @@ pub struct SlowRequestRow {
     pub apply_us: u64,
 }
 
+/// A frequently accessed key, with its reads and writes per second.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HotKeyRow {

@@ -147,7 +147,7 @@ async fn an_operator_that_makes_no_sense_is_refused_by_name() {
             400,
             "needs a replica",
         ),
-        (r#"{"name": "split-region", "region_id": 2, "policy": "half"}"#, 400, "there are scan"),
+        (r#"{"name": "split-region", "region_id": 2, "policy": "half"}"#, 400, "expected scan"),
         (
             r#"{"name": "split-region", "region_id": 2, "policy": "usekey", "keys": ["xy"]}"#,
             400,
@@ -158,8 +158,8 @@ async fn an_operator_that_makes_no_sense_is_refused_by_name() {
             404,
             "4 not found",
         ),
-        (r#"{"name": "fly-region", "region_id": 2}"#, 400, "no operator is called"),
-        ("{}", 400, "no operator is called"),
+        (r#"{"name": "fly-region", "region_id": 2}"#, 400, "unknown operator"),
+        ("{}", 400, "unknown operator"),
         ("[]", 400, "invalid request body"),
         ("{", 400, "invalid request body"),
     ];
@@ -230,7 +230,7 @@ async fn what_no_store_can_be_is_refused() {
         ),
         ("POST", "/store/1/limit", "{}", 400, "missing field"),
         ("GET", "/stores?state=7", "", 400, "state is \"7\""),
-        ("GET", "/stores/check?state=asleep", "", 400, "no state is called"),
+        ("GET", "/stores/check?state=asleep", "", 400, "unknown state"),
     ];
     assert_refused(&served, &refusals).await;
     assert_eq!(get(&served, "/stores").await, before);
@@ -320,7 +320,7 @@ async fn settings_are_changed_whole_or_not_at_all() {
         (r#"{"max-store-down-time": "soon"}"#, "not a duration"),
         (r#"{"max-store-down-time": 10}"#, "has no unit"),
         (r#"{"isolation-level": "rack"}"#, "not one of location-labels"),
-        (r#"{"moon-phase": 1}"#, "no setting is called"),
+        (r#"{"moon-phase": 1}"#, "unknown setting"),
         ("7", "invalid request body"),
     ];
     let refusals = refusals.map(|(body, words)| ("POST", "/config", body, 400, words));
@@ -424,7 +424,7 @@ async fn settings_are_changed_for_a_while() {
     assert_eq!(temporary, json!({ "halt-scheduling": { "value": true, "seconds_left": 300 } }));
     let refusals = [
         ("/config?ttlSecond=300", r#"{"max-replicas": 5}"#, "temporarily"),
-        ("/config?ttlSecond=300", r#"{"moon-phase": 1}"#, "no setting is called"),
+        ("/config?ttlSecond=300", r#"{"moon-phase": 1}"#, "unknown setting"),
         ("/config?ttlSecond=soon", r#"{"halt-scheduling": false}"#, "a number of seconds"),
         ("/config?ttlSecond=-1", r#"{"halt-scheduling": false}"#, "a number of seconds"),
         ("/config?ttlSecond=99999999", r#"{"halt-scheduling": false}"#, "within 30 days"),
@@ -488,8 +488,8 @@ async fn regions_are_found_by_what_is_wrong_with_them() {
         assert_eq!(get(&served, without).await, all);
     }
     let refusals = [
-        ("GET", "/regions/check/sad-peer", "", 404, "not checked"),
-        ("GET", "/regions/beauty", "", 404, "not ordered"),
+        ("GET", "/regions/check/sad-peer", "", 404, "unknown region check"),
+        ("GET", "/regions/beauty", "", 404, "cannot be ordered"),
         ("GET", "/regions/store/9", "", 404, "invalid store ID 9"),
         ("GET", "/regions/key?limit=many", "", 400, "limit"),
         ("GET", "/regions/check/hist-size?bound=0", "", 400, "bound"),
