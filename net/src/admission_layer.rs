@@ -14,7 +14,7 @@ use crate::admission::{Admission, admit_body, take_body};
 use crate::auth_layer;
 use crate::peer::Peer;
 
-/// See the module docs.
+/// Admits each call and its messages before `inner` sees them, and reserves memory for the response.
 #[derive(Clone)]
 pub struct AdmissionLayer<S> {
     admission: Arc<Admission>,
@@ -22,7 +22,7 @@ pub struct AdmissionLayer<S> {
 }
 
 impl Admission {
-    /// Returns the layer. It passes on what has no [`Peer`], because it comes from the same process.
+    /// Returns the layer. Requests without a [`Peer`] bypass admission, because they come from the same process.
     pub fn layer(self: Arc<Self>) -> AdmissionLayer<()> {
         AdmissionLayer { admission: self, inner: () }
     }
@@ -57,6 +57,7 @@ where
         let call = peer.map(|peer| {
             self.admission.admit(peer.admission_client(), request.uri(), request.headers())
         });
+
         let inner = self.inner.clone();
         Box::pin(async move {
             let call = match call {
@@ -64,14 +65,17 @@ where
                 Some(Ok(call)) => call,
                 Some(Err(status)) => return Ok(auth_layer::refusal_response(status, &request)),
             };
-            // Before any wait, so that the connection knows of an unread body.
-            let requests = take_body(&call, &mut request);
+
+            // Take the body before any wait, so that it counts as backlog while it is unread.
+            let reader = take_body(&call, &mut request);
             let serving = pin!(async {
-                let _message = match admit_body(requests, &mut request).await {
+                // The message holds the reservation for its decoded form while the handler runs.
+                let _message = match admit_body(reader, &mut request).await {
                     Ok(message) => message,
                     Err(status) => return Ok(status.into_http()),
                 };
-                let (response, memory) = (inner.oneshot(request).await?, call.response_memory());
+                let response = inner.oneshot(request).await?;
+                let memory = call.response_memory();
                 Ok(call.clone().track_response(response, memory))
             });
             call.time_slices().run(serving).await

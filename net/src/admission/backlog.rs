@@ -1,12 +1,13 @@
-//! Counts the *backlog* of a connection: what HTTP/2 has received for calls that do not read on. It can reach the
-//! flow-control window, a megabyte on each of thousands of connections, and the library does not tell its size.
+//! Accounts for the *backlog* of a connection: the data that HTTP/2 has buffered for calls that are not reading it. The
+//! backlog can fill the flow-control window, a megabyte on each of thousands of connections, and `h2` does not report
+//! its size.
 //!
-//! 1. [`Backlog`] sees the connection's bytes, and adds up its DATA frames. Each [`BodyReader`] subtracts those it takes.
-//! 2. What stays from one check to the next is reserved. If that fails, the connection is closed.
-//! 3. If every reader is waiting for more, nothing is buffered: the rest belonged to calls that ended unread.
+//! 1. [`Backlog`] adds up the DATA frames that arrive. Each [`BodyReader`] subtracts the frames that it consumes.
+//! 2. Memory is reserved for data that stays unread between two checks. If that fails, the connection is closed.
+//! 3. If every reader is waiting for more data, nothing is buffered: the remainder belonged to calls that have ended.
 //!
-//! An unread frame also keeps the buffer that it was read into. So the *filler* between the frames of a stream counts
-//! too, from the time when a reader last had nothing to read.
+//! An unread frame also keeps alive the buffer that it was read into. So the bytes that are *interleaved* with the
+//! frames of a stream count too, from the time when a reader last had nothing to read.
 //!
 //! Trailers would be buffered too, at up to a hundred times their size. No client sends any, so they are refused.
 
@@ -28,23 +29,25 @@ use tonic::body::Body;
 use super::{AdmissionClient, Reservation};
 use crate::protocol::PREFACE_BYTES;
 
+/// How long data may stay unread before it needs a reservation.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A smaller backlog is part of the cost of a connection.
 const BYTES_MIN: i64 = 16 << 10;
-/// hyper's window, and the half that it allows for the overhead of small frames.
+/// The most that can be unread: hyper's window of 1 MiB, plus half as much for the overhead of small frames.
 const BYTES_MAX: i64 = 3 << 19;
 const FRAME_HEADER_BYTES: usize = 9;
+/// The memory that a buffered frame takes in addition to its payload.
 const FRAME_OVERHEAD_BYTES: i64 = 256;
-/// What a small frame can keep of the read buffer. A larger one keeps about its own size again.
+/// How much of the read buffer a small frame can keep alive. A larger frame keeps about its own size again.
 const BUFFER_BYTES: i64 = 32 << 10;
 const SMALL_FRAME_BYTES: usize = 8 << 10;
 /// Half of the unread small frames at which `h2` closes a connection.
 const CONGESTION_FRAMES: i64 = 1_024;
-/// Types of frames.
+// HTTP/2 frame types.
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 
-/// An amount of DATA frames.
+/// The total size of some DATA frames, and how many of them are small. Neither field is ever negative.
 #[derive(Clone, Copy, Default)]
 struct FrameTally {
     bytes: i64,
@@ -71,16 +74,16 @@ impl FrameTally {
     }
 }
 
-/// What the readers of a connection have in common.
+/// The state that the [`BodyReader`]s of a connection share with its [`Backlog`].
 #[derive(Default)]
 pub(super) struct BodyReaders {
-    /// Since the connection last looked.
+    /// The frames that were consumed since the last [`Backlog::check`].
     consumed: FrameTally,
-    /// A recent value of the connection's filler.
+    /// A recent value of the connection's total of interleaved bytes.
     interleaved_bytes: i64,
-    /// How many are not waiting for a frame, by `interleaved_bytes` when they last were.
+    /// Counts the *busy* readers, which are not waiting for a frame, by `interleaved_bytes` when they became busy.
     busy: BTreeMap<i64, usize>,
-    /// See [`AdmissionClient::is_congested`].
+    /// Whether very many small frames are waiting for busy readers.
     pub(super) is_congested: bool,
 }
 
@@ -90,24 +93,42 @@ pub(crate) enum BacklogError {
     #[error("a request has trailers")]
     Trailers,
 
-    #[error("too many requests of this client wait to be read")]
+    #[error("this client has too much request data waiting to be read")]
     TooLarge,
 }
 
-/// See the module docs. Its errors are reasons to close the connection.
+/// Tracks the unread data of one HTTP/2 connection, and reserves memory for it.
 pub(crate) struct Backlog {
     client: Arc<AdmissionClient>,
-    /// The bytes up to the next frame, and the part of its header that has arrived.
+    /// The bytes that remain before the next frame begins.
     skip: usize,
+    /// The part of the next frame's header that has arrived.
     header: Vec<u8>,
+    /// The stream of the latest HEADERS frame.
     last_stream: u32,
-    /// The stream of the last DATA frame, and its bytes since one of another.
-    current_run: (u32, i64),
+    current_run: DataRun,
     unread: FrameTally,
+    /// The total size of all completed runs, and of all frames other than DATA.
     interleaved_bytes: i64,
-    /// The next check, the least `unread` since the last one, and `interleaved_bytes` at that one.
-    check: Option<(Pin<Box<Sleep>>, FrameTally, i64)>,
+    /// `None` while the backlog is too small to need a reservation.
+    interval: Option<CheckInterval>,
     memory: Option<Reservation>,
+}
+
+/// DATA frames of one stream, with no DATA frame of another stream between them.
+#[derive(Default)]
+struct DataRun {
+    stream: u32,
+    bytes: i64,
+}
+
+/// The time between two updates of a backlog's reservation.
+struct CheckInterval {
+    timer: Pin<Box<Sleep>>,
+    /// The amount that has stayed unread throughout the interval.
+    unread_min: FrameTally,
+    /// The connection's interleaved bytes at the start of the interval.
+    interleaved_bytes: i64,
 }
 
 impl Backlog {
@@ -117,10 +138,10 @@ impl Backlog {
             skip: PREFACE_BYTES,
             header: Vec::new(),
             last_stream: 0,
-            current_run: (0, 0),
+            current_run: DataRun::default(),
             unread: FrameTally::default(),
             interleaved_bytes: 0,
-            check: None,
+            interval: None,
             memory: None,
         }
     }
@@ -128,96 +149,132 @@ impl Backlog {
     /// Counts the frames that begin in the connection's next bytes.
     pub(crate) fn receive(&mut self, mut bytes: &[u8]) -> Result<(), BacklogError> {
         while let Some([byte, rest @ ..]) = bytes.get(self.skip..) {
-            (bytes, self.skip) = (rest, 0);
+            bytes = rest;
+            self.skip = 0;
             self.header.push(*byte);
+
+            // A header has a 24-bit length, a type, flags, and a 31-bit stream id.
             let [l2, l1, l0, kind, _flags, s3, s2, s1, s0] = self.header[..] else { continue };
             self.header.clear();
             self.skip = u32::from_be_bytes([0, l2, l1, l0]) as usize;
-            self.count(kind, u32::from_be_bytes([s3 & 0x7F, s2, s1, s0]), self.skip)?;
+            let stream = u32::from_be_bytes([s3 & 0x7F, s2, s1, s0]);
+            self.count_frame(kind, stream, self.skip)?;
         }
+
+        assert!(self.header.len() < FRAME_HEADER_BYTES, "a complete frame header was not counted");
         self.skip -= bytes.len();
         Ok(())
     }
 
-    fn count(&mut self, kind: u8, stream: u32, length: usize) -> Result<(), BacklogError> {
-        if kind == HEADERS && stream <= std::mem::replace(&mut self.last_stream, stream) {
-            return Err(BacklogError::Trailers);
+    fn count_frame(&mut self, kind: u8, stream: u32, length: usize) -> Result<(), BacklogError> {
+        if kind == HEADERS {
+            // Each new request has a higher stream id, so any other HEADERS frame carries trailers.
+            let previous_stream = std::mem::replace(&mut self.last_stream, stream);
+            if stream <= previous_stream {
+                return Err(BacklogError::Trailers);
+            }
         }
+
         let bytes = (FRAME_HEADER_BYTES + length) as i64;
         if kind != DATA {
             self.interleaved_bytes += bytes;
             return Ok(());
         }
-        if stream != self.current_run.0 {
-            self.interleaved_bytes += std::mem::replace(&mut self.current_run, (stream, 0)).1;
+
+        if stream != self.current_run.stream {
+            self.interleaved_bytes += self.current_run.bytes;
+            self.current_run = DataRun { stream, bytes: 0 };
         }
-        self.current_run.1 += bytes;
+        self.current_run.bytes += bytes;
         self.unread.add(length);
         Ok(())
     }
 
-    /// Steps 2 and 3, if they are due.
-    pub(crate) fn check(&mut self, task: &mut Context<'_>) -> Result<(), BacklogError> {
+    /// Subtracts the frames that readers have consumed, and updates the reservation if an interval has ended. After an
+    /// error, the caller must close the connection.
+    pub(crate) fn check(&mut self, context: &mut Context<'_>) -> Result<(), BacklogError> {
         let AdmissionClient { connection, resource_group, .. } = &*self.client;
         let mut readers = connection.readers.lock();
         self.unread = self.unread.saturating_sub(std::mem::take(&mut readers.consumed));
         readers.is_congested =
             self.unread.small_frames >= CONGESTION_FRAMES && !readers.busy.is_empty();
+
+        // Loop so that the timer of a new interval is polled, and wakes this task when it expires.
         loop {
-            if let Some((timer, old, filler)) = &mut self.check {
-                *old = old.min(self.unread);
-                if timer.as_mut().poll(task).is_pending() {
+            if let Some(interval) = &mut self.interval {
+                interval.unread_min = interval.unread_min.min(self.unread);
+                if interval.timer.as_mut().poll(context).is_pending() {
                     return Ok(());
                 }
-                if let Some(backlogs) =
-                    connection.backlogs.get().filter(|_| !readers.busy.is_empty())
+                assert!(
+                    interval.interleaved_bytes <= self.interleaved_bytes,
+                    "the total of interleaved bytes has decreased"
+                );
+
+                if let Some(budget) = connection.backlogs.get()
+                    && !readers.busy.is_empty()
                 {
                     let memory = self
                         .memory
-                        .get_or_insert_with(|| backlogs.empty_reservation(*resource_group));
-                    let bytes = readers.backlog(*old, *filler) as usize;
-                    if bytes > backlogs.bytes_max() || !memory.try_resize(bytes) {
+                        .get_or_insert_with(|| budget.empty_reservation(*resource_group));
+                    let bytes =
+                        readers.backlog(interval.unread_min, interval.interleaved_bytes) as usize;
+                    // `try_resize` would silently cap a larger size at `bytes_max`.
+                    if bytes > budget.bytes_max() || !memory.try_resize(bytes) {
                         return Err(BacklogError::TooLarge);
                     }
                 } else {
-                    self.unread = self.unread.saturating_sub(*old);
+                    // No reader is holding this data up, so it was discarded with calls that have ended.
+                    self.unread = self.unread.saturating_sub(interval.unread_min);
                     self.memory = None;
                 }
-                readers.interleaved_bytes = *filler;
+                readers.interleaved_bytes = interval.interleaved_bytes;
+            } else {
+                assert!(self.memory.is_none(), "a backlog holds memory that no timer will release");
             }
+
             if readers.backlog(self.unread, self.interleaved_bytes) <= BYTES_MIN {
-                (self.check, self.memory, readers.interleaved_bytes) =
-                    (None, None, self.interleaved_bytes);
+                self.interval = None;
+                self.memory = None;
+                readers.interleaved_bytes = self.interleaved_bytes;
                 return Ok(());
             }
-            self.check =
-                Some((Box::pin(sleep(CHECK_INTERVAL)), self.unread, self.interleaved_bytes));
+
+            self.interval = Some(CheckInterval {
+                timer: Box::pin(sleep(CHECK_INTERVAL)),
+                unread_min: self.unread,
+                interleaved_bytes: self.interleaved_bytes,
+            });
         }
     }
 }
 
 impl BodyReaders {
-    /// Returns the memory that `unread` can take, if the connection has had so much `interleaved_bytes`.
-    fn backlog(&self, unread: FrameTally, filler: i64) -> i64 {
-        let bytes = unread.bytes.min(BYTES_MAX);
-        let since = self.busy.keys().next().unwrap_or(&self.interleaved_bytes);
-        bytes + (filler - since).clamp(0, bytes + BUFFER_BYTES * unread.small_frames)
+    /// Returns how much memory the `unread` frames can keep alive, given the connection's total of `interleaved_bytes`.
+    fn backlog(&self, unread: FrameTally, interleaved_bytes: i64) -> i64 {
+        assert!(unread.bytes >= 0 && unread.small_frames >= 0, "the backlog is negative");
+
+        let frame_bytes = unread.bytes.min(BYTES_MAX);
+        let buffer_bytes_max = frame_bytes + BUFFER_BYTES * unread.small_frames;
+        let busy_since = self.busy.keys().next().unwrap_or(&self.interleaved_bytes);
+        frame_bytes + (interleaved_bytes - busy_since).clamp(0, buffer_bytes_max)
     }
 }
 
-/// The body of a request.
+/// Reads the body of a request, and reports its progress to the connection's [`Backlog`].
 pub(super) struct BodyReader {
     body: Body,
-    /// What had arrived with the headers.
+    /// The result of the first read, if it was ready when the call began and has not been returned yet.
     first: Option<Result<Option<Bytes>, Status>>,
-    /// `None` if that was all, as it is for most calls.
+    /// `None` if the first read reached the end of the body, as it does for most calls.
     state: Option<Arc<ReaderState>>,
 }
 
-/// Is the body's waker: a reader is busy from its wake-up on, even if its handler never polls it again.
+/// Tracks whether a reader is busy. It serves as the body's waker, so a reader counts as busy from the moment it is
+/// woken, even if its handler never polls it again.
 struct ReaderState {
     client: Arc<AdmissionClient>,
-    /// Its key in [`BodyReaders::busy`].
+    /// The reader's key in [`BodyReaders::busy`], or `None` while it waits for a frame.
     busy_since: Mutex<Option<i64>>,
     waker: AtomicWaker,
 }
@@ -228,71 +285,87 @@ impl BodyReader {
             Poll::Ready(first) => Some(first),
             Poll::Pending => None,
         };
-        let state = (!body.is_end_stream()).then(|| {
-            let state = ReaderState {
-                client: client.clone(),
-                busy_since: Mutex::default(),
-                waker: AtomicWaker::new(),
-            };
-            state.set_busy(true);
-            Arc::new(state)
-        });
-        BodyReader { body, first, state }
+        if body.is_end_stream() {
+            return BodyReader { body, first, state: None };
+        }
+
+        let state = ReaderState {
+            client: client.clone(),
+            busy_since: Mutex::default(),
+            waker: AtomicWaker::new(),
+        };
+        state.set_busy(true);
+        BodyReader { body, first, state: Some(Arc::new(state)) }
     }
 
     pub(super) fn is_at_end(&self) -> bool {
         self.first.is_none() && self.body.is_end_stream()
     }
 
-    /// Returns the content of the next frame.
+    /// Returns the content of the next frame, or `None` at the end of the body.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         if let Some(first) = self.first.take() {
             return first;
         }
         let Some(state) = &self.state else { return Ok(None) };
+
         let waker = Waker::from(state.clone());
-        let content = poll_fn(|task| {
-            state.waker.register(task.waker());
+        let content = poll_fn(|context| {
+            state.waker.register(context.waker());
             let content = poll_content(&state.client, &mut self.body, &waker);
             if content.is_ready() {
                 return content;
             }
-            // A frame that has arrived just now has found the reader still busy, so look once more.
+
+            // A frame may have arrived since the poll above, while the reader was still marked as busy. Poll again
+            // after clearing the mark, so that the frame is not missed.
             state.set_busy(false);
             poll_content(&state.client, &mut self.body, &waker)
-        });
-        let content = content.await;
+        })
+        .await;
+
         state.set_busy(true);
         content
     }
 }
 
+/// Polls `body` for the content of its next frame, and records that frame as consumed.
 fn poll_content(
     client: &AdmissionClient,
     body: &mut Body,
     waker: &Waker,
 ) -> Poll<Result<Option<Bytes>, Status>> {
     let frame = ready!(Pin::new(body).poll_frame(&mut Context::from_waker(waker))).transpose()?;
-    Poll::Ready(Ok(frame.map(|frame| {
-        let bytes = frame.into_data().unwrap_or_default();
-        client.connection.readers.lock().consumed.add(bytes.len());
-        // A copy does not keep the read buffer.
-        if bytes.len() <= SMALL_FRAME_BYTES { Bytes::copy_from_slice(&bytes) } else { bytes }
-    })))
+    let Some(frame) = frame else { return Poll::Ready(Ok(None)) };
+    let mut bytes = frame.into_data().unwrap_or_default();
+    client.connection.readers.lock().consumed.add(bytes.len());
+
+    if bytes.len() <= SMALL_FRAME_BYTES {
+        // Unlike a slice, a copy does not keep the whole read buffer alive.
+        bytes = Bytes::copy_from_slice(&bytes);
+    }
+    Poll::Ready(Ok(Some(bytes)))
 }
 
 impl ReaderState {
     fn set_busy(&self, is_busy: bool) {
-        let mut since = self.busy_since.lock();
-        if since.is_some() == is_busy {
+        let mut busy_since = self.busy_since.lock();
+        if busy_since.is_some() == is_busy {
             return;
         }
+
         let BodyReaders { busy, interleaved_bytes, .. } =
             &mut *self.client.connection.readers.lock();
-        match since.take() {
-            None => *busy.entry(*since.insert(*interleaved_bytes)).or_default() += 1,
-            Some(since) if busy[&since] == 1 => drop(busy.remove(&since)),
-            Some(since) => *busy.entry(since).or_default() -= 1,
+        if let Some(key) = busy_since.take() {
+            let count = busy.get_mut(&key).expect("every busy reader is counted");
+            assert!(*count > 0, "the map of busy readers has an empty entry");
+            *count -= 1;
+            if *count == 0 {
+                busy.remove(&key);
+            }
+        } else {
+            *busy_since = Some(*interleaved_bytes);
+            *busy.entry(*interleaved_bytes).or_default() += 1;
         }
     }
 }

@@ -18,46 +18,56 @@ use super::{AdmittedCall, Reservation, UNACCOUNTED_BYTES_MAX, attach_guard};
 const RESERVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl AdmittedCall {
-    /// Returns the whole body. One of unknown length counts as the largest until it has arrived.
+    /// Reads the whole body. If its length is unknown, the largest allowed size is reserved until it has arrived.
     pub async fn read_body(&self, headers: &HeaderMap, body: Body) -> Result<Bytes, Status> {
         let limit = self.admission.request_bytes_max;
         let too_large =
             || Status::out_of_range(format!("the body is over the limit of {limit} bytes"));
+
         let length = body.size_hint().exact().map_or(limit, |length| length as usize);
         if length > limit && headers.contains_key(header::EXPECT) {
+            // This client waits for `100 Continue` before it sends the body, so it sees an early response.
             return Err(too_large());
         }
+
+        // Create the reader before waiting for memory, so that the unread body counts as backlog.
         let mut reader = BodyReader::new(&self.client, body);
-        let length = if length > limit { 0 } else { length };
-        let full = |_| self.admission.refusal("this body");
-        let reserved = if length > UNACCOUNTED_BYTES_MAX {
-            Some(timeout(RESERVE_TIMEOUT, self.reserve_incoming(length)).await.map_err(full)??)
+        let capacity = if length > limit { 0 } else { length };
+        let reserved = if capacity > UNACCOUNTED_BYTES_MAX {
+            let result = timeout(RESERVE_TIMEOUT, self.reserve_incoming(capacity))
+                .await
+                .map_err(|_| self.admission.refusal("this body"))?;
+            Some(result?)
         } else {
             None
         };
-        let mut bytes = Vec::with_capacity(length);
-        let mut received = 0;
-        // A body that is too large is read too: most clients look for a response only once they have sent all.
-        let arrival = async {
+
+        // An oversized body is read and discarded: most clients look for a response only after sending everything.
+        let mut bytes = Vec::with_capacity(capacity);
+        let mut received_bytes = 0;
+        let receive = async {
             while let Some(chunk) = reader.next().await? {
-                received += chunk.len();
-                if received <= length {
+                received_bytes += chunk.len();
+                if received_bytes <= capacity {
                     bytes.extend_from_slice(&chunk);
                 }
             }
             Ok(())
         };
-        with_receive_timeout(arrival).await?;
-        if received > length {
+        with_receive_timeout(receive).await?;
+        if received_bytes > capacity {
             return Err(too_large());
         }
+        assert_eq!(bytes.len(), received_bytes, "part of an accepted body was discarded");
+
         let Some((_, mut memory)) = reserved else { return Ok(bytes.into()) };
         bytes.shrink_to_fit();
-        let _shrunk = memory.try_resize(received);
+        let has_shrunk = memory.try_resize(received_bytes);
+        assert!(has_shrunk, "a body is larger than its reservation");
         Ok(attach_guard(bytes.into(), memory))
     }
 
-    /// Returns a body that may never end, as it arrives. The caller must limit how much of it it keeps.
+    /// Returns the chunks of a possibly endless body as they arrive. The caller must limit how many bytes it keeps.
     pub fn read_chunks(&self, body: Body) -> impl Stream<Item = Result<Bytes, Status>> + use<> {
         stream::try_unfold(BodyReader::new(&self.client, body), async |mut reader| {
             Ok(reader.next().await?.map(|chunk| (chunk, reader)))
@@ -69,7 +79,7 @@ impl AdmittedCall {
         self.admission.decoded.empty_reservation(self.client.resource_group)
     }
 
-    /// Waits for the memory of what a body decodes to.
+    /// Waits until memory is reserved for the decoded form of a body, which takes `bytes`.
     pub async fn reserve_decoded(&self, bytes: usize) -> Reservation {
         self.decoded_memory().resize(bytes.saturating_sub(UNACCOUNTED_BYTES_MAX)).await
     }

@@ -1,26 +1,26 @@
 //! Bounds the memory of requests and responses at a port, and shares it between resource groups.
 //!
-//! There are three [`Budget`]s of equal size. A message uses them in this order, and never waits for one of which it
-//! holds a part, so messages cannot deadlock:
+//! There are three [`Budget`]s of equal size. A message uses them in the order below, and never waits for a budget in
+//! which it already holds memory, so messages cannot deadlock:
 //!
 //! | budget | is reserved | until |
 //! | --- | --- | --- |
-//! | received | for an open call, and for a message before it is read ([`RequestReader`]) | their ends |
-//! | decoded | for what a message unpacks and decodes to, before it does ([`Shape`]) | the message's end |
+//! | received | for an open call, and for a message before it is read ([`RequestReader`]) | each is dropped |
+//! | decoded | before a message is decompressed and decoded ([`Shape`]) | the message is dropped |
 //! | responses | by a store while it builds a response, and at the latest once that is encoded | it is sent |
 //!
-//! A reservation belongs to the [`Bytes`] that it is for. So it lasts as long as any slice of them, be that in a write
-//! whose caller has gone or in the queue of an HTTP/2 connection. `connection` closes one whose responses do not leave.
+//! A reservation is attached to the [`Bytes`] that it covers. It lasts as long as any slice of them, even in a write
+//! whose caller has gone or in the queue of an HTTP/2 connection. A connection whose responses stay unsent is closed.
 //!
-//! A fourth budget of half the size is for what HTTP/2 buffers while a message waits (`backlog`). Processor time is
+//! A fourth budget of half the size is for the data that HTTP/2 buffers while a message waits (`backlog`). CPU time is
 //! shared in [`TimeSlices`].
 //!
 //! The responses of watches have a budget of their own, of a quarter of the size. So a client that stops reading its
 //! watches takes no memory from reads, and `slow_readers` keeps it from starving other watches. The responses to
 //! lease keep-alives have another, of an eighth of the size: a lease could expire while they waited behind watches.
 //!
-//! A scheduler has all of this in one layer ([`crate::AdmissionLayer`]). A store drives it itself, and so does the HTTP
-//! API for keys.
+//! A scheduler applies admission as one layer ([`crate::AdmissionLayer`]). A store and the HTTP API for keys call it
+//! directly.
 //!
 //! **Invariant.** No resource group can take all of a budget. Checked by
 //! `whatever_one_group_holds_another_gets_a_quarter`.
@@ -61,18 +61,18 @@ use self::slow_readers::{Progress, StreamBudget};
 pub use self::time_slices::TimeSlices;
 use crate::access_table::{self, Access};
 
-/// Reserved for each open call: its task, and small messages.
+/// The memory that is reserved for each open call. It covers the call's task and small messages.
 const CALL_BYTES: usize = 8 << 10;
 /// The memory of a header besides its text, with the copy that a handler gets. [`CALL_BYTES`] covers the usual ones.
 const HEADER_OVERHEAD_BYTES: usize = 384;
-/// Enough for some busy connections, whose windows do not shrink with the budgets.
+/// The smallest backlog budget. It fits several busy connections, whose windows do not shrink with the budgets.
 const BACKLOGS_BYTES_MIN: usize = 64 << 20;
 
-/// What admission knows of one resource group on one connection.
+/// The admission state of one resource group on one connection.
 pub struct AdmissionClient {
     resource_group: ResourceGroup,
     connection: Arc<ConnectionState>,
-    /// Set by its first call.
+    /// The group's share of CPU time. Set when the client's first call is admitted.
     time_slices: OnceLock<Arc<TimeSlices>>,
 }
 
@@ -83,27 +83,26 @@ struct ConnectionState {
     arriving: Arc<()>,
     /// Has a clone for each unsent response since [`AdmissionClient::take_unsent`].
     unsent: Mutex<Arc<()>>,
-    /// Set when other watches need the memory of its unsent responses.
+    /// Set when other streams need the memory of this connection's unsent responses.
     is_slow_reader: AtomicBool,
     progress: Mutex<Progress>,
-    /// The task of the connection.
+    /// Wakes the connection's task when `is_slow_reader` is set.
     waker: AtomicWaker,
     /// Has a clone for each guard of [`AdmissionClient::pending_call_guard`].
     pending_calls: Arc<()>,
     readers: Mutex<BodyReaders>,
-    /// Set by its first call.
+    /// The port's budget for backlogs. Set when the connection's first call is admitted.
     backlogs: OnceLock<Arc<Budget>>,
 }
 
 impl AdmissionClient {
-    /// Without a certificate's name, the connection is a resource group of its own.
+    /// Returns the client for a new connection. Connections with the same certificate `name` form one resource group,
+    /// and a connection without a name is a group of its own.
     pub fn new(name: Option<&str>) -> Arc<AdmissionClient> {
-        static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
-        AdmissionClient::with_connection(
-            Arc::default(),
-            name,
-            CONNECTIONS.fetch_add(1, Ordering::Relaxed),
-        )
+        static NEXT_CONNECTION_ID: AtomicU64 = AtomicU64::new(0);
+
+        let connection_id = NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed);
+        AdmissionClient::with_connection(Arc::default(), name, connection_id)
     }
 
     /// Returns the client for a caller at `address`, whose calls arrive on this connection.
@@ -125,14 +124,15 @@ impl AdmissionClient {
     }
 
     fn with_connection(
-        link: Arc<ConnectionState>,
+        connection: Arc<ConnectionState>,
         name: Option<&str>,
-        connection: u64,
+        connection_id: u64,
     ) -> Arc<AdmissionClient> {
-        let resource_group = name
-            .map(hash)
-            .map_or(ResourceGroup::Connection(connection), ResourceGroup::Certificate);
-        Arc::new(AdmissionClient { resource_group, connection: link, time_slices: OnceLock::new() })
+        let resource_group = match name {
+            Some(name) => ResourceGroup::Certificate(hash(name)),
+            None => ResourceGroup::Connection(connection_id),
+        };
+        Arc::new(AdmissionClient { resource_group, connection, time_slices: OnceLock::new() })
     }
 
     /// Records that the connection has accepted `bytes` for sending.
@@ -146,8 +146,8 @@ impl AdmissionClient {
     }
 
     /// Returns whether the connection must close to free its watch responses. Wakes `waker` once it must.
-    pub(crate) fn is_slow_reader(&self, task: &Waker) -> bool {
-        self.connection.waker.register(task);
+    pub(crate) fn is_slow_reader(&self, waker: &Waker) -> bool {
+        self.connection.waker.register(waker);
         self.connection.is_slow_reader.load(Ordering::SeqCst)
     }
 
@@ -157,6 +157,7 @@ impl AdmissionClient {
         self.connection.pending_calls.clone()
     }
 
+    /// Returns the number of calls on this connection that are waiting to be admitted.
     pub(crate) fn pending_calls(&self) -> usize {
         Arc::strong_count(&self.connection.pending_calls) - 1
     }
@@ -169,14 +170,20 @@ impl AdmissionClient {
     /// If responses wait to be sent, returns a reference that is alive until all of those are gone.
     pub(crate) fn take_unsent(&self) -> Option<Weak<()>> {
         let mut unsent = self.connection.unsent.lock();
-        (Arc::strong_count(&unsent) > 1).then(|| Arc::downgrade(&std::mem::take(&mut *unsent)))
+        if Arc::strong_count(&unsent) == 1 {
+            return None;
+        }
+
+        // Later responses clone a new marker, so they do not keep this one alive.
+        let marker = std::mem::take(&mut *unsent);
+        Some(Arc::downgrade(&marker))
     }
 }
 
 /// The budgets of a port.
 pub struct Admission {
     request_bytes_max: usize,
-    /// Names the budgets' size in errors.
+    /// How error messages refer to the limit that sizes the budgets.
     limit_name: &'static str,
     received: Arc<Budget>,
     decoded: Arc<Budget>,
@@ -184,29 +191,27 @@ pub struct Admission {
     watches: StreamBudget,
     keep_alives: StreamBudget,
     backlogs: Arc<Budget>,
-    /// Of the resource groups that can have several connections.
+    /// The time slices of each resource group that can have several connections.
     time_slices: Mutex<BTreeMap<ResourceGroup, Arc<TimeSlices>>>,
 }
 
 impl Admission {
+    /// Creates the budgets of a port. `budget_bytes` is the size of each of the three main budgets.
     pub fn new(
         request_bytes_max: usize,
         budget_bytes: usize,
-        limit: &'static str,
+        limit_name: &'static str,
     ) -> Arc<Admission> {
-        let [received, decoded, responses] = [budget_bytes; 3].map(Budget::new);
-        let backlogs = Budget::new((budget_bytes / 2).max(BACKLOGS_BYTES_MIN));
-        let times = Mutex::default();
         Arc::new(Admission {
             request_bytes_max,
-            limit_name: limit,
-            received,
-            decoded,
-            responses,
+            limit_name,
+            received: Budget::new(budget_bytes),
+            decoded: Budget::new(budget_bytes),
+            responses: Budget::new(budget_bytes),
             watches: StreamBudget::new(budget_bytes / 4),
             keep_alives: StreamBudget::new(budget_bytes / 8),
-            backlogs,
-            time_slices: times,
+            backlogs: Budget::new((budget_bytes / 2).max(BACKLOGS_BYTES_MIN)),
+            time_slices: Mutex::default(),
         })
     }
 
@@ -216,7 +221,7 @@ impl Admission {
             .filter(|_| access_table::required_for_rpc(path) != Some(Access::Node))
     }
 
-    /// Admits a call. It cannot wait for that, because it has its task already.
+    /// Admits a call, or refuses it at once. It never waits, because the call's task already takes memory.
     pub fn admit(
         self: &Arc<Self>,
         client: &Arc<AdmissionClient>,
@@ -226,12 +231,12 @@ impl Admission {
         self.admit_with_budget(&self.received, client, uri, headers)
     }
 
-    /// Returns a budget for so many open calls. Those that idle for days must not use up the memory of requests.
+    /// Returns a separate budget for `count` open calls, so that calls that idle for days leave memory for requests.
     pub fn budget_for_calls(count: usize) -> Arc<Budget> {
         Budget::new(count * CALL_BYTES)
     }
 
-    /// Returns empty reservations for a request that a node has forwarded for `resource_group`, and for its response.
+    /// Returns empty reservations for a request that a node has forwarded for `group`, and for its response.
     pub fn empty_reservations(&self, group: ResourceGroup) -> [Reservation; 2] {
         [self.received.empty_reservation(group), self.responses.empty_reservation(group)]
     }
@@ -244,16 +249,20 @@ impl Admission {
         uri: &Uri,
         headers: &HeaderMap,
     ) -> Result<Arc<AdmittedCall>, Status> {
-        let uri =
-            uri.host().map_or(0, str::len) + uri.path_and_query().map_or(0, |it| it.as_str().len());
-        let fields = headers
+        let host_bytes = uri.host().map_or(0, str::len);
+        let path_bytes = uri.path_and_query().map_or(0, |path| path.as_str().len());
+        let header_bytes: usize = headers
             .iter()
-            .map(|(name, value)| HEADER_OVERHEAD_BYTES + name.as_str().len() + value.len());
-        let head_bytes = uri + fields.sum::<usize>();
+            .map(|(name, value)| HEADER_OVERHEAD_BYTES + name.as_str().len() + value.len())
+            .sum();
+        let head_bytes = host_bytes + path_bytes + header_bytes;
+
         let mut memory = calls.empty_reservation(client.resource_group);
         if !memory.try_resize(CALL_BYTES + head_bytes.saturating_sub(UNACCOUNTED_BYTES_MAX)) {
             return Err(self.refusal("one more call"));
         }
+
+        // A client is created without access to its port's `Admission`, so its first call links the two.
         client.connection.backlogs.get_or_init(|| self.backlogs.clone());
         client.time_slices.get_or_init(|| self.time_slices_for(client.resource_group));
         Ok(Arc::new(AdmittedCall {
@@ -264,33 +273,35 @@ impl Admission {
         }))
     }
 
-    /// The connections of a resource group have their time in common.
+    /// Returns the time slices that all connections of `group` share.
     fn time_slices_for(&self, group: ResourceGroup) -> Arc<TimeSlices> {
-        let new = || Arc::new(TimeSlices::new());
         if matches!(group, ResourceGroup::Connection(_)) {
-            return new();
+            return Arc::new(TimeSlices::new());
         }
-        let mut times = self.time_slices.lock();
-        times.retain(|other, time| *other == group || Arc::strong_count(time) > 1);
-        times.entry(group).or_insert_with(new).clone()
+
+        // Forget the groups that have no client left, so that the map does not grow without bound.
+        let mut by_group = self.time_slices.lock();
+        by_group.retain(|other, slices| *other == group || Arc::strong_count(slices) > 1);
+        by_group.entry(group).or_insert_with(|| Arc::new(TimeSlices::new())).clone()
     }
 
-    /// Like [`Admission::exhausted_error`], for a request that has had no effect.
-    fn refusal(&self, what: &str) -> Status {
-        let mut status = self.exhausted_error(what);
+    /// Returns the out-of-memory error for a request that has had no effect, with a header that invites a retry.
+    fn refusal(&self, purpose: &str) -> Status {
+        let mut status = self.exhausted_error(purpose);
         status.metadata_mut().insert(skerry_proto::grpc::RETRY_HEADER, 100.into());
         status
     }
 
-    fn exhausted_error(&self, what: &str) -> Status {
+    /// Returns the error for a client that has no memory left for `purpose`.
+    fn exhausted_error(&self, purpose: &str) -> Status {
         Status::resource_exhausted(format!(
-            "no memory for {what}: this client has used up its share of {}",
+            "no memory for {purpose}: this client has used up its share of {}",
             self.limit_name
         ))
     }
 }
 
-/// An open call.
+/// An open call. Its memory stays reserved until it is dropped.
 pub struct AdmittedCall {
     admission: Arc<Admission>,
     client: Arc<AdmissionClient>,
@@ -302,7 +313,7 @@ pub struct AdmittedCall {
 impl AdmittedCall {
     /// Returns the slices in which the call's tasks must run.
     pub fn time_slices(&self) -> &TimeSlices {
-        self.client.time_slices.get().expect("opening a call sets it")
+        self.client.time_slices.get().expect("admitting a call sets its client's time slices")
     }
 }
 
@@ -310,15 +321,18 @@ fn hash(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
 
-/// Returns `bytes`, which keep `guard` until their last slice is dropped.
+/// Wraps `bytes` so that `guard` stays alive until their last slice is dropped.
 pub(crate) fn attach_guard(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
-    struct Owner<G>(Bytes, G);
+    struct Owner<G> {
+        bytes: Bytes,
+        _guard: G,
+    }
 
     impl<G> AsRef<[u8]> for Owner<G> {
         fn as_ref(&self) -> &[u8] {
-            &self.0
+            &self.bytes
         }
     }
 
-    Bytes::from_owner(Owner(bytes, guard))
+    Bytes::from_owner(Owner { bytes, _guard: guard })
 }

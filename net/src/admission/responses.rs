@@ -1,4 +1,4 @@
-//! Keeps responses reserved until they are sent.
+//! Reserves memory for responses, and holds it until they are sent.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -40,38 +40,38 @@ impl AdmittedCall {
         budget.empty_reservation(self.client.resource_group)
     }
 
-    /// Reserves a buffer for responses, or refuses a call that has not begun. `what` names the buffer.
-    pub fn reserve(&self, bytes: usize, what: &str) -> Result<Reservation, Status> {
+    /// Reserves a buffer for responses, or refuses a call that has not begun. `purpose` names the buffer in the error.
+    pub fn reserve(&self, bytes: usize, purpose: &str) -> Result<Reservation, Status> {
         let mut memory = self.response_memory();
-        if memory.try_resize(bytes) { Ok(memory) } else { Err(self.admission.refusal(what)) }
+        if memory.try_resize(bytes) { Ok(memory) } else { Err(self.admission.refusal(purpose)) }
     }
 
-    /// Returns bytes for the connection, which keep `memory` until they are sent.
+    /// Wraps the bytes of a response so that they hold `memory`, and count as unsent, until the connection drops them.
     pub fn track_outgoing(
         self: &Arc<Self>,
         bytes: impl Into<Bytes>,
         memory: impl Send + 'static,
     ) -> Bytes {
         let bytes = bytes.into();
-        let tracked = self
+        let stream_guard = self
             .stream_budget
             .get()
             .map(|streams| streams.slow_readers.track(self.client.clone(), bytes.len()));
-        attach_guard(
-            bytes,
-            (memory, tracked, self.clone(), self.client.connection.unsent.lock().clone()),
-        )
+        let unsent = self.client.connection.unsent.lock();
+        attach_guard(bytes, (memory, stream_guard, self.clone(), unsent.clone()))
     }
 
-    /// Reserves each piece of a response; `memory` is what the first one has already. A piece for which there is no
-    /// memory is dropped, and fails the call.
+    /// Reserves memory for each chunk of a response. `memory` is already reserved for the first chunk. A chunk for
+    /// which there is no memory is dropped, and fails the call.
     pub fn track_response(
         self: Arc<Self>,
         response: Response<Body>,
         memory: Reservation,
     ) -> Response<Body> {
-        let kind = response.headers().get("content-type");
-        let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+        let content_type = response.headers().get("content-type");
+        let is_grpc =
+            content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
+
         response.map(|inner| {
             Body::new(AccountedBody {
                 call: self,
@@ -84,36 +84,42 @@ impl AdmittedCall {
     }
 }
 
+/// A response body that attaches a reservation to each of its chunks.
 struct AccountedBody {
     call: Arc<AdmittedCall>,
     inner: Body,
     is_grpc: bool,
+    /// The reservation for the first chunk, until that chunk is produced.
     first: Option<Reservation>,
-    /// tonic keeps the buffer of a stream's largest message.
+    /// The largest reservation so far. It is held because tonic keeps the buffer of a stream's largest message.
     largest: Option<Arc<Reservation>>,
 }
 
 impl AccountedBody {
+    /// Returns the frame for a chunk. If there is no memory for it, ends the response with an error instead.
     fn reserve(&mut self, bytes: Bytes) -> Result<Frame<Bytes>, Status> {
         let mut memory = match self.first.take() {
+            // The call's own reservation covers a small first chunk.
             Some(_) if bytes.len() <= UNACCOUNTED_BYTES_MAX => {
                 return Ok(Frame::data(self.call.track_outgoing(bytes, ())));
             }
-            first => first.unwrap_or_else(|| self.call.response_memory()),
+            Some(memory) => memory,
+            None => self.call.response_memory(),
         };
+
         if !memory.try_resize(bytes.len()) {
             self.inner = Body::empty();
-            let status = self
-                .call
-                .admission
-                .exhausted_error(&format!("a response of {} bytes", bytes.len()));
+            let purpose = format!("a response of {} bytes", bytes.len());
+            let status = self.call.admission.exhausted_error(&purpose);
             let mut trailers = HeaderMap::new();
             status.add_header(&mut trailers)?;
             return if self.is_grpc { Ok(Frame::trailers(trailers)) } else { Err(status) };
         }
+
         let memory = Arc::new(memory);
-        self.largest =
-            self.largest.take().into_iter().chain([memory.clone()]).max_by_key(|it| it.bytes());
+        if self.largest.as_ref().is_none_or(|largest| largest.bytes() <= memory.bytes()) {
+            self.largest = Some(memory.clone());
+        }
         Ok(Frame::data(self.call.track_outgoing(bytes, memory)))
     }
 }
@@ -124,12 +130,13 @@ impl hyper::body::Body for AccountedBody {
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let frame = ready!(Pin::new(&mut self.inner).poll_frame(task));
-        Poll::Ready(
-            frame.map(|frame| frame?.into_data().map_or_else(Ok, |bytes| self.reserve(bytes))),
-        )
+        let frame = ready!(Pin::new(&mut self.inner).poll_frame(context));
+        Poll::Ready(frame.map(|frame| match frame?.into_data() {
+            Ok(bytes) => self.reserve(bytes),
+            Err(trailers) => Ok(trailers),
+        }))
     }
 
     fn is_end_stream(&self) -> bool {

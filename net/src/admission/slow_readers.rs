@@ -21,10 +21,10 @@ use super::{AdmissionClient, Budget, ResourceGroup};
 /// A response is overdue after this time, plus the time that it takes at [`BYTES_PER_MS_MIN`].
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 const BYTES_PER_MS_MIN: usize = 2 << 10;
-/// A connection makes progress if it accepts this much within each [`SEND_TIMEOUT`]. Answers to pings are far smaller.
+/// A connection makes progress if it accepts this much within each [`SEND_TIMEOUT`]. Ping responses are far smaller.
 const PROGRESS_BYTES: usize = 8 << 10;
-/// How long a response may be overdue on such a connection. There must be a limit, because the progress may be that of
-/// other streams.
+/// How long a response may be overdue on a connection that makes progress. There must be a limit, because the progress
+/// may come from other streams.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// A watch that has waited for this long disconnects slow readers, and then again at the same interval.
 const STARVATION_TIMEOUT: Duration = Duration::from_millis(500);
@@ -51,6 +51,7 @@ impl StreamBudget {
 pub(super) struct Progress {
     /// When the connection last completed [`PROGRESS_BYTES`].
     last: Option<Instant>,
+    /// The bytes that were written since `last`.
     bytes_since: usize,
 }
 
@@ -95,10 +96,12 @@ impl SlowReaders {
         client: Arc<AdmissionClient>,
         bytes: usize,
     ) -> UnsentGuard {
-        let transfer = Duration::from_millis((bytes / BYTES_PER_MS_MIN) as u64);
+        let transfer_time = Duration::from_millis((bytes / BYTES_PER_MS_MIN) as u64);
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        let key = (now() + SEND_TIMEOUT + transfer, number);
-        self.unsent.lock().insert(key, UnsentResponse { client, bytes });
+        let key = (now() + SEND_TIMEOUT + transfer_time, number);
+
+        let replaced = self.unsent.lock().insert(key, UnsentResponse { client, bytes });
+        assert!(replaced.is_none(), "two unsent responses have the same key");
         UnsentGuard { readers: self.clone(), key }
     }
 }
@@ -121,21 +124,21 @@ impl Reclaimer for SlowReaders {
             .take_while(|((due, _), _)| *due + GRACE_PERIOD < now)
             .filter(|(_, response)| !is_stalled(response));
 
-        let mut freed = 0;
-        let mut closed = Vec::new();
+        let mut freed_bytes = 0;
+        let mut reclaimed_keys = Vec::new();
         for (key, response) in stalled.chain(slow) {
-            if freed >= bytes {
+            if freed_bytes >= bytes {
                 break;
             }
             if may_disconnect(response.client.resource_group) {
                 response.client.mark_as_slow_reader();
-                freed += response.bytes;
-                closed.push(*key);
+                freed_bytes += response.bytes;
+                reclaimed_keys.push(*key);
             }
         }
 
         // The next caller needs memory of its own, and must not count on the same responses.
-        for key in closed {
+        for key in reclaimed_keys {
             unsent.remove(&key);
         }
     }
@@ -187,8 +190,7 @@ mod tests {
     async fn unread_watches_take_no_memory_from_reads_and_give_way_to_other_watches() {
         let admission = Admission::new(MIB, 64 * MIB, "the limit");
         let (modest, _response) = unread_watch(&admission, "other").unwrap();
-        let mut unread: Vec<_> =
-            std::iter::from_fn(|| unread_watch(&admission, "shop")).into_iter().collect();
+        let mut unread: Vec<_> = std::iter::from_fn(|| unread_watch(&admission, "shop")).collect();
         assert!(open(&admission, "shop").response_memory().try_resize(32 * MIB));
 
         let reader = open(&admission, "shop");

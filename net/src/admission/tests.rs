@@ -44,9 +44,9 @@ fn gzip(message: &[u8]) -> Vec<u8> {
     framed(1, &encoder.finish().unwrap())
 }
 
-fn body(bytes: &[u8], piece: usize, stalls: bool) -> Body {
+fn body(bytes: &[u8], chunk_bytes: usize, stalls: bool) -> Body {
     let chunks: Vec<_> =
-        bytes.chunks(piece).map(|it| Ok::<_, Status>(it.to_vec())).into_iter().collect();
+        bytes.chunks(chunk_bytes).map(|chunk| Ok::<_, Status>(chunk.to_vec())).collect();
     Body::new(axum::body::Body::from_stream(
         stream::iter(chunks).chain(stream::pending().take(stalls.into())),
     ))
@@ -70,11 +70,14 @@ async fn next_frame(body: &mut Body) -> Result<Frame<Bytes>, Status> {
 #[tokio::test]
 async fn how_a_body_is_cut_into_chunks_changes_nothing() {
     let sent = [padding(3), Vec::new(), padding(2 * UNACCOUNTED_BYTES_MAX), pairs(100)];
-    let bytes = sent.each_ref().map(|it| [framed(0, it), gzip(it)].concat()).concat();
-    for piece in [1, 4, 5, 6, 1_000, MIB] {
-        let all = requests(&open(&admission(), "a"), body(&bytes, piece, false)).into_stream();
+    let bytes =
+        sent.each_ref().map(|message| [framed(0, message), gzip(message)].concat()).concat();
+    for chunk_bytes in [1, 4, 5, 6, 1_000, MIB] {
+        let all =
+            requests(&open(&admission(), "a"), body(&bytes, chunk_bytes, false)).into_stream();
         let read: Vec<_> = all.map(|message| message.unwrap().bytes).collect().await;
-        assert!(read.iter().eq(sent.iter().flat_map(|it| [it, it])), "pieces of {piece}");
+        let expected = sent.iter().flat_map(|message| [message, message]);
+        assert!(read.iter().eq(expected), "chunks of {chunk_bytes} bytes");
     }
 }
 
@@ -125,7 +128,7 @@ async fn a_request_that_stalls_loses_its_memory_and_none_waits_behind_it_on_its_
     let call = open(&admission(), "a");
     let mut stalled = [GRPC_HEADER_BYTES, bytes.len()]
         .map(|sent| requests(&call, body(&bytes[..sent], MIB, true)).read_unary().boxed());
-    assert!(stalled.iter_mut().all(|it| it.now_or_never().is_none()));
+    assert!(stalled.iter_mut().all(|request| request.now_or_never().is_none()));
     assert_eq!(read(&call, &bytes).await, Err(Code::ResourceExhausted));
     for request in stalled {
         assert_eq!(request.await.unwrap_err().code(), Code::DeadlineExceeded);
@@ -138,7 +141,8 @@ fn open_calls_are_counted_but_not_those_of_nodes() {
     let admission = admission();
     let count = |path_bytes: usize, fields: usize| {
         let uri = "/".repeat(path_bytes).parse().unwrap();
-        let headers = (0..fields).map(|it| (format!("h{it}").parse().unwrap(), 1.into())).collect();
+        let headers =
+            (0..fields).map(|index| (format!("h{index}").parse().unwrap(), 1.into())).collect();
         let call = |_| admission.admit(&AdmissionClient::new(Some("a")), &uri, &headers).ok();
         let calls: Vec<_> = (0..1_000).map_while(call).collect();
         open(&admission, "b");
@@ -212,10 +216,13 @@ fn http2_frame(kind: u8, stream: u8, length: usize) -> Vec<u8> {
 fn trailers_are_found_however_the_bytes_are_cut() {
     let frames =
         [vec![1; 24], http2_frame(1, 1, 30), http2_frame(0, 1, 300), http2_frame(1, 3, 0)].concat();
-    for piece in [1, 8, 9, 10, 1_000] {
+    for chunk_bytes in [1, 8, 9, 10, 1_000] {
         let mut backlog = Backlog::new(AdmissionClient::new(None));
-        frames.chunks(piece).try_for_each(|it| backlog.receive(it)).unwrap();
-        http2_frame(1, 3, 0).chunks(piece).try_for_each(|it| backlog.receive(it)).unwrap_err();
+        frames.chunks(chunk_bytes).try_for_each(|chunk| backlog.receive(chunk)).unwrap();
+        http2_frame(1, 3, 0)
+            .chunks(chunk_bytes)
+            .try_for_each(|chunk| backlog.receive(chunk))
+            .unwrap_err();
     }
 }
 
@@ -226,7 +233,7 @@ async fn a_backlog_is_reserved_only_while_a_reader_leaves_it() {
         [(true, false, 42), (true, true, 50), (false, false, 50)]
     {
         let admission = admission();
-        let mut kept = Vec::new();
+        let mut connections = Vec::new();
         for _ in 0..50 {
             let client = open(&admission, "a").client.clone();
             let (frames, body) = tokio::sync::oneshot::channel::<Vec<u8>>();
@@ -245,9 +252,9 @@ async fn a_backlog_is_reserved_only_while_a_reader_leaves_it() {
                 reader.next().await.unwrap();
             }
             tokio::time::sleep(2 * backlog::CHECK_INTERVAL).await;
-            kept.extend(backlog.check(task).map(|()| (backlog, reader, frames)));
+            connections.extend(backlog.check(task).map(|()| (backlog, reader, frames)));
         }
-        assert_eq!(kept.len(), expected);
+        assert_eq!(connections.len(), expected);
     }
 }
 
@@ -298,7 +305,7 @@ async fn even_an_empty_message_waits_for_the_memory_of_its_decoder() {
             .resize(8 << 10)
             .now_or_never()
     };
-    let _all: Vec<_> = std::iter::from_fn(more).into_iter().collect();
+    let _all: Vec<_> = std::iter::from_fn(more).collect();
     assert!(tokio::time::timeout(backlog::CHECK_INTERVAL, read(&call, &gzip(b""))).await.is_err());
 }
 

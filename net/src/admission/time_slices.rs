@@ -14,18 +14,21 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+/// How much CPU time a group may use before it yields a thread.
 const SLICE_NS: u64 = 500_000;
 
-/// One group's use of the threads.
+/// Tracks and limits one resource group's use of the runtime's threads.
 pub struct TimeSlices {
+    /// The time that the group has used in its current slice.
     used_ns: AtomicU64,
-    /// A permit is held only while its thread serves others.
+    /// Has a permit for each worker thread. A permit is held while the group yields a thread to other groups.
     threads: Semaphore,
 }
 
 impl TimeSlices {
     pub(super) fn new() -> TimeSlices {
         let threads = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
+        assert!(threads > 0, "a group without threads could never run");
         TimeSlices { used_ns: AtomicU64::new(0), threads: Semaphore::new(threads) }
     }
 
@@ -33,14 +36,19 @@ impl TimeSlices {
     #[allow(clippy::disallowed_methods, reason = "the simulator has no sockets")]
     pub async fn run<F: Future>(&self, mut work: Pin<&mut F>) -> F::Output {
         let mut waiting = None;
-        poll_fn(|task| {
-            if waiting.is_some() || self.is_exhausted() || self.threads.available_permits() == 0 {
-                ready!(waiting.get_or_insert_with(|| Box::pin(self.wait())).as_mut().poll(task));
+        poll_fn(|context| {
+            // A wait that has begun must finish, because it may hold a permit.
+            let must_wait =
+                waiting.is_some() || self.is_exhausted() || self.threads.available_permits() == 0;
+            if must_wait {
+                let wait = waiting.get_or_insert_with(|| Box::pin(self.wait()));
+                ready!(wait.as_mut().poll(context));
                 waiting = None;
             }
-            let began = Instant::now();
-            let poll = work.as_mut().poll(task);
-            self.used_ns.fetch_add(began.elapsed().as_nanos() as u64, Relaxed);
+
+            let started_at = Instant::now();
+            let poll = work.as_mut().poll(context);
+            self.used_ns.fetch_add(started_at.elapsed().as_nanos() as u64, Relaxed);
             poll
         })
         .await
@@ -50,6 +58,7 @@ impl TimeSlices {
         self.used_ns.load(Relaxed) >= SLICE_NS
     }
 
+    /// Waits until the group has a thread. If its slice is used up, starts a new one and lets other tasks run first.
     async fn wait(&self) {
         let _thread = self.threads.acquire().await;
         if self.is_exhausted() {
