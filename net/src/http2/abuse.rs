@@ -1,9 +1,9 @@
-//! Rate limits for frames that do no useful work. `filter` reports the frames and passes the time.
+//! Rate limits for frames that do no useful work. `filter` reports the frames, and supplies the current time.
 //!
 //! Each such frame costs points, which come from two token buckets:
 //!
-//! * That of its connection ([`AbuseMeter`]). When it is empty, the connection is closed.
-//! * That of its client ([`ClientBucket`]), which outlives connections. When it is empty, the connections that go on
+//! * The connection's bucket ([`AbuseMeter`]). When it is empty, the connection is closed.
+//! * The client's bucket ([`ClientBucket`]), which outlives connections. When it is empty, the connections that go on
 //!   spending are slowed down. They are not closed for that, because an honest program may share the client's address.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
@@ -15,13 +15,14 @@ use tokio::time::Instant;
 
 use super::frames::{FrameHeader, code, flag, kind};
 
+// The capacity and the refill rate of each kind of bucket.
 const CONNECTION_POINTS: u64 = 200_000;
 const CONNECTION_POINTS_PER_SECOND: u64 = 10_000;
 const CLIENT_POINTS: u64 = 10 * CONNECTION_POINTS;
 const CLIENT_POINTS_PER_SECOND: u64 = 25_000;
 /// A connection that is at most this far in debt is never slowed down, whatever else comes from its address.
 const UNTHROTTLED_POINTS_MAX: u64 = 2_000;
-/// Short enough that a connection that is slowed down still answers keepalive pings.
+/// The longest pause. It is short enough that a throttled connection still responds to keepalive pings.
 const THROTTLE_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Clients are hashed into this many buckets, so that changing addresses cannot use up memory.
 const CLIENT_BUCKETS: usize = 256;
@@ -29,7 +30,7 @@ const CLIENT_BUCKETS: usize = 256;
 /// The control frames that may accompany a request or a frame of a response: a window update for the stream and one
 /// for the connection, a priority, and the ping by which gRPC measures bandwidth.
 const CONTROL_FRAMES_PER_FRAME: u64 = 4;
-/// A client that reads a large frame in pieces may update its windows for each piece.
+/// A client that reads a large frame in chunks may update its windows for each chunk.
 const BYTES_PER_CONTROL_FRAME: u64 = 256;
 /// Bounds the flood that a connection can save up for.
 const CONTROL_FRAME_CREDIT_MAX: u64 = 200_000;
@@ -54,7 +55,8 @@ pub(super) enum AbuseKind {
 }
 
 impl AbuseKind {
-    /// The more of a kind an honest client can produce, the cheaper it is. `docs/operate/security.md` lists the result.
+    /// Returns the cost of one frame. The more of a kind an honest client can produce, the cheaper it is.
+    /// `docs/operate/security.md` lists the resulting rates.
     fn points(self) -> u64 {
         match self {
             AbuseKind::Cancellation => 2,
@@ -73,6 +75,7 @@ struct Debt {
 }
 
 impl Debt {
+    /// Reduces the debt for the time that has passed since the last call.
     fn repay(&mut self, now: Instant, points_per_second: u64) {
         let since = self.repaid_until.get_or_insert(now);
         // Only whole milliseconds are used up, so frequent calls lose nothing to rounding.
@@ -82,7 +85,7 @@ impl Debt {
     }
 }
 
-/// The allowances of all clients of a port.
+/// The token buckets of all clients of a port.
 pub(crate) struct ClientBuckets(Vec<Arc<ClientBucket>>);
 
 impl ClientBuckets {
@@ -104,7 +107,7 @@ pub(super) struct ClientBucket {
     pausing: Arc<()>,
 }
 
-/// The account of one connection.
+/// Charges one connection for its useless frames, and decides when to throttle or close it.
 #[derive(Default)]
 pub(super) struct AbuseMeter {
     /// `None` exempts the connection from all limits.
@@ -112,6 +115,7 @@ pub(super) struct AbuseMeter {
     debt: Debt,
     /// The points that were spent since [`AbuseMeter::settle`].
     unsettled: u64,
+    /// A clone of the client's `pausing` marker, held while this connection pauses.
     pausing: Option<Arc<()>>,
     /// The control frames that the requests and responses so far account for. They cost nothing.
     expected_control_frames: u64,
@@ -119,6 +123,7 @@ pub(super) struct AbuseMeter {
     cancellable_streams: u64,
     /// The stream that the previous frame has opened.
     just_opened: Option<u32>,
+    /// The kind of frame that has emptied the bucket. Once it is set, the connection must close.
     exceeded: Option<AbuseKind>,
 }
 
@@ -167,8 +172,8 @@ impl AbuseMeter {
                 self.refund(AbuseKind::RapidReset);
             }
             (kind::DATA, _) => {
-                let pieces = header.length as u64 / BYTES_PER_CONTROL_FRAME;
-                self.expect_control_frames(CONTROL_FRAMES_PER_FRAME + pieces);
+                let chunks = header.length as u64 / BYTES_PER_CONTROL_FRAME;
+                self.expect_control_frames(CONTROL_FRAMES_PER_FRAME + chunks);
             }
             // These are the server's own decisions.
             (kind::RST_STREAM, Some(code::NO_ERROR | code::CANCEL | code::INTERNAL_ERROR)) => {}
@@ -183,8 +188,8 @@ impl AbuseMeter {
     /// Returns how long the connection must pause for the frames since the last call. Fails if it must be closed.
     pub(super) fn settle(&mut self, now: Instant) -> Result<Duration, AbuseKind> {
         let Some(client) = &self.client else { return Ok(Duration::ZERO) };
-        if let Some(waste) = self.exceeded {
-            return Err(waste);
+        if let Some(abuse) = self.exceeded {
+            return Err(abuse);
         }
 
         self.pausing = None;
@@ -202,8 +207,10 @@ impl AbuseMeter {
         }
 
         // The connections that pause share the client's rate, so one that spends little waits little.
-        let sharers = Arc::strong_count(&client.pausing) as u64;
-        let pause = Duration::from_micros(points * sharers * 1_000_000 / CLIENT_POINTS_PER_SECOND);
+        let paused_connections = Arc::strong_count(&client.pausing) as u64;
+        let pause = Duration::from_micros(
+            points * paused_connections * 1_000_000 / CLIENT_POINTS_PER_SECOND,
+        );
         let pause = pause.min(THROTTLE_DELAY_MAX);
         self.pausing = Some(client.pausing.clone());
         // A forced pause repays nothing. Otherwise slowing a flood down would keep its connection open.
@@ -216,6 +223,7 @@ impl AbuseMeter {
             (self.expected_control_frames + count).min(CONTROL_FRAME_CREDIT_MAX);
     }
 
+    /// Charges for a control frame, unless earlier requests and responses account for it.
     fn on_control_frame(&mut self, name: &'static str) {
         if self.expected_control_frames > 0 {
             self.expected_control_frames -= 1;
@@ -224,16 +232,16 @@ impl AbuseMeter {
         }
     }
 
-    fn charge(&mut self, waste: AbuseKind) {
-        self.debt.points += waste.points();
-        self.unsettled += waste.points();
+    fn charge(&mut self, abuse: AbuseKind) {
+        self.debt.points += abuse.points();
+        self.unsettled += abuse.points();
         if self.debt.points > CONNECTION_POINTS {
-            self.exceeded.get_or_insert(waste);
+            self.exceeded.get_or_insert(abuse);
         }
     }
 
-    fn refund(&mut self, waste: AbuseKind) {
-        self.debt.points = self.debt.points.saturating_sub(waste.points());
+    fn refund(&mut self, abuse: AbuseKind) {
+        self.debt.points = self.debt.points.saturating_sub(abuse.points());
     }
 }
 

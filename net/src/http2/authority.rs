@@ -22,6 +22,8 @@ use super::frames::{FrameHeader, PAYLOAD_BYTES_MAX, flag, kind};
 
 /// The index of `:authority` in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;
+/// The size of the priority fields of a HEADERS frame.
+const PRIORITY_BYTES: usize = 5;
 /// The pseudo-headers come first: at most five, after at most two updates of the table's size.
 const LEADING_FIELDS: usize = 7;
 
@@ -38,8 +40,10 @@ pub(super) fn repair(header: FrameHeader, payload: &[u8]) -> Option<Vec<u8>> {
     if header.kind != kind::HEADERS {
         return None;
     }
+
+    // The header block follows the optional padding length and priority.
     let position = usize::from(header.has_flag(flag::PADDED))
-        + 5 * usize::from(header.has_flag(flag::PRIORITY));
+        + PRIORITY_BYTES * usize::from(header.has_flag(flag::PRIORITY));
     let (range, value) = HpackCursor { payload, position }.find_authority()?;
     if Authority::try_from(&value[..]).is_ok() {
         return None;
@@ -52,6 +56,7 @@ pub(super) fn repair(header: FrameHeader, payload: &[u8]) -> Option<Vec<u8>> {
     (repaired.len() <= PAYLOAD_BYTES_MAX).then_some(repaired)
 }
 
+/// Extracts the first address from a URL or a list of addresses.
 fn first_address(value: &str) -> Option<Authority> {
     let value = percent_decode_str(value).decode_utf8().ok()?;
     let bracketed = value.strip_prefix("#initially=[").and_then(|rest| rest.strip_suffix(']'));
@@ -100,6 +105,7 @@ impl<'a> HpackCursor<'a> {
         Some(byte.into())
     }
 
+    /// Reads an integer that begins in the low `prefix_bits` of the next byte (RFC 7541, section 5.1).
     fn integer(&mut self, prefix_bits: u32) -> Option<usize> {
         let prefix_max = (1 << prefix_bits) - 1;
         let mut value = self.byte()? & prefix_max;
@@ -117,6 +123,7 @@ impl<'a> HpackCursor<'a> {
         None
     }
 
+    /// Reads a string literal without decoding it (RFC 7541, section 5.2).
     fn string(&mut self) -> Option<Literal<'a>> {
         let is_huffman = *self.payload.get(self.position)? >= 0x80;
         let length = self.integer(7)?;
@@ -126,13 +133,14 @@ impl<'a> HpackCursor<'a> {
     }
 }
 
+/// A string as it is encoded in a header block.
 struct Literal<'a> {
     bytes: &'a [u8],
     is_huffman: bool,
 }
 
 impl Literal<'_> {
-    /// Returns `None` for a symbol that [`HUFFMAN_SYMBOLS`] lacks.
+    /// Returns the text, or `None` if it has a symbol that [`HUFFMAN_SYMBOLS`] lacks.
     fn decode(&self) -> Option<Vec<u8>> {
         if !self.is_huffman {
             return Some(self.bytes.to_vec());
@@ -142,9 +150,9 @@ impl Literal<'_> {
         // The number of bits of the current code so far, and its rank among the codes that are longer than that.
         let mut length = 0;
         let mut rank = 0;
-        for bit in
-            self.bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| (byte >> shift) & 1))
-        {
+        let bits =
+            self.bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| (byte >> shift) & 1));
+        for bit in bits {
             let symbols = HUFFMAN_SYMBOLS.get(length)?;
             rank = 2 * rank + usize::from(bit);
             if let Some(symbol) = symbols.get(rank) {
@@ -162,6 +170,7 @@ impl Literal<'_> {
 
 /// Appends `text` as a string literal without Huffman coding.
 pub(super) fn encode_string(text: &str, output: &mut Vec<u8>) {
+    // The length is an HPACK integer with a prefix of 7 bits.
     let mut length = text.len();
     if length >= 0x7F {
         output.push(0x7F);

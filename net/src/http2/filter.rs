@@ -18,6 +18,7 @@ use crate::access_table::Access;
 use crate::counters::RefusalReason;
 use crate::peer::Peer;
 
+/// The most bytes that are read from the socket at once.
 const READ_BYTES: usize = 32 << 10;
 /// The frames that are read while the client accepts no output. `h2` may queue a reply to each, which the meter cannot
 /// see before it is written.
@@ -25,14 +26,15 @@ const FRAMES_WHILE_BLOCKED_MAX: usize = 1_024;
 /// How long reading stops for handlers that are far behind. It cannot stop for good: they may be waiting for a window
 /// update that lies behind the unread input.
 const CONGESTION_WAIT_MAX: Duration = Duration::from_secs(2);
-/// The interval of checks during that wait, and of reads after it. Small frames collect meanwhile, and are then merged.
+/// The interval of checks during [`CONGESTION_WAIT_MAX`], and of reads after it. Small frames collect meanwhile, and
+/// are then merged.
 const CONGESTION_PAUSE: Duration = Duration::from_millis(10);
-/// A larger read has enough to merge without that pause.
+/// A read of at least this size has enough frames to merge without a [`CONGESTION_PAUSE`].
 const SMALL_READ_BYTES: usize = 4 << 10;
 /// The calls that may wait to be admitted before the connection pauses.
 const PENDING_CALLS_MAX: usize = 512;
 
-/// See the module docs.
+/// Wraps the stream of an HTTP/2 connection, meters the frames in both directions, and paces reading.
 pub(crate) struct FrameFilter<T> {
     io: T,
     peer: Peer,
@@ -40,38 +42,40 @@ pub(crate) struct FrameFilter<T> {
     inbound: InboundBuffer,
     outbound: FrameScanner,
     meter: AbuseMeter,
-    /// Nothing is read until it ends.
+    /// Nothing is read until this timer expires.
     pause: Option<Pin<Box<Sleep>>>,
     /// Set while a write waits for the client: the frames that were read since it began.
     frames_while_blocked: Option<usize>,
+    /// When the handlers fell far behind, if they still are.
     congested_since: Option<Instant>,
     is_closed: bool,
 }
 
 impl<T: AsyncRead + AsyncWrite + Unpin> FrameFilter<T> {
-    /// `received` has the bytes that were already read from `io`.
+    /// Wraps `io`. `received` has the bytes that were already read from it.
     pub(crate) fn new(
         io: T,
         received: &[u8],
         peer: Peer,
         streams: StreamExecutor,
-        allowances: &ClientBuckets,
+        client_buckets: &ClientBuckets,
     ) -> FrameFilter<T> {
-        let allowance = if !peer.has_certificate() {
-            Some(allowances.get(peer.ip()))
+        let client_bucket = if !peer.has_certificate() {
+            Some(client_buckets.get(peer.ip()))
         } else if peer.has_access(Access::Node) {
             // A node passes on the cancellations of many clients. One of them must not cost the others their calls.
             None
         } else {
-            Some(allowances.get(peer.name()))
+            Some(client_buckets.get(peer.name()))
         };
+
         FrameFilter {
             io,
             peer,
             streams,
             inbound: InboundBuffer::new(received),
             outbound: FrameScanner::default(),
-            meter: AbuseMeter::new(allowance),
+            meter: AbuseMeter::new(client_bucket),
             pause: None,
             frames_while_blocked: None,
             congested_since: None,
@@ -79,24 +83,26 @@ impl<T: AsyncRead + AsyncWrite + Unpin> FrameFilter<T> {
         }
     }
 
-    /// Waits until the connection may read, and returns the number of frames that it may.
+    /// Waits until the connection may read, and returns how many frames it may read.
     #[allow(clippy::disallowed_methods, reason = "the simulator has no sockets")]
     fn poll_read_quota(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.is_closed {
             return Poll::Ready(Err(ErrorKind::ConnectionAborted.into()));
         }
+
         loop {
             if let Some(pause) = &mut self.pause {
                 ready!(pause.as_mut().poll(context));
                 self.pause = None;
             }
+
             let now = Instant::now();
             let pause = match self.meter.settle(now) {
                 Ok(Duration::ZERO) if self.is_waiting_for_handlers(now) => CONGESTION_PAUSE,
                 Ok(Duration::ZERO) => break,
                 Ok(pause) => pause,
-                Err(waste) => {
-                    return Poll::Ready(Err(self.close(code::ENHANCE_YOUR_CALM, &waste, context)));
+                Err(abuse) => {
+                    return Poll::Ready(Err(self.close(code::ENHANCE_YOUR_CALM, &abuse, context)));
                 }
             };
             self.pause = Some(Box::pin(sleep(pause)));
@@ -111,11 +117,17 @@ impl<T: AsyncRead + AsyncWrite + Unpin> FrameFilter<T> {
     /// Returns true if the client sends faster than it is served, and must be held back.
     fn is_waiting_for_handlers(&mut self, now: Instant) -> bool {
         let client = self.peer.admission_client();
-        self.congested_since = client.is_congested().then(|| self.congested_since.unwrap_or(now));
+        if client.is_congested() {
+            self.congested_since.get_or_insert(now);
+        } else {
+            self.congested_since = None;
+        }
+
         self.congested_since.is_some_and(|since| now < since + CONGESTION_WAIT_MAX)
             || client.pending_calls() >= PENDING_CALLS_MAX
     }
 
+    /// Whether reading must stop until the client accepts more output.
     fn is_waiting_for_write(&self) -> bool {
         self.frames_while_blocked.is_some_and(|count| count >= FRAMES_WHILE_BLOCKED_MAX)
     }
@@ -136,7 +148,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> FrameFilter<T> {
     /// Counts and logs the reason, and returns the error that ends the connection.
     fn close(&mut self, code: u32, reason: &dyn Display, context: &mut Context<'_>) -> io::Error {
         self.is_closed = true;
-        report(&self.peer, reason);
+        record_refusal(&self.peer, reason);
 
         // The client learns the reason only if that needs no waiting.
         let reason = reason.to_string();
@@ -160,6 +172,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> FrameFilter<T> {
         self.frames_while_blocked = None;
     }
 
+    /// Accounts for the frames in `bytes`, which were just written to the socket.
     fn on_written(&mut self, bytes: &[u8]) {
         self.outbound.scan(bytes, |header, error_code| {
             self.meter.on_sent(header, error_code);
@@ -171,7 +184,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> FrameFilter<T> {
                 && let Some(error_code) = error_code
                 && error_code != code::NO_ERROR
             {
-                report(
+                record_refusal(
                     &self.peer,
                     &format_args!("a violation of the protocol (error code {error_code})"),
                 );
@@ -180,7 +193,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin> FrameFilter<T> {
     }
 }
 
-fn report(peer: &Peer, reason: &dyn Display) {
+/// Counts and logs why the connection of `peer` is closed.
+fn record_refusal(peer: &Peer, reason: &dyn Display) {
     let detail = if peer.has_certificate() {
         format!("{reason}, with the certificate {}", peer.name())
     } else {

@@ -1,7 +1,7 @@
 //! The framing of HTTP/2 (RFC 9113, section 4), as far as the rest of `http2` needs it.
 
 pub(super) const HEADER_BYTES: usize = 9;
-/// The protocol's default, which no port raises.
+/// The largest payload of a frame. This is the protocol's default, which no port raises.
 pub(super) const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 
 /// Frame types.
@@ -37,6 +37,7 @@ pub(super) mod code {
 
 const STREAM_ID_MAX: u32 = u32::MAX >> 1;
 
+/// The fixed header with which every frame begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FrameHeader {
     /// The length of the payload.
@@ -79,7 +80,7 @@ pub(super) fn go_away(code: u32, reason: &str) -> Vec<u8> {
     [&header.encode()[..], &payload].concat()
 }
 
-/// Finds the frames in the bytes that the server writes, however the writes cut them.
+/// Finds the frames in the bytes that the server writes, even if a frame spans several writes.
 #[derive(Default)]
 pub(super) struct FrameScanner {
     /// The current frame, up to the end of its header or error code.
@@ -101,6 +102,7 @@ impl FrameScanner {
             self.start.push(*byte);
 
             let Some(header) = FrameHeader::parse(&self.start) else { continue };
+            // The error code is the first word of RST_STREAM's payload, and the second of GOAWAY's.
             let code_end = match header.kind {
                 kind::RST_STREAM => 4,
                 kind::GOAWAY => 8,
@@ -116,6 +118,7 @@ impl FrameScanner {
         self.skip -= bytes.len();
     }
 
+    /// Whether the bytes so far end with a complete frame, so that another frame can be inserted.
     pub(super) fn is_between_frames(&self) -> bool {
         self.skip == 0 && self.start.is_empty()
     }
@@ -131,11 +134,11 @@ mod tests {
         let bytes = [frame(kind::DATA, 0, 1, &[3; 40]), cancel(1), go_away(11, "why")].concat();
         for size in 1..=bytes.len() {
             let mut scanner = FrameScanner::default();
-            let mut found = Vec::new();
-            for piece in bytes.chunks(size) {
-                scanner.scan(piece, |header, code| found.push((header.kind, code)));
+            let mut frames = Vec::new();
+            for chunk in bytes.chunks(size) {
+                scanner.scan(chunk, |header, code| frames.push((header.kind, code)));
             }
-            assert_eq!(found, [(0, None), (3, Some(8)), (7, Some(11))]);
+            assert_eq!(frames, [(0, None), (3, Some(8)), (7, Some(11))]);
             assert!(scanner.is_between_frames());
         }
     }

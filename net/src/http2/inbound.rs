@@ -2,8 +2,7 @@
 //!
 //! `h2` closes a connection that has about 2,000 small DATA frames unread, or that has sent 100 empty ones in its life.
 //! An etcd client that renews thousands of leases sends a small frame for each. Frame boundaries within a stream mean
-//! nothing, so the small DATA frames that arrive together are merged by stream,
-//! and empty ones are dropped.
+//! nothing, so the small DATA frames that arrive together are merged by stream, and empty ones are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,16 +15,18 @@ use crate::protocol::PREFACE_BYTES;
 
 /// `h2` does not limit the number of DATA frames of at least this size.
 const SMALL_BYTES: usize = 256;
-/// `h2` itself remembers far fewer streams that it has reset.
+/// How many reset streams are remembered. `h2` itself remembers far fewer.
 const RESET_STREAMS_MAX: usize = 1_024;
 
 #[derive(Debug, thiserror::Error)]
 #[error("a frame is larger than 16 KiB")]
 pub(super) struct FrameTooLarge;
 
-/// See the module docs. Its buffers are allocated only while they hold something, because most connections are idle.
+/// Rewrites a client's frames for `h2`. Its buffers are freed when empty, because most connections are idle.
 pub(super) struct InboundBuffer {
+    /// The bytes from the socket that have not been processed.
     input: BytesMut,
+    /// The processed bytes that `h2` has not read.
     output: BytesMut,
     /// The bytes of the connection preface that have not been handed on. `h2` checks them.
     preface_missing: usize,
@@ -47,6 +48,7 @@ impl InboundBuffer {
         self.input.extend_from_slice(received);
     }
 
+    /// Records that the server has reset `stream`.
     pub(super) fn on_reset_sent(&mut self, stream: u32) {
         if self.reset_streams.len() >= RESET_STREAMS_MAX {
             self.reset_streams.pop_first();
@@ -81,7 +83,7 @@ impl InboundBuffer {
         }
 
         // The content of the current run of small frames, by stream.
-        let mut small: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
+        let mut merged: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
         let mut count = 0;
         while count < frames_max
             && let Some(header) = FrameHeader::parse(&self.input)
@@ -96,20 +98,22 @@ impl InboundBuffer {
 
             self.output.reserve(self.input.len());
             if is_plain_data(header) && header.length < SMALL_BYTES {
-                small.entry(header.stream).or_default().extend_from_slice(payload);
+                merged.entry(header.stream).or_default().extend_from_slice(payload);
             } else {
                 // Any other frame may continue or end one of those streams, so it must not overtake them.
-                append_data(&mut self.output, std::mem::take(&mut small), &self.reset_streams);
+                append_data(&mut self.output, std::mem::take(&mut merged), &self.reset_streams);
                 let repaired = authority::repair(header, payload);
                 append(&mut self.output, header, repaired.as_deref().unwrap_or(payload));
             }
             consume(&mut self.input, end);
         }
-        append_data(&mut self.output, small, &self.reset_streams);
+
+        append_data(&mut self.output, merged, &self.reset_streams);
         Ok(count)
     }
 }
 
+/// Appends the merged content of each stream to `output`, in as few DATA frames as possible.
 fn append_data(
     output: &mut BytesMut,
     by_stream: BTreeMap<u32, Vec<u8>>,
@@ -120,15 +124,13 @@ fn append_data(
         // it ends its stream. Dropping it here instead would lose its share of the flow-control window.
         let flags = if reset_streams.contains(&stream) { flag::END_STREAM } else { 0 };
         for payload in content.chunks(PAYLOAD_BYTES_MAX) {
-            append(
-                output,
-                FrameHeader { length: payload.len(), kind: kind::DATA, flags, stream },
-                payload,
-            );
+            let header = FrameHeader { length: payload.len(), kind: kind::DATA, flags, stream };
+            append(output, header, payload);
         }
     }
 }
 
+/// Appends a frame to `output`, with the length in its header set to that of `payload`.
 fn append(output: &mut BytesMut, header: FrameHeader, payload: &[u8]) {
     output.extend_from_slice(&FrameHeader { length: payload.len(), ..header }.encode());
     output.extend_from_slice(payload);
@@ -139,6 +141,7 @@ fn is_plain_data(header: FrameHeader) -> bool {
     header.kind == kind::DATA && !header.has_flag(flag::END_STREAM | flag::PADDED)
 }
 
+/// Removes the first `count` bytes of `buffer`, and frees its memory if that empties it.
 fn consume(buffer: &mut BytesMut, count: usize) {
     buffer.advance(count);
     if buffer.is_empty() {

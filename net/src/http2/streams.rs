@@ -1,4 +1,5 @@
-//! Runs and counts the tasks of a connection's streams, and paces it by them. `server` and `filter` share this.
+//! Runs and counts the tasks of a connection's streams. `server` spawns them here, and `filter` paces its reads by the
+//! counts.
 //!
 //! `h2` reads for as long as there is input before it hands out a request, and a stream that was reset does not count
 //! against its limit. Unchecked, a fast sender could queue requests without bound. Here a connection reads only a
@@ -13,10 +14,12 @@ use futures_util::FutureExt as _;
 use futures_util::future::lazy;
 use futures_util::task::AtomicWaker;
 
+/// The most frames that a connection reads before it yields to other tasks.
 const FRAMES_PER_POLL: usize = 128;
+/// A connection stops reading while this many of its tasks have yet to start.
 const UNSTARTED_MAX: usize = 64;
 
-/// See the module docs. Clones share the counts.
+/// Spawns a task for each stream of one connection. Clones share the counts.
 #[derive(Clone, Default)]
 pub(crate) struct StreamExecutor(Arc<StreamCounts>);
 
@@ -27,6 +30,7 @@ struct StreamCounts {
     unstarted: AtomicUsize,
     /// The frames that were read in the current poll of the connection's task.
     frames_read: AtomicUsize,
+    /// Wakes the connection's task when `unstarted` falls below [`UNSTARTED_MAX`].
     connection: AtomicWaker,
 }
 
@@ -35,7 +39,7 @@ impl StreamExecutor {
         self.0.open.load(Relaxed)
     }
 
-    /// Must be called before each poll of the connection.
+    /// Resets the count of frames read. Must be called before each poll of the connection.
     pub(crate) fn begin_poll(&self) {
         self.0.frames_read.store(0, Relaxed);
     }
@@ -65,20 +69,20 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamE
     fn execute(&self, stream: F) {
         self.0.open.fetch_add(1, Relaxed);
         self.0.unstarted.fetch_add(1, SeqCst);
-        let open = OpenStream(self.0.clone());
+        let guard = OpenStream(self.0.clone());
 
         // An `async` block would hold `stream` twice, and double the memory of every idle watch.
         let task = lazy(move |_| {
-            if open.0.unstarted.fetch_sub(1, SeqCst) == UNSTARTED_MAX {
-                open.0.connection.wake();
+            if guard.0.unstarted.fetch_sub(1, SeqCst) == UNSTARTED_MAX {
+                guard.0.connection.wake();
             }
-            stream.map(move |()| drop(open))
+            stream.map(move |()| drop(guard))
         });
         tokio::spawn(task.flatten());
     }
 }
 
-/// Counts as open until it is dropped.
+/// Counts a stream as open until this guard is dropped.
 struct OpenStream(Arc<StreamCounts>);
 
 impl Drop for OpenStream {
