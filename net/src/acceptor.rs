@@ -1,8 +1,8 @@
 //! The accepting end of every port.
 //!
-//! 1. Each new socket gets a task with a time limit, so that a silent one holds up no other. If there are too many, the
-//!    oldest of the address that has the most is dropped: a flood displaces itself.
-//! 2. The first byte tells TLS from plain HTTP. The mode decides whether plain is allowed.
+//! 1. Each new socket gets a handshake task with a timeout, so that a silent peer delays no other. If there are too
+//!    many handshakes, the address with the most loses its oldest one, so a flood only evicts itself.
+//! 2. The first byte distinguishes TLS from plain HTTP. The TLS mode decides whether plain connections are allowed.
 //! 3. The connection must fit the `limits`. Certified nodes are exempt, so that clients cannot lock replication out.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -33,7 +33,7 @@ use crate::roles::Roles;
 use crate::security::{Security, SecurityInner};
 use crate::tls_context::PresentedChain;
 
-/// Handshakes that one port has under way.
+/// The most handshakes that one port has in progress.
 const HANDSHAKES_MAX: usize = 1_024;
 /// The first byte of a TLS handshake. No HTTP request begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -43,7 +43,7 @@ const LINGER: Duration = Duration::from_secs(1);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl Security {
-    /// Returns the connections of `listener` that are let in. Dropping the stream closes the port.
+    /// Returns the connections of `listener` that pass the handshake and limits. Dropping the stream closes the port.
     pub fn accept(
         &self,
         listener: TcpListener,
@@ -64,15 +64,16 @@ impl Security {
         listener: TcpListener,
         limiter: Arc<ConnectionLimiter>,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
-        self.0.credentials.iter().for_each(Credentials::ensure_reload_task);
-        let tasks = JoinSet::new();
-        let handshakes = BTreeMap::new();
+        if let Some(credentials) = &self.0.credentials {
+            credentials.ensure_reload_task();
+        }
+
         let acceptor = Acceptor {
             security: self.clone(),
             limiter,
             listener,
-            tasks,
-            handshakes,
+            tasks: JoinSet::new(),
+            handshakes: BTreeMap::new(),
             handshake_count: 0,
         };
         futures_util::stream::unfold(acceptor, |mut acceptor| async {
@@ -81,10 +82,12 @@ impl Security {
     }
 }
 
+/// A listening socket and its handshakes in progress.
 struct Acceptor {
     security: Security,
     limiter: Arc<ConnectionLimiter>,
     listener: TcpListener,
+    /// Each task returns the peer's address, and its connection unless that was refused.
     tasks: JoinSet<(IpAddr, Option<Connection>)>,
     /// The tasks of each address, the oldest first.
     handshakes: BTreeMap<IpAddr, VecDeque<AbortHandle>>,
@@ -93,13 +96,14 @@ struct Acceptor {
 }
 
 impl Acceptor {
+    /// Accepts sockets until one of them completes its handshake.
     async fn next(&mut self) -> Connection {
         loop {
             tokio::select! {
                 biased;
-                Some(ended) = self.tasks.join_next_with_id() => {
-                    // An error means that the task was displaced.
-                    let Ok((id, (address, connection))) = ended else { continue };
+                Some(result) = self.tasks.join_next_with_id() => {
+                    // An error means that the handshake was evicted.
+                    let Ok((id, (address, connection))) = result else { continue };
                     self.remove_handshake(address, id);
                     if let Some(connection) = connection {
                         return connection;
@@ -117,30 +121,34 @@ impl Acceptor {
         if self.handshake_count >= HANDSHAKES_MAX {
             self.evict_handshake();
         }
+
         let security = self.security.clone();
-        let places = self.limiter.clone();
+        let limiter = self.limiter.clone();
         let task = self.tasks.spawn(async move {
             let limit = Duration::from_millis(security.0.config.handshake_timeout_ms.into());
-            let admitted = timeout(limit, admit(&security, &places, socket, address)).await;
-            let silent = |_| {
+            let handshake = timeout(limit, admit(&security, &limiter, socket, address));
+            let Ok(connection) = handshake.await else {
                 security.0.counters.record_refusal(
                     RefusalReason::Timeout,
                     address,
                     &"the handshake took too long",
                 );
-                None
+                return (address.ip(), None);
             };
-            (address.ip(), admitted.unwrap_or_else(silent))
+            (address.ip(), connection)
         });
+
         self.handshakes.entry(address.ip()).or_default().push_back(task);
         self.handshake_count += 1;
     }
 
+    /// Aborts the oldest handshake of the address that has the most.
     fn evict_handshake(&mut self) {
-        let most = self.handshakes.iter().max_by_key(|(_, tasks)| tasks.len());
-        let Some((&address, tasks)) = most else { return };
+        let busiest = self.handshakes.iter().max_by_key(|(_, tasks)| tasks.len());
+        let Some((&address, tasks)) = busiest else { return };
         tasks[0].abort();
         self.remove_handshake(address, tasks[0].id());
+
         let counters = &self.security.0.counters;
         counters.record_refusal(
             RefusalReason::TooMany,
@@ -161,7 +169,7 @@ impl Acceptor {
     }
 }
 
-/// A peer that has passed the handshake, if any.
+/// The stream and the identity of a peer after its TLS handshake, or of a plain peer, which has no name.
 struct HandshakeResult {
     io: Box<dyn Io>,
     protocol: Protocol,
@@ -170,21 +178,26 @@ struct HandshakeResult {
     peer_trust: Option<Arc<PeerTrust>>,
 }
 
+/// Identifies the peer of a new socket, and applies the connection limits. Returns `None` if it is refused or has gone.
 async fn admit(
     security: &Security,
-    places: &Arc<ConnectionLimiter>,
+    limiter: &Arc<ConnectionLimiter>,
     socket: TcpStream,
     address: SocketAddr,
 ) -> Option<Connection> {
     let SecurityInner { config, credentials, counters, .. } = &*security.0;
     socket.set_nodelay(true).ok()?;
-    let mut first = [0; 2];
-    // A peer that closes without a word only probes the port.
-    socket.peek(&mut first).await.ok().filter(|count| *count > 0)?;
-    let protocol = Protocol::from_first_bytes(first);
+
+    let mut first_bytes = [0; 2];
+    if socket.peek(&mut first_bytes).await.ok()? == 0 {
+        // A peer that closes without sending anything is only probing the port.
+        return None;
+    }
+    let protocol = Protocol::from_first_bytes(first_bytes);
+
     let HandshakeResult { io, protocol, name, roles, peer_trust } = match credentials {
         // Boxed, so that plain connections do not pay for the space of a handshake.
-        Some(credentials) if first[0] == TLS_HANDSHAKE => {
+        Some(credentials) if first_bytes[0] == TLS_HANDSHAKE => {
             Box::pin(tls_handshake(credentials, socket, address)).await?
         }
         Some(_) if config.mode == TlsMode::Require => {
@@ -200,42 +213,47 @@ async fn admit(
             peer_trust: None,
         },
     };
-    let place = places.try_acquire(address.ip(), name.as_deref(), name.is_some() && roles.is_node);
-    let place = place
-        .map_err(|limit| counters.record_refusal(RefusalReason::TooMany, address, &limit))
-        .ok()?;
-    // All nodes have one name, and some pass the requests of clients on.
+
+    let is_certified_node = name.is_some() && roles.is_node;
+    let slot = match limiter.try_acquire(address.ip(), name.as_deref(), is_certified_node) {
+        Ok(slot) => slot,
+        Err(limit) => {
+            counters.record_refusal(RefusalReason::TooMany, address, &limit);
+            return None;
+        }
+    };
+
+    // Nodes are not grouped by name: they all have the same one, and some forward the requests of clients.
     let client = AdmissionClient::new(name.as_deref().filter(|_| !roles.is_node));
-    let counters = counters.clone();
-    let impersonated_by = None;
-    let callers = Default::default();
-    let identities = peer_trust.as_ref().map(|peer_trust| peer_trust.identities.clone());
     let peer = Peer(Arc::new(PeerInfo {
         address,
         name,
         roles,
         client,
-        counters,
-        impersonated_by,
-        callers,
-        identities,
+        counters: counters.clone(),
+        impersonated_by: None,
+        callers: Default::default(),
+        identities: peer_trust.as_ref().map(|peer_trust| peer_trust.identities.clone()),
     }));
-    Some(Connection::new(io, protocol, peer_trust, ServerState::new(peer, place, config)))
+    Some(Connection::new(io, protocol, peer_trust, ServerState::new(peer, slot, config)))
 }
 
+/// Performs the server's side of a TLS handshake. A failure is counted and logged.
 async fn tls_handshake(
     credentials: &Credentials,
     socket: TcpStream,
     address: SocketAddr,
 ) -> Option<HandshakeResult> {
-    let trust = credentials.current();
-    match TlsAcceptor::from(trust.server_config.clone()).accept(socket).into_fallible().await {
+    let tls = credentials.current();
+    match TlsAcceptor::from(tls.server_config.clone()).accept(socket).into_fallible().await {
         Ok(stream) => {
-            let chain = stream.get_ref().1.peer_certificates()?.to_vec();
-            let (name, roles) = trust.roles(chain.first()?).ok()?;
-            let shown = PresentedChain { chain, server_name: None, verified_at: UnixTime::now() };
-            let peer_trust = Some(credentials.register_connection(shown, address, &trust));
-            let protocol = Protocol::from_alpn(stream.get_ref().1.alpn_protocol());
+            let (_, session) = stream.get_ref();
+            let chain = session.peer_certificates()?.to_vec();
+            let (name, roles) = tls.roles(chain.first()?).ok()?;
+            let presented =
+                PresentedChain { chain, server_name: None, verified_at: UnixTime::now() };
+            let peer_trust = Some(credentials.register_connection(presented, address, &tls));
+            let protocol = Protocol::from_alpn(session.alpn_protocol());
             Some(HandshakeResult {
                 io: Box::new(stream),
                 protocol,
@@ -246,19 +264,19 @@ async fn tls_handshake(
         }
         Err((error, socket)) => {
             let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-            let (reason, sentence) =
+            let (reason, message) =
                 cause.map_or((RefusalReason::Protocol, error.to_string()), explain_tls_error);
-            credentials.counters.record_refusal(reason, address, &sentence);
+            credentials.counters.record_refusal(reason, address, &message);
             close_with_message(socket, &[]).await;
             None
         }
     }
 }
 
-/// Sends `farewell`, and waits for the peer to close.
-async fn close_with_message(mut socket: TcpStream, farewell: &[u8]) {
+/// Sends `message`, and waits briefly for the peer to close.
+async fn close_with_message(mut socket: TcpStream, message: &[u8]) {
     let closing = async {
-        socket.write_all(farewell).await?;
+        socket.write_all(message).await?;
         socket.shutdown().await?;
         tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
     };
@@ -274,11 +292,12 @@ fn tls_required_response(protocol: Protocol) -> Vec<u8> {
             format!("{head}\r\n\r\n{{\"error\": \"{TLS_REQUIRED}\"}}\n").into_bytes()
         }
         Protocol::Http2 => {
+            // A server must begin with a SETTINGS frame. A GOAWAY frame then carries the message.
             let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-            let go_away = [0, 0, 8 + TLS_REQUIRED.len() as u8, 7, 0, 0, 0, 0, 0];
+            let go_away_header = [0, 0, 8 + TLS_REQUIRED.len() as u8, 7, 0, 0, 0, 0, 0];
             // No stream was served, and the code is INADEQUATE_SECURITY.
-            let why = [0, 0, 0, 0, 0, 0, 0, 12];
-            [&settings[..], &go_away, &why, TLS_REQUIRED.as_bytes()].concat()
+            let go_away_fields = [0, 0, 0, 0, 0, 0, 0, 12];
+            [&settings[..], &go_away_header, &go_away_fields, TLS_REQUIRED.as_bytes()].concat()
         }
         Protocol::Raft => format!("refused: {TLS_REQUIRED}\n").into_bytes(),
     }

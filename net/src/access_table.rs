@@ -3,7 +3,7 @@
 //! A call is found by its path alone, whatever the request's method or content type, because routers do the same.
 //! Tests compare the lists with the `.proto` files and with the routes of the scheduler and the status port.
 
-/// The least that a request needs.
+/// The weakest role that may make a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     /// Any role but that of an etcd tenant.
@@ -20,6 +20,7 @@ pub enum Access {
 use Access::{Admin, Any, Client, Metrics, Node, UnlimitedClient};
 
 impl Access {
+    /// Returns the name of the role, for error messages.
     pub(crate) fn role(self) -> &'static str {
         match self {
             Any | Client => "client",
@@ -31,7 +32,7 @@ impl Access {
     }
 }
 
-/// Services and their methods. The most frequent come first.
+/// The access that each method of each gRPC service needs. The search is linear, so the most frequent come first.
 #[rustfmt::skip]
 pub(crate) const RPC_METHODS: &[(&str, Access, &[&str])] = &[
     ("tikvpb.Tikv", Client, &[
@@ -96,7 +97,7 @@ pub(crate) const RPC_METHODS: &[(&str, Access, &[&str])] = &[
 /// GET and HEAD.
 #[rustfmt::skip]
 const HTTP_PATHS: &[(&str, Access, &[&str])] = &[
-    // Probes and client libraries ask for these.
+    // Probes and client libraries request these.
     ("/", Any, &["health", "pd/health", "pd/ping", "pd/format", "pd/api/v2/ready"]),
     ("/pd/api/v1/", Any, &["health", "ping", "version", "status", "cluster", "members", "leader", "min-resolved-ts"]),
     ("/", Metrics, &[
@@ -107,9 +108,9 @@ const HTTP_PATHS: &[(&str, Access, &[&str])] = &[
         "regions", "replication_mode", "scheduler-config", "schedulers", "service-middleware", "stats", "store",
         "stores", "trend", "tso", "upgrade", "alarms", "verdict", "quotas", "prometheus", "events", "etcd",
     ]),
-    // The progress of a restore has keys of users.
+    // The progress of a restore contains user keys.
     ("/pd/api/v1/", Admin, &["backup"]),
-    // It has the log.
+    // Diagnostics contain the log.
     ("/", Admin, &["diagnostics"]),
     ("/pd/api/v2/", Any, &["keyspaces"]),
     ("/pd/api/v2/", Metrics, &["affinity-groups", "ms", "tso"]),
@@ -137,13 +138,14 @@ pub fn required_for_request(method: &str, target: &str) -> Option<Access> {
     if is_kv_api_path(path) {
         return Some(Client);
     }
-    required_for_rpc(path).or_else(|| {
-        let (_, reader, _) = HTTP_PATHS.iter().find(|(base, _, names)| {
-            path.strip_prefix(base)
-                .is_some_and(|rest| names.iter().any(|name| is_below(rest, name)))
-        })?;
-        Some(if matches!(method, "GET" | "HEAD") { *reader } else { Admin })
-    })
+    if let Some(access) = required_for_rpc(path) {
+        return Some(access);
+    }
+
+    let (_, read_access, _) = HTTP_PATHS.iter().find(|(base, _, names)| {
+        path.strip_prefix(base).is_some_and(|rest| names.iter().any(|name| is_below(rest, name)))
+    })?;
+    Some(if matches!(method, "GET" | "HEAD") { *read_access } else { Admin })
 }
 
 /// Whether `path` belongs to the HTTP API for keys, which a client may use with any method.
@@ -151,9 +153,10 @@ pub(crate) fn is_kv_api_path(path: &str) -> bool {
     is_below(path, "/kv")
 }
 
-fn is_below(path: &str, name: &str) -> bool {
-    let rest = path.strip_prefix(name);
-    rest.is_some_and(|rest| rest.is_empty() || !name.is_empty() && rest.starts_with('/'))
+/// Whether `path` is `parent` or lies below it. An empty `parent` matches only itself.
+fn is_below(path: &str, parent: &str) -> bool {
+    let Some(rest) = path.strip_prefix(parent) else { return false };
+    rest.is_empty() || (!parent.is_empty() && rest.starts_with('/'))
 }
 
 #[cfg(test)]
@@ -172,7 +175,9 @@ mod tests {
         for file in files.unwrap().file {
             for service in &file.service {
                 let name = format!("{}.{}", file.package(), service.name());
-                defined.extend(service.method.iter().map(|it| format!("/{name}/{}", it.name())));
+                defined.extend(
+                    service.method.iter().map(|method| format!("/{name}/{}", method.name())),
+                );
             }
         }
         let mut listed = BTreeSet::new();
@@ -181,25 +186,29 @@ mod tests {
                 assert!(listed.insert(format!("/{service}/{method}")), "{method} has two roles");
             }
         }
-        assert_eq!(Vec::from_iter(listed.symmetric_difference(&defined)), [""; 0]);
+        let mismatches: Vec<_> = listed.symmetric_difference(&defined).collect();
+        assert_eq!(mismatches, [""; 0]);
     }
 
-    /// Returns every string literal that begins with a slash, in the code of a file or a folder.
-    fn paths_in(place: &Path) -> Vec<String> {
-        if let Ok(entries) = std::fs::read_dir(place) {
+    /// Returns every string literal that begins with a slash, in the code of a file or a directory.
+    fn paths_in(source: &Path) -> Vec<String> {
+        if let Ok(entries) = std::fs::read_dir(source) {
             return entries.flat_map(|entry| paths_in(&entry.unwrap().path())).collect();
         }
-        let text = std::fs::read_to_string(place).unwrap();
+        let text = std::fs::read_to_string(source).unwrap();
         let code = text.split("\nmod tests {").next().unwrap();
         let literals = code.split("\"/").skip(1).map(|rest| rest.split('"').next().unwrap());
-        literals.filter(|it| !it.contains(' ')).map(|it| format!("/{it}")).collect()
+        literals
+            .filter(|literal| !literal.contains(' '))
+            .map(|literal| format!("/{literal}"))
+            .collect()
     }
 
     #[test]
     fn every_route_of_the_scheduler_and_of_the_status_port_has_a_role() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let places = ["scheduler/src/api", "kv/server/src/server/status.rs"];
-        let mut paths = places.map(|place| paths_in(&root.join(place))).concat();
+        let sources = ["scheduler/src/api", "kv/server/src/server/status.rs"];
+        let mut paths = sources.map(|source| paths_in(&root.join(source))).concat();
         assert!(paths.len() > 100, "the routes were not found: {paths:?}");
         let prefixes = ["", "/pd/api/v1", "/pd/api/v2"];
         paths.retain(|path| {

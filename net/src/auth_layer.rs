@@ -1,7 +1,8 @@
-//! The layer in front of all handlers of a port: it checks each request against the [`access_table`] and keeps the audit log.
+//! The layer in front of all handlers of a port: it checks each request against the [`access_table`] and keeps the
+//! audit log.
 //!
-//! Without TLS it passes everything on. With TLS, each request that needs an admin is logged when it begins and when
-//! it is answered, so that a caller cannot avoid the log by hanging up.
+//! Without TLS, every request is allowed. With TLS, each request that needs an admin is logged both when it begins and
+//! when it completes, so that a caller cannot avoid the log by disconnecting.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -34,10 +35,10 @@ const AUDITED_BODY_PATHS: [&str; 9] = [
     "/pd/api/v1/members/",
 ];
 
-/// Returns what to add to the refusal of a path, if anything.
+/// Takes the path of a refused request, and returns a hint to append to the error message, if any.
 type Advice = Arc<dyn Fn(&str) -> Option<String> + Send + Sync>;
 
-/// See the module docs.
+/// Authorises and audits each request before `inner` sees it.
 #[derive(Clone)]
 pub struct AuthLayer<S> {
     security: Security,
@@ -91,37 +92,44 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        // Resolve impersonation first, so that the checks below apply to the original caller.
         if let Some(sender) = request.extensions().get::<Peer>().cloned() {
             match self.security.impersonated_caller(&sender, request.headers_mut()) {
-                Ok(Some(caller)) => drop(request.extensions_mut().insert(caller)),
+                Ok(Some(caller)) => {
+                    request.extensions_mut().insert(caller);
+                }
                 Ok(None) => {}
                 Err(status) => {
                     return Either::Right(ready(Ok(refusal_response(status, &request))).boxed());
                 }
             }
         }
+
         if self.security.tls_mode().is_none() {
             return Either::Left(self.inner.call(request));
         }
-        let peer = request.extensions().get::<Peer>().expect("the acceptor names every peer");
+
+        let peer = request.extensions().get::<Peer>().expect("every accepted request has a peer");
         let path = request.uri().path();
         let target = request.uri().path_and_query().map_or(path, |target| target.as_str());
         let access = access_table::required_for_request(request.method().as_str(), target);
-        let checked = if peer.has_certificate() { peer.check(access, path) } else { Ok(()) };
-        let checked = checked.map_err(|status| self.add_advice(status, path));
-        match checked {
-            Err(status) => Either::Right(ready(Ok(refusal_response(status, &request))).boxed()),
-            Ok(()) if access == Some(Access::Admin) => Either::Right(call_with_audit(
-                &self.security.0.logger,
-                peer.clone(),
-                request,
-                &mut self.inner,
-            )),
-            Ok(()) => Either::Left(self.inner.call(request)),
+        if peer.has_certificate()
+            && let Err(status) = peer.check(access, path)
+        {
+            let status = self.add_advice(status, path);
+            return Either::Right(ready(Ok(refusal_response(status, &request))).boxed());
+        }
+
+        if access == Some(Access::Admin) {
+            let logger = &self.security.0.logger;
+            Either::Right(call_with_audit(logger, peer.clone(), request, &mut self.inner))
+        } else {
+            Either::Left(self.inner.call(request))
         }
     }
 }
 
+/// Calls `inner`, and writes the start and the outcome of the request to the audit log.
 fn call_with_audit<S>(
     logger: &Logger,
     peer: Peer,
@@ -139,39 +147,45 @@ where
         None => logger,
     };
     info!(logger, "audit: asked");
-    let seen = Arc::new(Mutex::new(Vec::new()));
-    if AUDITED_BODY_PATHS.iter().any(|it| *it == path || it.ends_with('/') && path.starts_with(it))
-    {
-        request = request.map(|body| tee_body(body, seen.clone()));
+
+    let body_prefix = Arc::new(Mutex::new(Vec::new()));
+    let is_body_audited = AUDITED_BODY_PATHS
+        .iter()
+        .any(|entry| *entry == path || (entry.ends_with('/') && path.starts_with(entry)));
+    if is_body_audited {
+        request = request.map(|body| tee_body(body, body_prefix.clone()));
     }
-    let answer = inner.call(request);
+
+    let call = inner.call(request);
     Box::pin(async move {
-        let response = answer.await?;
+        let response = call.await?;
         let outcome = match Status::from_header_map(response.headers()) {
             Some(status) => format!("{:?}", status.code()),
             None => response.status().to_string(),
         };
-        let body = seen.lock().escape_ascii().to_string();
+        let body = body_prefix.lock().escape_ascii().to_string();
         info!(logger, "audit: answered"; "outcome" => outcome, "body" => body);
         Ok(response)
     })
 }
 
-/// Returns a body that copies its beginning to `seen` as it is read.
-fn tee_body(body: Body, seen: Arc<Mutex<Vec<u8>>>) -> Body {
+/// Returns a body that copies its beginning to `body_prefix` as it is read.
+fn tee_body(body: Body, body_prefix: Arc<Mutex<Vec<u8>>>) -> Body {
     let chunks = axum::body::Body::new(body).into_data_stream().inspect_ok(move |chunk| {
-        let mut seen = seen.lock();
-        let space = AUDITED_BYTES_MAX - seen.len();
-        seen.extend(chunk.iter().take(space));
+        let mut body_prefix = body_prefix.lock();
+        let space = AUDITED_BYTES_MAX - body_prefix.len();
+        body_prefix.extend(chunk.iter().take(space));
     });
     Body::new(axum::body::Body::from_stream(chunks))
 }
 
+/// Turns `status` into a gRPC error or an HTTP error with a JSON body, whichever suits the request.
 pub(crate) fn refusal_response(status: Status, request: &Request<Body>) -> Response<Body> {
-    let kind = request.headers().get(header::CONTENT_TYPE);
-    if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    if content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
         return status.into_http();
     }
+
     let code = match status.code() {
         Code::Unimplemented => StatusCode::NOT_FOUND,
         Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,

@@ -1,9 +1,10 @@
 //! A small certificate authority, for `skerry cert`, playgrounds and tests.
 //!
-//! A [`CertDirectory`] has what servers and clients need. The authority's key lies in another folder beside it, so that
-//! copying the first to a machine does not hand out the power to issue. Keys are ECDSA P-256, which all clients take.
+//! A [`CertDirectory`] has the files that servers and clients need. The authority's key is in a sibling directory, so
+//! that copying the certificates to a machine does not let it issue more. Keys are ECDSA P-256, which all clients
+//! accept.
 //!
-//! Each machine has a folder of the same layout below `nodes`, with a key of its own. Renewing overwrites files that
+//! Each machine has a directory of the same layout below `nodes`, with a key of its own. Renewing overwrites files that
 //! may still be in use elsewhere, so the authority records every serial number.
 //!
 //! **Invariant.** Revoking a certificate also revokes those that it has replaced, and no other holder's.
@@ -32,13 +33,13 @@ pub use crate::validity::DAY_S;
 use crate::{Error, Result, now_s};
 
 const AUTHORITY_DAYS: u64 = 3_650;
-/// Certificates begin this long ago, for machines whose clocks are behind.
+/// Certificates are backdated by this much, for machines whose clocks are behind.
 const SKEW_S: u64 = 60 * 60;
 /// A node reaches its own ports under these names.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
-/// The folder that has a folder for each machine.
+/// The directory that has a subdirectory for each machine.
 const NODES_DIR: &str = "nodes";
-/// In the authority's folder: a line for each certificate, oldest first, with its serial number and its file.
+/// In the authority's directory: a line for each certificate, oldest first, with its serial number and its file.
 const ISSUED_FILE: &str = "issued";
 
 impl CertDirectory {
@@ -48,9 +49,11 @@ impl CertDirectory {
         if !path.exists() {
             return Ok(Vec::new());
         }
+
         let der = read_certificate(&path)?;
-        let own = parse_certificate(&der)
+        let certificate = parse_certificate(&der)
             .ok_or_else(|| Error::MalformedCertificate { path: path.clone() })?;
+
         let host = |name: &GeneralName<'_>| match *name {
             GeneralName::DNSName(name) => Some(name.to_string()),
             GeneralName::IPAddress(bytes) => {
@@ -59,23 +62,24 @@ impl CertDirectory {
             }
             _ => None,
         };
-        let names = own.subject_alternative_name().ok().flatten();
-        Ok(names.iter().flat_map(|it| &it.value.general_names).filter_map(host).collect())
+        let names = certificate.subject_alternative_name().ok().flatten();
+        let names = names.iter().flat_map(|extension| &extension.value.general_names);
+        Ok(names.filter_map(host).collect())
     }
 
-    /// The folder to copy to the machine `host`.
+    /// The directory to copy to the machine `host`.
     pub fn machine(&self, host: &str) -> CertDirectory {
         CertDirectory(self.0.join(NODES_DIR).join(host))
     }
 
-    /// Returns the hosts that have a folder.
+    /// Returns the hosts that have a directory.
     pub fn machines(&self) -> Vec<String> {
         let entries = fs::read_dir(self.0.join(NODES_DIR)).into_iter().flatten().flatten();
         let hosts = entries.filter_map(|entry| entry.file_name().into_string().ok());
         hosts.filter(|host| self.machine(host).ca().exists()).collect()
     }
 
-    /// The folder with the authority's key.
+    /// The directory with the authority's key.
     pub fn authority(&self) -> CertDirectory {
         let mut path = self.0.clone().into_os_string();
         path.push("-authority");
@@ -83,26 +87,28 @@ impl CertDirectory {
     }
 }
 
-/// What a certificate says.
+/// The name, usages and validity period of a certificate to issue.
 #[derive(Clone, Debug)]
 pub struct CertSubject {
     pub name: String,
     /// The names and addresses of a server. Without any, the certificate is not for servers.
     pub hosts: Vec<String>,
     pub is_client: bool,
-    /// In seconds since 1970.
+    /// The validity period, in seconds since 1970.
     pub valid_s: Range<u64>,
 }
 
 impl CertSubject {
+    /// Describes a client certificate that is valid for `days` from now.
     pub fn client(name: &str, days: u64) -> CertSubject {
         let valid_s = now_s() - SKEW_S..now_s() + days * DAY_S;
         CertSubject { name: name.to_string(), hosts: Vec::new(), is_client: true, valid_s }
     }
 
+    /// Describes a node's certificate, which names `hosts` and the loopback addresses.
     fn node(hosts: &[String], days: u64) -> CertSubject {
-        let others = LOOPBACK.map(String::from).into_iter().filter(|host| !hosts.contains(host));
-        let hosts = hosts.iter().cloned().chain(others).collect();
+        let loopback = LOOPBACK.map(String::from).into_iter().filter(|host| !hosts.contains(host));
+        let hosts = hosts.iter().cloned().chain(loopback).collect();
         CertSubject { hosts, ..CertSubject::client(NODE.common_name, days) }
     }
 
@@ -110,13 +116,15 @@ impl CertSubject {
         let mut params = CertificateParams::new(self.hosts.clone())?;
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, &self.name);
-        let at = |seconds| date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
-        (params.not_before, params.not_after) = (at(self.valid_s.start), at(self.valid_s.end));
+
+        let epoch = date_time_ymd(1970, 1, 1);
+        params.not_before = epoch + Duration::from_secs(self.valid_s.start);
+        params.not_after = epoch + Duration::from_secs(self.valid_s.end);
         Ok(params)
     }
 }
 
-/// An authority, and the folder that it issues to.
+/// An authority, and the directory that it issues to.
 pub struct Authority {
     directory: CertDirectory,
     issuer: Issuer<'static, KeyPair>,
@@ -130,22 +138,22 @@ impl From<rcgen::Error> for Error {
 
 impl Authority {
     /// Opens the authority of `directory`.
-    pub fn open(folder: &CertDirectory) -> Result<Authority> {
-        let home = folder.authority();
-        let key = KeyPair::from_pem(&read(&home.key("ca"))?)?;
-        let issuer = Issuer::from_ca_cert_pem(&read(&home.ca())?, key)?;
-        Ok(Authority { directory: folder.clone(), issuer })
+    pub fn open(directory: &CertDirectory) -> Result<Authority> {
+        let authority_dir = directory.authority();
+        let key = KeyPair::from_pem(&read(&authority_dir.key("ca"))?)?;
+        let issuer = Issuer::from_ca_cert_pem(&read(&authority_dir.ca())?, key)?;
+        Ok(Authority { directory: directory.clone(), issuer })
     }
 
-    /// Opens the authority of `directory`, or makes one if the folder trusts none yet.
-    pub fn open_or_create(folder: &CertDirectory) -> Result<Authority> {
-        let home = folder.authority();
-        if !home.ca().exists() && !folder.ca().exists() {
+    /// Opens the authority of `directory`, or makes one if the directory trusts none yet.
+    pub fn open_or_create(directory: &CertDirectory) -> Result<Authority> {
+        let authority_dir = directory.authority();
+        if !authority_dir.ca().exists() && !directory.ca().exists() {
             // The nodes have copies of the authority's certificate, but this may be the only copy of its key.
-            if home.key("ca").exists() {
+            if authority_dir.key("ca").exists() {
                 return Err(Error::MissingAuthority {
-                    certificate: home.ca(),
-                    key: home.key("ca"),
+                    certificate: authority_dir.ca(),
+                    key: authority_dir.key("ca"),
                 });
             }
 
@@ -157,13 +165,15 @@ impl Authority {
             let mut params = CertSubject::client(&name, AUTHORITY_DAYS).params()?;
             params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
             params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-            write_atomically(&home.key("ca"), &key.serialize_pem())?;
-            write_atomically(&home.ca(), &params.self_signed(&key)?.pem())?;
+
+            write_atomically(&authority_dir.key("ca"), &key.serialize_pem())?;
+            write_atomically(&authority_dir.ca(), &params.self_signed(&key)?.pem())?;
         }
-        let authority = Authority::open(folder)?;
-        if !folder.ca().exists() {
+
+        let authority = Authority::open(directory)?;
+        if !directory.ca().exists() {
             authority.write_crl(authority.revoked_serials()?)?;
-            write_atomically(&folder.ca(), &read(&home.ca())?)?;
+            write_atomically(&directory.ca(), &read(&authority_dir.ca())?)?;
         }
         Ok(authority)
     }
@@ -171,46 +181,51 @@ impl Authority {
     /// Issues the certificates of all four roles, in place of any earlier ones. `hosts` are those of all nodes.
     pub fn issue_roles(&self, hosts: &[String], days: u64) -> Result<()> {
         self.issue(NODE.file_stem, &CertSubject::node(hosts, days))?;
-        let issue = |holder: BuiltinRole| {
-            self.issue(holder.file_stem, &CertSubject::client(holder.common_name, days))
-        };
-        [ADMIN, CLIENT, METRICS].into_iter().try_for_each(issue)
+        for role in [ADMIN, CLIENT, METRICS] {
+            self.issue(role.file_stem, &CertSubject::client(role.common_name, days))?;
+        }
+        Ok(())
     }
 
-    /// Fills the folder of `machine`, whose certificate names only `hosts` and the loopback.
+    /// Fills the directory of `machine`, whose certificate names only `hosts` and the loopback.
     pub fn issue_machine(&self, machine: &str, hosts: &[String], days: u64) -> Result<()> {
-        self.issue(
-            &format!("{NODES_DIR}/{machine}/{}", NODE.file_stem),
-            &CertSubject::node(hosts, days),
-        )?;
-        let folder = self.directory.machine(machine);
-        write_atomically(&folder.crl(), &read(&self.directory.authority().crl())?)?;
-        write_atomically(&folder.ca(), &read(&self.directory.ca())?)
+        let file_stem = format!("{NODES_DIR}/{machine}/{}", NODE.file_stem);
+        self.issue(&file_stem, &CertSubject::node(hosts, days))?;
+
+        let directory = self.directory.machine(machine);
+        write_atomically(&directory.crl(), &read(&self.directory.authority().crl())?)?;
+        write_atomically(&directory.ca(), &read(&self.directory.ca())?)
     }
 
     /// Writes a new key and its certificate under the name `file_stem`.
-    pub fn issue(&self, file: &str, subject: &CertSubject) -> Result<()> {
+    pub fn issue(&self, file_stem: &str, subject: &CertSubject) -> Result<()> {
         let key = new_key()?;
         let mut params = subject.params()?;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        let server = (!subject.hosts.is_empty()).then_some(ExtendedKeyUsagePurpose::ServerAuth);
-        let client = subject.is_client.then_some(ExtendedKeyUsagePurpose::ClientAuth);
-        params.extended_key_usages = server.into_iter().chain(client).collect();
+        if !subject.hosts.is_empty() {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
+        if subject.is_client {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+        }
+
         let certificate = params.signed_by(&key, &self.issuer)?;
-        self.record_serial(
-            file,
-            parse_certificate(certificate.der()).expect("it was just made").raw_serial(),
-        )?;
-        write_atomically(&self.directory.key(file), &key.serialize_pem())?;
-        write_atomically(&self.directory.cert(file), &certificate.pem())
+        let parsed =
+            parse_certificate(certificate.der()).expect("a new certificate is well-formed");
+
+        // Record the serial number first, so that no certificate exists that a later revocation would miss.
+        self.record_serial(file_stem, parsed.raw_serial())?;
+        write_atomically(&self.directory.key(file_stem), &key.serialize_pem())?;
+        write_atomically(&self.directory.cert(file_stem), &certificate.pem())
     }
 
-    fn record_serial(&self, file: &str, serial: &[u8]) -> Result<()> {
+    /// Appends a certificate to [`ISSUED_FILE`], and syncs that file.
+    fn record_serial(&self, file_stem: &str, serial: &[u8]) -> Result<()> {
         let path = self.directory.authority().0.join(ISSUED_FILE);
         let append = || {
             let mut list = OpenOptions::new().append(true).create(true).mode(0o600).open(&path)?;
-            list.write_all(format!("{} {file}\n", to_hex(serial)).as_bytes())?;
+            list.write_all(format!("{} {file_stem}\n", to_hex(serial)).as_bytes())?;
             list.sync_all()
         };
         append().map_err(|source| Error::Write { path: path.to_path_buf(), source })
@@ -221,27 +236,34 @@ impl Authority {
         let path = self.directory.authority().0.join(ISSUED_FILE);
         let serial = to_hex(serial);
         let list = if path.exists() { read(&path)? } else { String::new() };
-        let mut lines = list.lines().rev().filter_map(|line| line.split_once(' '));
-        let Some((_, file)) = lines.find(|(it, _)| *it == serial) else { return Ok(Vec::new()) };
-        Ok(lines.filter(|(_, it)| *it == file).filter_map(|(it, _)| from_hex(it)).collect())
+
+        // Search from the newest entry, so that only older entries remain after the match.
+        let mut entries = list.lines().rev().filter_map(|line| line.split_once(' '));
+        let Some((_, file_stem)) = entries.find(|(hex, _)| *hex == serial) else {
+            return Ok(Vec::new());
+        };
+        let earlier = entries.filter(|(_, stem)| *stem == file_stem);
+        Ok(earlier.filter_map(|(hex, _)| from_hex(hex)).collect())
     }
 
-    /// Whether `file_stem` has a certificate that is on the revocation list.
+    /// Whether `file` has a certificate that is on the revocation list.
     pub fn is_revoked(&self, file: &Path) -> Result<bool> {
         let serial = read_certificate(file)
             .ok()
-            .and_then(|it| Some(parse_certificate(&it)?.raw_serial().to_vec()));
-        Ok(self.revoked_serials()?.into_iter().any(|it| Some(it) == serial))
+            .and_then(|der| Some(parse_certificate(&der)?.raw_serial().to_vec()));
+        let revoked = self.revoked_serials()?;
+        Ok(serial.is_some_and(|serial| revoked.contains(&serial)))
     }
 
-    /// Adds the certificate in `file_stem` to the revocation list, with those that it has replaced.
+    /// Adds the certificate in `file` to the revocation list, along with the certificates that it has replaced.
     pub fn revoke(&self, file: &Path) -> Result<()> {
-        let revoked = read_certificate(file)?;
-        let own = read_certificate(&self.directory.authority().ca())?;
-        let both = parse_certificate(&revoked).zip(parse_certificate(&own));
-        let foreign = || Error::ForeignCertificate { path: file.to_path_buf() };
-        let (revoked, _) =
-            both.filter(|(it, own)| it.issuer() == own.subject()).ok_or_else(foreign)?;
+        let revoked_der = read_certificate(file)?;
+        let authority_der = read_certificate(&self.directory.authority().ca())?;
+        let revoked = match (parse_certificate(&revoked_der), parse_certificate(&authority_der)) {
+            (Some(revoked), Some(authority)) if revoked.issuer() == authority.subject() => revoked,
+            _ => return Err(Error::ForeignCertificate { path: file.to_path_buf() }),
+        };
+
         let mut serials = self.revoked_serials()?;
         serials.extend(self.earlier_serials(revoked.raw_serial())?);
         serials.push(revoked.raw_serial().to_vec());
@@ -250,36 +272,39 @@ impl Authority {
         self.write_crl(serials)
     }
 
-    /// Returns the serial numbers in the authority's own copy of the list.
+    /// Returns the serial numbers in the authority's own copy of the revocation list.
     fn revoked_serials(&self) -> Result<Vec<Vec<u8>>> {
         let path = self.directory.authority().crl();
         if !path.exists() {
             return Ok(Vec::new());
         }
+
         let name = path.display().to_string();
         let lists: Vec<CertificateRevocationListDer> =
             parse_pem(read(&path)?.as_bytes(), &name, "revocation list")?;
         let (_, list) = x509_parser::parse_x509_crl(&lists[0])
             .map_err(|error| Error::RevocationList { path, source: error.into() })?;
-        Ok(list.iter_revoked_certificates().map(|it| it.raw_serial().to_vec()).collect())
+        Ok(list.iter_revoked_certificates().map(|entry| entry.raw_serial().to_vec()).collect())
     }
 
+    /// Signs a revocation list of `serials`, and writes it to every directory that has a copy.
     fn write_crl(&self, serials: Vec<Vec<u8>>) -> Result<()> {
-        let span = CertSubject::client("", AUTHORITY_DAYS).params()?;
+        let validity = CertSubject::client("", AUTHORITY_DAYS).params()?;
         let entry = |serial: &Vec<u8>| RevokedCertParams {
             serial_number: SerialNumber::from_slice(serial),
-            revocation_time: span.not_before,
+            revocation_time: validity.not_before,
             reason_code: None,
             invalidity_date: None,
         };
         let list = CertificateRevocationListParams {
-            this_update: span.not_before,
-            next_update: span.not_after,
+            this_update: validity.not_before,
+            next_update: validity.not_after,
             crl_number: (1 + serials.len() as u64).into(),
             issuing_distribution_point: None,
             revoked_certs: serials.iter().map(entry).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
+
         let pem = list.signed_by(&self.issuer)?.pem()?;
         write_atomically(&self.directory.authority().crl(), &pem)?;
         for host in self.directory.machines() {
@@ -289,6 +314,7 @@ impl Authority {
     }
 }
 
+/// Returns the first certificate in a PEM file.
 fn read_certificate(path: &Path) -> Result<CertificateDer<'static>> {
     Ok(parse_pem(read(path)?.as_bytes(), &path.display().to_string(), "certificate")?.remove(0))
 }
@@ -297,24 +323,25 @@ fn read(path: &Path) -> Result<String> {
     fs::read_to_string(path).map_err(|source| Error::Read { path: path.to_path_buf(), source })
 }
 
-/// The crate's default is P-384, for which ring has no fast code: a handshake would cost several times as much.
+/// Generates a P-256 key. rcgen's default is P-384, for which ring has no fast code: a handshake would cost several
+/// times as much.
 fn new_key() -> Result<KeyPair> {
     Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
 }
 
-/// Replaces a file at once, so that a server never reads half of it. Only the owner may read it.
+/// Replaces a file atomically, so that a server never reads half of it. Only the owner may read the file.
 fn write_atomically(path: &Path, text: &str) -> Result<()> {
-    let folder = path.parent().expect("a file has a folder");
-    let unfinished = path.with_extension("tmp");
+    let directory = path.parent().expect("a file has a parent directory");
+    let temporary = path.with_extension("tmp");
     let write = || {
-        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-        // A leftover may have other permissions.
-        let _ = fs::remove_file(&unfinished);
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        // A temporary file from an earlier attempt may have other permissions.
+        let _ = fs::remove_file(&temporary);
         let mut file =
-            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&unfinished)?;
+            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
-        fs::rename(&unfinished, path)
+        fs::rename(&temporary, path)
     };
     write().map_err(|source| Error::Write { path: path.to_path_buf(), source })
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 /// The name of the certificate and the key in a TLS Secret of Kubernetes.
 const KUBERNETES_FILE: &str = "tls";
 
-/// The holder of a role: the name of its files, and the name in its certificate.
+/// A role that gets a certificate by default: the name of its files, and the name in that certificate.
 #[derive(Clone, Copy, Debug)]
 pub struct BuiltinRole {
     pub file_stem: &'static str,
@@ -18,13 +18,13 @@ pub const CLIENT: BuiltinRole = BuiltinRole { file_stem: "client", common_name: 
 pub const METRICS: BuiltinRole =
     BuiltinRole { file_stem: "metrics", common_name: "skerry-metrics" };
 
-/// The layout of a folder of certificates.
+/// The layout of a directory of certificates.
 #[derive(Clone, Debug)]
 pub struct CertDirectory(pub(crate) PathBuf);
 
 impl CertDirectory {
     pub fn new(path: &Path) -> CertDirectory {
-        // Absolute and without a final slash, so that the authority's folder can be named after it.
+        // Absolute and without a final slash, so that the authority's directory can be named after it.
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
         CertDirectory(path.components().collect())
     }
@@ -33,26 +33,27 @@ impl CertDirectory {
         &self.0
     }
 
+    /// Returns the path of the trusted authorities' certificates.
     pub fn ca(&self) -> PathBuf {
         self.cert("ca")
     }
 
+    /// Returns the path of the revocation list.
     pub fn crl(&self) -> PathBuf {
         self.0.join("revoked.crl")
     }
 
-    pub fn cert(&self, holder: &str) -> PathBuf {
-        self.0.join(format!("{holder}.crt"))
+    pub fn cert(&self, file_stem: &str) -> PathBuf {
+        self.0.join(format!("{file_stem}.crt"))
     }
 
-    pub fn key(&self, holder: &str) -> PathBuf {
-        self.0.join(format!("{holder}.key"))
+    pub fn key(&self, file_stem: &str) -> PathBuf {
+        self.0.join(format!("{file_stem}.key"))
     }
 
-    /// Returns the name of the files to use: that of the first of `holders` whose key is here, or else `tls` if there
-    /// is a `tls.key`.
-    pub fn find_file_stem<'a>(&self, holders: &[&'a str]) -> Option<&'a str> {
-        let mut candidates = holders.iter().copied().chain([KUBERNETES_FILE]);
-        candidates.find(|holder| self.key(holder).exists())
+    /// Returns the first of `file_stems` whose key is in this directory, or else `tls` if there is a `tls.key`.
+    pub fn find_file_stem<'a>(&self, file_stems: &[&'a str]) -> Option<&'a str> {
+        let mut candidates = file_stems.iter().copied().chain([KUBERNETES_FILE]);
+        candidates.find(|file_stem| self.key(file_stem).exists())
     }
 }

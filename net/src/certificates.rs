@@ -11,12 +11,13 @@ use crate::{Error, Result};
 /// The most authorities above a certificate that rustls accepts: six intermediate ones and a root.
 const ISSUERS_MAX: usize = 7;
 
-/// Returns all objects of one kind in a PEM file: at least one.
+/// Returns all objects of one kind in a PEM file, or an error if there are none. `path` and `kind` are for that error.
 pub(crate) fn parse_pem<T: PemObject>(pem: &[u8], path: &str, kind: &str) -> Result<Vec<T>> {
-    // The parser's errors quote the file, which may hold a key.
-    let all = T::pem_slice_iter(pem).collect::<Result<Vec<T>, _>>().ok();
-    all.filter(|all| !all.is_empty())
-        .ok_or_else(|| Error::InvalidPem { path: path.into(), kind: kind.to_string() })
+    match T::pem_slice_iter(pem).collect::<Result<Vec<T>, _>>() {
+        Ok(objects) if !objects.is_empty() => Ok(objects),
+        // The parser's error is discarded because it quotes the file, which may hold a key.
+        _ => Err(Error::InvalidPem { path: path.into(), kind: kind.to_string() }),
+    }
 }
 
 pub(crate) fn parse_certificate<'a>(
@@ -25,11 +26,12 @@ pub(crate) fn parse_certificate<'a>(
     x509_parser::parse_x509_certificate(certificate).ok().map(|(_, parsed)| parsed)
 }
 
-/// Returns the default, which has expired, for a malformed certificate.
+/// Returns the validity period of a certificate. A malformed certificate counts as expired.
 pub(crate) fn validity_of(certificate: &CertificateDer<'_>) -> Validity {
     let Some(certificate) = parse_certificate(certificate) else { return Validity::default() };
     let start_s = u64::try_from(certificate.validity().not_before.timestamp()).unwrap_or(0);
     let expiry_s = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
+
     // A lifetime of 0 would mean that it is unknown.
     Validity { expiry_s, lifetime_s: expiry_s.saturating_sub(start_s).max(1) }
 }
@@ -43,26 +45,28 @@ pub(crate) fn issuers_of(
     roots: &[CertificateDer<'static>],
 ) -> Vec<CertificateDer<'static>> {
     let Some((leaf, intermediates)) = chain.split_first() else { return Vec::new() };
-    let mut complete = Vec::new();
-    let mut partial = vec![Vec::new()];
-    while let Some(path) = partial.pop() {
+
+    let mut complete_paths = Vec::new();
+    let mut partial_paths = vec![Vec::new()];
+    while let Some(path) = partial_paths.pop() {
         let last = path.last().unwrap_or(leaf);
         let extended = |issuer| [&path[..], std::slice::from_ref(issuer)].concat();
-        complete.extend(roots.iter().filter(|root| has_signed(root, last)).map(extended));
+        complete_paths.extend(roots.iter().filter(|root| has_signed(root, last)).map(extended));
 
         if path.len() + 1 < ISSUERS_MAX {
             let unused = intermediates.iter().filter(|issuer| !path.contains(issuer));
-            partial.extend(unused.filter(|issuer| has_signed(issuer, last)).map(extended));
+            partial_paths.extend(unused.filter(|issuer| has_signed(issuer, last)).map(extended));
         }
     }
 
-    let longest_valid = complete
+    let longest_valid = complete_paths
         .into_iter()
         .max_by_key(|path| path.iter().map(|issuer| validity_of(issuer).expiry_s).min());
     longest_valid.unwrap_or_default()
 }
 
-/// Goes by the names alone if the algorithm is not supported, so that an error can name that issuer.
+/// Whether `issuer` has signed `certificate`. If the algorithm is unsupported, matching names are enough, so that an
+/// error can name that issuer.
 fn has_signed(issuer: &CertificateDer<'_>, certificate: &CertificateDer<'_>) -> bool {
     let Some(issuer) = parse_certificate(issuer) else { return false };
     let Some(certificate) = parse_certificate(certificate) else { return false };

@@ -11,6 +11,7 @@ use crate::credentials::PeerTrust;
 use crate::protocol::Protocol;
 use crate::write_coalescer::WriteCoalescer;
 
+/// A byte stream, such as a TCP socket or a TLS session.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}

@@ -12,9 +12,9 @@ use crate::patterns::Pattern;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TlsMode {
-    /// Accepts both kinds, and dials plain.
+    /// Accepts plain and TLS connections, and dials plain ones.
     Accept,
-    /// Accepts both kinds, and dials TLS.
+    /// Accepts plain and TLS connections, and dials TLS.
     Prefer,
     /// Accepts and dials only TLS.
     #[default]
@@ -31,10 +31,10 @@ pub struct LimitedClient {
     pub keyspace: Option<u32>,
     #[serde(default)]
     pub start: String,
-    /// Exclusive; empty means no end.
+    /// The exclusive end of the key range. Empty means no end.
     #[serde(default)]
     pub end: String,
-    /// Whether it may split regions at these keys.
+    /// Whether the client may split regions within its key range.
     #[serde(default)]
     pub split: bool,
 }
@@ -71,7 +71,7 @@ skerry_base::section! {
         /// If this list or the next is not empty, a certificate needs a common name from this one or an alternative
         /// name from the next, besides a role.
         stable cert_allowed_cn: Vec<String> = Vec::new(),
-        /// See `cert-allowed-cn`.
+        /// The alternative names that are allowed. See `cert-allowed-cn`.
         stable cert_allowed_san: Vec<String> = Vec::new(),
         /// How often the four files, and the names in this section, are read. Changes are used without a restart.
         advanced reload_interval_ms as "reload-interval": u32 = 1_000,
@@ -80,14 +80,14 @@ skerry_base::section! {
         /// Connections that the process accepts on all ports but etcd's, at most half of its limit of open files.
         /// Nodes with a certificate are always accepted.
         advanced connections_max: u32 = 16_384,
-        /// The same for the connections from one IP address.
+        /// Connections that the process accepts from one IP address, on all ports but etcd's.
         advanced connections_per_address_max: u32 = 4_096,
         /// Connections to the etcd port, of which one certificate, or without TLS one address, gets seven eighths of
         /// what the others leave. Lowered until an eighth of the limit of open files is left beside all connections.
         advanced etcd_connections_max: u32 = 65_536,
         /// How long a new connection may take for its handshake, and again to begin speaking HTTP.
         advanced handshake_timeout_ms as "handshake-timeout": u32 = 10_000,
-        /// How long a peer may leave its answers unread before its connection is closed.
+        /// How long a peer may leave its responses unread before its connection is closed.
         stable write_timeout_ms as "write-timeout": u32 = 60_000,
     }
 }
@@ -123,47 +123,49 @@ impl SecurityConfig {
         (!self.cert_path.is_empty()).then_some(self.mode)
     }
 
-    /// Names the files of `holder` in a folder, or else its `tls.crt` and `tls.key`.
-    pub fn use_cert_directory(&mut self, folder: &CertDirectory, holder: &str) {
-        let holder = folder.find_file_stem(&[holder]).unwrap_or(holder);
+    /// Sets the TLS paths to the files named `file_stem` in `directory`, or else to its `tls.crt` and `tls.key`.
+    pub fn use_cert_directory(&mut self, directory: &CertDirectory, file_stem: &str) {
+        let file_stem = directory.find_file_stem(&[file_stem]).unwrap_or(file_stem);
         let text = |path: &Path| path.display().to_string();
-        self.ca_path = text(&folder.ca());
-        self.cert_path = text(&folder.cert(holder));
-        self.key_path = text(&folder.key(holder));
-        if folder.crl().exists() {
-            self.crl_path = text(&folder.crl());
+        self.ca_path = text(&directory.ca());
+        self.cert_path = text(&directory.cert(file_stem));
+        self.key_path = text(&directory.key(file_stem));
+        if directory.crl().exists() {
+            self.crl_path = text(&directory.crl());
         }
     }
 
-    /// Names the files of the client with the most rights whose key is in a folder.
-    pub fn use_client_cert_directory(&mut self, folder: &CertDirectory) -> crate::Result<()> {
-        let holder = folder
+    /// Sets the TLS paths to the files of the most privileged client whose key is in `directory`.
+    pub fn use_client_cert_directory(&mut self, directory: &CertDirectory) -> crate::Result<()> {
+        let file_stem = directory
             .find_file_stem(&[ADMIN.file_stem, CLIENT.file_stem, METRICS.file_stem])
-            .ok_or_else(|| crate::Error::NoClientKey { path: folder.path().to_path_buf() })?;
-        self.use_cert_directory(folder, holder);
+            .ok_or_else(|| crate::Error::NoClientKey { path: directory.path().to_path_buf() })?;
+        self.use_cert_directory(directory, file_stem);
         Ok(())
     }
 
     /// Validates the section. Returns one sentence per problem.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
+
         let paths = [
             ("ca-path", &self.ca_path),
             ("cert-path", &self.cert_path),
             ("key-path", &self.key_path),
         ];
-        // Each of these means that the operator expects TLS, which must not be off without a word.
-        let is_meant = paths.iter().any(|(_, path)| !path.is_empty())
+        // Each of these means that the operator expects TLS, which must not be silently disabled.
+        let expects_tls = paths.iter().any(|(_, path)| !path.is_empty())
             || !self.crl_path.is_empty()
             || self.mode != TlsMode::default()
             || !self.limited_clients.is_empty()
             || !self.cert_allowed_cn.is_empty()
             || !self.cert_allowed_san.is_empty();
-        for (name, _) in paths.iter().filter(|(_, path)| is_meant && path.is_empty()) {
+        for (name, _) in paths.iter().filter(|(_, path)| expects_tls && path.is_empty()) {
             problems.push(format!(
                 "security.{name} is empty; TLS needs ca-path, cert-path and key-path"
             ));
         }
+
         let numbers = [
             ("reload-interval", self.reload_interval_ms),
             ("connections-max", self.connections_max),
@@ -175,6 +177,7 @@ impl SecurityConfig {
         for (name, _) in numbers.iter().filter(|(_, number)| *number == 0) {
             problems.push(format!("security.{name} is 0; it must be greater than 0"));
         }
+
         problems.extend(
             self.limited_clients.iter().filter_map(|client| self.limited_client_problem(client)),
         );
@@ -229,6 +232,7 @@ impl SecurityConfig {
         problems
     }
 
+    /// Returns the first problem with an entry of `limited-clients`, if it has any.
     fn limited_client_problem(&self, client: &LimitedClient) -> Option<String> {
         let LimitedClient { name, keyspace, start, end, .. } = client;
         let unlimited = [&self.node_names, &self.admin_names, &self.client_names];

@@ -1,7 +1,7 @@
 //! The server's end of a connection, plain or with TLS.
 //!
-//! It fails when its peer is no longer trusted, does not begin to speak, or stops reading. The HTTP server has time
-//! limits for all other kinds of silence.
+//! Reads and writes fail when the peer is no longer trusted, sends no first request, or stops reading. The HTTP server
+//! has timeouts for all other kinds of inactivity.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
@@ -25,7 +25,7 @@ use crate::peer::Peer;
 use crate::protocol::{PREFACE_BYTES, Protocol};
 use crate::write_coalescer::WriteCoalescer;
 
-/// See the module docs.
+/// A byte stream from a client, which checks the peer's trust and timeouts whenever it is polled.
 pub struct Connection {
     io: Box<dyn Io>,
     /// Bytes that were read to recognise the protocol. The next read returns them again.
@@ -38,20 +38,20 @@ pub struct Connection {
 /// The state of an accepted connection. A connection within the process has none.
 pub(crate) struct ServerState {
     peer: Peer,
-    /// The bytes of the preface that are missing, and their deadline.
+    /// How many bytes of the preface are still missing, and the deadline for their arrival.
     pending_preface: Option<(usize, Pin<Box<Sleep>>)>,
     /// Runs while a write makes no progress.
     stall_timer: Option<Pin<Box<Sleep>>>,
-    /// Responses that were waiting at some moment, and their deadline.
+    /// A marker that lives as long as a batch of responses is unsent, and the deadline for sending that batch.
     unsent: Option<(Weak<()>, Pin<Box<Sleep>>)>,
-    /// Only for HTTP/2.
+    /// Accounts for unread request data. `None` unless the connection is served as HTTP/2.
     backlog: Option<Backlog>,
     write_timeout: Duration,
     _slot: ConnectionSlot,
 }
 
 impl ServerState {
-    pub(crate) fn new(peer: Peer, place: ConnectionSlot, config: &SecurityConfig) -> ServerState {
+    pub(crate) fn new(peer: Peer, slot: ConnectionSlot, config: &SecurityConfig) -> ServerState {
         let deadline = sleep(Duration::from_millis(config.handshake_timeout_ms.into()));
         ServerState {
             peer,
@@ -60,16 +60,16 @@ impl ServerState {
             unsent: None,
             backlog: None,
             write_timeout: Duration::from_millis(config.write_timeout_ms.into()),
-            _slot: place,
+            _slot: slot,
         }
     }
 
     /// Fails if other watches need the memory of responses that this peer does not read.
     fn check_slow_reader(&self, context: &Context<'_>) -> io::Result<()> {
         if self.peer.admission_client().is_slow_reader(context.waker()) {
-            let sentence =
+            let message =
                 "the peer does not read its watch or keep-alives, and others need the memory";
-            return Err(self.abort(RefusalReason::SlowReader, sentence));
+            return Err(self.abort(RefusalReason::SlowReader, message));
         }
         Ok(())
     }
@@ -77,6 +77,7 @@ impl ServerState {
     /// Fails if a response has waited for too long. A peer that reads its socket but keeps HTTP/2's window closed never
     /// blocks a write.
     fn check_unsent(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        // Loop so that a new deadline is polled, and wakes this task when it expires.
         loop {
             if let Some((responses, deadline)) = &mut self.unsent {
                 if deadline.as_mut().poll(context).is_pending() {
@@ -89,23 +90,26 @@ impl ServerState {
                     ));
                 }
             }
+
             let responses = self.peer.admission_client().take_unsent();
-            self.unsent = responses.map(|it| (it, Box::pin(sleep(self.write_timeout))));
+            self.unsent = responses.map(|marker| (marker, Box::pin(sleep(self.write_timeout))));
             if self.unsent.is_none() {
                 return Ok(());
             }
         }
     }
 
+    /// Adds the `received` bytes to the backlog, and fails if that requires closing the connection.
     fn check_backlog(&mut self, received: &[u8], context: &mut Context<'_>) -> io::Result<()> {
         let Some(backlog) = &mut self.backlog else { return Ok(()) };
-        let checked = backlog.receive(received).and_then(|()| backlog.check(context));
-        checked.map_err(|error| self.abort(RefusalReason::Backlog, &error.to_string()))
+        let result = backlog.receive(received).and_then(|()| backlog.check(context));
+        result.map_err(|error| self.abort(RefusalReason::Backlog, &error.to_string()))
     }
 
-    fn abort(&self, reason: RefusalReason, sentence: &str) -> io::Error {
-        self.peer.0.counters.record_refusal(reason, self.peer.0.address, &sentence);
-        io::Error::new(ErrorKind::TimedOut, sentence)
+    /// Counts and logs a refusal, and returns the error that closes the connection.
+    fn abort(&self, reason: RefusalReason, message: &str) -> io::Error {
+        self.peer.0.counters.record_refusal(reason, self.peer.0.address, &message);
+        io::Error::new(ErrorKind::TimedOut, message)
     }
 }
 
@@ -137,17 +141,17 @@ impl Connection {
     /// Waits for the client's first bytes. [`Connection::protocol`] cannot replace that: a client may name one protocol
     /// in the TLS handshake, or none, and then speak another.
     pub(crate) async fn begins_with_http2(&mut self) -> io::Result<bool> {
-        let mut first = [0; 3];
-        self.read_exact(&mut first).await?;
-        self.peeked = first.to_vec();
-        Ok(&first == b"PRI")
+        let mut first_bytes = [0; 3];
+        self.read_exact(&mut first_bytes).await?;
+        self.peeked = first_bytes.to_vec();
+        Ok(&first_bytes == b"PRI")
     }
 
     /// Adds the layers that an accepted connection needs to be served as HTTP/2.
     pub(crate) fn into_http2(
         mut self,
         streams: &StreamExecutor,
-        allowances: &ClientBuckets,
+        client_buckets: &ClientBuckets,
     ) -> Connection {
         let Some(accepted) = &mut self.accepted else { return self };
         accepted.backlog = Some(Backlog::new(accepted.peer.admission_client().clone()));
@@ -157,12 +161,18 @@ impl Connection {
         if let Some((missing, _)) = &mut accepted.pending_preface {
             *missing += peeked.len();
         }
-        let filter =
-            FrameFilter::new(self.io, &peeked, accepted.peer.clone(), streams.clone(), allowances);
+        let filter = FrameFilter::new(
+            self.io,
+            &peeked,
+            accepted.peer.clone(),
+            streams.clone(),
+            client_buckets,
+        );
         self.io = Box::new(WriteCoalescer::new(filter));
         self
     }
 
+    /// Returns the protocol that the peer announced in its TLS handshake or, without TLS, by its first bytes.
     pub fn protocol(&self) -> Protocol {
         self.protocol
     }
@@ -176,6 +186,7 @@ impl Connection {
         self.peer_trust.as_deref().map_or(Ok(()), PeerTrust::check)
     }
 
+    /// Polls a write, flush or shutdown, and fails if the peer has blocked it for too long.
     fn write_with<T>(
         &mut self,
         context: &mut Context<'_>,
@@ -187,16 +198,19 @@ impl Connection {
         if written.is_ready() {
             return written;
         }
-        // HTTP/2 does not read while it cannot write.
+
+        // HTTP/2 does not read while it cannot write, so these checks cannot be left to `poll_read`.
         accepted.check_backlog(&[], context)?;
         accepted.check_slow_reader(context)?;
+
         let stall =
             accepted.stall_timer.get_or_insert_with(|| Box::pin(sleep(accepted.write_timeout)));
         ready!(stall.as_mut().poll(context));
         Poll::Ready(Err(accepted.abort(RefusalReason::SlowReader, "the peer has stopped reading")))
     }
 
-    /// Only written bytes are progress: flushing a plain socket succeeds even if the peer reads nothing.
+    /// Resets the write timeout after a successful write. A flush does not count: on a plain socket it succeeds even if
+    /// the peer reads nothing.
     fn record_progress(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if let (Poll::Ready(Ok(bytes)), Some(accepted)) = (&written, &mut self.accepted) {
             accepted.peer.admission_client().record_written(*bytes);
@@ -225,26 +239,30 @@ impl AsyncRead for Connection {
             buffer.put_slice(self.peeked.drain(..count).as_slice());
             return Poll::Ready(Ok(()));
         }
-        if let Some(standing) = &self.peer_trust {
-            standing.read_waker.register(context.waker());
+
+        // Register before the check, so that a revocation in between still wakes this reader.
+        if let Some(peer_trust) = &self.peer_trust {
+            peer_trust.read_waker.register(context.waker());
         }
         self.check_peer_trust()?;
         if let Some(accepted) = &mut self.accepted {
             accepted.check_slow_reader(context)?;
             accepted.check_unsent(context)?;
         }
-        let before = buffer.filled().len();
+
+        let filled_before = buffer.filled().len();
         let read = Pin::new(&mut self.io).poll_read(context, buffer);
         let Some(accepted) = &mut self.accepted else { return read };
-        accepted.check_backlog(&buffer.filled()[before..], context)?;
+        accepted.check_backlog(&buffer.filled()[filled_before..], context)?;
+
+        // hyper would wait for the preface forever, so its deadline is enforced here.
         let Some((missing, deadline)) = &mut accepted.pending_preface else { return read };
         if read.is_pending() {
             ready!(deadline.as_mut().poll(context));
-            return Poll::Ready(
-                Err(accepted.abort(RefusalReason::Timeout, "no request has begun")),
-            );
+            let error = accepted.abort(RefusalReason::Timeout, "timed out waiting for a request");
+            return Poll::Ready(Err(error));
         }
-        *missing = missing.saturating_sub(buffer.filled().len() - before);
+        *missing = missing.saturating_sub(buffer.filled().len() - filled_before);
         if *missing == 0 {
             accepted.pending_preface = None;
         }

@@ -17,7 +17,7 @@ use crate::validity::ChainValidity;
 const LOG_INTERVAL_S: u64 = 10;
 /// How long a failed attempt to dial is reported. Nodes try again, and send heartbeats, more often than this.
 const DIAL_FAILURE_TTL_S: u64 = 20;
-/// The most servers for which such a failure is kept, so that heartbeats stay small.
+/// The most servers for which a dial failure is kept, so that heartbeats stay small.
 const DIAL_FAILURES_MAX: usize = 8;
 
 /// Why a connection or a request was refused, or a connection closed.
@@ -43,7 +43,7 @@ pub(crate) enum RefusalReason {
     Path,
 }
 
-/// In the order of [`RefusalReason`].
+/// The label of each [`RefusalReason`] in metrics and logs, in the order of the variants.
 #[rustfmt::skip]
 const LABELS: [&str; RefusalReason::Path as usize + 1] = [
     "plain", "no-certificate", "authority", "expired", "not-yet-valid", "usage", "revoked", "name", "protocol",
@@ -58,8 +58,10 @@ pub(crate) enum SecurityEvent<'a> {
     ReloadFailed { reason: &'a str },
 }
 
+/// The security events of one process. The arrays are indexed by [`RefusalReason`].
 pub(crate) struct SecurityCounters {
     refusals: [AtomicU64; LABELS.len()],
+    /// The start of the interval in which each reason was last logged.
     logged_at_s: [AtomicU64; LABELS.len()],
     remote_refusal_logged_at_s: AtomicU64,
     /// By server: when a certificate last made a connection to it fail, and why.
@@ -71,15 +73,13 @@ pub(crate) struct SecurityCounters {
 
 impl SecurityCounters {
     pub(crate) fn new(log: impl Fn(SecurityEvent<'_>) + Send + Sync + 'static) -> SecurityCounters {
-        let (refusals, logged_at_s, remote_refusal_logged_at_s, reloads, failed_reloads) =
-            Default::default();
         SecurityCounters {
             dial_failures: Mutex::default(),
-            refusals,
-            logged_at_s,
-            remote_refusal_logged_at_s,
-            reloads,
-            failed_reloads,
+            refusals: Default::default(),
+            logged_at_s: Default::default(),
+            remote_refusal_logged_at_s: AtomicU64::new(0),
+            reloads: AtomicU64::new(0),
+            failed_reloads: AtomicU64::new(0),
             log: Box::new(log),
         }
     }
@@ -92,11 +92,12 @@ impl SecurityCounters {
         (self.log)(event);
     }
 
-    /// Returns the new count.
+    /// Counts a refusal without logging it, and returns the new total for its reason.
     pub(crate) fn count(&self, reason: RefusalReason) -> u64 {
         1 + self.refusals[reason as usize].fetch_add(1, Relaxed)
     }
 
+    /// Counts a refusal, and logs it unless the same reason was logged recently.
     pub(crate) fn record_refusal(
         &self,
         reason: RefusalReason,
@@ -111,9 +112,9 @@ impl SecurityCounters {
     }
 
     /// Records that either end of a connection to `server` has refused the certificate of the other.
-    pub(crate) fn record_dial_failure(&self, server: String, sentence: String) {
+    pub(crate) fn record_dial_failure(&self, server: String, message: String) {
         let mut failures = self.dial_failures.lock();
-        failures.insert(server, (now_s(), sentence));
+        failures.insert(server, (now_s(), message));
         if failures.len() > DIAL_FAILURES_MAX {
             failures.pop_first();
         }
@@ -123,9 +124,10 @@ impl SecurityCounters {
     pub(crate) fn dial_failures(&self) -> BTreeMap<String, String> {
         let mut failures = self.dial_failures.lock();
         failures.retain(|_, (at_s, _)| now_s().abs_diff(*at_s) < DIAL_FAILURE_TTL_S);
-        failures.iter().map(|(server, (_, sentence))| (server.clone(), sentence.clone())).collect()
+        failures.iter().map(|(server, (_, message))| (server.clone(), message.clone())).collect()
     }
 
+    /// Records that the server at `peer` has refused this process's certificate.
     pub(crate) fn record_remote_refusal(&self, peer: SocketAddr, reason: &str) {
         self.record_dial_failure(
             peer.to_string(),
@@ -145,19 +147,24 @@ impl SecurityCounters {
                 samples.push(MetricSample::new(name, help, value).with_label(label, label_value));
             }
         };
+
         let help = "Connections that this process has accepted and that are open.";
         add("skerry_connections", help, "kind", &[("plain", open[0]), ("tls", open[1])]);
+
         let counts = self.refusals.iter().map(|count| count.load(Relaxed));
         let refusals: Vec<_> = LABELS.into_iter().zip(counts).collect();
         let help = "Connections and requests that this process has refused or cut off.";
         add("skerry_refusals_total", help, "reason", &refusals);
+
         if let Some(ChainValidity { own, authority }) = validity {
             let help = "When the certificate in use expires, in seconds since 1970.";
-            let ends = [("own", own.expiry_s), ("authority", authority.expiry_s)];
-            add("skerry_certificate_expiry_seconds", help, "of", &ends);
+            let expiries = [("own", own.expiry_s), ("authority", authority.expiry_s)];
+            add("skerry_certificate_expiry_seconds", help, "of", &expiries);
+
             let help = "The length of the validity period of the certificate in use.";
             let lifetimes = [("own", own.lifetime_s), ("authority", authority.lifetime_s)];
             add("skerry_certificate_lifetime_seconds", help, "of", &lifetimes);
+
             let help =
                 "Changes of the TLS files or roles. After a failed one the old ones stay in use.";
             let ok = self.reloads.load(Relaxed);
@@ -165,11 +172,12 @@ impl SecurityCounters {
             let results = [("ok", ok), ("failed", failed)];
             add("skerry_certificate_reloads_total", help, "result", &results);
         }
+
         render(Vec::new(), &samples)
     }
 }
 
-/// Returns true once in each period.
+/// Returns true for the first call in each period of [`LOG_INTERVAL_S`].
 fn should_log(logged_at_s: &AtomicU64) -> bool {
     let period = now_s() / LOG_INTERVAL_S * LOG_INTERVAL_S;
     logged_at_s.swap(period, Relaxed) != period

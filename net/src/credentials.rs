@@ -2,9 +2,9 @@
 //!
 //! 1. A task reads all files at an interval and compares their contents: file times mislead when links are swapped.
 //! 2. If they differ and can be used together, new handshakes use them. Otherwise the old ones stay in use.
-//! 3. If the authorities or revocation lists have changed, every open connection is checked again, and cut if it fails.
-//! 4. The roles in the configuration file are reloaded in the same way. A connection whose roles have changed is cut,
-//!    so that its open streams end. The peer gets its new roles when it connects again.
+//! 3. If the authorities or revocation lists have changed, open connections that fail a new check are closed.
+//! 4. The roles in the configuration file are reloaded in the same way. A connection whose roles have changed is
+//!    closed, so that its open streams end. The peer gets its new roles when it connects again.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,18 +25,32 @@ use crate::roles::{CertNames, Identities};
 use crate::tls_context::{PresentedChain, TlsContext, TlsFiles};
 use crate::{Result, now_s};
 
+/// A reload failure is reported once it has occurred this many times in a row. A certificate and its key are not
+/// replaced at the same moment, so a single failure is normal.
+const FAILURES_TO_REPORT: u32 = 2;
+
+/// The certificates and roles of a process, and the open connections that depend on them.
 pub(crate) struct Credentials {
     /// `None` if the roles are fixed.
     pub(crate) role_file: Mutex<Option<RoleFile>>,
+    /// The key ranges of all limited clients.
     pub(crate) scopes: KeyScopes,
     /// The hosts that a node advertises. `None` for a client.
     pub(crate) node_hosts: Option<Vec<String>>,
     current: Mutex<Arc<TlsContext>>,
-    /// The last failure to reload, and how often in a row it was seen.
-    reload_failure: Mutex<(String, u32)>,
+    reload_failure: Mutex<ReloadFailure>,
     connections: Mutex<Vec<Weak<PeerTrust>>>,
     reload_task: Mutex<Option<JoinHandle<()>>>,
     pub(crate) counters: Arc<SecurityCounters>,
+}
+
+/// The outcome of the latest reload.
+#[derive(Clone, Default)]
+struct ReloadFailure {
+    /// The error message, or empty if the reload succeeded.
+    reason: String,
+    /// How many reloads in a row have had this outcome.
+    count: u32,
 }
 
 /// Whether the peer of an open connection is still trusted.
@@ -45,7 +59,7 @@ pub(crate) struct PeerTrust {
     address: SocketAddr,
     pub(crate) identities: Arc<Mutex<Identities>>,
     pub(crate) is_revoked: AtomicBool,
-    /// Wakes the connection's reader when the standing is lost.
+    /// Wakes the connection's reader when `is_revoked` is set.
     pub(crate) read_waker: AtomicWaker,
     counters: Arc<SecurityCounters>,
 }
@@ -60,6 +74,7 @@ impl PeerTrust {
         if let Some(leaf) = presented.chain.first().and_then(parse_certificate) {
             identities.add(&CertNames::from_certificate(&leaf));
         }
+
         Arc::new(PeerTrust {
             presented,
             address,
@@ -78,13 +93,13 @@ impl PeerTrust {
         Ok(())
     }
 
-    /// Cuts the connection unless `new` accepts its peer with the same roles as `old`.
+    /// Closes the connection unless `new` accepts its peer with the same roles as `old`.
     fn revalidate(&self, old: &TlsContext, new: &TlsContext) {
         if !new.has_same_authorities(old)
             && let Err(error) = new.verify(&self.presented)
         {
-            let (reason, sentence) = explain_tls_error(&error);
-            self.revoke(reason, &sentence);
+            let (reason, message) = explain_tls_error(&error);
+            self.revoke(reason, &message);
         } else if new.config != old.config
             && self.identities.lock().have_changed(&old.config, &new.config)
         {
@@ -95,8 +110,9 @@ impl PeerTrust {
         }
     }
 
-    fn revoke(&self, reason: RefusalReason, sentence: &str) {
-        self.counters.record_refusal(reason, self.address, &sentence);
+    /// Makes all further reads and writes of the connection fail.
+    fn revoke(&self, reason: RefusalReason, message: &str) {
+        self.counters.record_refusal(reason, self.address, &message);
         self.is_revoked.store(true, Ordering::SeqCst);
         self.read_waker.wake();
     }
@@ -110,17 +126,18 @@ impl PeerTrust {
 }
 
 impl Credentials {
+    /// Reads and validates the TLS files that `config` names.
     pub(crate) fn open(
         config: &SecurityConfig,
         node_hosts: Option<Vec<String>>,
         counters: Arc<SecurityCounters>,
     ) -> Result<Arc<Credentials>> {
-        let trust = load(TlsFiles::read(config)?, config, node_hosts.as_deref())?;
+        let tls = load(TlsFiles::read(config)?, config, node_hosts.as_deref())?;
         Ok(Arc::new(Credentials {
             role_file: Mutex::default(),
             scopes: KeyScopes::new(config.limited_clients.iter().map(LimitedClient::named_scope)),
             node_hosts,
-            current: Mutex::new(trust),
+            current: Mutex::new(tls),
             reload_failure: Mutex::default(),
             connections: Mutex::default(),
             reload_task: Mutex::default(),
@@ -132,15 +149,17 @@ impl Credentials {
         self.current.lock().clone()
     }
 
-    /// Starts the task that reloads, unless it runs. A client's may have ended with the runtime of its first call.
+    /// Starts the reload task unless it is running. In a client, the task may have ended with the runtime that made the
+    /// first call.
     pub(crate) fn ensure_reload_task(self: &Arc<Self>) {
-        let mut watcher = self.reload_task.lock();
-        if watcher.as_ref().is_some_and(|task| !task.is_finished()) {
+        let mut reload_task = self.reload_task.lock();
+        if reload_task.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
         }
+
         let interval = Duration::from_millis(self.current().config.reload_interval_ms.into());
         let credentials = Arc::downgrade(self);
-        *watcher = Some(tokio::spawn(async move {
+        *reload_task = Some(tokio::spawn(async move {
             loop {
                 tokio::time::sleep(interval).await;
                 let Some(credentials) = credentials.upgrade() else { return };
@@ -150,25 +169,26 @@ impl Credentials {
         }));
     }
 
-    /// Blocks on the disk.
+    /// Reloads the TLS files and roles, and reports a failure that persists. Blocks on disk I/O.
     pub(crate) fn reload(&self) {
         let reason = self.try_reload().err().map(|error| error.to_string()).unwrap_or_default();
+
         let mut failure = self.reload_failure.lock();
-        let times = if failure.0 == reason { failure.1.saturating_add(1) } else { 1 };
-        // A certificate and its key are not replaced at the same moment, so the first failure means nothing.
-        if times == 2 && !reason.is_empty() {
+        let count = if failure.reason == reason { failure.count.saturating_add(1) } else { 1 };
+        if count == FAILURES_TO_REPORT && !reason.is_empty() {
             self.counters.failed_reloads.fetch_add(1, Ordering::Relaxed);
             self.counters.log(SecurityEvent::ReloadFailed { reason: &reason });
         }
-        *failure = (reason, times);
+        *failure = ReloadFailure { reason, count };
     }
 
     /// Returns why the changed files are not in use.
     pub(crate) fn reload_error(&self) -> Option<String> {
-        let (reason, times) = self.reload_failure.lock().clone();
-        (times >= 2 && !reason.is_empty()).then_some(reason)
+        let ReloadFailure { reason, count } = self.reload_failure.lock().clone();
+        (count >= FAILURES_TO_REPORT && !reason.is_empty()).then_some(reason)
     }
 
+    /// Installs as much of the changed files and roles as can be used, and fails if any part cannot.
     fn try_reload(&self) -> Result<()> {
         let old = self.current();
         let files = TlsFiles::read(&old.config);
@@ -177,7 +197,7 @@ impl Credentials {
             None => Ok(SecurityConfig::clone(&old.config)),
         };
 
-        // Both together come first: a certificate with a new name needs the role for that name.
+        // Try the new files and roles together first: a certificate with a new name needs the role for that name.
         let new_files = files.as_ref().unwrap_or(&old.files);
         let new_config = config.as_ref().unwrap_or(&old.config);
         let installed = self.install(new_files, new_config);
@@ -188,6 +208,7 @@ impl Credentials {
             self.install(new_files, &old.config)
                 .or_else(|_| self.install(&old.files, new_config))?;
         }
+
         files?;
         config?;
         installed
@@ -204,9 +225,10 @@ impl Credentials {
         // The store must isolate a new limited client before its first request.
         self.scopes.replace(config.limited_clients.iter().map(LimitedClient::named_scope));
         *self.current.lock() = new.clone();
-        let open: Vec<_> = self.connections.lock().iter().filter_map(Weak::upgrade).collect();
-        for standing in open {
-            standing.revalidate(&old, &new);
+        let connections: Vec<_> =
+            self.connections.lock().iter().filter_map(Weak::upgrade).collect();
+        for peer_trust in connections {
+            peer_trust.revalidate(&old, &new);
         }
 
         self.counters.reloads.fetch_add(1, Ordering::Relaxed);
@@ -215,37 +237,41 @@ impl Credentials {
         Ok(())
     }
 
-    /// Registers a connection whose handshake used `used`.
+    /// Registers a connection, so that each reload checks its peer again.
     pub(crate) fn register_connection(
         &self,
-        shown: PresentedChain,
+        presented: PresentedChain,
         address: SocketAddr,
-        used: &TlsContext,
+        handshake_tls: &TlsContext,
     ) -> Arc<PeerTrust> {
-        let standing = PeerTrust::new(shown, address, self.counters.clone());
-        let mut standings = self.connections.lock();
-        if standings.len() == standings.capacity() {
-            standings.retain(|standing| standing.strong_count() > 0);
+        let peer_trust = PeerTrust::new(presented, address, self.counters.clone());
+
+        let mut connections = self.connections.lock();
+        // Remove closed connections only when the vector would otherwise grow.
+        if connections.len() == connections.capacity() {
+            connections.retain(|peer_trust| peer_trust.strong_count() > 0);
         }
-        standings.push(Arc::downgrade(&standing));
-        drop(standings);
+        connections.push(Arc::downgrade(&peer_trust));
+        drop(connections);
+
         // A reload during the handshake has not seen this connection.
         let current = self.current();
-        if !std::ptr::eq(&*current, used) {
-            standing.revalidate(used, &current);
+        if !std::ptr::eq(&*current, handshake_tls) {
+            peer_trust.revalidate(handshake_tls, &current);
         }
-        standing
+        peer_trust
     }
 }
 
+/// Builds a TLS context. For a node, it also checks that other nodes would accept the certificate.
 fn load(
     files: TlsFiles,
     config: &SecurityConfig,
     node_hosts: Option<&[String]>,
 ) -> Result<Arc<TlsContext>> {
-    let trust = TlsContext::new(files, config)?;
+    let tls = TlsContext::new(files, config)?;
     if let Some(hosts) = node_hosts {
-        trust.check_as_node(&config.cert_path, hosts)?;
+        tls.check_as_node(&config.cert_path, hosts)?;
     }
-    Ok(Arc::new(trust))
+    Ok(Arc::new(tls))
 }

@@ -75,6 +75,7 @@ pub(crate) fn date_problem(certificate: &CertificateDer<'_>, now_s: u64) -> Opti
     let period = certificate.validity();
     let now_s = i64::try_from(now_s).ok()?;
     let title = describe_certificate(&certificate);
+
     if now_s < period.not_before.timestamp() {
         Some(format!("{title} is not valid yet, only from {}; check the clocks", period.not_before))
     } else if now_s > period.not_after.timestamp() {
@@ -91,31 +92,43 @@ pub(crate) fn chain_problem(
     issuers: &[CertificateDer<'_>],
     now_s: u64,
 ) -> String {
-    let (reason, general) = explain_tls_error(error);
-    let specific = match reason {
+    let (reason, general_message) = explain_tls_error(error);
+    let specific_message = match reason {
         RefusalReason::Expired | RefusalReason::NotYetValid => {
             let mut path = chain.iter().take(1).chain(issuers);
             path.find_map(|certificate| date_problem(certificate, now_s))
         }
-        RefusalReason::Authority if chain.first().and_then(parse_certificate).is_some_and(|leaf| leaf.is_ca()) => {
-            Some("it is the certificate of an authority; issue one without CA:true".to_string())
-        }
-        RefusalReason::Authority if issuers.is_empty() => chain.last().and_then(parse_certificate).map(|last| {
-            format!(
-                "no trusted authority has signed {}. Its issuer is {:?}: if that is an intermediate authority, append \
-                 its certificate to this file; if it is a root, add it to the file of authorities",
-                describe_certificate(&last),
-                last.issuer().to_string()
-            )
-        }),
-        RefusalReason::Authority => {
-            issuers.iter().filter_map(parse_certificate).find_map(|issuer| unsupported_key(&issuer))
-        }
+        RefusalReason::Authority => authority_problem(chain, issuers),
         _ => None,
     };
-    specific.unwrap_or(general)
+    specific_message.unwrap_or(general_message)
 }
 
+/// Explains why no trusted authority vouches for `chain`, if the cause is a common mistake.
+fn authority_problem(
+    chain: &[CertificateDer<'_>],
+    issuers: &[CertificateDer<'_>],
+) -> Option<String> {
+    if chain.first().and_then(parse_certificate).is_some_and(|leaf| leaf.is_ca()) {
+        return Some(
+            "it is the certificate of an authority; issue one without CA:true".to_string(),
+        );
+    }
+
+    if issuers.is_empty() {
+        let last = parse_certificate(chain.last()?)?;
+        return Some(format!(
+            "no trusted authority has signed {}. Its issuer is {:?}: if that is an intermediate authority, append \
+             its certificate to this file; if it is a root, add it to the file of authorities",
+            describe_certificate(&last),
+            last.issuer().to_string()
+        ));
+    }
+
+    issuers.iter().filter_map(parse_certificate).find_map(|issuer| unsupported_key(&issuer))
+}
+
+/// Returns an explanation if the certificate's public key is of an unsupported kind or size.
 fn unsupported_key(certificate: &X509Certificate<'_>) -> Option<String> {
     let key = certificate.public_key();
     let algorithm = &key.algorithm.algorithm;
@@ -138,21 +151,22 @@ fn unsupported_key(certificate: &X509Certificate<'_>) -> Option<String> {
     } else {
         format!("a key of the algorithm {algorithm}")
     };
+
     Some(format!(
         "{} has {kind}, which is not supported; {SUPPORTED_KEYS}",
         describe_certificate(certificate)
     ))
 }
 
-/// Escapes the subject, because a peer may have chosen it.
+/// Names a certificate in a message. The subject is escaped, because a peer may have chosen it.
 fn describe_certificate(certificate: &X509Certificate<'_>) -> String {
     format!("the certificate {:?}", certificate.subject().to_string())
 }
 
-/// Returns the reason to count a failed handshake under, and a sentence.
+/// Returns the reason under which a failed handshake is counted, and a message for the operator.
 pub(crate) fn explain_tls_error(error: &rustls::Error) -> (RefusalReason, String) {
     use CertificateError::*;
-    let (reason, sentence) = match error {
+    let (reason, message) = match error {
         rustls::Error::NoCertificatesPresented => {
             (RefusalReason::NoCertificate, "there is no certificate")
         }
@@ -192,7 +206,7 @@ pub(crate) fn explain_tls_error(error: &rustls::Error) -> (RefusalReason, String
         },
         other => return (RefusalReason::Protocol, other.to_string()),
     };
-    (reason, sentence.to_string())
+    (reason, message.to_string())
 }
 
 /// Returns why a server has refused this process's certificate, if that is the cause of `error`.

@@ -1,6 +1,7 @@
 //! The dialling end of every connection, for nodes, the command line and the client library.
 //!
-//! With TLS, the server's certificate must name the host that was dialled. A node also demands the role `is_node` of it.
+//! With TLS, the server's certificate must name the host that was dialled. A node also requires the server to have the
+//! role `node`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -33,13 +34,14 @@ use crate::validity::ChainValidity;
 /// How long one of several addresses may take, so that a dead one leaves time for the others.
 const ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Opens connections. The default opens plain ones. One with TLS notices when its files change. Cheap to clone.
+/// Opens connections, by default without TLS. A dialer with TLS reloads its files when they change. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Dialer(
-    pub(crate) Option<Arc<Credentials>>,
-    /// Whether the server must know `impersonation`.
-    pub(crate) bool,
-);
+pub struct Dialer {
+    /// `None` without TLS.
+    pub(crate) credentials: Option<Arc<Credentials>>,
+    /// Whether the TLS handshake must fail unless the server supports impersonation.
+    pub(crate) requires_impersonation: bool,
+}
 
 impl Dialer {
     /// Dials TLS with these PEM files: the authorities, the client's certificate, and its key.
@@ -48,12 +50,10 @@ impl Dialer {
         cert: impl AsRef<Path>,
         key: impl AsRef<Path>,
     ) -> Result<Dialer> {
-        let [ca_path, cert_path, key_path] =
-            [ca.as_ref(), cert.as_ref(), key.as_ref()].map(|path| path.display().to_string());
         Dialer::from_config(&SecurityConfig {
-            ca_path,
-            cert_path,
-            key_path,
+            ca_path: ca.as_ref().display().to_string(),
+            cert_path: cert.as_ref().display().to_string(),
+            key_path: key.as_ref().display().to_string(),
             ..SecurityConfig::default()
         })
     }
@@ -65,7 +65,7 @@ impl Dialer {
         Dialer::from_config(&SecurityConfig { ca_path, ..SecurityConfig::default() })
     }
 
-    /// Dials TLS with the `ca.crt` of a folder, and the first of `admin`, `client`, `metrics` and `tls` whose `.key`
+    /// Dials TLS with the `ca.crt` of a directory, and the first of `admin`, `client`, `metrics` and `tls` whose `.key`
     /// is there, with its `.crt`.
     pub fn with_folder(path: impl AsRef<Path>) -> Result<Dialer> {
         let mut config = SecurityConfig::default();
@@ -73,10 +73,12 @@ impl Dialer {
         Dialer::from_config(&config)
     }
 
+    /// Whether this dialer opens TLS connections.
     pub fn is_tls(&self) -> bool {
-        self.0.is_some()
+        self.credentials.is_some()
     }
 
+    /// Returns the service through which a tonic channel opens its connections.
     fn connector(
         &self,
     ) -> impl Service<Uri, Response = TokioIo<ClientConnection>, Error = io::Error, Future: Send> + use<>
@@ -91,54 +93,62 @@ impl Dialer {
         })
     }
 
-    /// Returns the validity of the own certificate and of its authorities, or `None` without a certificate.
+    /// Returns the validity of this dialer's certificate and of its authorities, or `None` without a certificate.
     pub fn validity(&self) -> Option<ChainValidity> {
-        self.0.as_ref()?.current().validity()
+        self.credentials.as_ref()?.current().validity()
     }
 
-    /// Fails if every server would refuse the own certificate now, for its dates or its usage.
+    /// Fails if every server would refuse this dialer's certificate now, because of its dates or its usage.
     pub fn check_certificate(&self) -> Result<()> {
-        self.0.as_ref().map_or(Ok(()), |credentials| credentials.current().check_as_client())
+        self.credentials
+            .as_ref()
+            .map_or(Ok(()), |credentials| credentials.current().check_as_client())
     }
 
     /// Returns the servers to which a connection has lately failed because of a certificate, each with the reason.
     /// With TLS 1.3 a server's refusal arrives after the handshake, so the failed call may not show it.
     pub fn recent_refusals(&self) -> BTreeMap<String, String> {
-        self.0.as_ref().map(|credentials| credentials.counters.dial_failures()).unwrap_or_default()
+        self.credentials
+            .as_ref()
+            .map(|credentials| credentials.counters.dial_failures())
+            .unwrap_or_default()
     }
 
     /// Returns why changed TLS files are not in use.
     pub fn reload_error(&self) -> Option<String> {
-        self.0.as_ref()?.reload_error()
+        self.credentials.as_ref()?.reload_error()
     }
 
     async fn open(&self, address: &str, protocol: Protocol) -> io::Result<ClientConnection> {
-        let Some(credentials) = &self.0 else {
+        let Some(credentials) = &self.credentials else {
             return Ok(ClientConnection::new(Box::new(connect(address).await?), protocol, None));
         };
+
         credentials.ensure_reload_task();
-        let trust = credentials.current();
-        let mut config = trust.client_config(protocol);
-        if self.1 && protocol == Protocol::Http2 {
+        let tls = credentials.current();
+        let mut config = tls.client_config(protocol);
+        if self.requires_impersonation && protocol == Protocol::Http2 {
             Arc::make_mut(&mut config).alpn_protocols = vec![ALPN_IMPERSONATION.into()];
         }
+
         let (stream, name) = tls_handshake(config, address, &credentials.counters).await?;
         let (socket, session) = stream.get_ref();
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
-        let shown = PresentedChain { chain, server_name: Some(name), verified_at: UnixTime::now() };
+        let presented =
+            PresentedChain { chain, server_name: Some(name), verified_at: UnixTime::now() };
 
-        let is_node = |leaf| trust.roles(leaf).is_ok_and(|(_, roles)| roles.is_node);
-        let standing = if credentials.node_hosts.is_none() {
-            // A client keeps its connections when its files change, so it does not enrol them.
-            PeerTrust::new(shown, socket.peer_addr()?, credentials.counters.clone())
-        } else if shown.chain.first().is_some_and(is_node) {
-            credentials.register_connection(shown, socket.peer_addr()?, &trust)
+        let is_node = |leaf| tls.roles(leaf).is_ok_and(|(_, roles)| roles.is_node);
+        let peer_trust = if credentials.node_hosts.is_none() {
+            // A client keeps its connections when its files change, so it does not register them.
+            PeerTrust::new(presented, socket.peer_addr()?, credentials.counters.clone())
+        } else if presented.chain.first().is_some_and(is_node) {
+            credentials.register_connection(presented, socket.peer_addr()?, &tls)
         } else {
-            let sentence = "the server's certificate lacks the role node";
-            credentials.counters.record_dial_failure(address.to_string(), sentence.to_string());
-            return Err(io::Error::other(sentence));
+            let message = "the server's certificate lacks the role node";
+            credentials.counters.record_dial_failure(address.to_string(), message.to_string());
+            return Err(io::Error::other(message));
         };
-        Ok(ClientConnection::new(Box::new(stream), protocol, Some(standing)))
+        Ok(ClientConnection::new(Box::new(stream), protocol, Some(peer_trust)))
     }
 }
 
@@ -152,7 +162,7 @@ pub trait DialerExt {
     /// servers stop trusting its old certificate.
     fn generation(&self) -> u64;
 
-    /// Returns a channel that connects on first use. The scheme of `endpoint` is `connect_http` in either case.
+    /// Returns a channel that connects on first use. The scheme of `endpoint` must be `http`, even with TLS.
     fn connect_lazy(&self, endpoint: &Endpoint) -> Channel;
 
     /// Like [`DialerExt::connect_lazy`], but connects now.
@@ -171,11 +181,14 @@ pub trait DialerExt {
 impl DialerExt for Dialer {
     fn from_config(config: &SecurityConfig) -> Result<Dialer> {
         let counters = Arc::new(SecurityCounters::without_log());
-        Ok(Dialer(Some(Credentials::open(config, None, counters)?), false))
+        let credentials = Credentials::open(config, None, counters)?;
+        Ok(Dialer { credentials: Some(credentials), requires_impersonation: false })
     }
 
     fn generation(&self) -> u64 {
-        self.0.as_ref().map_or(0, |it| it.counters.reloads.load(Ordering::Relaxed))
+        self.credentials
+            .as_ref()
+            .map_or(0, |credentials| credentials.counters.reloads.load(Ordering::Relaxed))
     }
 
     fn connect_lazy(&self, endpoint: &Endpoint) -> Channel {
@@ -195,28 +208,36 @@ impl DialerExt for Dialer {
     }
 
     async fn server_expiry_s(&self, address: &str) -> Option<u64> {
-        let credentials = self.0.as_ref()?;
+        let credentials = self.credentials.as_ref()?;
         let config = credentials.current().client_config(Protocol::Http1);
-        let stream = tls_handshake(config, address, &credentials.counters).await.ok()?.0;
-        Some(validity_of(stream.get_ref().1.peer_certificates()?.first()?).expiry_s)
+        let (stream, _) = tls_handshake(config, address, &credentials.counters).await.ok()?;
+
+        let (_, session) = stream.get_ref();
+        let leaf = session.peer_certificates()?.first()?;
+        Some(validity_of(leaf).expiry_s)
     }
 }
 
 /// Tries the addresses of a host in turn, and returns the last error if none accepts.
 pub(crate) async fn connect(address: impl ToSocketAddrs) -> io::Result<TcpStream> {
     let mut addresses = lookup_host(address).await?.peekable();
-    let mut connected = Err(io::Error::other("the host has no address"));
-    while connected.is_err()
-        && let Some(address) = addresses.next()
-    {
+    let mut last_error = io::Error::other("the host has no address");
+
+    while let Some(address) = addresses.next() {
         let limit = if addresses.peek().is_some() { ADDRESS_TIMEOUT } else { Duration::MAX };
-        connected = timeout(limit, TcpStream::connect(address))
-            .await
-            .unwrap_or_else(|late| Err(late.into()));
+        match timeout(limit, TcpStream::connect(address)).await {
+            Ok(Ok(socket)) => {
+                socket.set_nodelay(true)?;
+                return Ok(socket);
+            }
+            Ok(Err(error)) => last_error = error,
+            Err(elapsed) => last_error = elapsed.into(),
+        }
     }
-    connected.and_then(|socket| socket.set_nodelay(true).map(|()| socket))
+    Err(last_error)
 }
 
+/// Connects to `HOST:PORT` with TLS. Returns the stream, and the name for which the server was verified.
 async fn tls_handshake(
     config: Arc<rustls::ClientConfig>,
     address: &str,
@@ -225,20 +246,23 @@ async fn tls_handshake(
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     let name = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
     let socket = connect(address).await?;
-    let stream =
-        TlsConnector::from(config).connect(name.clone(), socket).await.map_err(|error| {
-            io::Error::other(match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-                Some(invalid @ rustls::Error::InvalidCertificate(_)) => {
-                    let sentence =
-                        format!("the server is not trusted: {}", explain_tls_error(invalid).1);
-                    counters.record_dial_failure(address.to_string(), sentence.clone());
-                    sentence
-                }
-                Some(rustls::Error::AlertReceived(
-                    rustls::AlertDescription::NoApplicationProtocol,
-                )) => "the server runs an older version; finish the upgrade".to_string(),
-                _ => format!("no TLS handshake ({error}); does the server have certificates?"),
-            })
-        })?;
-    Ok((stream, name))
+
+    let error = match TlsConnector::from(config).connect(name.clone(), socket).await {
+        Ok(stream) => return Ok((stream, name)),
+        Err(error) => error,
+    };
+
+    let message = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(invalid @ rustls::Error::InvalidCertificate(_)) => {
+            let (_, explanation) = explain_tls_error(invalid);
+            let message = format!("the server is not trusted: {explanation}");
+            counters.record_dial_failure(address.to_string(), message.clone());
+            message
+        }
+        Some(rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol)) => {
+            "the server runs an older version; finish the upgrade".to_string()
+        }
+        _ => format!("no TLS handshake ({error}); does the server have certificates?"),
+    };
+    Err(io::Error::other(message))
 }

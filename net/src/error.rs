@@ -21,7 +21,7 @@ pub enum Error {
     #[error("{path} is malformed")]
     MalformedCertificate { path: PathBuf },
 
-    #[error("the certificate cannot be made: {0}")]
+    #[error("cannot issue the certificate: {0}")]
     Issue(#[source] LibraryError),
 
     #[error("{certificate} is missing; put it back, or move {key} aside to create a new authority")]
@@ -33,7 +33,7 @@ pub enum Error {
     #[error("{path}: {source}")]
     RevocationList { path: PathBuf, source: LibraryError },
 
-    #[error("{path} has no {kind} in PEM format, or is cut short")]
+    #[error("{path} has no {kind} in PEM format, or is truncated")]
     InvalidPem { path: PathBuf, kind: String },
 
     #[error("{path} has no admin.key, client.key, metrics.key or tls.key")]

@@ -1,8 +1,8 @@
 //! Lets a node make a call on behalf of its own caller, as Kubernetes' impersonation does.
 //!
 //! 1. The node dials with [`Security::impersonating_dialer`], and sends [`Peer::identity`] in [`CALLER_HEADER`].
-//! 2. The receiver replaces the call's [`Peer`] ([`Security::impersonated_caller`]). It finds roles and ranges in its own settings.
-//!    Shares, quotas and the audit log follow the peer.
+//! 2. The receiver replaces the call's [`Peer`] ([`Security::impersonated_caller`]), and looks up the caller's roles
+//!    and key ranges in its own settings. Resource shares, quotas and the audit log then apply to the caller.
 //!
 //! The header has the caller's address, and the names in its certificate: `10.0.0.7:0 cn=73686F70`. A caller without a
 //! certificate is known by its address and port, so each of its connections keeps a share of its own.
@@ -33,15 +33,16 @@ use crate::protocol::CALLER_HEADER;
 use crate::roles::{CertNames, Roles};
 use crate::security::Security;
 
-/// The callers that one connection remembers, and the longest header among them.
+/// The most callers that one connection caches.
 const CACHED_CALLERS_MAX: usize = 64;
+/// A caller with a longer header is not cached.
 const CACHED_IDENTITY_BYTES_MAX: usize = 256;
 
 impl Peer {
     /// Returns the value of [`CALLER_HEADER`] for this peer. Peers with equal values may share a stream.
     pub fn identity(&self) -> AsciiMetadataValue {
         let PeerInfo { address, roles, .. } = &*self.0;
-        // The connections of a client's certificate have one share.
+        // All connections with a client's certificate form one resource group, so their ports are left out.
         let port = if roles.is_node { address.port() } else { 0 };
         self.identity_with_address(SocketAddr::new(address.ip(), port))
     }
@@ -55,9 +56,11 @@ impl Peer {
         let mut text = address.to_string();
         let names = &self.0.roles.names;
         for (kind, names) in [("cn", &names.common), ("san", &names.alternative)] {
-            text.extend(names.iter().map(|it| format!(" {kind}={}", to_hex(it.as_bytes()))));
+            for name in names {
+                text.push_str(&format!(" {kind}={}", to_hex(name.as_bytes())));
+            }
         }
-        text.try_into().expect("it is printable")
+        text.try_into().expect("an address and hex digits are printable ASCII")
     }
 
     /// Whether a node makes the call on this peer's behalf.
@@ -69,7 +72,7 @@ impl Peer {
 impl Security {
     /// Returns the dialer for channels whose calls have [`CALLER_HEADER`].
     pub fn impersonating_dialer(&self) -> Dialer {
-        Dialer(self.dialer().0, true)
+        Dialer { requires_impersonation: true, ..self.dialer() }
     }
 
     /// Takes [`CALLER_HEADER`] out of a request from `sender`, and returns the peer that it names.
@@ -80,24 +83,29 @@ impl Security {
     ) -> Result<Option<Peer>, Status> {
         let Some(identity) = headers.remove(CALLER_HEADER) else { return Ok(None) };
         sender.check(Some(Access::Node), CALLER_HEADER)?;
-        let mut known = sender.0.callers.lock();
-        if let Some(caller) = known.get(identity.as_bytes()) {
+
+        let mut cache = sender.0.callers.lock();
+        if let Some(caller) = cache.get(identity.as_bytes()) {
             return Ok(Some(caller.clone()));
         }
+
         let caller = self.new_caller(sender, &identity)?;
-        if known.len() == CACHED_CALLERS_MAX {
-            known.clear();
+        if cache.len() == CACHED_CALLERS_MAX {
+            cache.clear();
         }
         if identity.len() <= CACHED_IDENTITY_BYTES_MAX {
-            known.insert(identity.as_bytes().to_vec(), caller.clone());
+            cache.insert(identity.as_bytes().to_vec(), caller.clone());
         }
         Ok(Some(caller))
     }
 
+    /// Builds the peer that `identity` describes, with the roles that this node grants it.
     fn new_caller(&self, sender: &Peer, identity: &HeaderValue) -> Result<Peer, Status> {
-        let malformed = || Status::invalid_argument(format!("{CALLER_HEADER} is malformed"));
-        let (address, names) = parse(identity).ok_or_else(malformed)?;
+        let Some((address, names)) = parse_identity(identity) else {
+            return Err(Status::invalid_argument(format!("{CALLER_HEADER} is malformed")));
+        };
         let name = names.all().next().map(|_| names.display_name());
+
         // Recorded before the roles are read, so that a concurrent reload cannot miss this caller.
         if let Some(identities) = &sender.0.identities {
             identities.lock().add(&names);
@@ -113,10 +121,10 @@ impl Security {
             }
             None => Roles::ALL,
         };
+
+        let group_name = if roles.is_node { None } else { name.as_deref() };
         Ok(Peer(Arc::new(PeerInfo {
-            client: sender
-                .admission_client()
-                .for_caller(name.as_deref().filter(|_| !roles.is_node), address),
+            client: sender.admission_client().for_caller(group_name, address),
             counters: sender.0.counters.clone(),
             impersonated_by: Some(format!("{} at {}", sender.name(), sender.0.address)),
             callers: Default::default(),
@@ -128,9 +136,11 @@ impl Security {
     }
 }
 
-fn parse(identity: &HeaderValue) -> Option<(SocketAddr, CertNames)> {
+/// Parses the value of [`CALLER_HEADER`]. Returns `None` if it is malformed.
+fn parse_identity(identity: &HeaderValue) -> Option<(SocketAddr, CertNames)> {
     let mut words = identity.to_str().ok()?.split(' ');
     let address = words.next()?.parse().ok()?;
+
     let mut names = CertNames::default();
     for word in words {
         let (list, name) = match word.split_once('=')? {

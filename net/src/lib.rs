@@ -4,13 +4,13 @@
 //!
 //! 1. `credentials` reads the authorities, the own certificate and the revocation lists, and reads them again when they
 //!    change. `tls_context` turns them into the checks of both ends.
-//! 2. [`Security::accept`] (`acceptor`) tells TLS from plain by the first byte, shakes hands beside the accepting loop,
-//!    and limits the number of connections. Each `connection` carries its [`Peer`], whose names decide its `roles`.
+//! 2. [`Security::accept`] (`acceptor`) detects TLS by the first byte, runs each handshake in its own task, and
+//!    limits the number of connections. Each `connection` carries its [`Peer`], whose names decide its `roles`.
 //!    [`HttpServer`] serves the connections of every port, with one policy for `http2`.
 //! 3. [`Security::auth_layer`] (`auth_layer`) looks every request up in the [`access_table`], and logs the changes that
 //!    admins make.
 //! 4. [`admission`] bounds the memory of requests and responses, and shares it between resource groups.
-//! 5. [`Dialer`] (`dial`) makes the other end. Both ends of HTTP/2 send many small writes as one (`write_coalescer`).
+//! 5. [`Dialer`] (`dial`) opens connections. Both ends of HTTP/2 send many small writes as one (`write_coalescer`).
 //!
 //! Layers, from the bottom:
 //!
@@ -30,10 +30,10 @@
 //! | `peer` | the other end of an accepted connection |
 //! | `tls_context` | the TLS settings of both ends |
 //! | `role_file` | reads the roles from the configuration file again |
-//! | `credentials` | reloads them when their files change |
+//! | `credentials` | reloads certificates and roles when their files change |
 //! | `http2` | limits abusive frames, and paces a connection |
 //! | `client_connection` | the dialling end of a connection, plain or with TLS |
-//! | `connection` | the server's end |
+//! | `connection` | the server's end of a connection |
 //! | `dial` | opens connections |
 //! | `security` | what all ports of a server share |
 //! | `acceptor` | accepts connections |

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::config::SecurityConfig;
 
-/// On the etcd port, one holder may have this many times the places that are still free.
+/// On the etcd port, one owner may hold this many times the number of slots that are still free.
 const ETCD_SHARE: u64 = 7;
 
 /// The open connections of a process: those of its etcd ports, or those of all its other ports.
@@ -29,6 +29,7 @@ enum Limits {
     },
 }
 
+/// The client whose limit a connection counts against.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum SlotOwner {
     Address(IpAddr),
@@ -37,12 +38,12 @@ enum SlotOwner {
 
 #[derive(Default)]
 struct ConnectionCounts {
-    /// Plain connections, and those with TLS.
+    /// The number of plain connections, and the number of TLS connections.
     by_kind: [u64; 2],
     by_owner: BTreeMap<SlotOwner, u64>,
 }
 
-/// The limit that leaves no room for another connection.
+/// The limit that another connection would exceed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LimitReached {
     #[error("security.connections-max is reached")]
@@ -51,7 +52,7 @@ pub(crate) enum LimitReached {
     #[error("security.connections-per-address-max is reached")]
     PerAddress,
 
-    #[error("this client has its share of security.etcd-connections-max")]
+    #[error("this client has used up its share of security.etcd-connections-max")]
     EtcdShare,
 }
 
@@ -76,11 +77,12 @@ impl ConnectionLimiter {
         Arc::new(ConnectionLimiter { limits, counts: Mutex::default() })
     }
 
+    /// Returns the number of open plain connections, and the number of open TLS connections.
     pub(crate) fn open_counts(&self) -> [u64; 2] {
         self.counts.lock().by_kind
     }
 
-    /// Fails with the limit that is reached.
+    /// Takes a slot for a new connection. An exempt connection is counted, but never refused.
     pub(crate) fn try_acquire(
         self: &Arc<Self>,
         address: IpAddr,
@@ -91,37 +93,42 @@ impl ConnectionLimiter {
             (Limits::Etcd { .. }, Some(name)) => SlotOwner::Certificate(name.to_string()),
             _ => SlotOwner::Address(address),
         };
-        let mut taken = self.counts.lock();
-        let open: u64 = taken.by_kind.iter().sum();
-        let held = taken.by_owner.get(&owner).copied().unwrap_or(0);
+
+        let mut counts = self.counts.lock();
+        let open_count: u64 = counts.by_kind.iter().sum();
+        let owner_count = counts.by_owner.get(&owner).copied().unwrap_or(0);
         match self.limits {
             _ if is_exempt => {}
-            Limits::Fixed { total, .. } if open >= total => {
+            Limits::Fixed { total, .. } if open_count >= total => {
                 return Err(LimitReached::Total);
             }
-            Limits::Fixed { per_address, .. } if held >= per_address => {
+            Limits::Fixed { per_address, .. } if owner_count >= per_address => {
                 return Err(LimitReached::PerAddress);
             }
-            Limits::Etcd { total } if held >= ETCD_SHARE * total.saturating_sub(open) => {
+            Limits::Etcd { total }
+                if owner_count >= ETCD_SHARE * total.saturating_sub(open_count) =>
+            {
                 return Err(LimitReached::EtcdShare);
             }
             _ => {}
         }
+
         let is_tls = certificate.is_some();
-        taken.by_owner.insert(owner.clone(), held + 1);
-        taken.by_kind[usize::from(is_tls)] += 1;
+        counts.by_owner.insert(owner.clone(), owner_count + 1);
+        counts.by_kind[usize::from(is_tls)] += 1;
         Ok(ConnectionSlot { limiter: self.clone(), owner, is_tls })
     }
 }
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut taken = self.limiter.counts.lock();
-        taken.by_kind[usize::from(self.is_tls)] -= 1;
-        let held = taken.by_owner.get_mut(&self.owner).expect("this place is counted");
-        *held -= 1;
-        if *held == 0 {
-            taken.by_owner.remove(&self.owner);
+        let mut counts = self.limiter.counts.lock();
+        counts.by_kind[usize::from(self.is_tls)] -= 1;
+
+        let owner_count = counts.by_owner.get_mut(&self.owner).expect("every slot is counted");
+        *owner_count -= 1;
+        if *owner_count == 0 {
+            counts.by_owner.remove(&self.owner);
         }
     }
 }
@@ -133,9 +140,9 @@ mod tests {
     #[test]
     fn each_certificate_leaves_places_of_the_etcd_port_for_the_next() {
         let config = SecurityConfig { etcd_connections_max: 64, ..SecurityConfig::default() };
-        let places = ConnectionLimiter::for_etcd(&config);
+        let limiter = ConnectionLimiter::for_etcd(&config);
         let fill = |name| {
-            let take = |host| places.try_acquire([10, 0, 0, host].into(), Some(name), false).ok();
+            let take = |host| limiter.try_acquire([10, 0, 0, host].into(), Some(name), false).ok();
             (0..100).map_while(take).collect::<Vec<_>>()
         };
         assert_eq!(["a", "b", "c", "d"].map(fill).map(|held| held.len()), [56, 7, 1, 0]);

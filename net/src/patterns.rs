@@ -13,7 +13,7 @@ pub(crate) enum Pattern<'a> {
 }
 
 impl<'a> Pattern<'a> {
-    /// Returns `None` if the entry has a `*` in any other position.
+    /// Parses an entry. Returns `None` if it has a `*` but is neither a host pattern nor a URI pattern.
     pub(crate) fn parse(entry: &'a str) -> Option<Pattern<'a>> {
         let Some((before, after)) = entry.split_once('*') else {
             return Some(Pattern::Exact(entry));
@@ -28,6 +28,7 @@ impl<'a> Pattern<'a> {
         is_valid.then_some(Pattern::Host { label_prefix: before, domain })
     }
 
+    /// Whether `name` matches this entry. Only host patterns ignore case.
     pub(crate) fn matches(self, name: &str) -> bool {
         match self {
             Pattern::Exact(exact) => name == exact,
@@ -66,6 +67,7 @@ fn starts_with_ignoring_case(text: &str, prefix: &str) -> bool {
     text.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
 }
 
+/// Whether `label` can be one of the dot-separated parts of a host name.
 fn is_label(label: &str) -> bool {
     !label.is_empty()
         && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))

@@ -14,14 +14,14 @@ use crate::config::SecurityConfig;
 use crate::counters::{RefusalReason, SecurityCounters};
 use crate::roles::{CertNames, Identities, Roles};
 
-/// The other end of an accepted connection. A request that passes the guard has it among its extensions.
+/// The other end of an accepted connection. A request that passes [`crate::AuthLayer`] has it in its extensions.
 /// Cheap to clone.
 #[derive(Clone)]
 pub struct Peer(pub(crate) Arc<PeerInfo>);
 
 pub(crate) struct PeerInfo {
     pub(crate) address: SocketAddr,
-    /// `None` on a plain connection.
+    /// The certificate's name, quoted for messages. `None` on a plain connection.
     pub(crate) name: Option<String>,
     pub(crate) roles: Roles,
     pub(crate) client: Arc<AdmissionClient>,
@@ -30,7 +30,7 @@ pub(crate) struct PeerInfo {
     pub(crate) impersonated_by: Option<String>,
     /// The callers on whose behalf this peer has lately called, by their identities.
     pub(crate) callers: Mutex<BTreeMap<Vec<u8>, Peer>>,
-    /// Shared with the reloading of roles. `None` without TLS.
+    /// The certificates used on this connection, which are checked when the roles are reloaded. `None` without TLS.
     pub(crate) identities: Option<Arc<Mutex<Identities>>>,
 }
 
@@ -50,7 +50,7 @@ impl Peer {
         })))
     }
 
-    /// Whether the peer has shown a certificate.
+    /// Whether the peer has presented a certificate.
     pub fn has_certificate(&self) -> bool {
         self.0.name.is_some()
     }
@@ -60,12 +60,12 @@ impl Peer {
         self.0.roles.scope.as_ref()
     }
 
-    /// Returns the name and the id of the etcd tenant that its certificate is for.
+    /// Returns the name and the id of the etcd tenant that the peer's certificate belongs to.
     pub fn etcd_tenant(&self) -> Option<(&str, u32)> {
         self.0.roles.etcd_tenant.as_ref().map(|(name, id)| (&name[..], *id))
     }
 
-    /// Returns the names that it has in `limited-clients`.
+    /// Returns the names of the entries of `limited-clients` that apply to this peer.
     pub fn limited_names(&self) -> &[String] {
         &self.0.roles.limited_names
     }
@@ -75,7 +75,7 @@ impl Peer {
         self.scope().is_none() || self.0.roles.split_scope.contains_key(key)
     }
 
-    /// Returns what admission knows of this connection.
+    /// Returns the admission state of this peer on its connection.
     pub fn admission_client(&self) -> &Arc<AdmissionClient> {
         &self.0.client
     }
@@ -89,6 +89,7 @@ impl Peer {
         }
     }
 
+    /// Whether the peer has a role with this access. Unlike [`Peer::require`], it counts no refusal.
     pub fn has_access(&self, access: Access) -> bool {
         self.0.roles.allows(access)
     }
@@ -100,29 +101,31 @@ impl Peer {
 
     /// Counts a request for keys outside the scope, and returns its refusal.
     pub fn refuse_keys(&self) -> Status {
-        let text = format!("the certificate {} is limited to other keys", self.name());
-        self.0.counters.record_refusal(RefusalReason::Keys, self.0.address, &text);
-        Status::permission_denied(text)
+        let message = format!("the certificate {} is limited to other keys", self.name());
+        self.0.counters.record_refusal(RefusalReason::Keys, self.0.address, &message);
+        Status::permission_denied(message)
     }
 
+    /// Fails, and counts the refusal, unless the peer has `access`. `None` means that `path` is not in the table.
     pub(crate) fn check(&self, access: Option<Access>, path: &str) -> Result<(), Status> {
         match access {
             Some(access) if self.0.roles.allows(access) => Ok(()),
             Some(access) => {
                 let name = self.name();
                 let role = access.role();
-                let text = format!("the certificate {name} lacks the role {role}");
-                self.0.counters.record_refusal(RefusalReason::Role, self.0.address, &text);
-                Err(Status::permission_denied(text))
+                let message = format!("the certificate {name} lacks the role {role}");
+                self.0.counters.record_refusal(RefusalReason::Role, self.0.address, &message);
+                Err(Status::permission_denied(message))
             }
             None => {
-                // Not a warning: clients try calls of newer servers, and do without them on this very code.
+                // This is not logged: clients try the calls of newer servers, and fall back on `Unimplemented`.
                 self.0.counters.count(RefusalReason::Path);
                 Err(Status::unimplemented(format!("{path} does not exist here")))
             }
         }
     }
 
+    /// Returns the certificate's name for logs and errors.
     pub(crate) fn name(&self) -> &str {
         self.0.name.as_deref().unwrap_or("none")
     }

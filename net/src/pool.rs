@@ -27,9 +27,9 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 /// The default pool keeps each connection until it is replaced or removed.
 pub struct ConnectionPool<K, C = Channel> {
     entries: RwLock<BTreeMap<K, Entry<C>>>,
-    /// See [`ConnectionPool::for_streams`].
+    /// The most streams per connection. Set by [`ConnectionPool::for_streams`].
     streams_max: Option<usize>,
-    /// See [`ConnectionPool::following_certificates`].
+    /// If set, connections are replaced when this dialer's certificates change.
     dialer: Option<Dialer>,
 }
 
@@ -44,7 +44,7 @@ enum Entry<C> {
 pub struct Pooled<C = Channel> {
     connection: C,
     address: String,
-    /// The generation of the certificates with which it was created.
+    /// The generation of the certificates with which the connection was created.
     generation: u64,
     is_address_stale: AtomicBool,
 }
@@ -203,17 +203,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_invalidated_address_stays_in_use_until_a_lookup_finds_another() {
         let pool = ConnectionPool::<u32, String>::default();
-        let resolve = |found: Option<&str>| {
-            let found = found.map(str::to_string).ok_or(());
-            pool.resolve(1, move || ready(found), connect)
+        let resolve = |address: Option<&str>| {
+            let address = address.map(str::to_string).ok_or(());
+            pool.resolve(1, move || ready(address), connect)
         };
         assert!(resolve(None).await.is_err());
         let first = resolve(Some("old")).await.unwrap();
         assert!(Arc::ptr_eq(&first, &resolve(Some("new")).await.unwrap()));
 
-        for found in [None, Some("old")] {
+        for address in [None, Some("old")] {
             first.invalidate_address();
-            assert!(Arc::ptr_eq(&first, &resolve(found).await.unwrap()));
+            assert!(Arc::ptr_eq(&first, &resolve(address).await.unwrap()));
         }
         first.invalidate_address();
         assert!(Arc::ptr_eq(&first, &pool.resolve(1, pending, connect).await.unwrap()));

@@ -1,11 +1,11 @@
 //! The protocols that share a port, and how a new connection shows which one it speaks.
 
-/// The length of HTTP/2's preface. The server waits for it without a time limit.
+/// The length of HTTP/2's connection preface. hyper waits for it without a timeout.
 pub(crate) const PREFACE_BYTES: usize = 24;
 
-/// The names of protocols in a TLS handshake.
+/// The name of HTTP/2 in a TLS handshake (ALPN).
 pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
-/// HTTP/2 to a server that knows `impersonation`.
+/// HTTP/2 to a server that supports `impersonation`.
 pub(crate) const ALPN_IMPERSONATION: &[u8] = b"skerry-caller";
 pub(crate) const ALPN_RAFT: &[u8] = b"skerry-raft";
 
@@ -16,10 +16,10 @@ pub const TLS_REQUIRED: &str =
 /// Names the caller on whose behalf a node makes a call.
 pub const CALLER_HEADER: &str = "skerry-caller";
 
-/// What a connection carries.
+/// The protocol that a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
-    /// Or anything unknown. The HTTP server deals with it.
+    /// HTTP/1, or an unknown protocol, which is also left to the HTTP server.
     Http1,
     Http2,
     /// Raft messages between nodes.
@@ -36,6 +36,7 @@ impl Protocol {
         }
     }
 
+    /// Recognises a TLS connection by the protocol that its handshake has negotiated.
     pub(crate) fn from_alpn(alpn: Option<&[u8]>) -> Protocol {
         match alpn {
             Some(ALPN_HTTP2 | ALPN_IMPERSONATION) => Protocol::Http2,

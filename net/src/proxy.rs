@@ -36,6 +36,7 @@ pub enum ProxyError {
 }
 
 impl ProxyError {
+    /// Classifies a transport error. Only a failure to connect proves that the call was not sent.
     fn from_transport(error: &(dyn Error + 'static)) -> ProxyError {
         let mut causes = std::iter::successors(Some(error), |error| (*error).source());
         match causes.find(|cause| cause.is::<ConnectError>()) {
@@ -84,9 +85,12 @@ pub async fn send_buffered(
         return Ok(Response::from_parts(head, Body::empty()));
     }
 
-    let whole = body.collect().await.map_err(|_| ProxyError::OutcomeUnknown)?;
-    let trailers = ready(whole.trailers().cloned().map(Ok));
-    Ok(Response::from_parts(head, Body::new(Full::new(whole.to_bytes()).with_trailers(trailers))))
+    let collected = body.collect().await.map_err(|_| ProxyError::OutcomeUnknown)?;
+    let trailers = ready(collected.trailers().cloned().map(Ok));
+    Ok(Response::from_parts(
+        head,
+        Body::new(Full::new(collected.to_bytes()).with_trailers(trailers)),
+    ))
 }
 
 /// The bytes of an upstream's gRPC responses. A chunk need not begin or end with a message.
@@ -106,27 +110,28 @@ impl ResponseChunks {
         }
     }
 
-    /// Returns `None` only if the upstream has ended the call with the status OK.
+    /// Returns the next chunk, or `None` if the upstream has ended the call with the status OK.
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, ProxyError> {
-        poll_fn(|task| self.poll_chunk(task)).await
+        poll_fn(|context| self.poll_chunk(context)).await
     }
 
     /// Like [`ResponseChunks::next_chunk`], for a caller that implements a stream.
     pub fn poll_chunk(
         &mut self,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
     ) -> Poll<Result<Option<Bytes>, ProxyError>> {
-        Pin::new(&mut self.0).poll_frame(task).map(|frame| match frame {
+        Pin::new(&mut self.0).poll_frame(context).map(|frame| match frame {
             Some(Ok(frame)) => into_chunk(frame),
             Some(Err(_)) | None => Err(ProxyError::OutcomeUnknown),
         })
     }
 }
 
+/// Returns the data of a frame or, for trailers, the outcome of the call.
 fn into_chunk(frame: Frame<Bytes>) -> Result<Option<Bytes>, ProxyError> {
     match frame.into_data() {
         Ok(bytes) => Ok(Some(bytes)),
-        Err(last) => match last.trailers_ref().and_then(Status::from_header_map) {
+        Err(frame) => match frame.trailers_ref().and_then(Status::from_header_map) {
             Some(status) if status.code() == Code::Ok => Ok(None),
             Some(status) => Err(ProxyError::Upstream(status)),
             None => Err(ProxyError::OutcomeUnknown),

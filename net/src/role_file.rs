@@ -8,6 +8,7 @@ use crate::{Error, Result, RoleFileError};
 /// Takes the name and the text of a configuration file. Returns its section `[security]`, or the file's problems.
 pub type ParseSection = fn(&str, &str) -> Result<SecurityConfig, Vec<String>>;
 
+/// A configuration file that is polled for changed roles.
 pub(crate) struct RoleFile {
     path: PathBuf,
     parse: ParseSection,

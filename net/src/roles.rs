@@ -1,5 +1,5 @@
-//! What the peer of a connection may do, by the names in its certificate. `tls_context` finds the roles; `auth_layer` and the
-//! stores' handlers ask for them.
+//! Derives the roles of a peer from the names in its certificate. `tls_context` does this during the handshake, and
+//! `auth_layer` and the stores' handlers check the result.
 //!
 //! **Invariant.** A pattern never adds to the rights of a certificate that is listed by an exact name, or that has
 //! another name with a weaker role. Checked by `a_second_name_that_matches_a_pattern_adds_no_rights`.
@@ -32,7 +32,7 @@ impl CertNames {
     pub(crate) fn from_certificate(certificate: &X509Certificate<'_>) -> CertNames {
         let common = certificate.subject().iter_common_name().filter_map(|name| name.as_str().ok());
         let extension = certificate.subject_alternative_name().ok().flatten();
-        let alternative = extension.iter().flat_map(|it| &it.value.general_names);
+        let alternative = extension.iter().flat_map(|extension| &extension.value.general_names);
         let alternative = alternative.filter_map(|name| match name {
             GeneralName::DNSName(name) | GeneralName::URI(name) | GeneralName::RFC822Name(name) => {
                 Some(name.to_string())
@@ -46,8 +46,8 @@ impl CertNames {
         self.common.iter().chain(&self.alternative)
     }
 
-    /// Whether an exact entry applies. An issuer of SPIFFE ids may copy any common name from the request, so a
-    /// certificate with such an id cannot claim another there.
+    /// Whether one of the names equals `entry`. An issuer of SPIFFE ids may copy any common name from the request, so a
+    /// certificate with such an id cannot claim another id in its common name.
     fn matches_exactly(&self, entry: &str) -> bool {
         let is_uri = |name: &str| name.contains("://");
         if is_uri(entry) && self.alternative.iter().any(|name| is_uri(name)) {
@@ -76,13 +76,15 @@ impl Identities {
         }
     }
 
-    /// Whether any of them may have other roles under `new` than under `old`.
+    /// Whether any of these certificates may have other roles under `new` than under `old`.
     pub(crate) fn have_changed(&self, old: &SecurityConfig, new: &SecurityConfig) -> bool {
-        self.is_full()
-            || self
-                .names
-                .iter()
-                .any(|names| Roles::from_names(names, old) != Roles::from_names(names, new))
+        if self.is_full() {
+            // Some callers may not have been recorded.
+            return true;
+        }
+        self.names
+            .iter()
+            .any(|names| Roles::from_names(names, old) != Roles::from_names(names, new))
     }
 
     fn is_full(&self) -> bool {
@@ -101,7 +103,7 @@ pub(crate) struct Roles {
     pub(crate) scope: Option<KeyScope>,
     /// The keys at which a limited client may split regions.
     pub(crate) split_scope: KeyScope,
-    /// Its names in `limited-clients`.
+    /// The names of the entries of `limited-clients` that apply.
     pub(crate) limited_names: Vec<String>,
     /// The name and id of an etcd tenant. Its certificates have no other role.
     pub(crate) etcd_tenant: Option<(String, u32)>,
@@ -109,7 +111,7 @@ pub(crate) struct Roles {
 }
 
 impl Roles {
-    /// A plain connection, where the mode allows one, has no name and so no limits.
+    /// The roles of a plain connection, where the mode allows one. It has no name, and so no limits.
     pub(crate) const ALL: Roles = Roles {
         is_node: true,
         is_admin: true,
@@ -122,15 +124,17 @@ impl Roles {
         names: CertNames { common: Vec::new(), alternative: Vec::new() },
     };
 
-    /// Returns `None` for a certificate without any role.
+    /// Returns the roles that `config` grants to a certificate, or `None` if it grants none.
     pub(crate) fn from_names(names: &CertNames, config: &SecurityConfig) -> Option<Roles> {
         let SecurityConfig { cert_allowed_cn, cert_allowed_san, .. } = config;
-        let is_allowed = cert_allowed_cn.is_empty() && cert_allowed_san.is_empty()
+        let has_no_allow_list = cert_allowed_cn.is_empty() && cert_allowed_san.is_empty();
+        let is_allowed = has_no_allow_list
             || any_matches(cert_allowed_cn, &names.common)
             || any_matches(cert_allowed_san, &names.alternative);
         if !is_allowed {
             return None;
         }
+
         if let Some((name, id)) = names.common.iter().find_map(|name| parse_common_name(name)) {
             let etcd_tenant = Some((name.to_string(), id));
             return Some(Roles { etcd_tenant, names: names.clone(), ..Roles::default() });
@@ -151,6 +155,7 @@ impl Roles {
                 Some(pattern) => pattern.matches(name),
             })
         };
+
         names.all().filter_map(roles_of_name).min_by_key(|roles| {
             (
                 roles.is_node,
@@ -173,15 +178,18 @@ impl Roles {
         let is_admin = is_node || is_in(&config.admin_names);
         let is_client = is_admin || is_in(&config.client_names);
         let can_read_metrics = is_admin || is_in(&config.metrics_names);
-        let limits = config.limited_clients.iter();
-        let limits = limits.filter(|limit| applies(&limit.name));
+
+        let limits = config.limited_clients.iter().filter(|limit| applies(&limit.name));
         let split_scope =
             KeyScope::new(limits.clone().filter(|limit| limit.split).flat_map(ranges).collect());
         let limited_names = limits.clone().map(|limit| limit.name.clone()).collect();
         let ranges: Vec<_> = limits.flat_map(ranges).collect();
         let scope = (!is_client && !ranges.is_empty()).then_some(KeyScope::new(ranges));
-        let has_any = is_client || can_read_metrics || scope.is_some();
-        has_any.then(|| Roles {
+
+        if !is_client && !can_read_metrics && scope.is_none() {
+            return None;
+        }
+        Some(Roles {
             is_node,
             is_admin,
             is_client,
@@ -206,6 +214,7 @@ impl Roles {
     }
 }
 
+/// Whether any of `names` matches any of `entries`, exactly or as a pattern.
 fn any_matches(entries: &[String], names: &[String]) -> bool {
     entries.iter().any(|entry| {
         let pattern = Pattern::parse(entry);
@@ -222,16 +231,17 @@ impl LimitedClient {
     }
 }
 
-/// A keyspace is two ranges: one of raw pairs, and one of transactions.
+/// Returns the key ranges that an entry grants. In a keyspace there are two: one raw and one transactional.
 fn ranges(limit: &LimitedClient) -> Vec<(Vec<u8>, Vec<u8>)> {
     let start = limit.start.as_bytes();
     let end = limit.end.as_bytes();
     let Some(id) = limit.keyspace else { return vec![(start.to_vec(), end.to_vec())] };
-    let inside = |mode, id| {
+
+    let Ok(id) = KeyspaceId::try_from(id) else { return Vec::new() };
+    let range_for = |mode| {
         let prefix = keyspace_prefix(mode, id);
         let end = if end.is_empty() { next_prefix(&prefix) } else { [&prefix[..], end].concat() };
         ([&prefix[..], start].concat(), end)
     };
-    let both = |id| [inside(KeyMode::Raw, id), inside(KeyMode::Transactional, id)];
-    KeyspaceId::try_from(id).into_iter().flat_map(both).collect()
+    vec![range_for(KeyMode::Raw), range_for(KeyMode::Transactional)]
 }

@@ -36,7 +36,10 @@ impl Runtime for TokioRuntime {
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         // Prefer the timers of the caller's runtime: a timeout must fire even if ours is blocked or has stopped.
-        let _entered = Handle::try_current().is_err().then(|| self.handle.enter());
+        let _entered = match Handle::try_current() {
+            Ok(_) => None,
+            Err(_) => Some(self.handle.enter()),
+        };
         Box::pin(tokio::time::sleep(duration))
     }
 
@@ -54,11 +57,11 @@ mod tests {
     #[test]
     fn timers_work_outside_any_runtime_and_inside_another() {
         let build = || Builder::new_current_thread().enable_time().build().unwrap();
-        let own = build();
-        let runtime = TokioRuntime::new(own.handle().clone());
-        own.block_on(runtime.sleep(Duration::from_millis(1)));
+        let tokio_runtime = build();
+        let runtime = TokioRuntime::new(tokio_runtime.handle().clone());
+        tokio_runtime.block_on(runtime.sleep(Duration::from_millis(1)));
 
-        drop(own);
+        drop(tokio_runtime);
         build().block_on(async { runtime.sleep(Duration::from_millis(1)).await });
     }
 }

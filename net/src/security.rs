@@ -19,7 +19,7 @@ use crate::role_file::{ParseSection, RoleFile};
 pub struct Security(pub(crate) Arc<SecurityInner>);
 
 pub(crate) struct SecurityInner {
-    /// As at the start. For the roles, see [`Security::current_config`].
+    /// The settings at startup. For the current roles, see [`Security::current_config`].
     pub(crate) config: SecurityConfig,
     /// `None` without TLS.
     pub(crate) credentials: Option<Arc<Credentials>>,
@@ -32,7 +32,7 @@ pub(crate) struct SecurityInner {
 impl Default for Security {
     fn default() -> Security {
         Security::open(&SecurityConfig::default(), &[], Logger::root(Discard, o!()))
-            .expect("the default names no file")
+            .expect("the default configuration reads no files")
     }
 }
 
@@ -42,12 +42,14 @@ impl Security {
         let event_logger = logger.clone();
         let counters =
             Arc::new(SecurityCounters::new(move |event| log_event(&event_logger, event)));
-        let credentials = config
-            .tls_mode()
-            .map(|_| Credentials::open(config, Some(hosts.to_vec()), counters.clone()));
+        let credentials = match config.tls_mode() {
+            Some(_) => Some(Credentials::open(config, Some(hosts.to_vec()), counters.clone())?),
+            None => None,
+        };
+
         Ok(Security(Arc::new(SecurityInner {
             config: config.clone(),
-            credentials: credentials.transpose()?,
+            credentials,
             limiter: ConnectionLimiter::new(config),
             etcd_limiter: ConnectionLimiter::for_etcd(config),
             counters,
@@ -77,11 +79,10 @@ impl Security {
 
     /// Returns the keys of all limited clients.
     pub fn scopes(&self) -> KeyScopes {
-        self.0
-            .credentials
-            .as_ref()
-            .map(|credentials| credentials.scopes.clone())
-            .unwrap_or_default()
+        match &self.0.credentials {
+            Some(credentials) => credentials.scopes.clone(),
+            None => KeyScopes::default(),
+        }
     }
 
     /// Returns the schemes of this process's URLs. Clients that ignore schemes take the first.
@@ -95,19 +96,20 @@ impl Security {
 
     /// Returns the dialer for connections to other nodes.
     pub fn dialer(&self) -> Dialer {
-        Dialer(
-            self.0.credentials.clone().filter(|_| self.tls_mode() != Some(TlsMode::Accept)),
-            false,
-        )
+        if self.tls_mode() == Some(TlsMode::Accept) {
+            return Dialer::default();
+        }
+        Dialer { credentials: self.0.credentials.clone(), requires_impersonation: false }
     }
 
     /// Returns the connections, refusals and certificates of the process, as text for `/metrics`.
     pub fn metrics(&self) -> String {
-        let trust = self.0.credentials.as_ref().map(|credentials| credentials.current());
-        let validity = trust.and_then(|trust| trust.validity());
-        let etcd = self.0.etcd_limiter.open_counts();
-        let others = self.0.limiter.open_counts();
-        self.0.counters.metrics([0, 1].map(|kind| etcd[kind] + others[kind]), validity)
+        let context = self.0.credentials.as_ref().map(|credentials| credentials.current());
+        let validity = context.and_then(|context| context.validity());
+
+        let [etcd_plain, etcd_tls] = self.0.etcd_limiter.open_counts();
+        let [plain, tls] = self.0.limiter.open_counts();
+        self.0.counters.metrics([etcd_plain + plain, etcd_tls + tls], validity)
     }
 }
 

@@ -2,9 +2,9 @@
 //!
 //! 1. Each connection has a task. Its first bytes decide its protocol, and HTTP/2 gets the policy of `http2`.
 //! 2. Each HTTP/2 request has a task too, so the calls of a single connection can use all cores.
-//! 3. At shutdown the port closes, and each connection ends once its requests are answered.
+//! 3. At shutdown the port closes, and each connection ends once its requests have completed.
 //!
-//! tonic's own server is not used, because it has no place for that policy, and because it clones and boxes all its
+//! tonic's own server is not used, because it has no hook for that policy, and because it clones and boxes all its
 //! layers for every call (`docs/decisions/performance.md`).
 //!
 //! What it does not do: it tracks no deadlines. Handlers do, and a client resets the stream of a call that it gives up.
@@ -39,8 +39,8 @@ use crate::counters::RefusalReason;
 use crate::http2::{ClientBuckets, StreamExecutor};
 use crate::peer::Peer;
 
-/// A client that reaches the limit that HTTP/2 announces queues its requests silently, and behind watches for ever. So
-/// the announced limit is this much higher than the real one, and the requests in between get an error.
+/// A client that reaches the announced stream limit queues its requests silently, and forever if the open streams are
+/// watches. So the announced limit is this much higher than the real one, and the requests in between get an error.
 const SPARE_STREAMS: u32 = 128;
 /// The error responses whose bodies may wait for one client to accept them. No memory budget covers a refusal.
 const UNSENT_ERRORS_MAX: usize = 1_024;
@@ -52,12 +52,13 @@ type HandlerResult = Result<Response<Body>, Infallible>;
 pub struct HttpServer {
     /// The requests that an HTTP/2 connection may have open.
     pub streams_max: u32,
-    /// Names that limit in errors.
+    /// How error messages refer to `streams_max`.
     pub streams_limit_name: &'static str,
     /// The buffer of an HTTP/1 connection, and so the longest head of a request. With `None`, only HTTP/2 is served.
     pub http1_buffer_bytes: Option<usize>,
     /// How long a client may be silent before it is pinged. HTTP/1 has no pings, so there an idle connection is closed.
     pub keepalive_interval: Duration,
+    /// How long a client may take to respond to a ping.
     pub keepalive_timeout: Duration,
     /// How long shutdown waits for the requests in progress.
     pub stop_timeout: Duration,
@@ -118,6 +119,7 @@ impl HttpServer {
             client_buckets: ClientBuckets::new(),
             stopping: watch::Sender::new(false),
         });
+
         let mut incoming = Box::pin(incoming.take_until(stop));
         let mut connections = JoinSet::new();
         loop {
@@ -142,6 +144,7 @@ impl HttpServer {
         let _ = tokio::time::timeout(self.stop_timeout, drained).await;
     }
 
+    /// Counts the refusal of a request beyond `streams_max`, and returns its response.
     fn too_many_streams(&self, request: &Request<Body>, peer: Option<&Peer>) -> Response<Body> {
         let message = format!(
             "this connection has {} open requests, which is {}; end some, or use another connection",
@@ -150,13 +153,14 @@ impl HttpServer {
         if let Some(peer) = peer {
             peer.0.counters.record_refusal(RefusalReason::Streams, peer.0.address, &message);
         }
+
         let mut status = Status::resource_exhausted(message);
         status.metadata_mut().insert(RETRY_HEADER, 100.into());
         auth_layer::refusal_response(status, request)
     }
 }
 
-/// What the connections of a port share.
+/// The state that the connections of a port share.
 struct PortState {
     settings: HttpServer,
     client_buckets: ClientBuckets,
@@ -164,7 +168,8 @@ struct PortState {
 }
 
 impl PortState {
-    /// Most connections idle for days. So each protocol's state is boxed, and takes no space in a task of the other.
+    /// Serves one connection until it ends. Most connections idle for days, so each protocol's state is boxed, and
+    /// takes no space in a task that serves the other protocol.
     async fn serve<H, F>(self: Arc<Self>, mut connection: Connection, handler: H)
     where
         H: Fn(Request<Body>) -> F + Send + 'static,
@@ -175,6 +180,7 @@ impl PortState {
             is_http2 = connection.begins_with_http2() => is_http2,
             _ = stopping.wait_for(|is_stopping| *is_stopping) => return,
         };
+
         let serving = match (is_http2, self.settings.http1_buffer_bytes) {
             (Err(_), _) => return,
             (Ok(false), Some(buffer_bytes)) => self.serve_http1(connection, handler, buffer_bytes),
@@ -208,11 +214,11 @@ impl PortState {
         let connection = connection.into_http2(&streams, &self.client_buckets);
 
         let peer = connection.peer().cloned();
-        let counted = streams.clone();
+        let service_streams = streams.clone();
         let unsent_errors = Arc::new(UnsentErrors::default());
         let service = service_fn(move |request: Request<Incoming>| {
             let request = request.map(Body::new);
-            let response = if counted.open_count() < settings.streams_max as usize {
+            let response = if service_streams.open_count() < settings.streams_max as usize {
                 Either::Left(handler(request))
             } else {
                 Either::Right(ready(Ok(settings.too_many_streams(&request, peer.as_ref()))))
@@ -229,9 +235,10 @@ impl PortState {
             // The filter limits both kinds of reset by rate. These fixed counts would cut honest clients off.
             .max_local_error_reset_streams(None)
             .max_pending_accept_reset_streams(usize::MAX)
-            // No gRPC client reads it.
+            // No gRPC client reads the date.
             .auto_date_header(false)
             .serve_connection(TokioIo::new(connection), service);
+
         let mut serving =
             self.drive_connection(Box::pin(serving), http2::Connection::graceful_shutdown);
         Box::pin(poll_fn(move |context| {
@@ -240,7 +247,8 @@ impl PortState {
         }))
     }
 
-    /// Drives a connection. Its errors are the client's, and only end the connection.
+    /// Polls a connection until it ends, and calls `shut_down` when the port stops. Errors are ignored: they are caused
+    /// by the client, and only end this connection.
     fn drive_connection<C: Future + Send + 'static>(
         &self,
         mut serving: Pin<Box<C>>,
@@ -274,6 +282,7 @@ impl UnsentErrors {
             return response.map(|_| Body::empty());
         }
 
+        // All frames of the body share one clone, so that the response counts once.
         let unsent = Arc::new(self.0.clone());
         response.map(|body| {
             Body::new(body.map_frame(move |frame| {

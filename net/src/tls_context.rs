@@ -33,7 +33,7 @@ use crate::roles::{CertNames, Roles};
 use crate::validity::ChainValidity;
 use crate::{Error, Result, now_s};
 
-/// The contents of the files.
+/// The contents of the TLS files. A file that is not configured is empty.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct TlsFiles {
     ca: Vec<u8>,
@@ -57,24 +57,25 @@ impl TlsFiles {
     }
 }
 
+/// An immutable set of certificates and roles, with the rustls settings that enforce them.
 pub(crate) struct TlsContext {
     pub(crate) files: TlsFiles,
     pub(crate) server_config: Arc<ServerConfig>,
-    /// Names no protocol: see [`TlsContext::client_config`].
+    /// The settings for dialling, to which [`TlsContext::client_config`] adds the protocol.
     client_config: ClientConfig,
-    /// The settings, with the roles that this trust grants.
+    /// The settings, with the roles that this context grants.
     pub(crate) config: Arc<SecurityConfig>,
     /// The chain that the process presents. Empty for a client without a certificate.
     own_chain: Vec<CertificateDer<'static>>,
-    /// The authorities that have signed `own`, up to the root.
+    /// The authorities that have signed `own_chain`, up to the root.
     issuers: Vec<CertificateDer<'static>>,
-    /// The expiry of each root in the file, and whether it had passed when this trust was built.
+    /// The expiry of each root in the file, and whether it had passed when this context was built.
     root_expiries_s: Vec<(u64, bool)>,
     client_verifier: Arc<RoleVerifier>,
     server_verifier: Arc<WebPkiServerVerifier>,
 }
 
-/// The certificates that a peer showed, and how they were checked.
+/// The certificates that a peer has presented, and the parameters with which they were verified.
 pub(crate) struct PresentedChain {
     pub(crate) chain: Vec<CertificateDer<'static>>,
     /// The name that was dialled, or `None` if the peer is the client.
@@ -83,6 +84,7 @@ pub(crate) struct PresentedChain {
 }
 
 impl TlsContext {
+    /// Parses `files`, and fails if they cannot be used together.
     pub(crate) fn new(files: TlsFiles, config: &SecurityConfig) -> Result<TlsContext> {
         let config = Arc::new(config.clone());
         #[allow(
@@ -110,17 +112,17 @@ impl TlsContext {
             // An empty resolver fails every handshake. Only clients have no certificate.
             None => Arc::new(ResolvesServerCertUsingSni::new()),
         };
-        let mut accepting = ServerConfig::builder_with_provider(provider.clone())
+        let mut server_config = ServerConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
             .expect("ring has TLS 1.2 and 1.3")
             .with_client_cert_verifier(client_verifier.clone())
             .with_cert_resolver(server_identity);
-        accepting.alpn_protocols =
+        server_config.alpn_protocols =
             [ALPN_RAFT, ALPN_IMPERSONATION, ALPN_HTTP2, b"http/1.1", b"http/1.0"]
                 .map(Vec::from)
                 .into();
-        accepting.session_storage = Arc::new(NoServerSessionStorage {});
-        accepting.send_tls13_tickets = 0;
+        server_config.session_storage = Arc::new(NoServerSessionStorage {});
+        server_config.send_tls13_tickets = 0;
 
         let client_config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -131,9 +133,10 @@ impl TlsContext {
             None => client_config.with_no_client_auth(),
         };
         client_config.resumption = Resumption::disabled();
+
         Ok(TlsContext {
             files,
-            server_config: Arc::new(accepting),
+            server_config: Arc::new(server_config),
             client_config,
             config,
             issuers,
@@ -144,7 +147,7 @@ impl TlsContext {
         })
     }
 
-    /// Whether both accept the same chains, whatever their names.
+    /// Whether both contexts accept the same certificate chains, regardless of roles.
     pub(crate) fn has_same_authorities(&self, other: &TlsContext) -> bool {
         self.files.ca == other.files.ca
             && self.files.crl == other.files.crl
@@ -152,7 +155,7 @@ impl TlsContext {
             && self.issuers.last() == other.issuers.last()
     }
 
-    /// Whether the clock has crossed the expiry of a root since this trust was built.
+    /// Whether the clock has crossed the expiry of a root since this context was built.
     pub(crate) fn is_outdated(&self, now_s: u64) -> bool {
         self.root_expiries_s
             .iter()
@@ -170,18 +173,28 @@ impl TlsContext {
         })
     }
 
-    /// Checks what a client can know of its own certificate. Servers may trust other authorities than it does.
+    /// Checks the usage and dates of a client's own certificate. The chain is not checked, because servers may trust
+    /// other authorities than the client does.
     pub(crate) fn check_as_client(&self) -> Result<()> {
         let Some(leaf) = self.own_chain.first() else { return Ok(()) };
         let unusable = |reason: &str| Error::UnusableCertificate {
             path: self.config.cert_path.clone().into(),
             reason: reason.to_string(),
         };
-        let own = parse_certificate(leaf).ok_or_else(|| unusable("it is malformed"))?;
-        if own.extended_key_usage().ok().flatten().is_some_and(|usage| !usage.value.client_auth) {
+
+        let certificate = parse_certificate(leaf).ok_or_else(|| unusable("it is malformed"))?;
+        if certificate
+            .extended_key_usage()
+            .ok()
+            .flatten()
+            .is_some_and(|usage| !usage.value.client_auth)
+        {
             return Err(unusable("its extended key usage lacks clientAuth"));
         }
-        date_problem(leaf, now_s()).map_or(Ok(()), |problem| Err(unusable(&problem)))
+        match date_problem(leaf, now_s()) {
+            Some(problem) => Err(unusable(&problem)),
+            None => Ok(()),
+        }
     }
 
     /// Returns the client's settings for a connection of this protocol.
@@ -199,43 +212,48 @@ impl TlsContext {
     pub(crate) fn check_as_node(&self, path: &str, hosts: &[String]) -> Result<()> {
         let unusable =
             |reason: &str| Error::UnusableForNode { path: path.into(), reason: reason.to_string() };
-        let own =
+
+        let certificate =
             parse_certificate(&self.own_chain[0]).ok_or_else(|| unusable("it is malformed"))?;
-        let usage = own.extended_key_usage().ok().flatten();
+        let usage = certificate.extended_key_usage().ok().flatten();
         if usage.is_some_and(|usage| !usage.value.client_auth || !usage.value.server_auth) {
             return Err(unusable(
                 "nodes both accept and dial, so it needs the usages serverAuth and clientAuth; public authorities \
                  no longer issue the second, but `skerry cert create` does",
             ));
         }
-        let checked = self.client_verifier.chain_verifier.verify_client_cert(
+
+        // Verify the chain as a server would when this node dials it.
+        let verification = self.client_verifier.chain_verifier.verify_client_cert(
             &self.own_chain[0],
             &self.own_chain[1..],
             UnixTime::now(),
         );
         let refused =
             |error| unusable(&chain_problem(&error, &self.own_chain, &self.issuers, now_s()));
-        checked.map_err(refused)?;
+        verification.map_err(refused)?;
 
+        // Verify the host names as a client would when it dials this node.
         let leaf = ParsedCertificate::try_from(&self.own_chain[0])
             .map_err(|_| unusable("it is malformed"))?;
-        let names = |host: &str| {
+        let is_valid_for = |host: &str| {
             ServerName::try_from(host).is_ok_and(|name| verify_server_name(&leaf, &name).is_ok())
         };
-        if let Some(host) = hosts.iter().find(|host| !names(host)) {
+        if let Some(host) = hosts.iter().find(|host| !is_valid_for(host)) {
             return Err(unusable(&format!(
                 "it does not name this node's host {host} among its alternative names; issue it again with that \
                  name, as `skerry cert create {host}` does"
             )));
         }
-        // An intermediate authority may be restricted to clients.
+
+        // Verify the chain as a server's too, because an intermediate authority may be restricted to clients.
         if let Some(name) = hosts.first().and_then(|host| ServerName::try_from(host.clone()).ok()) {
-            let shown = PresentedChain {
+            let presented = PresentedChain {
                 chain: self.own_chain.clone(),
                 server_name: Some(name),
                 verified_at: UnixTime::now(),
             };
-            self.verify(&shown).map_err(refused)?;
+            self.verify(&presented).map_err(refused)?;
         }
 
         match self.roles(&self.own_chain[0]) {
@@ -245,33 +263,38 @@ impl TlsContext {
             ))),
             Err(_) => Err(unusable(&format!(
                 "add its name {} to security.node-names, and to cert-allowed-cn if that is set",
-                CertNames::from_certificate(&own).display_name()
+                CertNames::from_certificate(&certificate).display_name()
             ))),
         }
     }
 
     /// Returns the name and the roles of a certificate, or an error if it has no role.
-    pub(crate) fn roles(&self, of: &CertificateDer<'_>) -> Result<(String, Roles), rustls::Error> {
-        self.client_verifier.roles(of)
+    pub(crate) fn roles(
+        &self,
+        certificate: &CertificateDer<'_>,
+    ) -> Result<(String, Roles), rustls::Error> {
+        self.client_verifier.roles(certificate)
     }
 
     /// Repeats the check of a handshake with these authorities and revocation lists.
-    pub(crate) fn verify(
-        &self,
-        PresentedChain { chain, server_name, verified_at }: &PresentedChain,
-    ) -> Result<(), rustls::Error> {
-        let (leaf, rest) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
-        match server_name {
-            Some(name) => self
-                .server_verifier
-                .verify_server_cert(leaf, rest, name, &[], *verified_at)
-                .map(drop),
-            None => self
-                .client_verifier
-                .chain_verifier
-                .verify_client_cert(leaf, rest, *verified_at)
-                .map(drop),
+    pub(crate) fn verify(&self, presented: &PresentedChain) -> Result<(), rustls::Error> {
+        let PresentedChain { chain, server_name, verified_at } = presented;
+        let (leaf, intermediates) =
+            chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+
+        if let Some(name) = server_name {
+            self.server_verifier.verify_server_cert(
+                leaf,
+                intermediates,
+                name,
+                &[],
+                *verified_at,
+            )?;
+        } else {
+            let verifier = &self.client_verifier.chain_verifier;
+            verifier.verify_client_cert(leaf, intermediates, *verified_at)?;
         }
+        Ok(())
     }
 }
 
@@ -290,6 +313,7 @@ fn own_identity(
     if let Some(problem) = leaf_problem(&chain[0]) {
         return Err(Error::UnusableCertificate { path: cert_path.into(), reason: problem });
     }
+
     let key = parse_key(&files.key, key_path)?;
     CertifiedKey::from_der(chain, key, provider).map(Some).map_err(|error| Error::UnusableKey {
         key: key_path.into(),
@@ -299,7 +323,8 @@ fn own_identity(
     })
 }
 
-/// An authority without a revocation list has revoked nothing, and an old list still counts.
+/// Builds the verifiers of client and server certificates. An authority without a revocation list has revoked nothing,
+/// and an outdated list still applies.
 fn verifiers(
     authorities: Vec<CertificateDer<'static>>,
     crl: &[u8],
@@ -320,18 +345,19 @@ fn verifiers(
         path: crl_path.into(),
         source: error.into(),
     };
+
     let chain_verifier =
         WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
             .with_crls(lists.clone())
             .allow_unknown_revocation_status()
             .build()
             .map_err(unusable)?;
-    let of_servers = WebPkiServerVerifier::builder_with_provider(roots, provider.clone())
+    let server_verifier = WebPkiServerVerifier::builder_with_provider(roots, provider.clone())
         .with_crls(lists)
         .allow_unknown_revocation_status()
         .build()
         .map_err(unusable)?;
-    Ok((Arc::new(RoleVerifier { chain_verifier, config: config.clone() }), of_servers))
+    Ok((Arc::new(RoleVerifier { chain_verifier, config: config.clone() }), server_verifier))
 }
 
 /// Accepts a client whose chain is valid and whose names have a role, so that no other gets past the handshake.
@@ -343,9 +369,8 @@ struct RoleVerifier {
 
 impl RoleVerifier {
     fn roles(&self, certificate: &CertificateDer<'_>) -> Result<(String, Roles), rustls::Error> {
-        let names = CertNames::from_certificate(
-            &parse_certificate(certificate).ok_or(CertificateError::BadEncoding)?,
-        );
+        let parsed = parse_certificate(certificate).ok_or(CertificateError::BadEncoding)?;
+        let names = CertNames::from_certificate(&parsed);
         let Some(roles) = Roles::from_names(&names, &self.config) else {
             let message = format!("the certificate {} has no role", names.display_name());
             return Err(CertRefusal { reason: RefusalReason::Name, message }.into());
@@ -358,22 +383,23 @@ impl ClientCertVerifier for RoleVerifier {
     fn verify_client_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        rest: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let verified =
-            self.chain_verifier.verify_client_cert(leaf, rest, now).map_err(|error| {
-                match leaf_problem(leaf) {
-                    Some(message) => {
-                        CertRefusal { reason: RefusalReason::Authority, message }.into()
-                    }
-                    None => error,
-                }
-            })?;
-        self.roles(leaf).map(|_| verified)
+        match self.chain_verifier.verify_client_cert(leaf, intermediates, now) {
+            Ok(verified) => {
+                self.roles(leaf)?;
+                Ok(verified)
+            }
+            Err(error) => {
+                // Prefer an explanation that names the certificate and the remedy.
+                let Some(message) = leaf_problem(leaf) else { return Err(error) };
+                Err(CertRefusal { reason: RefusalReason::Authority, message }.into())
+            }
+        }
     }
 
-    /// No hints: given some, a Go client with a certificate of another authority sends none, which hides the mistake.
+    /// Sends no hints. Given hints, a Go client withholds a certificate of another authority, which hides the mistake.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

@@ -1,5 +1,4 @@
-//! Decides when the end of a certificate needs attention. The scheduler's verdict and `skerry ctl health` share this
-//! rule.
+//! Decides when a certificate must be renewed. The scheduler's health verdict and `skerry ctl health` share this rule.
 //!
 //! Automatic issuers usually renew after half or two thirds of a lifetime that may be only an hour. So the limits are
 //! shares of the lifetime, capped for certificates that last for years.
@@ -10,7 +9,7 @@ const HOUR_S: u64 = 60 * 60;
 /// A renewal is overdue in the last fifth of the lifetime, but for at most 30 days.
 const OVERDUE_DIVISOR: u64 = 5;
 const OVERDUE_S_MAX: u64 = 30 * DAY_S;
-/// It is critical in the last twentieth, but for at most a day.
+/// A renewal is critical in the last twentieth of the lifetime, but for at most a day.
 const CRITICAL_DIVISOR: u64 = 20;
 const CRITICAL_S_MAX: u64 = DAY_S;
 
@@ -35,8 +34,9 @@ pub enum RenewalStatus {
 /// The validity of the chain that a process presents to its peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChainValidity {
+    /// The validity of the process's own certificate.
     pub own: Validity,
-    /// The most urgent of the authorities that have signed it, directly or not. The default if none is known.
+    /// The validity of the authority in the chain that most urgently needs renewal, or the default if none is known.
     pub authority: Validity,
 }
 
@@ -45,7 +45,7 @@ impl Validity {
         self.expiry_s.saturating_sub(now_s)
     }
 
-    /// Judges the time left. With an unknown lifetime, only an expired certificate is critical.
+    /// Returns how urgent a renewal is at `now_s`. With an unknown lifetime, only an expired certificate is critical.
     pub fn renewal(self, now_s: u64) -> RenewalStatus {
         let critical_s = (self.lifetime_s / CRITICAL_DIVISOR).min(CRITICAL_S_MAX);
         let overdue_s = match self.lifetime_s {
@@ -53,10 +53,10 @@ impl Validity {
             lifetime_s => (lifetime_s / OVERDUE_DIVISOR).min(OVERDUE_S_MAX),
         };
 
-        let left_s = self.seconds_left(now_s);
-        if left_s <= critical_s {
+        let remaining_s = self.seconds_left(now_s);
+        if remaining_s <= critical_s {
             RenewalStatus::Critical
-        } else if left_s < overdue_s {
+        } else if remaining_s < overdue_s {
             RenewalStatus::Overdue
         } else {
             RenewalStatus::NotDue

@@ -175,7 +175,7 @@ fn a_node_does_not_start_with_a_certificate_that_cannot_serve_its_host() {
 async fn nothing_more_is_read_from_a_peer_whose_authority_is_removed() {
     let site = Site::new();
     let old = Site::new();
-    let authorities = [&site, &old].map(|it| std::fs::read(it.folder.ca()).unwrap());
+    let authorities = [&site, &old].map(|site| std::fs::read(site.folder.ca()).unwrap());
     std::fs::write(site.folder.ca(), authorities.concat()).unwrap();
     std::fs::write(old.folder.ca(), authorities.concat()).unwrap();
     let mut port = site.port().await;

@@ -25,7 +25,7 @@ impl Port {
         self.security
             .impersonated_caller(sender, &mut headers)
             .map(Option::unwrap)
-            .map_err(|it| it.code())
+            .map_err(|status| status.code())
     }
 }
 
@@ -80,7 +80,9 @@ async fn without_tls_each_connection_of_a_caller_keeps_its_own_share() {
     let share = |of: &Connection| group(&port.caller(&node, of.connect_info().identity()).unwrap());
     let before = share(&first.1);
     assert!(before != share(&second.1) && before != group(&node));
-    (0..1_000).for_each(|number| drop(port.caller(&node, format!("10.0.0.7:{number}"))));
+    for number in 0..1_000 {
+        let _ = port.caller(&node, format!("10.0.0.7:{number}"));
+    }
     assert!(node.0.callers.lock().len() < 100);
     assert_eq!(share(&first.1), before);
 }
@@ -96,7 +98,7 @@ async fn a_server_that_would_ignore_the_caller_is_not_dialled() {
         let mut config = security.0.credentials.as_ref().unwrap().current().server_config.clone();
         Arc::make_mut(&mut config)
             .alpn_protocols
-            .retain(|it| !is_older || it != ALPN_IMPERSONATION);
+            .retain(|protocol| !is_older || protocol != ALPN_IMPERSONATION);
         let accept = async { TlsAcceptor::from(config).accept(listener.accept().await?.0).await };
         let dialer = security.impersonating_dialer();
         let (_server, channel) = tokio::join!(accept, dialer.connect(&endpoint));

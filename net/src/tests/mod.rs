@@ -278,7 +278,7 @@ async fn a_peer_that_does_not_speak_or_does_not_read_is_cut_off() {
     for (_, server) in &mut mute {
         assert_eq!(server.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
-    assert_eq!(["slow-reader", "timeout"].map(|it| reading(&port.security, it)), [2, 2]);
+    assert_eq!(["slow-reader", "timeout"].map(|reason| reading(&port.security, reason)), [2, 2]);
 }
 
 #[tokio::test]

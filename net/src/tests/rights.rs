@@ -57,7 +57,8 @@ fn each_role_has_exactly_its_access() {
     for (name, expected) in table {
         for roles in [roles(&config, name, "x"), roles(&config, "x", name)] {
             let has = |access: &Access| roles.as_ref().is_some_and(|roles| roles.allows(*access));
-            assert_eq!(Vec::from_iter(all.into_iter().filter(has)), expected, "{name}");
+            let granted: Vec<_> = all.into_iter().filter(has).collect();
+            assert_eq!(granted, expected, "{name}");
         }
     }
 }
@@ -104,7 +105,7 @@ async fn commands_in_streams_and_raft_messages_need_their_roles() {
     let (_, admin) = port.pair(&site.dialer("admin")).await;
     assert!(node.check_node().is_ok());
     assert!(admin.check_node().is_err());
-    let refusal = |path| admin.connect_info().check_command(path).err().map(|it| it.code());
+    let refusal = |path| admin.connect_info().check_command(path).err().map(|status| status.code());
     assert_eq!(refusal("/tikvpb.Tikv/KvGC"), None);
     assert_eq!(refusal("/tikvpb.Tikv/Snapshot"), Some(Code::PermissionDenied));
     assert_eq!(refusal("/tikvpb.Tikv/New"), Some(Code::Unimplemented));
