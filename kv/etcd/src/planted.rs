@@ -1,6 +1,6 @@
 //! Bugs that a test plants, to show that the simulator would find them.
 //!
-//! `base/src/planted/mod.rs` explains the mechanism.
+//! `base/src/planted.rs` explains the mechanism.
 
 thread_local! {
     /// The bug that is planted on this thread.

@@ -18,9 +18,8 @@
 //! never sees a bug. The macros are exported because `tests/quick/tests/interleavings/main.rs` compiles some sites in
 //! another crate. `tests/quick/tests/simulation/planted.rs` has the seed that finds each bug.
 
-pub use self::switch::{Guard, plant};
-
-mod switch;
+use std::cell::Cell;
+use std::thread::LocalKey;
 
 /// Whether this build contains the planted bugs.
 pub const ENABLED: bool = cfg!(planted_bugs);
@@ -37,4 +36,30 @@ macro_rules! planted_site {
             $mistake;
         }
     };
+}
+
+type Switch<Bug> = &'static LocalKey<Cell<Option<Bug>>>;
+
+/// In every program that has the bugs, however it was optimised or stripped. `packaging/dist` looks for it.
+#[cfg(planted_bugs)]
+#[used]
+static MARK: &str = "this build of Skerry has planted bugs";
+
+/// Sets this thread's `switch` until the guard is dropped. `None` suspends a bug.
+pub fn plant<Bug: 'static>(switch: Switch<Bug>, bug: Option<Bug>) -> Guard<Bug> {
+    assert!(ENABLED || bug.is_none(), "only development builds have planted bugs");
+    Guard { switch, previous: switch.replace(bug) }
+}
+
+/// Restores a switch's previous value. Drop guards on their own thread, newest first.
+#[must_use]
+pub struct Guard<Bug: 'static> {
+    switch: Switch<Bug>,
+    previous: Option<Bug>,
+}
+
+impl<Bug: 'static> Drop for Guard<Bug> {
+    fn drop(&mut self) {
+        self.switch.set(self.previous.take());
+    }
 }
