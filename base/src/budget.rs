@@ -1,16 +1,18 @@
-//! A number of bytes that resource groups share.
+//! A memory budget that resource groups share.
 //!
-//! Memory cannot be taken back, and a group may keep its own for long. So a group may hold only a multiple of what it
-//! leaves free, like the ports of a switch with dynamic thresholds. One alone gets two thirds, two get two fifths each,
-//! and something is always left for the next. Nobody has to know how many there are.
+//! Reserved memory usually cannot be taken back, and a group may keep it for a long time. So a group may hold only a
+//! multiple of the memory that remains free, like the ports of a network switch with dynamic buffer thresholds. One
+//! group gets two thirds, two groups get two fifths each, and something is always left for the next. The number of
+//! groups does not have to be known.
 //!
-//! 1. Each group's waiters are served in order. Among groups, the one that holds least comes first.
-//! 2. While one group waits, another that holds more than it would gets nothing. So large requests do not starve.
-//! 3. Small reservations ignore the waiters and have a somewhat higher threshold. So large ones never hold them up.
-//! 4. A group's only large reservation may take most of what is free. So a quarter of the capacity is served at once,
-//!    whatever one other group holds.
+//! 1. Each group's waiters are served in order. Among groups, the one that holds the least comes first.
+//! 2. While a group waits, nothing goes to groups that hold more than it would hold once served. This keeps large
+//!    requests from starving.
+//! 3. Small reservations bypass the waiters and have a somewhat higher threshold, so that large ones never block them.
+//! 4. A group's only large reservation may take most of the free memory. So a request for a quarter of the capacity is
+//!    served at once, whatever one other group holds.
 //!
-//! **Invariant.** All reservations together are within the capacity, but for [`GROUP_BYTES_MIN`] for each group.
+//! **Invariant.** All reservations together are within the capacity, except for [`GROUP_BYTES_MIN`] for each group.
 //! Checked by `each_group_leaves_something_for_the_next_and_all_comes_back`.
 
 use std::collections::BTreeMap;
@@ -22,20 +24,21 @@ use parking_lot::Mutex;
 
 /// The largest reservation that counts as small.
 const SMALL_BYTES: usize = 256 << 10;
-/// How many times the free bytes a group may hold: usually, and at most.
+/// A group may usually hold this many times the free bytes.
 const SHARE_FACTOR: usize = 2;
+/// The upper limit of that factor, which applies to small reservations and to a group's only large one.
 const SHARE_FACTOR_MAX: usize = 7;
 /// A group gets this much even if very many others have left nothing.
 const GROUP_BYTES_MIN: usize = 32 << 10;
 /// A request or response up to this size needs no reservation of its own.
 pub const UNACCOUNTED_BYTES_MAX: usize = 4 << 10;
 
-/// Who gets a share of a server's memory, threads and permits.
+/// The identity that gets a fair share of a server's memory, threads and permits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ResourceGroup {
     /// The server's own work, and backups.
     Background,
-    /// By a hash of its name.
+    /// The clients with one certificate, identified by a hash of its name.
     Certificate(u64),
     Keyspace(u32),
     Connection(u64),
@@ -52,28 +55,40 @@ pub trait Reclaimer: Send + Sync {
     fn reclaim(&self, bytes: usize, may_take_from: &dyn Fn(ResourceGroup) -> bool);
 }
 
-/// See the module docs.
+/// A fixed number of bytes, from which resource groups take [`Reservation`]s.
 pub struct Budget {
     capacity: usize,
     state: Mutex<State>,
-    /// Only the budgets of watches and keep-alives have one.
+    /// Frees memory for starving waiters. Only the budgets of watches and keep-alives have a reclaimer.
     reclaimer: Option<Arc<dyn Reclaimer>>,
 }
 
-/// The maps have no empty entries.
+/// The reservations and waiters of a budget. The maps have no empty entries.
 #[derive(Default)]
 struct State {
+    /// The bytes that all groups hold together.
     used: usize,
     held: BTreeMap<ResourceGroup, usize>,
-    /// By group and ticket.
+    /// Each group's queue, ordered by ticket. Tickets are issued in the order of arrival.
     waiters: BTreeMap<ResourceGroup, BTreeMap<u64, Waiter>>,
     next_ticket: u64,
 }
 
+/// A reservation that waits for memory.
 struct Waiter {
     bytes: usize,
-    /// Dropping it wakes the waiter.
+    /// Dropping this sender wakes the waiting task.
     _granted: oneshot::Sender<()>,
+}
+
+/// The first waiter of a group, which is the only one of that group that can be served.
+struct QueueHead {
+    group: ResourceGroup,
+    /// The bytes that the group already holds.
+    held: usize,
+    ticket: u64,
+    /// The bytes that the waiter needs.
+    bytes: usize,
 }
 
 impl Budget {
@@ -86,7 +101,7 @@ impl Budget {
         Arc::new(Budget { capacity, state: Mutex::default(), reclaimer: Some(reclaimer) })
     }
 
-    /// The largest reservation. One for more counts as this much, so a group has only one such at a time.
+    /// The size of the largest reservation. A larger request counts as this size, so a group gets only one at a time.
     pub fn bytes_max(&self) -> usize {
         self.capacity / 2
     }
@@ -96,29 +111,35 @@ impl Budget {
         Reservation { budget: self.clone(), resource_group, bytes: 0, ticket: None }
     }
 
-    /// Whether a group that has `held` may take `more`, for a reservation of `total` bytes.
-    fn fits(&self, state: &State, held: usize, more: usize, total: usize) -> bool {
-        let free = self.capacity.saturating_sub(state.used + more);
+    /// Whether a group that holds `held` bytes may take `extra` bytes, to grow a reservation to `total` bytes.
+    fn fits(&self, state: &State, held: usize, extra: usize, total: usize) -> bool {
+        let free = self.capacity.saturating_sub(state.used + extra);
         let threshold = if total <= SMALL_BYTES {
+            // The headroom lets small reservations through when large ones have used up the group's share.
             (SHARE_FACTOR * free + self.capacity / 8).min(SHARE_FACTOR_MAX * free)
-        } else if held + more - total <= SMALL_BYTES {
+        } else if held + extra - total <= SMALL_BYTES {
+            // The group holds little besides this reservation.
             SHARE_FACTOR_MAX * free
         } else {
             SHARE_FACTOR * free
         };
-        held + more <= threshold.max(GROUP_BYTES_MIN)
+        held + extra <= threshold.max(GROUP_BYTES_MIN)
     }
 
+    /// Serves waiters until none is eligible. Each grant changes the thresholds, so they are computed again each time.
     fn grant_waiters(&self, state: &mut State) {
         loop {
-            let level = state.fairness_threshold();
-            let may_go =
-                |(held, _, _, bytes): &_| *held < level && self.fits(state, *held, *bytes, *bytes);
-            let Some((_, ticket, group, bytes)) = state.first_waiters().filter(may_go).min() else {
-                return;
-            };
-            state.resize(group, 0, bytes);
-            state.remove_waiter(group, ticket);
+            let threshold = state.fairness_threshold();
+            let next = state
+                .queue_heads()
+                .filter(|head| {
+                    head.held < threshold && self.fits(state, head.held, head.bytes, head.bytes)
+                })
+                .min_by_key(|head| (head.held, head.ticket));
+            let Some(head) = next else { return };
+
+            state.resize(head.group, 0, head.bytes);
+            state.remove_waiter(head.group, head.ticket);
         }
     }
 }
@@ -128,25 +149,38 @@ impl State {
         self.held.get(&group).copied().unwrap_or(0)
     }
 
-    /// Returns each group's first waiter: what the group holds, the ticket, the group, and the bytes wanted.
-    fn first_waiters(&self) -> impl Iterator<Item = (usize, u64, ResourceGroup, usize)> {
+    fn queue_heads(&self) -> impl Iterator<Item = QueueHead> {
         self.waiters.iter().filter_map(|(group, waiters)| {
             let (ticket, waiter) = waiters.first_key_value()?;
-            Some((self.held_by(*group), *ticket, *group, waiter.bytes))
+            Some(QueueHead {
+                group: *group,
+                held: self.held_by(*group),
+                ticket: *ticket,
+                bytes: waiter.bytes,
+            })
         })
     }
 
-    /// Returns the least that a waiting group would hold once it is served.
+    /// Returns the least that any waiting group would hold once it is served. Groups that hold this much have to wait.
     fn fairness_threshold(&self) -> usize {
-        self.first_waiters().map(|(held, _, _, bytes)| held + bytes).min().unwrap_or(usize::MAX)
+        self.queue_heads().map(|head| head.held + head.bytes).min().unwrap_or(usize::MAX)
     }
 
+    /// Accounts for a reservation of `group` that changes its size from `from` to `to` bytes.
     fn resize(&mut self, group: ResourceGroup, from: usize, to: usize) {
         self.used = self.used + to - from;
         match self.held_by(group) + to - from {
             0 => self.held.remove(&group),
             held => self.held.insert(group, held),
         };
+    }
+
+    /// Appends a waiter to its group's queue, and returns its ticket.
+    fn add_waiter(&mut self, group: ResourceGroup, waiter: Waiter) -> u64 {
+        let ticket = self.next_ticket;
+        self.next_ticket += 1;
+        self.waiters.entry(group).or_default().insert(ticket, waiter);
+        ticket
     }
 
     fn remove_waiter(&mut self, group: ResourceGroup, ticket: u64) -> Option<Waiter> {
@@ -159,12 +193,12 @@ impl State {
     }
 }
 
-/// Bytes of a budget. Released on drop.
+/// Bytes that a resource group has reserved in a [`Budget`]. They are released on drop.
 pub struct Reservation {
     budget: Arc<Budget>,
     resource_group: ResourceGroup,
     bytes: usize,
-    /// Set if it had to wait. It holds its bytes once the ticket has left the queue.
+    /// Set if the reservation had to wait. It holds its bytes only once this ticket has left the queue.
     ticket: Option<u64>,
 }
 
@@ -195,45 +229,48 @@ impl Reservation {
         if bytes == self.bytes {
             return true;
         }
+
         let mut state = self.budget.state.lock();
-        let more = bytes.saturating_sub(self.bytes);
-        if more > 0 {
+        let extra = bytes.saturating_sub(self.bytes);
+        if extra > 0 {
             let held = state.held_by(self.resource_group);
             let is_next = bytes <= SMALL_BYTES
-                || !state.waiters.contains_key(&self.resource_group)
-                    && held < state.fairness_threshold();
-            if !is_next || !self.budget.fits(&state, held, more, bytes) {
+                || (!state.waiters.contains_key(&self.resource_group)
+                    && held < state.fairness_threshold());
+            if !is_next || !self.budget.fits(&state, held, extra, bytes) {
                 return false;
             }
         }
-        state.resize(self.resource_group, std::mem::replace(&mut self.bytes, bytes), bytes);
+
+        state.resize(self.resource_group, self.bytes, bytes);
+        self.bytes = bytes;
         self.budget.grant_waiters(&mut state);
         true
     }
 
-    /// Changes the size. If that needs a wait, it holds nothing meanwhile.
+    /// Changes the size, and waits if necessary. The reservation releases its current bytes while it waits.
     pub async fn resize(mut self, bytes: usize) -> Reservation {
         if self.try_resize(bytes) {
             return self;
         }
-        let (_granted, granted) = oneshot::channel();
+
+        let (sender, granted) = oneshot::channel();
         {
             let bytes = bytes.min(self.budget.bytes_max());
             let mut state = self.budget.state.lock();
             state.resize(self.resource_group, self.bytes, 0);
-            let ticket = state.next_ticket;
-            state.next_ticket += 1;
-            state
-                .waiters
-                .entry(self.resource_group)
-                .or_default()
-                .insert(ticket, Waiter { bytes, _granted });
-            (self.bytes, self.ticket) = (bytes, Some(ticket));
+            self.bytes = bytes;
+            self.ticket =
+                Some(state.add_waiter(self.resource_group, Waiter { bytes, _granted: sender }));
+
+            // The bytes that were just released may be enough for a waiter, even for this one.
             self.budget.grant_waiters(&mut state);
         }
+
         match &self.budget.reclaimer {
             // Boxed, so that the futures of other requests need no space for the timer.
             Some(reclaimer) => Box::pin(self.reclaim_until(granted, reclaimer.as_ref())).await,
+            // A grant drops the sender, so the result is always an error and carries no information.
             None => _ = granted.await,
         }
         self
@@ -244,8 +281,8 @@ impl Reservation {
         while let Either::Right(_) = select(&mut granted, reclaimer.starvation_timer()).await {
             // A group that has used up its share must not close the connections of those that hold less.
             let held_by = |group| self.budget.state.lock().held_by(group);
-            let less = 1..held_by(self.resource_group);
-            reclaimer.reclaim(self.bytes, &|group| !less.contains(&held_by(group)));
+            let smaller_shares = 1..held_by(self.resource_group);
+            reclaimer.reclaim(self.bytes, &|group| !smaller_shares.contains(&held_by(group)));
         }
     }
 }
@@ -255,9 +292,13 @@ impl Drop for Reservation {
         if self.bytes == 0 {
             return;
         }
+
         let mut state = self.budget.state.lock();
-        if self.ticket.and_then(|ticket| state.remove_waiter(self.resource_group, ticket)).is_none()
-        {
+        // A reservation that is cancelled while it waits holds no bytes yet.
+        let was_waiting = self
+            .ticket
+            .is_some_and(|ticket| state.remove_waiter(self.resource_group, ticket).is_some());
+        if !was_waiting {
             state.resize(self.resource_group, self.bytes, 0);
         }
         self.budget.grant_waiters(&mut state);

@@ -13,7 +13,7 @@
 //! | `key_scope` | the key ranges of limited clients |
 //! | `hex` | keys as hexadecimal text |
 //! | `planted` | the mechanism of the bugs that a test plants |
-//! | `config` | what all sections of the configuration are made of |
+//! | `config` | the building blocks of the configuration |
 //! | `size` | sizes as text for people |
 //! | `metrics` | the parts of `/metrics` that stores and schedulers share |
 

@@ -40,7 +40,7 @@ macro_rules! planted_site {
 
 type Switch<Bug> = &'static LocalKey<Cell<Option<Bug>>>;
 
-/// In every program that has the bugs, however it was optimised or stripped. `packaging/dist` looks for it.
+/// Marks every program that has the bugs, however it was optimised or stripped. `packaging/dist` looks for this text.
 #[cfg(planted_bugs)]
 #[used]
 static MARK: &str = "this build of Skerry has planted bugs";

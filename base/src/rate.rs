@@ -1,25 +1,25 @@
 //! A limit on bytes per second, for snapshots, garbage collection, scrubbing and backups.
 //!
-//! It has no clock and never sleeps: a caller passes the time, and waits for as long as the result says.
+//! The limiter has no clock and never sleeps. A caller passes in the current time, and waits for the returned duration.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// What [`RateLimiter::take`] allows at once after an idle period, as time at the full rate.
+/// The burst that [`RateLimiter::take`] allows after an idle period, expressed as time at the full rate.
 pub const BURST: Duration = Duration::from_millis(100);
 
 /// A shared limit that serves callers in arrival order.
 #[derive(Debug)]
 pub struct RateLimiter {
     bytes_per_second: AtomicU64,
-    /// When everything taken so far is paid for.
+    /// The time at which all reservations made so far end.
     next_free_at: Mutex<Duration>,
 }
 
 impl RateLimiter {
-    /// A rate of 0 means unlimited.
+    /// Creates a limiter. A rate of 0 means unlimited.
     pub const fn new(bytes_per_second: u64) -> RateLimiter {
         RateLimiter {
             bytes_per_second: AtomicU64::new(bytes_per_second),
@@ -31,7 +31,7 @@ impl RateLimiter {
         self.bytes_per_second.load(Ordering::Relaxed)
     }
 
-    /// Changes the rate. Earlier reservations are forgotten, or a rate that was far too low would outlast its repair.
+    /// Changes the rate. Earlier reservations are dropped, or those made at too low a rate would still delay callers.
     pub fn set_rate(&self, bytes_per_second: u64) {
         if self.bytes_per_second.swap(bytes_per_second, Ordering::Relaxed) != bytes_per_second {
             *self.next_free_at.lock() = Duration::ZERO;
@@ -52,22 +52,24 @@ impl RateLimiter {
         if rate == 0 {
             return Duration::ZERO;
         }
+
         // Rounded down, unlike `time_for`. The simulator's seeds depend on these times.
         let nanoseconds = u128::from(bytes) * 1_000_000_000 / u128::from(rate);
         let time = Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(u64::MAX));
         self.reserve(now, time).saturating_add(time).saturating_sub(BURST)
     }
 
-    /// Like [`RateLimiter::take`], but the caller waits only for earlier bytes. So its own work counts as paying.
+    /// Like [`RateLimiter::take`], but the caller waits only for earlier reservations. The time that its own work takes
+    /// then counts towards its reservation.
     pub fn take_on_credit(&self, now: Duration, bytes: u64) -> Duration {
         self.reserve(now, self.time_for(bytes))
     }
 
     /// Appends `time` to the reservations, and returns the wait until it begins.
     fn reserve(&self, now: Duration, time: Duration) -> Duration {
-        let mut paid_at = self.next_free_at.lock();
-        let start = (*paid_at).max(now);
-        *paid_at = start.saturating_add(time);
+        let mut next_free_at = self.next_free_at.lock();
+        let start = (*next_free_at).max(now);
+        *next_free_at = start.saturating_add(time);
         start - now
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// The same type as the `BoxFuture` of the `futures` crates.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// What async code needs from the executor that runs it.
+/// The services that async code needs from its executor.
 pub trait Runtime: Send + Sync {
     /// Reads a monotonic clock, whose origin is arbitrary.
     fn now(&self) -> Duration;
@@ -64,7 +64,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Its clock stands at ten seconds, and its timers fire at once.
+    /// A runtime whose clock stays at ten seconds, and whose timers fire at once.
     #[derive(Default)]
     struct FakeRuntime {
         timers: Mutex<Vec<Duration>>,

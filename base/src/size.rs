@@ -1,8 +1,8 @@
-//! Sizes as commands print them. The configuration has [`crate::config::ByteSize`], which is exact.
+//! Rounded sizes for the output of commands. The configuration uses [`crate::config::ByteSize`], which is exact.
 
 const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
 
-/// Formats a size in the largest unit that leaves at least 1: `340 KiB`, or from MiB on with a decimal, `12.3 MiB`.
+/// Formats a size in the largest unit that it reaches, such as `340 KiB`. Units from MiB up get a decimal: `12.3 MiB`.
 pub fn format_size(bytes: u64) -> String {
     let power = (bytes.max(1).ilog2() as usize / 10).min(UNITS.len() - 1);
     let unit = 1_u64 << (10 * power);

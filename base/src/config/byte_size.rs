@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ByteSize(pub u64);
 
-/// Largest first, so that printing takes the first that divides.
+/// Each unit in bytes. The largest comes first, because a size is printed in the first unit that divides it.
 const UNITS: [(&str, u64); 4] =
     [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
 
@@ -58,14 +58,16 @@ impl FromStr for ByteSize {
     /// Parses an integer and a binary unit: `B`, `KiB`, `MiB`, `GiB`, `TiB`. Units such as `MB` are refused because
     /// they are ambiguous. 0 needs no unit.
     fn from_str(text: &str) -> Result<ByteSize, ParseSizeError> {
-        let digits = text.len() - text.trim_start_matches(|byte: char| byte.is_ascii_digit()).len();
-        let (number, unit) = text.split_at(digits);
+        let number_end = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
+        let (number, unit) = text.split_at(number_end);
         let unit = unit.trim_start();
+
         let factor = match UNITS.iter().find(|(name, _)| *name == unit) {
             Some((_, bytes)) => *bytes,
             None if unit == "B" || text == "0" => 1,
             None => return Err(ParseSizeError(text.to_string())),
         };
+
         let number: Option<u64> = number.parse().ok();
         let bytes = number.and_then(|number| number.checked_mul(factor));
         bytes.map(ByteSize).ok_or_else(|| ParseSizeError(text.to_string()))

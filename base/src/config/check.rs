@@ -51,8 +51,8 @@ impl SectionValidator {
         reason: &str,
     ) {
         if !allowed.is_empty() && !allowed.contains(&value) {
-            let least = format!("{} ({reason})", allowed.start());
-            self.report_out_of_range(name, &value, &least, allowed.end());
+            let minimum = format!("{} ({reason})", allowed.start());
+            self.report_out_of_range(name, &value, &minimum, allowed.end());
         }
     }
 
@@ -65,8 +65,8 @@ impl SectionValidator {
         reason: &str,
     ) {
         if !allowed.is_empty() && !allowed.contains(&value) {
-            let most = format!("{} ({reason})", allowed.end());
-            self.report_out_of_range(name, &value, allowed.start(), &most);
+            let maximum = format!("{} ({reason})", allowed.end());
+            self.report_out_of_range(name, &value, allowed.start(), &maximum);
         }
     }
 

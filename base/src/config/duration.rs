@@ -99,7 +99,7 @@ fn sum_components(text: &str) -> Option<Duration> {
     }
 }
 
-/// What the field of a duration setting counts.
+/// The unit of the integer field that holds a duration setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TimeUnit {
     Milliseconds,

@@ -1,4 +1,4 @@
-//! What all sections of the configuration are made of: their declaration, sizes, durations, range checks and
+//! The building blocks of the configuration: section declarations, sizes, durations, range checks and spelling
 //! suggestions.
 
 mod byte_size;

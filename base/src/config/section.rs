@@ -90,16 +90,16 @@ pub struct Section {
     pub name: &'static str,
     /// A description in one or two sentences.
     pub about: &'static str,
-    /// In the order of the fields.
+    /// The section's settings, in the order of the struct's fields.
     pub settings: Vec<Setting>,
 }
 
-/// What `docs/reference/compatibility.md` promises about a setting.
+/// The compatibility that `docs/reference/compatibility.md` promises for a setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stability {
-    /// It keeps its meaning, and is removed only after a release in which it was deprecated.
+    /// The setting keeps its meaning, and is removed only after a release in which it was deprecated.
     Stable,
-    /// A minor release may change or remove it.
+    /// A minor release may change or remove the setting.
     Advanced,
 }
 
@@ -116,9 +116,9 @@ pub struct Setting {
     /// How to convert the value, if this is a duration.
     pub duration: Option<DurationField>,
     pub stability: Stability,
-    /// As a TOML value.
+    /// The default, written as a TOML value.
     pub default: String,
-    /// What it does and when to change it.
+    /// What the setting does and when to change it.
     pub description: &'static str,
 }
 
@@ -134,10 +134,12 @@ impl Setting {
         // JSON and TOML write numbers, booleans and strings alike.
         let default = match serde_json::to_value(default).expect("a default is plain data") {
             Value::Array(items) => {
-                format!("[{}]", Vec::from_iter(items.iter().map(Value::to_string)).join(", "))
+                let items: Vec<_> = items.iter().map(Value::to_string).collect();
+                format!("[{}]", items.join(", "))
             }
             value => value.to_string(),
         };
+
         let name = field.replace('_', "-");
         Setting {
             section,
@@ -168,7 +170,7 @@ impl Setting {
         }
     }
 
-    /// Whether `name` is either of its names.
+    /// Whether `name` is the setting's name or its wire name.
     pub fn is_named(&self, name: &str) -> bool {
         self.name == name || self.wire_name == name
     }

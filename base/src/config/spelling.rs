@@ -4,12 +4,12 @@ pub use strsim::levenshtein as edits;
 
 /// Returns the closest of `words`, if `word` could be a typo of it.
 pub fn nearest<'a>(word: &str, words: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let distances = words.into_iter().map(|known| (edits(word, known), known));
-    let (distance, known) = distances.min_by_key(|(distance, _)| *distance)?;
-    (distance <= edit_distance_max(word)).then_some(known)
+    let distances = words.into_iter().map(|candidate| (edits(word, candidate), candidate));
+    let (distance, candidate) = distances.min_by_key(|(distance, _)| *distance)?;
+    (distance <= edit_distance_max(word)).then_some(candidate)
 }
 
-/// The largest distance that still counts as a typo.
+/// Returns the largest edit distance from `word` that still counts as a typo.
 pub fn edit_distance_max(word: &str) -> usize {
     1 + word.len() / 3
 }

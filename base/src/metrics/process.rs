@@ -1,6 +1,6 @@
 //! Kernel statistics of this process and the user's other processes: memory, uptime, CPU time.
 //!
-//! If the system does not provide a value, the reading is missing or 0. Nothing depends on them.
+//! If the system does not provide a value, it is omitted or reported as 0. No decision depends on these values.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -26,18 +26,22 @@ const THREAD_KINDS: [(&str, &str); 10] = [
     ("rocksdb", "rocksdb"),
 ];
 
-/// The build, and this process's memory, open files and CPU time, under the names that other exporters use.
+/// Returns metrics of the build and of this process's memory, open files and CPU time, named as by other exporters.
 pub fn process_samples() -> Vec<MetricSample> {
     let uptime = SystemClock.monotonic().saturating_sub(process_started_at()).as_secs_f64();
-    let mut readings = vec![
+    let mut samples = vec![
         MetricSample::new("skerry_build_info", "Always 1; the labels name the build.", 1)
             .with_label("version", env!("CARGO_PKG_VERSION"))
             .with_label("commit", option_env!("SKERRY_GIT_HASH").unwrap_or("unknown")),
-        MetricSample::new("process_start_time_seconds", "Start, since 1970.", start_time_seconds()),
+        MetricSample::new(
+            "process_start_time_seconds",
+            "Start time, in Unix seconds.",
+            start_time_seconds(),
+        ),
         MetricSample::seconds("process_uptime_seconds", "How long the process has run.", uptime),
-        MetricSample::seconds("process_cpu_seconds_total", "Processor time.", cpu_seconds(None)),
+        MetricSample::seconds("process_cpu_seconds_total", "CPU time.", cpu_seconds(None)),
     ];
-    let entries = |path| std::fs::read_dir(path).ok().map(|entries| entries.count() as u64);
+    let count_entries = |path| std::fs::read_dir(path).ok().map(|entries| entries.count() as u64);
     let optional = [
         ("process_resident_memory_bytes", "Memory that is in RAM.", resident_bytes()),
         (
@@ -45,21 +49,20 @@ pub fn process_samples() -> Vec<MetricSample> {
             "Address space in use.",
             read_memory_field("self", "VmSize:"),
         ),
-        ("process_threads", "Running and waiting threads.", entries("/proc/self/task")),
-        ("process_open_fds", "Open files and connections.", entries("/proc/self/fd")),
+        ("process_threads", "Running and waiting threads.", count_entries("/proc/self/task")),
+        ("process_open_fds", "Open files and connections.", count_entries("/proc/self/fd")),
         ("process_max_fds", "The limit of open files.", getrlimit(Resource::Nofile).current),
     ];
     for (name, help, value) in optional {
-        readings.extend(value.map(|value| MetricSample::new(name, help, value)));
+        samples.extend(value.map(|value| MetricSample::new(name, help, value)));
     }
+
     let name = "skerry_thread_cpu_seconds_total";
-    let help = "Processor time of threads, by role.";
-    let threads = thread_cpu_seconds().into_iter();
-    readings.extend(
-        threads
-            .map(|(kind, time)| MetricSample::seconds(name, help, time).with_label("kind", kind)),
-    );
-    readings
+    let help = "CPU time of threads, by role.";
+    for (kind, seconds) in thread_cpu_seconds() {
+        samples.push(MetricSample::seconds(name, help, seconds).with_label("kind", kind));
+    }
+    samples
 }
 
 /// Resident memory of this process, if available.
@@ -72,6 +75,7 @@ pub fn resident_bytes_of(process: u32) -> Option<u64> {
     read_memory_field(&process.to_string(), "VmRSS:")
 }
 
+/// Reads a size from the status file of a process, and returns it in bytes.
 fn read_memory_field(process: &str, field: &str) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix(field))?;
@@ -88,8 +92,9 @@ pub fn cpu_seconds(process: Option<u32>) -> f64 {
     read_cpu_seconds(&PathBuf::from(format!("/proc/{process}/stat")))
 }
 
-fn read_cpu_seconds(stat: &Path) -> f64 {
-    let stat = std::fs::read_to_string(stat).unwrap_or_default();
+/// Reads the CPU time from the `stat` file of a process or a thread.
+fn read_cpu_seconds(path: &Path) -> f64 {
+    let stat = std::fs::read_to_string(path).unwrap_or_default();
     // Skip the process name, which may contain any character.
     let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
     // User and kernel time are fields 14 and 15 (1-based); the first two fields are already stripped.
@@ -130,12 +135,13 @@ pub fn thread_cpu_seconds() -> BTreeMap<&'static str, f64> {
     seconds
 }
 
+/// Returns the kind of the thread whose directory in `/proc` is `task`.
 fn thread_kind(task: &Path) -> &'static str {
     if task.ends_with(std::process::id().to_string()) {
         return "main";
     }
     let name = std::fs::read_to_string(task.join("comm")).unwrap_or_default();
-    let kind = THREAD_KINDS.iter().find(|(beginning, _)| name.starts_with(beginning));
+    let kind = THREAD_KINDS.iter().find(|(prefix, _)| name.starts_with(prefix));
     kind.map_or("other", |(_, kind)| *kind)
 }
 
@@ -147,15 +153,15 @@ mod tests {
 
     #[test]
     fn threads_count_for_what_they_do_while_they_live() {
-        let (done, told) = std::sync::mpsc::sync_channel(1);
-        let (end, ends) = std::sync::mpsc::sync_channel::<()>(1);
+        let (done, done_receiver) = std::sync::mpsc::sync_channel(1);
+        let (end, end_receiver) = std::sync::mpsc::sync_channel::<()>(1);
         let thread = spawn("apply-7", move || {
-            let own = || read_cpu_seconds(Path::new("/proc/thread-self/stat"));
-            while own() < 0.05 {}
+            let used_seconds = || read_cpu_seconds(Path::new("/proc/thread-self/stat"));
+            while used_seconds() < 0.05 {}
             done.send(()).expect("the test listens");
-            let _ = ends.recv();
+            let _ = end_receiver.recv();
         });
-        told.recv().expect("the thread works");
+        done_receiver.recv().expect("the thread works");
         let seconds = thread_cpu_seconds();
         assert!(seconds["apply"] >= 0.05, "{seconds:?}");
         assert!(seconds.contains_key("main"), "{seconds:?}");

@@ -2,7 +2,7 @@
 //!
 //! Production uses [`SystemClock`]; tests and the simulator advance a [`ManualClock`] by hand. Threads are started only
 //! by [`spawn`], which names them and exits the process if one panics: an actor that died silently would leave requests
-//! unanswered forever.
+//! without a response forever.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +12,7 @@ mod cluster_clock;
 
 pub use self::cluster_clock::{CLOCK_TOLERANCE_MS, ClusterClock};
 
-/// The store's source of monotonic and wall-clock time.
+/// A source of monotonic and wall-clock time.
 pub trait Clock: Send + Sync {
     /// Never goes back, and keeps running while the machine is suspended. Comparable only with readings of this clock.
     fn monotonic(&self) -> Duration;
@@ -29,9 +29,10 @@ impl Clock for SystemClock {
     fn monotonic(&self) -> Duration {
         #[cfg(target_os = "linux")]
         let id = rustix::time::ClockId::Boottime;
-        // On macOS this clock counts the time asleep.
+        // On macOS, this clock keeps running while the machine is suspended.
         #[cfg(not(target_os = "linux"))]
         let id = rustix::time::ClockId::Monotonic;
+
         let now = rustix::time::clock_gettime(id);
         let seconds = u64::try_from(now.tv_sec).expect("boot time is never negative");
         let nanoseconds = u32::try_from(now.tv_nsec).expect("nanoseconds are below a billion");
@@ -40,9 +41,9 @@ impl Clock for SystemClock {
 
     #[allow(clippy::disallowed_methods)] // This is the one permitted use.
     fn wall_ms(&self) -> u64 {
-        let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        // A wall clock before 1970 is a broken clock; zero keeps everything monotonic above it.
-        since.map_or(0, |elapsed| u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
+        let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+        // A wall clock before 1970 is broken. It reads as 0, which is below every valid time.
+        since_epoch.map_or(0, |elapsed| u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
     }
 }
 
@@ -97,7 +98,7 @@ pub fn entropy() -> u64 {
         .unwrap_or_else(|error| fatal(&format!("cannot get random bytes from the system: {error}")))
 }
 
-/// Cores that this process may use.
+/// Returns the number of CPU cores that this process may use.
 pub fn cores() -> usize {
     std::thread::available_parallelism().map_or(2, usize::from)
 }
@@ -112,7 +113,7 @@ where
     F: FnOnce() -> T + Send + 'static,
     T: Send + 'static,
 {
-    assert!(name.len() <= 15, "thread name {name:?} would be cut");
+    assert!(name.len() <= 15, "thread name {name:?} is longer than 15 bytes");
     let guard_name = name.to_string();
     std::thread::Builder::new()
         .name(name.to_string())
@@ -125,22 +126,24 @@ where
         .unwrap_or_else(|error| fatal(&format!("thread {name} could not be started: {error}")))
 }
 
-/// Runs `aside` on a new thread and `here` on this one, and returns both results. A panic is fatal, as in [`spawn`].
-pub fn run_in_parallel<A: Send, H>(
+/// Runs `background` on a new thread and `foreground` on this one, and returns both results. A panic of the new thread
+/// is fatal, as in [`spawn`].
+pub fn run_in_parallel<B: Send, F>(
     name: &str,
-    aside: impl FnOnce() -> A + Send,
-    here: impl FnOnce() -> H,
-) -> (A, H) {
+    background: impl FnOnce() -> B + Send,
+    foreground: impl FnOnce() -> F,
+) -> (B, F) {
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().name(name.to_string());
-        let aside = thread.spawn_scoped(scope, aside);
-        let aside = aside
+        let thread = std::thread::Builder::new()
+            .name(name.to_string())
+            .spawn_scoped(scope, background)
             .unwrap_or_else(|error| fatal(&format!("thread {name} could not be started: {error}")));
-        let here = here();
-        let aside = aside
+
+        let foreground_result = foreground();
+        let background_result = thread
             .join()
             .unwrap_or_else(|_| fatal(&format!("thread {name} panicked; see the message above")));
-        (aside, here)
+        (background_result, foreground_result)
     })
 }
 
@@ -162,12 +165,13 @@ impl Drop for PanicGuard {
 /// if stderr is a file, so it gets one second.
 #[allow(clippy::disallowed_methods)] // `spawn` would call `fatal` again if the thread failed to start.
 pub fn fatal(message: &str) -> ! {
-    let sentence = format!("skerry: fatal: {message}");
+    let line = format!("skerry: fatal: {message}");
     let (sender, printed) = crossbeam_channel::bounded(1);
     let printer = std::thread::Builder::new().name("last-words".to_string()).spawn(move || {
-        eprintln!("{sentence}");
+        eprintln!("{line}");
         let _ = sender.send(());
     });
+
     if printer.is_ok() {
         let _ = printed.recv_timeout(Duration::from_secs(1));
     }
@@ -182,10 +186,13 @@ pub fn now_seconds(clock: &dyn Clock) -> u64 {
 /// Runs a test in a child process, asserts that it exits with code 1, and returns its stderr.
 pub fn stderr_of_fatal_test(test: &str) -> String {
     let program = std::env::current_exe().expect("a running test knows its own path");
-    let alone = ["--ignored", "--exact", "--nocapture", test];
-    let ended = std::process::Command::new(program).args(alone).output().expect("it runs again");
-    let stderr = String::from_utf8_lossy(&ended.stderr).into_owned();
-    assert_eq!(ended.status.code(), Some(1), "{stderr}");
+    let args = ["--ignored", "--exact", "--nocapture", test];
+    let output = std::process::Command::new(program)
+        .args(args)
+        .output()
+        .expect("the test program can be started");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
     stderr
 }
 

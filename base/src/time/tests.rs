@@ -24,12 +24,12 @@ fn a_manual_clock_moves_only_by_hand_and_its_clones_move_with_it() {
 fn two_things_are_done_side_by_side() {
     let (to_here, from_aside) = crossbeam_channel::bounded(0);
     let (to_aside, from_here) = crossbeam_channel::bounded(0);
-    let answers = run_in_parallel(
+    let results = run_in_parallel(
         "aside",
         || to_here.send(1).map(|()| from_here.recv()),
-        || from_aside.recv().map(|heard| to_aside.send(heard + 1)),
+        || from_aside.recv().map(|number| to_aside.send(number + 1)),
     );
-    assert_eq!(answers, (Ok(Ok(2)), Ok(Ok(()))), "each waits for the other");
+    assert_eq!(results, (Ok(Ok(2)), Ok(Ok(()))), "each waits for the other");
 }
 
 #[test]
@@ -71,15 +71,15 @@ fn loses_a_thread() {
 /// The fatal error may be a hung disk.
 #[test]
 fn a_fatal_end_waits_for_no_exit_handler() {
-    let said = stderr_of_fatal_test("time::tests::ends_its_process");
-    assert!(said.contains("skerry: fatal: the disk is gone"), "{said}");
-    assert!(!said.contains("an exit handler runs"), "{said}");
+    let stderr = stderr_of_fatal_test("time::tests::ends_its_process");
+    assert!(stderr.contains("skerry: fatal: the disk is gone"), "{stderr}");
+    assert!(!stderr.contains("an exit handler runs"), "{stderr}");
 }
 
 /// A client that waits for a dead actor would wait for ever.
 #[test]
 fn a_thread_that_panics_takes_the_process_with_it() {
-    let said = stderr_of_fatal_test("time::tests::loses_a_thread");
-    assert!(said.contains("an invariant is broken"), "{said}");
-    assert!(said.contains("skerry: fatal: thread doomed panicked"), "{said}");
+    let stderr = stderr_of_fatal_test("time::tests::loses_a_thread");
+    assert!(stderr.contains("an invariant is broken"), "{stderr}");
+    assert!(stderr.contains("skerry: fatal: thread doomed panicked"), "{stderr}");
 }
