@@ -12,12 +12,12 @@ use crate::state::backup::{
 pub const DETECTION_TIME: Duration = Duration::from_secs(120);
 /// A backup that has not ended this long after it was due may hang, or be unable to record its failure.
 const LATE_AFTER: Duration = Duration::from_secs(3_600);
-/// Outlasts an election, and the lock of a client that has died.
+/// How far a log may be behind. This is longer than an election, and than the lock of a client that has died.
 const LAG_MAX: Duration = Duration::from_secs(60);
-/// How long a repair is reported.
-const REPAIR_SHOWN_MS: u64 = 86_400_000;
+/// How long the warning stays after a backup has repaired corrupted files.
+const REPAIR_WARNING_MS: u64 = 86_400_000;
 
-/// `leading_since_ms` is when this scheduler began to lead.
+/// Returns all findings about `state`. `leading_since_ms` is when this scheduler became the leader.
 pub fn findings(state: &BackupState, leading_since_ms: u64, now_ms: u64) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Some(schedule) = &state.schedule {
@@ -38,23 +38,20 @@ pub fn findings(state: &BackupState, leading_since_ms: u64, now_ms: u64) -> Vec<
              cluster, and run `skerry ctl backup allow-writes` here.",
             replaced.successor()
         );
-        findings.push(Finding::new(
-            FindingLevel::Fault,
-            "This cluster was replaced, and refuses writes",
-            advice,
-        ));
+        findings.push(Finding::fault("This cluster was replaced, and refuses writes", advice));
     }
 
     for (name, restore) in &state.restores {
         if name != STANDBY_RESTORE && restore.is_running(now_ms) {
             let title = format!("The {} has not ended", restore.describe());
             let advice = "Keep applications away from its keys until it has.";
-            findings.push(Finding::new(FindingLevel::Warning, title, advice));
+            findings.push(Finding::warning(title, advice));
         }
     }
     findings
 }
 
+/// Checks the last backup, the log and the location of a schedule.
 fn check_schedule(
     state: &BackupState,
     schedule: &BackupSchedule,
@@ -63,24 +60,20 @@ fn check_schedule(
 ) -> Vec<Finding> {
     let url = &schedule.url;
 
-    // The other findings would only repeat these two.
+    // If this cluster may not write to the location, the other findings would only repeat that.
     if state.replaced.as_ref().is_some_and(|replaced| replaced.url == *url) {
         return Vec::new();
     }
     if let Some(refusal) = state.window.as_ref().and_then(|window| window.refusal.as_ref()) {
         let advice = format!("New writes are in no backup, because {refusal}.");
-        return vec![Finding::new(
-            FindingLevel::Fault,
-            format!("Backups to {url} have stopped"),
-            advice,
-        )];
+        return vec![Finding::fault(format!("Backups to {url} have stopped"), advice)];
     }
 
-    let of_log =
+    let log_finding =
         state.log.as_ref().and_then(|log| check_lag("The continuous backup to", log, now_ms));
     let by_subject = [
         ("schedule", check_last_attempt(schedule, state.status.as_ref(), now_ms)),
-        ("log", of_log),
+        ("log", log_finding),
         ("location", check_location(state, schedule, leading_since_ms, now_ms)),
     ];
     by_subject
@@ -89,6 +82,7 @@ fn check_schedule(
         .collect()
 }
 
+/// Reports a scheduled backup that has failed, is overdue, or recently had to repair earlier ones.
 fn check_last_attempt(
     schedule: &BackupSchedule,
     status: Option<&BackupStatus>,
@@ -101,35 +95,32 @@ fn check_last_attempt(
         None => "None has succeeded yet.".to_string(),
     };
 
-    // A fault at once: the attempt may have failed because the earlier backups are gone, too.
+    // One failure is already a fault: its cause may be that the earlier backups are gone, too.
     if let Some(error) = &last.error {
         let advice = format!("{age} The error: {error}");
-        return Some(Finding::new(
-            FindingLevel::Fault,
-            format!("The backup to {url} failed"),
-            advice,
-        ));
+        return Some(Finding::fault(format!("The backup to {url} failed"), advice));
     }
 
-    let late = elapsed(schedule.due_ms(status, now_ms).max(schedule.set_ms), now_ms);
-    let usual = schedule.interval().max(elapsed(last.began_ms, last.ended_ms));
-    let is_stale = status.is_some() && late > usual.saturating_mul(2).max(RETRY_INTERVAL / 2);
-    if is_stale || late > LATE_AFTER {
+    // A backup may take longer than the interval. The first one has no usual duration, so it only gets a warning.
+    let overdue = elapsed(schedule.due_ms(status, now_ms).max(schedule.set_ms), now_ms);
+    let usual_period = schedule.interval().max(elapsed(last.began_ms, last.ended_ms));
+    let is_stale =
+        status.is_some() && overdue > usual_period.saturating_mul(2).max(RETRY_INTERVAL / 2);
+    if is_stale || overdue > LATE_AFTER {
         let level = if is_stale { FindingLevel::Fault } else { FindingLevel::Warning };
         let advice = format!("{age} Check the location and the rate.");
         return Some(Finding::new(level, format!("The backup to {url} has not ended"), advice));
     }
 
-    last.repaired_ms.filter(|repaired_ms| repaired_ms.abs_diff(now_ms) < REPAIR_SHOWN_MS)?;
+    if last.repaired_ms?.abs_diff(now_ms) >= REPAIR_WARNING_MS {
+        return None;
+    }
     let advice = "The newest is whole again. `skerry ctl backup list` shows what can be restored. Find out what \
                   deletes or changes files there.";
-    Some(Finding::new(
-        FindingLevel::Warning,
-        format!("Earlier backups in {url} are corrupted"),
-        advice,
-    ))
+    Some(Finding::warning(format!("Earlier backups in {url} are corrupted"), advice))
 }
 
+/// Reports a location in which an inspection has found damage, or which was not inspected recently.
 fn check_location(
     state: &BackupState,
     schedule: &BackupSchedule,
@@ -151,11 +142,7 @@ fn check_location(
         };
         let advice =
             format!("{restorable}, because {}. A new backup closes the gap.", damage.reason);
-        return Some(Finding::new(
-            FindingLevel::Fault,
-            format!("The backups in {url} have a gap"),
-            advice,
-        ));
+        return Some(Finding::fault(format!("The backups in {url} have a gap"), advice));
     }
 
     // A schedule that version 0.1.0 has set was never inspected.
@@ -164,24 +151,28 @@ fn check_location(
         checked_ms => checked_ms,
     };
     let unchecked = Duration::from_millis(now_ms.abs_diff(checked_ms));
-    (unchecked > DETECTION_TIME).then(|| {
-        let advice = format!(
-            "The location could not be inspected for {}.{}",
-            format_short_duration(unchecked),
-            error_suffix(window.error.as_deref())
-        );
-        Finding::new(FindingLevel::Fault, format!("The recovery point in {url} is unknown"), advice)
-    })
+    if unchecked <= DETECTION_TIME {
+        return None;
+    }
+
+    let advice = format!(
+        "The location could not be inspected for {}.{}",
+        format_short_duration(unchecked),
+        error_suffix(window.error.as_deref())
+    );
+    Some(Finding::fault(format!("The recovery point in {url} is unknown"), advice))
 }
 
-fn check_lag(subject: &str, log: &LogStatus, now_ms: u64) -> Option<Finding> {
+/// Reports a continuous backup or a standby that is too far behind. In the title, the URL follows `title_prefix`.
+fn check_lag(title_prefix: &str, log: &LogStatus, now_ms: u64) -> Option<Finding> {
     let lag = log.lag(now_ms);
-    (lag > LAG_MAX).then(|| {
-        let error = error_suffix(log.error.as_deref());
-        let advice =
-            format!("It lacks the changes of the last {}.{error}", format_short_duration(lag));
-        Finding::new(FindingLevel::Fault, format!("{subject} {} is behind", log.url), advice)
-    })
+    if lag <= LAG_MAX {
+        return None;
+    }
+
+    let error = error_suffix(log.error.as_deref());
+    let advice = format!("It lacks the changes of the last {}.{error}", format_short_duration(lag));
+    Some(Finding::fault(format!("{title_prefix} {} is behind", log.url), advice))
 }
 
 fn error_suffix(error: Option<&str>) -> String {
@@ -200,15 +191,17 @@ mod tests {
     #[test]
     fn a_backup_that_fails_or_is_overdue_is_a_fault() {
         let schedule = BackupSchedule { interval_seconds: 300, ..BackupSchedule::default() };
-        let level =
-            |status, now_ms| check_last_attempt(&schedule, status, now_ms).map(|found| found.level);
-        let made = BackupStatus { began_ms: 1_000, ended_ms: 9_000, ..BackupStatus::default() };
-        let failed = BackupStatus { error: Some("no".to_string()), ..made.clone() };
+        let level = |status, now_ms| {
+            check_last_attempt(&schedule, status, now_ms).map(|finding| finding.level)
+        };
+        let completed =
+            BackupStatus { began_ms: 1_000, ended_ms: 9_000, ..BackupStatus::default() };
+        let failed = BackupStatus { error: Some("no".to_string()), ..completed.clone() };
 
         assert_eq!(level(Some(&failed), 0), Some(FindingLevel::Fault));
         assert_eq!(level(None, 4_000_000), Some(FindingLevel::Warning));
-        assert_eq!(level(Some(&made), 400_000), None);
-        assert_eq!(level(Some(&made), 1_000_000), Some(FindingLevel::Fault));
+        assert_eq!(level(Some(&completed), 400_000), None);
+        assert_eq!(level(Some(&completed), 1_000_000), Some(FindingLevel::Fault));
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skerry_net::validity::{RenewalStatus, describe_time_left};
-use skerry_proto::metapb::DiskUsage;
+use skerry_proto::metapb::{DiskUsage, Peer};
 use skerry_proto::quota_scope::QuotaScope;
 use skerry_proto::types::Ts;
 use skerry_raftstore::region::has_quorum;
@@ -21,44 +21,35 @@ use crate::health::backups;
 use crate::state::backup::SCHEDULED_BARRIER_PREFIX;
 use crate::state::stores::{Liveness, SLOW_SCORE_MIN};
 
-/// The most regions that a finding names.
+/// The maximum number of regions that a finding lists, and of quota scopes that get a finding.
 const EXAMPLES_MAX: usize = 5;
-/// The time that leaders have to report to a new scheduler, and the parts of a split to any.
+/// The time that leaders have to report after a scheduler has taken over, or after a split.
 const REPORT_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// A clock that is further from the cluster's time is named.
+/// A clock that is further than this from the cluster's time is a fault.
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(5);
-/// A recovery puts timestamps a minute ahead.
+/// How far timestamps may be ahead of the clock without a warning. A recovery puts them a minute ahead.
 const TIMESTAMP_LEAD_MAX: Duration = Duration::from_secs(120);
 /// A named watch that is further behind gets a warning.
 const WATCH_LAG_SECONDS_MAX: u64 = 600;
 const DAY: Duration = Duration::from_secs(86_400);
 
+/// The name of a check, and the function that runs it.
 type Check = (&'static str, fn(&HealthInputs) -> Vec<Finding>);
 
-/// The most urgent first.
+/// All checks, the most urgent first.
 pub(super) const CHECKS: [Check; 16] = [
     ("alarms", alarms),
-    ("regions", |facts| {
-        [holes(facts), leaderless(facts), out_of_space(facts), unreported(facts)]
-            .into_iter()
-            .flatten()
-            .collect()
-    }),
+    ("regions", regions),
     ("corruption", corruption),
     ("stores", stores),
-    ("replicas", |facts| degraded(facts).into_iter().chain(stuck_repairs(facts)).collect()),
+    ("replicas", replicas),
     ("schedulers", schedulers),
     ("clocks", clocks),
     ("zones", super::zones::findings),
-    ("backups", |facts| {
-        let mut findings =
-            backups::findings(&facts.backups, facts.leading_since_ms, facts.now.wall_ms);
-        findings.extend(foreign_etcd_keys(facts));
-        findings
-    }),
+    ("backups", backup_coverage),
     ("certificates", certificates),
-    ("gc", |facts| garbage_collection(facts).into_iter().collect::<Vec<_>>()),
-    ("locks", |facts| old_lock(facts).into_iter().collect::<Vec<_>>()),
+    ("gc", |inputs| garbage_collection(inputs).into_iter().collect()),
+    ("locks", |inputs| old_lock(inputs).into_iter().collect()),
     ("watches", watches),
     ("quotas", quotas),
     ("boundaries", super::boundaries::findings),
@@ -71,17 +62,23 @@ impl Finding {
         title: impl Into<String>,
         advice: impl Into<String>,
     ) -> Finding {
-        let title = title.into();
-        let advice = advice.into();
         Finding {
             check: "",
             subject: None,
             level,
-            title,
-            advice,
+            title: title.into(),
+            advice: advice.into(),
             regions: Vec::new(),
             command: None,
         }
+    }
+
+    pub(super) fn fault(title: impl Into<String>, advice: impl Into<String>) -> Finding {
+        Finding::new(FindingLevel::Fault, title, advice)
+    }
+
+    pub(super) fn warning(title: impl Into<String>, advice: impl Into<String>) -> Finding {
+        Finding::new(FindingLevel::Warning, title, advice)
     }
 
     pub(super) fn with_command(self, command: SuggestedCommand) -> Finding {
@@ -92,6 +89,7 @@ impl Finding {
         Finding { subject: Some(subject.to_string()), ..self }
     }
 
+    /// Sets the subject, lists the first few `regions`, and suggests the command that explains the first of them.
     pub(super) fn with_regions(self, subject: &str, regions: impl Iterator<Item = u64>) -> Finding {
         let regions: Vec<u64> = regions.take(EXAMPLES_MAX).collect();
         let explain = |id| suggest("Explain the first", format!("operator explain {id}"));
@@ -99,58 +97,87 @@ impl Finding {
     }
 }
 
-fn alarms(facts: &HealthInputs) -> Vec<Finding> {
-    let findings =
-        facts.alarms.iter().map(|it| Finding::new(FindingLevel::Fault, &it.title, &it.advice));
-    findings.map(|it| it.with_command(suggest("When that is done", "alarm disarm"))).collect()
+/// Reports each alarm that no operator has disarmed yet.
+fn alarms(inputs: &HealthInputs) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for alarm in &inputs.alarms {
+        let disarm = suggest("When that is done", "alarm disarm");
+        findings.push(Finding::fault(&alarm.title, &alarm.advice).with_command(disarm));
+    }
+    findings
 }
 
-/// Looks for keys between two regions, before the first and after the last.
-fn holes(facts: &HealthInputs) -> Option<Finding> {
-    let regions = || facts.regions.iter().map(|(record, _)| Some(record));
-    let mut beside = Vec::new();
-    for (left, right) in [None].into_iter().chain(regions()).zip(regions().chain([None])) {
-        let end = left.map_or(&[][..], |it| &it.region.end_key);
-        let start = right.map_or(&[][..], |it| &it.region.start_key);
-        if end != start
-            && left
-                .iter()
-                .chain(&right)
-                .all(|it| facts.now.since(it.split_at) > REPORT_GRACE_PERIOD)
-        {
-            beside.extend(left.or(right).map(|it| it.region.id));
+/// Checks that every key belongs to a region that can serve it.
+fn regions(inputs: &HealthInputs) -> Vec<Finding> {
+    let findings = [holes(inputs), leaderless(inputs), out_of_space(inputs), unreported(inputs)];
+    findings.into_iter().flatten().collect()
+}
+
+/// Checks that regions have all their replicas, and that missing ones can be replaced.
+fn replicas(inputs: &HealthInputs) -> Vec<Finding> {
+    degraded(inputs).into_iter().chain(stuck_repairs(inputs)).collect()
+}
+
+/// Checks that backups work, and that the scheduler holds no client data which they omit.
+fn backup_coverage(inputs: &HealthInputs) -> Vec<Finding> {
+    let mut findings =
+        backups::findings(&inputs.backups, inputs.leading_since_ms, inputs.now.wall_ms);
+    findings.extend(foreign_etcd_keys(inputs));
+    findings
+}
+
+/// Reports keys that belong to no region: between two regions, before the first or after the last.
+fn holes(inputs: &HealthInputs) -> Option<Finding> {
+    // Pair each region with the next one. `None` stands for either end of the key space.
+    let records = || inputs.regions.iter().map(|(record, _)| Some(record));
+    let pairs = [None].into_iter().chain(records()).zip(records().chain([None]));
+
+    let mut adjacent_ids = Vec::new();
+    for (previous, next) in pairs {
+        let end = previous.map_or(&[][..], |record| &record.region.end_key);
+        let start = next.map_or(&[][..], |record| &record.region.start_key);
+        if end == start {
+            continue;
+        }
+
+        // After a split, a hole is normal until all parts have reported.
+        let mut neighbors = previous.iter().chain(&next);
+        if neighbors.all(|record| inputs.now.since(record.split_at) > REPORT_GRACE_PERIOD) {
+            adjacent_ids.extend(previous.or(next).map(|record| record.region.id));
         }
     }
-    let title =
-        count_phrase(beside.len(), "range of keys has no region", "ranges of keys have no region")?;
+
+    let title = count_phrase(
+        adjacent_ids.len(),
+        "range of keys has no region",
+        "ranges of keys have no region",
+    )?;
     let advice = "Clients cannot find these keys. Start the stores that had them; `skerry ctl recover` rebuilds what is lost.";
-    Some(Finding::new(FindingLevel::Fault, title, advice).with_regions("holes", beside.into_iter()))
+    Some(Finding::fault(title, advice).with_regions("holes", adjacent_ids.into_iter()))
 }
 
-fn corruption(facts: &HealthInputs) -> Vec<Finding> {
-    let mut findings: Vec<_> = facts
-        .corruptions
-        .iter()
-        .map(|corruption| {
-            let (level, advice) = match &corruption.state {
-                HealingState::Waiting(reason) => (
-                    FindingLevel::Warning,
-                    format!("It waits until its regions can do without it: {reason}."),
-                ),
-                HealingState::Released => (
-                    FindingLevel::Warning,
-                    "Its regions get new replicas by themselves. Check its disk and memory.".into(),
-                ),
-                HealingState::Stuck(reason) => (
-                    FindingLevel::Fault,
-                    format!("It cannot heal: {reason}. Its log says what to do."),
-                ),
-            };
-            Finding::new(level, format!("The {corruption}"), advice)
-        })
-        .collect();
+/// Reports the corruption that stores have found, and regions whose replicas differ.
+fn corruption(inputs: &HealthInputs) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for corruption in &inputs.corruptions {
+        let title = format!("The {corruption}");
+        findings.push(match &corruption.state {
+            HealingState::Waiting(reason) => Finding::warning(
+                title,
+                format!("It waits until its regions can do without it: {reason}."),
+            ),
+            HealingState::Released => Finding::warning(
+                title,
+                "Its regions get new replicas automatically. Check its disk and memory.",
+            ),
+            HealingState::Stuck(reason) => {
+                Finding::fault(title, format!("It cannot heal: {reason}. Its log says what to do."))
+            }
+        });
+    }
+
     let regions: BTreeSet<_> =
-        facts.stores.iter().flat_map(|it| &it.record.report.inconsistent_regions).collect();
+        inputs.stores.iter().flat_map(|store| &store.record.report.inconsistent_regions).collect();
     if let Some(title) = count_phrase(
         regions.len(),
         "region has replicas that disagree",
@@ -158,123 +185,112 @@ fn corruption(facts: &HealthInputs) -> Vec<Finding> {
     ) {
         let advice = "No majority shows which is right. Start the missing stores, or remove the replica that you distrust.";
         findings.push(
-            Finding::new(FindingLevel::Fault, title, advice)
+            Finding::fault(title, advice)
                 .with_regions("inconsistent", regions.into_iter().copied()),
         );
     }
     findings
 }
 
-fn schedulers(facts: &HealthInputs) -> Vec<Finding> {
+/// Reports each scheduler that does not keep up with the leader.
+fn schedulers(inputs: &HealthInputs) -> Vec<Finding> {
     let advice = "Start it again, or check its network. The cluster stops when half of its schedulers are lost.";
-    let finding = |member| {
-        Finding::new(
-            FindingLevel::Fault,
-            format!("Scheduler {member} is not responding or lagging"),
-            advice,
-        )
-    };
-    facts.silent_members.iter().map(finding).collect()
+    let finding =
+        |member| Finding::fault(format!("Scheduler {member} is not responding or lagging"), advice);
+    inputs.silent_members.iter().map(finding).collect()
 }
 
-fn clocks(facts: &HealthInputs) -> Vec<Finding> {
-    if !facts.is_time_settled {
+/// Reports wrong clocks, and timestamps that are ahead of the cluster's time.
+fn clocks(inputs: &HealthInputs) -> Vec<Finding> {
+    // In the first two cases the cluster has no time yet against which the clocks could be compared.
+    if !inputs.is_time_settled {
         let advice = "It issues no timestamps until then. Start a store on another machine, or declare those stores lost.";
-        return vec![Finding::new(
-            FindingLevel::Fault,
+        return vec![Finding::fault(
             "The scheduler waits for a store to confirm its clock",
             advice,
         )];
     }
-    if let Some(ClockConflict::BehindSavedTime { saved_ms }) = facts.clock_conflict {
-        return clocks_behind(facts, saved_ms);
+    if let Some(ClockConflict::BehindSavedTime { saved_ms }) = inputs.clock_conflict {
+        return clocks_behind(inputs, saved_ms);
     }
+
     let mut findings = Vec::new();
-    let now_ms = facts.now.wall_ms;
-    if facts.clock_conflict == Some(ClockConflict::NoMajority) {
+    let now_ms = inputs.now.wall_ms;
+    if inputs.clock_conflict == Some(ClockConflict::NoMajority) {
         let advice = "Stores that start refuse keys with a TTL. Start a third machine, or set the wrong clock and \
             restart its processes.";
-        findings.push(Finding::new(
-            FindingLevel::Fault,
-            "Clocks differ, and no majority shows which is right",
-            advice,
-        ));
+        findings
+            .push(Finding::fault("Clocks differ, and no majority shows which is right", advice));
     }
-    for (node, report) in &facts.nodes {
+
+    for (node, report) in &inputs.nodes {
         let offset = Duration::from_millis(report.wall_ms.abs_diff(now_ms));
         if offset > CLOCK_OFFSET_MAX {
-            let way = if report.wall_ms > now_ms { "ahead" } else { "behind" };
+            let direction = if report.wall_ms > now_ms { "ahead" } else { "behind" };
             let advice = format!(
                 "It differs by {} from the cluster's time, which is used instead. Set that clock. If it is right, and \
                  most clocks agree with it, run `skerry ctl clock confirm`.",
                 format_short_duration(offset)
             );
-            findings.push(Finding::new(
-                FindingLevel::Fault,
-                format!("The clock of {node} is {way}"),
-                advice,
-            ));
+            findings.push(Finding::fault(format!("The clock of {node} is {direction}"), advice));
         }
     }
-    let lead = Duration::from_millis(facts.timestamp_limit_ms.saturating_sub(now_ms));
+
+    let lead = Duration::from_millis(inputs.timestamp_limit_ms.saturating_sub(now_ms));
     if lead > TIMESTAMP_LEAD_MAX {
         let advice = format!(
             "They lead by {}, so a scheduler has run with a wrong clock, or does now. Until the clock has caught up, \
              locks and old versions stay twice as long, and `restore --at` needs a timestamp.",
             format_short_duration(lead)
         );
-        findings.push(Finding::new(
-            FindingLevel::Warning,
-            "Timestamps are ahead of the clock",
-            advice,
-        ));
+        findings.push(Finding::warning("Timestamps are ahead of the clock", advice));
     }
     findings
 }
 
-/// Names only the clocks that contradict the saved time. Without a cluster's time, no other can be judged.
-fn clocks_behind(facts: &HealthInputs, saved_ms: u64) -> Vec<Finding> {
+/// Reports the clocks that are behind the saved time. The others cannot be judged while the cluster has no time.
+fn clocks_behind(inputs: &HealthInputs, saved_ms: u64) -> Vec<Finding> {
     let title = "Most clocks are behind the time that the cluster had reached";
     let advice = "Stores refuse keys with a TTL. Set the clocks; no restart is needed.";
     let confirm = suggest("If they are right, and were ahead before", "clock confirm");
-    let mut findings = vec![Finding::new(FindingLevel::Fault, title, advice).with_command(confirm)];
+    let mut findings = vec![Finding::fault(title, advice).with_command(confirm)];
 
-    for (node, report) in
-        facts.nodes.iter().filter(|(_, report)| is_behind(report.wall_ms, saved_ms))
-    {
+    for (node, report) in &inputs.nodes {
+        if !is_behind(report.wall_ms, saved_ms) {
+            continue;
+        }
         let offset = format_short_duration(Duration::from_millis(saved_ms - report.wall_ms));
         let advice =
             format!("It is {offset} behind the cluster's last known time. Set that clock.");
-        findings.push(Finding::new(
-            FindingLevel::Fault,
-            format!("The clock of {node} is behind"),
-            advice,
-        ));
+        findings.push(Finding::fault(format!("The clock of {node} is behind"), advice));
     }
     findings
 }
 
-fn old_lock(facts: &HealthInputs) -> Option<Finding> {
-    let lock = facts.oldest_lock.as_ref()?;
-    let mut place = format!("region {}", lock.region_id);
+/// Warns about the oldest long-lived lock that any store reports.
+fn old_lock(inputs: &HealthInputs) -> Option<Finding> {
+    let lock = inputs.oldest_lock.as_ref()?;
+    let mut location = format!("region {}", lock.region_id);
     if !lock.tenants.is_empty() {
-        place += &format!(", among the keys of {}", lock.tenants.join(" and "));
+        location += &format!(", among the keys of {}", lock.tenants.join(" and "));
     }
+
     let advice = format!(
-        "Transaction {} began {} ago, and has a lock in {place}. It can delay reads, watches and backups. If its \
+        "Transaction {} began {} ago, and has a lock in {location}. It can delay reads, watches and backups. If its \
          client is stuck or gone, abort it.",
         lock.start_ts,
         format_short_duration(Duration::from_millis(lock.age_ms))
     );
-    let finding = Finding::new(FindingLevel::Warning, "A transaction holds an old lock", advice);
+    let finding = Finding::warning("A transaction holds an old lock", advice);
     Some(Finding {
         regions: vec![lock.region_id],
         ..finding.with_command(suggest("List the locks", "txn locks"))
     })
 }
 
-fn foreign_etcd_keys(facts: &HealthInputs) -> Option<Finding> {
-    let count = facts.foreign_etcd_keys;
+/// Warns about keys that an etcd client has written to the scheduler instead of to an etcd tenant.
+fn foreign_etcd_keys(inputs: &HealthInputs) -> Option<Finding> {
+    let count = inputs.foreign_etcd_keys;
     if count == 0 {
         return None;
     }
@@ -284,13 +300,14 @@ fn foreign_etcd_keys(facts: &HealthInputs) -> Option<Finding> {
         "An etcd client has written to the scheduler's port (keys: {count}). Copy its keys to the etcd port of a \
          store, usually 20200. When you have checked the copy, delete them at the scheduler's port."
     );
-    Some(Finding::new(FindingLevel::Warning, title, advice).with_subject("etcd-keys"))
+    Some(Finding::warning(title, advice).with_subject("etcd-keys"))
 }
 
-fn certificate_expiry(facts: &HealthInputs) -> Option<Finding> {
-    let now_s = facts.now.wall_ms / 1_000;
+/// Reports the certificate that most urgently needs renewal, if that is overdue.
+fn certificate_expiry(inputs: &HealthInputs) -> Option<Finding> {
+    let now_s = inputs.now.wall_ms / 1_000;
     let (holder, validity) =
-        facts.certificates().into_iter().min_by_key(|(_, validity)| validity.urgency(now_s))?;
+        inputs.certificates().into_iter().min_by_key(|(_, validity)| validity.urgency(now_s))?;
     let level = match validity.renewal(now_s) {
         RenewalStatus::Critical => FindingLevel::Fault,
         RenewalStatus::Overdue => FindingLevel::Warning,
@@ -299,31 +316,32 @@ fn certificate_expiry(facts: &HealthInputs) -> Option<Finding> {
 
     let time_left = describe_time_left(validity.seconds_left(now_s));
     let title = format!("The certificate of {holder} has {time_left}");
-    let advice = "Renew it, or no new connection is made. No node needs a restart.";
+    let advice = "Renew it, or new connections will fail. No node needs a restart.";
     Some(Finding::new(level, title, advice).with_subject("expiry"))
 }
 
 /// Names one pair of nodes that cannot connect. One wrong file usually affects many pairs.
-fn certificate_refusal(facts: &HealthInputs) -> Option<Finding> {
-    facts.nodes.iter().find_map(|(node, report)| {
+fn certificate_refusal(inputs: &HealthInputs) -> Option<Finding> {
+    inputs.nodes.iter().find_map(|(node, report)| {
         let (server, reason) = report.refused_by.first_key_value()?;
         let title = format!("A certificate is refused between {node} and {server}");
         let advice = format!(
             "The first cannot connect to the second, because {reason}. Give all nodes the same authorities and \
              security.node-names. No node needs a restart."
         );
-        Some(Finding::new(FindingLevel::Warning, title, advice).with_subject("refusal"))
+        Some(Finding::warning(title, advice).with_subject("refusal"))
     })
 }
 
-fn certificates(facts: &HealthInputs) -> Vec<Finding> {
-    let mut findings: Vec<_> = certificate_expiry(facts).into_iter().collect();
-    findings.extend(certificate_refusal(facts));
-    for (node, report) in facts.nodes.iter().filter(|(_, report)| !report.tls_error.is_empty()) {
+/// Reports certificates that expire soon or are refused, and TLS files that a node could not reload.
+fn certificates(inputs: &HealthInputs) -> Vec<Finding> {
+    let mut findings: Vec<_> = certificate_expiry(inputs).into_iter().collect();
+    findings.extend(certificate_refusal(inputs));
+
+    for (node, report) in inputs.nodes.iter().filter(|(_, report)| !report.tls_error.is_empty()) {
         let advice =
             format!("It keeps the old ones, but would not start again: {}.", report.tls_error);
-        findings.push(Finding::new(
-            FindingLevel::Warning,
+        findings.push(Finding::warning(
             format!("The new TLS files or roles of {node} cannot be used"),
             advice,
         ));
@@ -331,125 +349,145 @@ fn certificates(facts: &HealthInputs) -> Vec<Finding> {
     findings
 }
 
-fn garbage_collection(facts: &HealthInputs) -> Option<Finding> {
-    let gc = facts.gc.as_ref()?;
-    let now = facts.now;
-    let patience = (3 * gc.gc_schedule.interval).max(3 * REPORT_GRACE_PERIOD);
-    let is_stuck = matches!(gc.phase, GcPhase::Announce | GcPhase::Resolve) && gc.age > patience;
-    // Barriers are meant to hold the safe point, and a schedule's for as long as its interval.
-    let is_forgotten = gc.safe_points.barriers(now.wall_ms).any(|(name, barrier)| {
+/// Warns if the GC safe point does not advance, or if a store does not finish collecting.
+fn garbage_collection(inputs: &HealthInputs) -> Option<Finding> {
+    let gc = inputs.gc.as_ref()?;
+    let now = inputs.now;
+    let timeout = (3 * gc.gc_schedule.interval).max(3 * REPORT_GRACE_PERIOD);
+    let is_stuck = matches!(gc.phase, GcPhase::Announce | GcPhase::Resolve) && gc.age > timeout;
+
+    // A barrier is meant to hold the safe point, so only a very old one counts. That of a backup schedule never counts,
+    // because it stays for as long as the schedule's interval.
+    let has_forgotten_barrier = gc.safe_points.barriers(now.wall_ms).any(|(name, barrier)| {
         let age =
             Duration::from_millis(now.wall_ms.saturating_sub(Ts::from(barrier.ts).physical_ms()));
         age > DAY + gc.gc_schedule.life_time && !name.name.starts_with(SCHEDULED_BARRIER_PREFIX)
     });
-    let title =
-        match gc.stores.iter().find(|(_, it)| it.reported_at.since(it.done_at) > 2 * patience) {
-            _ if is_stuck || is_forgotten => "The GC safe point stands still".to_string(),
-            behind => format!("Garbage collection on store {} does not finish", behind?.0.get()),
-        };
+
+    let title = if is_stuck || has_forgotten_barrier {
+        "The GC safe point stands still".to_string()
+    } else {
+        let (store, _) = gc
+            .stores
+            .iter()
+            .find(|(_, progress)| progress.reported_at.since(progress.done_at) > 2 * timeout)?;
+        format!("Garbage collection on store {} does not finish", store.get())
+    };
     let cause = gc.blocked_by.as_ref().map_or(String::new(), |obstacle| format!(": {obstacle}"));
     Some(
-        Finding::new(FindingLevel::Warning, title, format!("Old versions pile up{cause}."))
+        Finding::warning(title, format!("Old versions pile up{cause}."))
             .with_command(suggest("Show its progress", "gc status")),
     )
 }
 
-fn watches(facts: &HealthInputs) -> Vec<Finding> {
-    let all = facts.gc.iter().flat_map(|gc| named_watches(&gc.safe_points, facts.now));
-    let late = all.filter(|watch| watch.lag_seconds > WATCH_LAG_SECONDS_MAX);
-    late.map(|watch| {
-        // Not in the title, where each change would be an event.
+/// Warns about named watches that are far behind, because they hold back garbage collection.
+fn watches(inputs: &HealthInputs) -> Vec<Finding> {
+    let Some(gc) = &inputs.gc else { return Vec::new() };
+
+    let mut findings = Vec::new();
+    for watch in named_watches(&gc.safe_points, inputs.now) {
+        if watch.lag_seconds <= WATCH_LAG_SECONDS_MAX {
+            continue;
+        }
+
+        // The lag stays out of the title, where each change of it would be recorded as an event.
+        let title = format!("The watch {} is behind", watch.name);
         let minutes = watch.lag_seconds / 60;
         let advice = format!(
             "Old versions of {minutes} minutes are kept for it. Start its consumer, or remove it."
         );
-        Finding::new(FindingLevel::Warning, format!("The watch {} is behind", watch.name), advice)
-            .with_command(suggest("Show all named watches", "watches"))
-    })
-    .into_iter()
-    .collect::<Vec<_>>()
+        let command = suggest("Show all named watches", "watches");
+        findings.push(Finding::warning(title, advice).with_command(command));
+    }
+    findings
 }
 
-fn quotas(facts: &HealthInputs) -> Vec<Finding> {
-    let finding = |usage: &QuotaUsage| {
-        if let Some(alarm) = &usage.raised_alarm {
-            let title =
-                format!("A client of the tenant {} has raised the alarm {alarm}", usage.scope);
-            let advice = "Its puts fail until `etcdctl alarm disarm`.";
-            return Some(
-                Finding::new(FindingLevel::Warning, title, advice)
-                    .with_subject(&usage.scope)
-                    .with_command(suggest("Show the etcd tenants", "etcd list")),
-            );
-        }
-        let state = match usage.percent()? {
-            0..90 => return None,
-            90..100 => "near",
-            _ => "over",
-        };
-        let title = format!("The tenant {} is {state} its quota", usage.scope);
-        let advice = if matches!(usage.scope, QuotaScope::Etcd(_)) {
-            "Beyond it, puts fail. Compact its history, or raise the quota."
-        } else {
-            "Beyond it, only reads and deletes work. Delete data, or raise the quota."
-        };
-        Some(
-            Finding::new(FindingLevel::Warning, title, advice)
-                .with_subject(&usage.scope)
-                .with_command(suggest("Show all tenants", "quota list")),
-        )
+/// Warns about the quota scopes that are near or over their quota, or have an etcd alarm.
+fn quotas(inputs: &HealthInputs) -> Vec<Finding> {
+    // The scopes are sorted with the worst first, so the first one without a finding ends the search.
+    inputs.quota_usages.iter().map_while(check_quota).take(EXAMPLES_MAX).collect()
+}
+
+fn check_quota(usage: &QuotaUsage) -> Option<Finding> {
+    let scope = &usage.scope;
+
+    // Only an etcd tenant can have an alarm.
+    if let Some(alarm) = &usage.raised_alarm {
+        let title = format!("A client of the tenant {scope} has raised the alarm {alarm}");
+        let advice = "Its puts fail until `etcdctl alarm disarm`.";
+        let command = suggest("Show the etcd tenants", "etcd list");
+        return Some(Finding::warning(title, advice).with_subject(scope).with_command(command));
+    }
+
+    let state = match usage.percent()? {
+        0..90 => return None,
+        90..100 => "near",
+        _ => "over",
     };
-    facts.quota_usages.iter().map_while(finding).take(EXAMPLES_MAX).collect()
+    let finding = match scope {
+        QuotaScope::Etcd(_) => Finding::warning(
+            format!("The tenant {scope} is {state} its quota"),
+            "Above the quota, puts fail. Compact its history, or raise the quota.",
+        ),
+        QuotaScope::Client(_) | QuotaScope::Keyspace(_) => Finding::warning(
+            format!("The quota scope {scope} is {state} its quota"),
+            "Above the quota, only reads and deletes work. Delete data, or raise the quota.",
+        ),
+    };
+    Some(finding.with_subject(scope).with_command(suggest("Show all quotas", "quota list")))
 }
 
-fn scheduling(facts: &HealthInputs) -> Vec<Finding> {
+/// Warns while an operator has halted scheduling.
+fn scheduling(inputs: &HealthInputs) -> Vec<Finding> {
+    if !inputs.is_halted {
+        return Vec::new();
+    }
+
     let advice = "No replica is repaired or moved until it is resumed.";
     let resume = suggest("Resume it", "config set halt-scheduling false");
-    facts
-        .is_halted
-        .then(|| {
-            Finding::new(FindingLevel::Warning, "Scheduling is halted", advice).with_command(resume)
-        })
-        .into_iter()
-        .collect::<Vec<_>>()
+    vec![Finding::warning("Scheduling is halted", advice).with_command(resume)]
 }
 
-fn stores(facts: &HealthInputs) -> Vec<Finding> {
-    if facts.stores.is_empty() {
+/// Reports the stores that are down, unresponsive, short of disk space or slow.
+fn stores(inputs: &HealthInputs) -> Vec<Finding> {
+    if inputs.stores.is_empty() {
         let advice =
             "Start a store with this scheduler's address. The first one creates the cluster.";
-        return vec![Finding::new(FindingLevel::Fault, "No store has joined yet", advice)];
+        return vec![Finding::fault("No store has joined yet", advice)];
     }
-    facts.stores.iter().filter_map(|store| check_store(facts, store)).collect()
+    inputs.stores.iter().filter_map(|store| check_store(inputs, store)).collect()
 }
 
-fn check_store(facts: &HealthInputs, summary: &StoreSummary) -> Option<Finding> {
+/// Returns the most serious problem of one store.
+fn check_store(inputs: &HealthInputs, summary: &StoreSummary) -> Option<Finding> {
     let record = &summary.record;
-    let id = summary.record.store.id;
+    let id = record.store.id;
     let finding = |level, state, advice: &str| {
         Finding::new(level, format!("Store {} {state}", record.display_name()), advice)
             .with_subject(id)
     };
+
     if summary.liveness == Liveness::Down {
-        let advice = match summary.replicas {
-            0 => "Its replicas were rebuilt on other stores. Start it again, or remove it.",
-            _ => {
-                "Its replicas are rebuilt on other stores, where there is space. Start it again, or remove it."
-            }
+        let advice = if summary.replicas == 0 {
+            "Its replicas were rebuilt on other stores. Start it again, or remove it."
+        } else {
+            "Its replicas are rebuilt on other stores, where there is space. Start it again, or remove it."
         };
         let remove = suggest("Remove it", format!("store offline {id}"));
         return Some(finding(FindingLevel::Fault, "is down", advice).with_command(remove));
     }
-    if facts.is_silent(summary) {
+
+    if inputs.is_silent(summary) {
         let state = if record.has_stopped() { "has stopped" } else { "is not responding" };
         let advice = format!(
             "Start the store at {} again, or check its network. After {} without a heartbeat, its replicas are rebuilt on \
              other stores.",
             record.store.address,
-            format_short_duration(facts.store_timeouts.down)
+            format_short_duration(inputs.store_timeouts.down)
         );
         return Some(finding(FindingLevel::Fault, state, &advice));
     }
+
     match record.heartbeat.as_ref()?.stats.disk_usage() {
         DiskUsage::Full | DiskUsage::Exhausted => {
             let advice = "Its replicas take no new data, so their regions tolerate fewer failures. Free space on its disk, \
@@ -460,31 +498,32 @@ fn check_store(facts: &HealthInputs, summary: &StoreSummary) -> Option<Finding> 
             let advice = "Free space on its disk, or add a store, before the disk is full.";
             Some(finding(FindingLevel::Warning, "is low on disk space", advice))
         }
-        DiskUsage::Enough => (record.slow_score() >= SLOW_SCORE_MIN).then(|| {
-            finding(FindingLevel::Warning, "is slow", "Check its disk and its processor load.")
-        }),
+        DiskUsage::Enough if record.slow_score() >= SLOW_SCORE_MIN => {
+            Some(finding(FindingLevel::Warning, "is slow", "Check its disk and its CPU load."))
+        }
+        DiskUsage::Enough => None,
     }
 }
 
-fn leaderless(facts: &HealthInputs) -> Option<Finding> {
+fn leaderless(inputs: &HealthInputs) -> Option<Finding> {
     let title = count_phrase(
-        facts.region_ids(RegionCondition::Leaderless).count(),
+        inputs.region_ids(RegionCondition::Leaderless).count(),
         "region has no leader",
         "regions have no leader",
     )?;
     let advice = "Their keys can be neither read nor written. A region elects a leader within seconds once most of its \
         stores run.";
     Some(
-        Finding::new(FindingLevel::Fault, title, advice)
-            .with_regions("leaderless", facts.region_ids(RegionCondition::Leaderless)),
+        Finding::fault(title, advice)
+            .with_regions("leaderless", inputs.region_ids(RegionCondition::Leaderless)),
     )
 }
 
-/// Finds the regions that would have a majority, but for full disks.
-fn out_of_space(facts: &HealthInputs) -> Option<Finding> {
+/// Reports the regions whose responding stores form a majority only if those with a full disk are counted.
+fn out_of_space(inputs: &HealthInputs) -> Option<Finding> {
     let mut full = BTreeSet::new();
     let mut writable = BTreeSet::new();
-    for store in facts.stores.iter().filter(|store| !facts.is_silent(store)) {
+    for store in inputs.stores.iter().filter(|store| !inputs.is_silent(store)) {
         let stores = if store.record.has_full_disk() { &mut full } else { &mut writable };
         stores.insert(store.record.id());
     }
@@ -492,46 +531,46 @@ fn out_of_space(facts: &HealthInputs) -> Option<Finding> {
         return None;
     }
 
-    let regions = facts.regions.iter().map(|(record, _)| &record.region);
-    let refusing: Vec<u64> = regions
-        .filter(|region| !has_quorum(region, |peer| writable.contains(&peer.store())))
-        .filter(|region| {
-            has_quorum(region, |peer| {
-                writable.contains(&peer.store()) || full.contains(&peer.store())
-            })
-        })
+    let is_writable = |peer: &Peer| writable.contains(&peer.store());
+    let is_responding = |peer: &Peer| is_writable(peer) || full.contains(&peer.store());
+    let refusing: Vec<u64> = inputs
+        .regions
+        .iter()
+        .map(|(record, _)| &record.region)
+        .filter(|region| !has_quorum(region, is_writable) && has_quorum(region, is_responding))
         .map(|region| region.id)
         .collect();
+
     let title = count_phrase(refusing.len(), "region refuses new data", "regions refuse new data")?;
     let advice = "No majority of their stores responds and has disk space. Free space, delete data, start the stores \
         that have stopped, or add a store.";
-    Some(
-        Finding::new(FindingLevel::Fault, title, advice)
-            .with_regions("no-space", refusing.into_iter()),
-    )
+    Some(Finding::fault(title, advice).with_regions("no-space", refusing.into_iter()))
 }
 
-fn degraded(facts: &HealthInputs) -> Option<Finding> {
+/// Reports regions that lack a replica. That is only a warning if the cluster has too few stores for all replicas.
+fn degraded(inputs: &HealthInputs) -> Option<Finding> {
     let title = count_phrase(
-        facts.region_ids(RegionCondition::Degraded).count(),
+        inputs.region_ids(RegionCondition::Degraded).count(),
         "region lacks a replica",
         "regions lack a replica",
     )?;
-    let wanted = facts.expected_replicas;
-    let stores = facts.stores.len();
-    let finding = if stores < wanted {
-        let advice = format!("{wanted} replicas are wanted, each on its own store. Add a store.");
-        Finding::new(FindingLevel::Warning, title, advice)
+
+    let expected = inputs.expected_replicas;
+    let finding = if inputs.stores.len() < expected {
+        let advice =
+            format!("{expected} replicas are required, each on its own store. Add a store.");
+        Finding::warning(title, advice)
     } else {
         let advice = "They still serve clients, but a replica is missing or not responding, so they tolerate fewer failures.";
-        Finding::new(FindingLevel::Fault, title, advice)
+        Finding::fault(title, advice)
     };
-    Some(finding.with_regions("degraded", facts.region_ids(RegionCondition::Degraded)))
+    Some(finding.with_regions("degraded", inputs.region_ids(RegionCondition::Degraded)))
 }
 
-fn stuck_repairs(facts: &HealthInputs) -> Option<Finding> {
-    let (first, blocked) = facts.stuck_repairs.examples.first()?;
-    let title = match facts.stuck_repairs.count {
+/// Warns about repairs for which no store qualifies.
+fn stuck_repairs(inputs: &HealthInputs) -> Option<Finding> {
+    let (first, blocked) = inputs.stuck_repairs.examples.first()?;
+    let title = match inputs.stuck_repairs.count {
         1 => "The repair of 1 region is stuck".to_string(),
         count => format!("The repairs of {count} regions are stuck"),
     };
@@ -539,34 +578,37 @@ fn stuck_repairs(facts: &HealthInputs) -> Option<Finding> {
         "Region {} is waiting to {blocked}. Add a store that qualifies, or make one of these qualify.",
         first.get()
     );
-    let regions = facts.stuck_repairs.examples.iter().map(|(id, _)| id.get());
-    Some(Finding::new(FindingLevel::Warning, title, advice).with_regions("stuck", regions))
+    let regions = inputs.stuck_repairs.examples.iter().map(|(id, _)| id.get());
+    Some(Finding::warning(title, advice).with_regions("stuck", regions))
 }
 
-fn unreported(facts: &HealthInputs) -> Option<Finding> {
+/// Reports regions whose leaders have not sent a heartbeat to this scheduler yet.
+fn unreported(inputs: &HealthInputs) -> Option<Finding> {
     let title = count_phrase(
-        facts.region_ids(RegionCondition::Unreported).count(),
+        inputs.region_ids(RegionCondition::Unreported).count(),
         "region has not reported",
         "regions have not reported",
     )?;
     let advice = "This is normal for some seconds after a scheduler has started or taken over.";
+
     // A group remembers the last leaders, which clients can try meanwhile.
-    let has_hints = facts.regions.iter().all(|(record, _)| record.likely_leader().is_some());
-    let is_late = facts.regions.iter().any(|(record, it)| {
-        *it == RegionCondition::Unreported && facts.now.since(record.split_at) > REPORT_GRACE_PERIOD
+    let has_hints = inputs.regions.iter().all(|(record, _)| record.likely_leader().is_some());
+    let is_late = inputs.regions.iter().any(|(record, condition)| {
+        *condition == RegionCondition::Unreported
+            && inputs.now.since(record.split_at) > REPORT_GRACE_PERIOD
     });
     let level = if has_hints && !is_late { FindingLevel::Warning } else { FindingLevel::Fault };
     Some(
         Finding::new(level, title, advice)
-            .with_regions("unreported", facts.region_ids(RegionCondition::Unreported)),
+            .with_regions("unreported", inputs.region_ids(RegionCondition::Unreported)),
     )
 }
 
 /// Returns a title such as "2 regions have no leader", unless the count is 0.
-pub(super) fn count_phrase(count: usize, one: &str, several: &str) -> Option<String> {
+pub(super) fn count_phrase(count: usize, singular: &str, plural: &str) -> Option<String> {
     match count {
         0 => None,
-        1 => Some(format!("1 {one}")),
-        count => Some(format!("{count} {several}")),
+        1 => Some(format!("1 {singular}")),
+        count => Some(format!("{count} {plural}")),
     }
 }

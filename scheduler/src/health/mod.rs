@@ -1,10 +1,10 @@
-//! The one verdict on a cluster's health. `ctl health`, the page, `/metrics` and the alerts all show it.
+//! The one verdict on a cluster's health. `ctl health`, the web UI, `/metrics` and the alerts all show it.
 //!
 //! 1. [`HealthInputs`] are copied out of the cluster under its mutex. The server adds the regions, each with its
 //!    [`RegionCondition`] (`region_condition`), and what it knows of members, clocks and certificates.
 //! 2. [`HealthInputs::evaluate`] turns them into findings, each with advice (`findings`).
 //!
-//! The cluster is *healthy* if no finding is a [fault](Level::Fault).
+//! The cluster is *healthy* if no finding is a [fault](FindingLevel::Fault).
 //!
 //! **Invariant.** If the verdict has been healthy for a minute, every key can be read and, within its quota, written,
 //! and the newest scheduled backup could be restored when it was checked. `docs/operate/faults.md` lists what leaves no
@@ -40,34 +40,38 @@ use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::{Liveness, StoreTimeouts};
 
+/// The verdict on a cluster, with the findings that it is based on.
 #[derive(Debug, Serialize)]
 pub struct HealthReport {
     pub healthy: bool,
-    /// The worst first.
+    /// All findings, with the faults before the warnings.
     pub findings: Vec<Finding>,
 }
 
+/// How serious a finding is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FindingLevel {
     /// Data is unavailable or less safe than it should be.
     Fault,
+    /// Something needs attention, but the cluster still counts as healthy.
     #[default]
     #[serde(other)]
     Warning,
 }
 
+/// One problem, with advice on how to fix it.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Finding {
-    /// The name of the check that found it.
+    /// The name of the check that produced this finding.
     #[serde(skip_deserializing)]
     pub check: &'static str,
-    /// Names a problem whose title changes while it lasts, so that the events do not report its end too early.
+    /// Identifies a problem whose title changes while it lasts, so that the event log does not end it too early.
     #[serde(skip)]
     pub subject: Option<String>,
     pub level: FindingLevel,
-    /// Has no running time in it, because a screen reader announces every change.
+    /// A one-line summary. It contains no elapsed time, because a screen reader announces every change.
     pub title: String,
     pub advice: String,
     /// Some of the affected regions.
@@ -88,22 +92,24 @@ pub(crate) fn suggest(purpose: impl Into<String>, words: impl Into<String>) -> S
     SuggestedCommand { purpose: purpose.into(), words: words.into() }
 }
 
-/// All that the verdict depends on.
+/// A copy of all state that the verdict depends on.
 pub struct HealthInputs {
-    /// In the order of keys.
+    /// All regions in key order, each with its condition.
     pub regions: Vec<(Arc<RegionRecord>, RegionCondition)>,
-    /// The members that do not answer their leader, such as `scheduler-2 at db2:2379`.
+    /// The schedulers that do not respond to their leader, such as `scheduler-2 at db2:2379`.
     pub silent_members: Vec<String>,
     /// For each scheduler that votes, the stores on its machine.
     pub colocated_stores: Vec<Vec<StoreId>>,
     /// The nodes that respond, such as `store 4 at db1:20160`, each with its report as of now.
     pub nodes: Vec<(String, NodeReport)>,
+    /// False while the scheduler waits for another machine to confirm its clock.
     pub is_time_settled: bool,
     pub clock_conflict: Option<ClockConflict>,
     pub backups: BackupState,
+    /// When this scheduler became the leader, in Unix milliseconds.
     leading_since_ms: u64,
     pub(crate) now: Moment,
-    /// Without tombstones.
+    /// All stores except tombstones.
     pub(crate) stores: Vec<StoreSummary>,
     pub(crate) gc: Option<GcStatus>,
     pub(crate) quota_usages: Vec<QuotaUsage>,
@@ -111,6 +117,7 @@ pub struct HealthInputs {
     store_timeouts: StoreTimeouts,
     expected_replicas: usize,
     location_labels: Vec<String>,
+    /// Whether the setting `halt-scheduling` is on.
     is_halted: bool,
     raw_boundaries: RawBoundaries,
     timestamp_limit_ms: u64,
@@ -118,6 +125,7 @@ pub struct HealthInputs {
     corruptions: Vec<CorruptionReport>,
     alarms: Vec<Alarm>,
     oldest_lock: Option<OldLock>,
+    /// The number of keys that etcd clients have written to the scheduler's port instead of a store's.
     foreign_etcd_keys: usize,
 }
 
@@ -132,7 +140,7 @@ fn oldest_lock(cluster: &Cluster, now: Moment) -> Option<OldLock> {
 }
 
 impl HealthInputs {
-    /// Copies what the cluster knows, which is nothing of members and nodes.
+    /// Copies the inputs from `cluster`. It knows nothing of members and nodes, so the caller fills in those fields.
     pub fn new(
         cluster: &Cluster,
         regions: Vec<(Arc<RegionRecord>, RegionCondition)>,
@@ -141,6 +149,7 @@ impl HealthInputs {
         // These queries fail only before bootstrap, when there is nothing to list.
         let mut stores = cluster.store_summaries(now).unwrap_or_default();
         stores.retain(|summary| summary.liveness != Liveness::Tombstone);
+
         HealthInputs {
             regions,
             silent_members: Vec::new(),
@@ -153,10 +162,9 @@ impl HealthInputs {
             now,
             stores,
             gc: cluster.gc_status(now).ok(),
-
             quota_usages: cluster.quota_usages(now),
             store_timeouts: cluster.store_timeouts(),
-            expected_replicas: cluster.meta().map_or(0, |it| it.max_peer_count as usize),
+            expected_replicas: cluster.meta().map_or(0, |meta| meta.max_peer_count as usize),
             location_labels: cluster.schedule_settings().current().location_labels.clone(),
             is_halted: cluster.schedule_settings().current().halt_scheduling,
             raw_boundaries: cluster.raw_boundaries(now),
@@ -169,14 +177,17 @@ impl HealthInputs {
         }
     }
 
+    /// Runs all checks.
     pub fn evaluate(&self) -> HealthReport {
         let mut findings = Vec::new();
         for (check, run) in findings::CHECKS {
             findings.extend(run(self).into_iter().map(|finding| Finding { check, ..finding }));
         }
+        // The sort is stable, so findings of one level stay in the order of their checks' urgency.
         findings.sort_by_key(|finding| finding.level);
+
         HealthReport {
-            healthy: findings.iter().all(|it| it.level != FindingLevel::Fault),
+            healthy: findings.iter().all(|finding| finding.level != FindingLevel::Fault),
             findings,
         }
     }
@@ -185,14 +196,16 @@ impl HealthInputs {
     pub(crate) fn certificates(&self) -> Vec<(&str, Validity)> {
         let mut certificates = Vec::new();
         let mut authorities = Vec::new();
-        for (node, report) in
-            self.nodes.iter().filter(|(_, report)| report.certificate_expiry_s > 0)
-        {
-            let own = Validity {
+        for (node, report) in &self.nodes {
+            if report.certificate_expiry_s == 0 {
+                continue;
+            }
+
+            let validity = Validity {
                 expiry_s: report.certificate_expiry_s,
                 lifetime_s: report.certificate_lifetime_s,
             };
-            certificates.push((&node[..], own));
+            certificates.push((&node[..], validity));
 
             // Release 0.1.0 reports no lifetime, and the earliest expiry of all roots, even of unused ones.
             if report.authority_lifetime_s > 0 {
@@ -210,9 +223,11 @@ impl HealthInputs {
     }
 
     /// Returns the ids of the regions in this condition.
-    pub(crate) fn region_ids(&self, wanted: RegionCondition) -> impl Iterator<Item = u64> {
-        let found = self.regions.iter().filter(move |(_, condition)| *condition == wanted);
-        found.map(|(record, _)| record.region.id)
+    pub(crate) fn region_ids(&self, condition: RegionCondition) -> impl Iterator<Item = u64> {
+        self.regions
+            .iter()
+            .filter(move |(_, actual)| *actual == condition)
+            .map(|(record, _)| record.region.id)
     }
 
     pub(crate) fn is_silent(&self, summary: &StoreSummary) -> bool {
@@ -223,7 +238,9 @@ impl HealthInputs {
 impl HealthReport {
     /// Returns each check with the level of its worst finding.
     pub fn checks(&self) -> impl Iterator<Item = (&'static str, Option<FindingLevel>)> {
-        let worst = |check| self.findings.iter().find(|it| it.check == check).map(|it| it.level);
+        let worst = |check| {
+            self.findings.iter().find(|finding| finding.check == check).map(|finding| finding.level)
+        };
         findings::CHECKS.map(|(check, _)| (check, worst(check))).into_iter()
     }
 }

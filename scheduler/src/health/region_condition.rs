@@ -1,4 +1,4 @@
-//! A copy of the cluster's state, from which each region's [`RegionCondition`] is judged without the cluster's mutex.
+//! Determines the [`RegionCondition`] of each region, for the health report and the web UI.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,19 +18,20 @@ use crate::state::region_tree::RegionRecord;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RegionCondition {
+    /// The region has a leader and all its replicas.
     Well,
-    /// It has an operator.
+    /// An operator is running on the region.
     Changing,
-    /// Its leader has not reported to this scheduler yet.
+    /// The region's leader has not reported to this scheduler yet.
     Unreported,
     /// A replica is missing or silent.
     Degraded,
-    /// Its leader has stepped down or is silent, or half its voters are.
+    /// The leader has stepped down or is silent, or at least half of the voters are silent.
     Leaderless,
 }
 
 impl RegionCondition {
-    /// In the order of the discriminants, which `/page/regions` uses as indexes.
+    /// All conditions in the order of their discriminants, which `/page/regions` uses as indexes.
     pub const ALL: [RegionCondition; 5] = [
         RegionCondition::Well,
         RegionCondition::Changing,
@@ -40,6 +41,7 @@ impl RegionCondition {
     ];
 }
 
+/// A copy of the cluster state that is needed to classify regions without holding the cluster's mutex.
 pub struct RegionClassifier {
     silent_stores: BTreeSet<StoreId>,
     regions_with_operator: BTreeSet<RegionId>,
@@ -71,14 +73,20 @@ impl RegionClassifier {
         regions.into_iter().map(|record| (record.clone(), self.condition(&record))).collect()
     }
 
+    /// Returns the worst condition that applies to the region.
     pub fn condition(&self, record: &RegionRecord) -> RegionCondition {
-        let is_cut_off = |peer: &Peer| self.silent_stores.contains(&peer.store());
-        let cut_off = record.voters().filter(|peer| is_cut_off(peer)).count();
-        let has_majority = 2 * cut_off < record.voters().count();
-        let has_stepped_down =
-            record.leader.is_some_and(|it| self.lost_leaders.contains(&(record.id(), it.store())));
+        let is_on_silent_store = |peer: &Peer| self.silent_stores.contains(&peer.store());
+        let silent_voters = record.voters().filter(|peer| is_on_silent_store(peer)).count();
+        let has_majority = 2 * silent_voters < record.voters().count();
+        let has_stepped_down = record
+            .leader
+            .is_some_and(|leader| self.lost_leaders.contains(&(record.id(), leader.store())));
         planted!(LostLeaderOverlooked, let has_stepped_down = false);
-        if !has_majority || has_stepped_down || record.leader.as_ref().is_some_and(is_cut_off) {
+
+        if !has_majority
+            || has_stepped_down
+            || record.leader.as_ref().is_some_and(is_on_silent_store)
+        {
             RegionCondition::Leaderless
         } else if record.region.peers.iter().any(|peer| self.is_silent(record, peer))
             || self.faults.has_fault(RegionFault::MissPeer, record)
@@ -93,7 +101,7 @@ impl RegionClassifier {
         }
     }
 
-    /// Whether a replica's store sends no heartbeats, or the replica does not answer its leader.
+    /// Whether a replica's store sends no heartbeats, or the replica does not respond to its leader.
     pub fn is_silent(&self, record: &RegionRecord, peer: &Peer) -> bool {
         self.silent_stores.contains(&peer.store()) || record.is_peer_down(peer)
     }

@@ -36,7 +36,7 @@ fn store(generation: u64) -> Store {
     }
 }
 
-/// Region 2 has the keys before `end`.
+/// Returns a cluster whose only region, with id 2, has the keys before `end`.
 fn cluster(end: &'static str) -> Cluster {
     let settings = skerry_proto::metapb::Cluster { id: 7, max_peer_count: 1 };
     let rows = vec![
@@ -69,7 +69,7 @@ fn leading() -> StoreReport {
     StoreReport { led_regions: vec![2], ..StoreReport::default() }
 }
 
-fn facts(cluster: &Cluster, seconds: u64) -> HealthInputs {
+fn inputs(cluster: &Cluster, seconds: u64) -> HealthInputs {
     let regions = cluster.scan(KeyBounds::ALL, 9).unwrap();
     HealthInputs::new(
         cluster,
@@ -78,12 +78,12 @@ fn facts(cluster: &Cluster, seconds: u64) -> HealthInputs {
     )
 }
 
-fn titles(facts: &HealthInputs) -> String {
-    facts
+fn titles(inputs: &HealthInputs) -> String {
+    inputs
         .evaluate()
         .findings
         .iter()
-        .map(|it| format!("{:?}: {}", it.level, it.title))
+        .map(|finding| format!("{:?}: {}", finding.level, finding.title))
         .collect::<Vec<_>>()
         .join("; ")
 }
@@ -96,7 +96,7 @@ fn after(cluster: &mut Cluster, seconds: u64, report: StoreReport) -> String {
             at(seconds),
         )
         .unwrap();
-    titles(&facts(cluster, seconds))
+    titles(&inputs(cluster, seconds))
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn a_region_without_a_majority_that_has_space_is_named() {
         StoreStats { store_id: 1, report: Some(leading()), disk_usage, ..Default::default() };
     cluster.store_heartbeat(stats, at(1)).unwrap();
 
-    let titles = titles(&facts(&cluster, 1));
+    let titles = titles(&inputs(&cluster, 1));
     assert!(titles.starts_with("Fault: 1 region refuses new data; "), "{titles}");
 }
 
@@ -133,7 +133,7 @@ fn an_old_lock_is_named_for_as_long_as_its_store_reports_it() {
     let report = StoreReport { oldest_lock: Some(lock), ..leading() };
     assert_eq!(after(cluster, 1, report), "Warning: A transaction holds an old lock");
 
-    let advice = facts(cluster, 1).evaluate().findings.remove(0).advice;
+    let advice = inputs(cluster, 1).evaluate().findings.remove(0).advice;
     assert!(advice.contains("Transaction 77") && advice.contains("client/a"), "{advice}");
     assert_eq!(after(cluster, 2, leading()), "");
 }
@@ -146,7 +146,7 @@ fn replicas_that_disagree_and_a_broken_stream_are_faults_at_once() {
     assert_eq!(after(cluster, 1, leading()), "");
     let healthy = [1, 1, -1, -1].map(|change| {
         cluster.adjust_stream_count(STORE, change);
-        facts(cluster, 1).evaluate().healthy
+        inputs(cluster, 1).evaluate().healthy
     });
     assert_eq!(healthy, [true, true, true, false]);
 }
@@ -194,8 +194,8 @@ fn a_certificate_is_judged_by_the_share_of_its_lifetime_that_is_left() {
             certificate_lifetime_s: lifetime_s,
             ..Default::default()
         };
-        let facts = HealthInputs { nodes: vec![("a".into(), node)], ..facts(&cluster(""), 0) };
-        assert_eq!(titles(&facts), expected);
+        let inputs = HealthInputs { nodes: vec![("a".into(), node)], ..inputs(&cluster(""), 0) };
+        assert_eq!(titles(&inputs), expected);
     }
 }
 
@@ -208,8 +208,8 @@ fn a_fresh_certificate_that_ends_sooner_does_not_hide_an_overdue_authority() {
         authority_lifetime_s: 3_650 * 86_400,
         ..Default::default()
     };
-    let facts = HealthInputs { nodes: vec![("a".into(), node)], ..facts(&cluster(""), 0) };
-    assert_eq!(titles(&facts), "Warning: The certificate of the authority has 10 days left");
+    let inputs = HealthInputs { nodes: vec![("a".into(), node)], ..inputs(&cluster(""), 0) };
+    assert_eq!(titles(&inputs), "Warning: The certificate of the authority has 10 days left");
 }
 
 #[test]
@@ -251,7 +251,7 @@ fn each_kind_of_evidence_shows_an_old_scheduler() {
         assert_eq!(crate::persist::timestamp_limit(&changes) > timestamp_limit_ms, is_old);
         cluster.install(changes, at(1));
         let found = [
-            !facts(cluster, 1).evaluate().healthy,
+            !inputs(cluster, 1).evaluate().healthy,
             cluster.allocate_ids(1).unwrap().response > 101,
             !cluster.range_deletions(KeyBounds::ALL, 1).unwrap().is_empty(),
         ];
@@ -276,7 +276,7 @@ fn a_store_is_refused_below_the_generation_that_it_has_reported() {
     let cluster = &mut cluster("");
     after(cluster, 1, StoreReport { generation: 30, ..leading() });
     assert_eq!(
-        [0, 29, 30].map(|it| cluster.put_store(Some(store(it)), at(1)).is_ok()),
+        [0, 29, 30].map(|generation| cluster.put_store(Some(store(generation)), at(1)).is_ok()),
         [true, false, true]
     );
     assert!(cluster.tick(at(1)).unwrap().changes.contains(&Change::Store(store(30))));
@@ -294,10 +294,8 @@ fn range_deletions_that_are_dropped_stay_covered() {
         let list = |end| cluster.range_deletions(KeyBounds::new(b"", end), 0).unwrap();
         (ts >= 10_000).then(|| (list(b"").len(), list(b"b")[0].ts))
     };
-    assert_eq!(
-        Vec::from_iter((1..=10_001).filter_map(|ts| record(0, ts))),
-        [(10_000, 1), (10_000, 2)]
-    );
+    let listings: Vec<_> = (1..=10_001).filter_map(|ts| record(0, ts)).collect();
+    assert_eq!(listings, [(10_000, 1), (10_000, 2)]);
     assert_eq!(record(10_000, 10_002), Some((3, 10_000)));
 }
 
@@ -343,8 +341,8 @@ fn a_quota_is_compared_with_the_sum_of_all_stores_and_estimates_for_silent_ones(
     for (bytes, state) in [(Some(39), ""), (Some(49), "near"), (Some(50), "over"), (None, "over")] {
         report(&mut cluster, 9, 2, bytes);
         assert_eq!(is_over(&cluster, 2), Some(state == "over"));
-        let title = format!("Warning: The tenant client/a is {state} its quota");
-        assert_eq!(titles(&facts(&cluster, 2)), if state.is_empty() { "" } else { &title });
+        let title = format!("Warning: The quota scope client/a is {state} its quota");
+        assert_eq!(titles(&inputs(&cluster, 2)), if state.is_empty() { "" } else { &title });
     }
     for (writer, is_enforced) in [(7, false), (0, true)] {
         let standby = StandbyRecord { writer, ..StandbyRecord::default() };
@@ -366,7 +364,7 @@ fn a_quota_is_compared_with_the_sum_of_all_stores_and_estimates_for_silent_ones(
 fn set_watch(cluster: &mut Cluster, name: &str, checkpoint_s: Option<u64>, now_s: u64) -> bool {
     let checkpoint = checkpoint_s.map(|seconds| Ts::compose(1_000 * seconds, 0));
     let decided = cluster.set_watch_barrier(name, checkpoint, at(now_s));
-    decided.map(|it| cluster.install(it.changes, at(now_s))).is_ok()
+    decided.map(|decision| cluster.install(decision.changes, at(now_s))).is_ok()
 }
 
 #[test]
@@ -379,7 +377,7 @@ fn a_named_watch_holds_collection_until_its_checkpoint_is_a_day_old() {
     assert!(set_watch(cluster, "a", Some(1_000), 1_000));
     assert_eq!(after(cluster, 1_600, leading()), "");
     assert_eq!(after(cluster, 1_660, leading()), "Warning: The watch a is behind");
-    assert!(facts(cluster, 1_660).evaluate().findings[0].advice.contains("11 minutes"));
+    assert!(inputs(cluster, 1_660).evaluate().findings[0].advice.contains("11 minutes"));
     assert!(set_watch(cluster, "a", Some(1_000), 87_000));
     assert_eq!([87_399, 87_400].map(|now| held_s(cluster, now)), [Some(700), None]);
     assert!(set_watch(cluster, "ahead", Some(999_999), 100_000));
@@ -396,7 +394,10 @@ fn the_names_of_watches_are_plain_and_few() {
     for name in ["", "a/b", &"n".repeat(65)] {
         assert!(!set_watch(cluster, name, Some(1), 1), "{name}");
     }
-    assert_eq!((0..300).filter(|it| set_watch(cluster, &it.to_string(), Some(1), 1)).count(), 256);
+    assert_eq!(
+        (0..300).filter(|number| set_watch(cluster, &number.to_string(), Some(1), 1)).count(),
+        256
+    );
     for (name, checkpoint) in [("0", Some(2)), ("0", None), ("new", Some(2))] {
         assert!(set_watch(cluster, name, checkpoint, 2));
     }

@@ -1,55 +1,58 @@
 //! Warns when the loss of one zone would stop regions or the schedulers. One of the checks of the [verdict](super).
 //!
-//! A *zone* is a value of the first location label in which the stores differ, so the hosts count as zones in a
-//! cluster that is all in one. Only placement is judged: stores that are down already have findings of their own.
+//! A *zone* is a value of the first location label in which the stores differ. So if all stores share one availability
+//! zone, their hosts count as zones. Only placement is judged: stores that are down have findings of their own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use skerry_proto::metapb::{Peer, PeerRole};
 use skerry_proto::types::StoreId;
 
-use super::{Finding, FindingLevel, HealthInputs};
+use super::{Finding, HealthInputs};
 use crate::state::region_tree::RegionRecord;
 
 /// The label that is checked if `location-labels` is empty, because that setting is easily forgotten.
 const DEFAULT_LABEL: &str = "zone";
 
-/// No placement lets fewer voters survive the loss of one, and no fewer zones the loss of a zone.
+/// The smallest number of voters, and of zones, with which a region can survive the loss of one.
 const REDUNDANCY_MIN: usize = 3;
 
-/// The most zones that get a finding about regions.
+/// The maximum number of zones that get a finding about regions.
 const FINDINGS_MAX: usize = 5;
 
+/// The division of the stores into zones by one label.
 struct Zones<'a> {
     label: &'a str,
-    /// Omits the stores without the label.
+    /// The zone of each store. Stores without the label are omitted.
     by_store: BTreeMap<StoreId, &'a str>,
+    /// The number of distinct zones.
     count: usize,
 }
 
-pub(super) fn findings(facts: &HealthInputs) -> Vec<Finding> {
-    let zones = if facts.location_labels.is_empty() {
-        Zones::by_label(facts, DEFAULT_LABEL)
+pub(super) fn findings(inputs: &HealthInputs) -> Vec<Finding> {
+    let zones = if inputs.location_labels.is_empty() {
+        Zones::by_label(inputs, DEFAULT_LABEL)
     } else {
-        facts.location_labels.iter().find_map(|label| Zones::by_label(facts, label))
+        inputs.location_labels.iter().find_map(|label| Zones::by_label(inputs, label))
     };
     let Some(zones) = zones else { return Vec::new() };
 
-    let mut findings = check_regions(facts, &zones);
-    findings.extend(check_schedulers(facts, &zones));
+    let mut findings = check_regions(inputs, &zones);
+    findings.extend(check_schedulers(inputs, &zones));
     findings
 }
 
-fn check_regions(facts: &HealthInputs, zones: &Zones<'_>) -> Vec<Finding> {
-    let mut exposed: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
-    for (record, _) in &facts.regions {
+/// Returns a warning for each zone whose loss would leave some regions without a majority.
+fn check_regions(inputs: &HealthInputs, zones: &Zones<'_>) -> Vec<Finding> {
+    let mut regions_at_risk: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
+    for (record, _) in &inputs.regions {
         for zone in zones.needed_by(record) {
-            exposed.entry(zone).or_default().push(record.region.id);
+            regions_at_risk.entry(zone).or_default().push(record.region.id);
         }
     }
 
     let label = zones.label;
-    let remedy = if facts.location_labels.is_empty() {
+    let remedy = if inputs.location_labels.is_empty() {
         "Set `location-labels`: without it, the scheduler ignores the labels of stores.".to_string()
     } else if zones.count < REDUNDANCY_MIN {
         format!("Add a store in a third {label}.")
@@ -59,22 +62,25 @@ fn check_regions(facts: &HealthInputs, zones: &Zones<'_>) -> Vec<Finding> {
              has a running store with free space."
         )
     };
+
     let finding = |(zone, regions): (&str, Vec<u64>)| {
         let noun = if regions.len() == 1 { "region" } else { "regions" };
         let title = format!("The loss of {label} {zone} would stop {} {noun}", regions.len());
         let advice = format!("At least half of their voters are there. {remedy}");
-        Finding::new(FindingLevel::Warning, title, advice).with_regions(zone, regions.into_iter())
+        Finding::warning(title, advice).with_regions(zone, regions.into_iter())
     };
-    exposed.into_iter().take(FINDINGS_MAX).map(finding).collect()
+    regions_at_risk.into_iter().take(FINDINGS_MAX).map(finding).collect()
 }
 
-fn check_schedulers(facts: &HealthInputs, zones: &Zones<'_>) -> Vec<Finding> {
+/// Returns a warning for each zone whose loss would leave the schedulers without a majority.
+fn check_schedulers(inputs: &HealthInputs, zones: &Zones<'_>) -> Vec<Finding> {
     // Schedulers have no labels. Each is in the zone of the stores on its machine, if those agree.
     let zone_of = |stores: &Vec<StoreId>| {
-        let first = zones.zone_of(*stores.first()?);
-        first.filter(|_| stores.iter().all(|store| zones.zone_of(*store) == first))
+        let zone = zones.zone_of(*stores.first()?)?;
+        let all_agree = stores.iter().all(|store| zones.zone_of(*store) == Some(zone));
+        all_agree.then_some(zone)
     };
-    let members: Vec<_> = facts.colocated_stores.iter().map(zone_of).collect();
+    let member_zones: Vec<_> = inputs.colocated_stores.iter().map(zone_of).collect();
 
     let label = zones.label;
     let finding = |zone| {
@@ -83,15 +89,15 @@ fn check_schedulers(facts: &HealthInputs, zones: &Zones<'_>) -> Vec<Finding> {
             "At least half of them are there, and transactions and repairs need a majority. Run three schedulers, \
              each in its own {label}."
         );
-        Finding::new(FindingLevel::Warning, title, advice)
+        Finding::warning(title, advice)
     };
-    needed_for_majority(&members).into_iter().map(finding).collect()
+    needed_for_majority(&member_zones).into_iter().map(finding).collect()
 }
 
 impl<'a> Zones<'a> {
-    /// Returns `None` unless the stores have several values of this label.
-    fn by_label(facts: &'a HealthInputs, label: &'a str) -> Option<Zones<'a>> {
-        let stores = facts.stores.iter().map(|summary| &summary.record);
+    /// Groups the stores by `label`. Returns `None` unless they have several values of it.
+    fn by_label(inputs: &'a HealthInputs, label: &'a str) -> Option<Zones<'a>> {
+        let stores = inputs.stores.iter().map(|summary| &summary.record);
         let by_store: BTreeMap<_, _> =
             stores.filter_map(|store| Some((store.id(), store.label(label)?))).collect();
         let count = by_store.values().collect::<BTreeSet<_>>().len();
@@ -115,8 +121,6 @@ impl<'a> Zones<'a> {
 
 /// Given the zone of each voter, returns the zones that have at least half of the voters.
 fn needed_for_majority<'a>(voters: &[Option<&'a str>]) -> BTreeSet<&'a str> {
-    let known = || voters.iter().flatten().copied();
-    known()
-        .filter(|zone| 2 * known().filter(|other| other == zone).count() >= voters.len())
-        .collect()
+    let voters_in = |zone: &str| voters.iter().filter(|voter| **voter == Some(zone)).count();
+    voters.iter().flatten().copied().filter(|zone| 2 * voters_in(zone) >= voters.len()).collect()
 }

@@ -58,7 +58,10 @@ async fn findings_follow_the_cluster_and_the_worst_comes_first() {
     let served = with_two_regions().await;
     let lacking = ["2 regions lack a replica", "The repairs of 2 regions are stuck"];
     let findings = until_findings(&served, &lacking).await;
-    assert_eq!(findings[0]["advice"], "3 replicas are wanted, each on its own store. Add a store.");
+    assert_eq!(
+        findings[0]["advice"],
+        "3 replicas are required, each on its own store. Add a store."
+    );
     assert_eq!(findings[1]["regions"], json!([2, 4]));
 
     tell(&served, "POST", "/config", r#"{"max-replicas":1}"#).await;
