@@ -1,4 +1,4 @@
-//! The scheduler's errors and their wire form. Each variant names the party that must act.
+//! The scheduler's errors and their wire form. The comment on each variant begins with the party that must act.
 //!
 //! Request errors travel in `header.error` of a successful response: clients read the type, and some match the text.
 //! Only a request that is malformed or for the wrong cluster gets a gRPC status, because no response would be
@@ -54,7 +54,9 @@ pub enum Error {
     StoreTombstone(u64),
 
     /// Operator of the store: its version cannot work with the others.
-    #[error("store {store} has version {version:?}, which does not fit the cluster's {cluster}")]
+    #[error(
+        "store {store} has version {version:?}, which is incompatible with the cluster's {cluster}"
+    )]
     IncompatibleVersion {
         /// The store that was refused.
         store: u64,
@@ -69,7 +71,7 @@ pub enum Error {
     AddressInUse {
         /// The current owner of the address.
         store: u64,
-        /// The address both want.
+        /// The address that both stores claim.
         address: String,
     },
 
@@ -81,11 +83,11 @@ pub enum Error {
     AddressHeldByLiveStore {
         /// The current owner of the address.
         store: u64,
-        /// The address both want.
+        /// The address that both stores claim.
         address: String,
-        /// How long it has been silent.
+        /// The time since the owner's last heartbeat.
         silent_seconds: u64,
-        /// The silence after which it counts as disconnected.
+        /// The time without a heartbeat after which the owner counts as disconnected.
         timeout_seconds: u64,
     },
 
@@ -98,15 +100,15 @@ pub enum Error {
     AddressHeldBySilentStore {
         /// The current owner of the address.
         store: u64,
-        /// The address both want.
+        /// The address that both stores claim.
         address: String,
-        /// How long it has been silent.
+        /// The time since the owner's last heartbeat.
         silent_seconds: u64,
         /// Regions that are not known to have a majority elsewhere.
         regions: usize,
     },
 
-    /// Caller: ask the leader. Nothing was changed. The Go client looks for the words "not leader".
+    /// Caller: send the request to the leader. Nothing was changed. The Go client looks for the words "not leader".
     #[error("this scheduler is not leader")]
     NotLeader,
 
@@ -116,7 +118,7 @@ pub enum Error {
     )]
     TimeUnknown,
 
-    /// Operator of the store: it may have forgotten votes and writes.
+    /// Operator of the store: its data directory is an old copy, so it may have forgotten votes and writes.
     #[error(
         "it is an old copy: store {store} has reached generation {known}, and this directory has {found}"
     )]
@@ -142,15 +144,15 @@ pub enum Error {
     #[error("{0}")]
     StaleRegion(String),
 
-    /// Store: it asks about a region that was never reported.
+    /// Store: its request refers to a region that was never reported.
     #[error("region {0} not found")]
     UnknownRegion(u64),
 
     /// Client: the region has no running or recent operator.
-    #[error("region {0} has no operator, and had none lately")]
+    #[error("region {0} has no operator, and had none recently")]
     NoOperator(u64),
 
-    /// Client: no keyspace has this name or number.
+    /// Client: no keyspace has this name or id.
     #[error("keyspace {0} not found")]
     UnknownKeyspace(String),
 

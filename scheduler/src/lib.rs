@@ -13,7 +13,7 @@
 //! | `persist` | durable state and its key layout |
 //! | `recovery` | after the loss of all schedulers, or of a region's majority |
 //! | `cluster` | owner of all state but timestamps: events in, responses and writes out |
-//! | `health`, `members` | the verdict on the cluster; several schedulers as one raft group |
+//! | `health`, `members` | the cluster's health report; several schedulers as one raft group |
 //! | `leader_state` | the cluster and the timestamps while this scheduler leads; persists their decisions |
 //! | `api` | the JSON interface over HTTP |
 //! | `server` | gRPC and HTTP on one port |

@@ -16,11 +16,11 @@
 //! | `c` `m` | `metapb.Cluster` | at bootstrap: there is a cluster as soon as this key exists |
 //! | `c` `n` | the highest id of an etcd tenant, 8 bytes | when one is created |
 //! | `c` `r` | all placement rules by group, as JSON | when one is changed |
-//! | `c` `s` | settings that an operator has changed, by name, as JSON | when one is changed or taken back |
+//! | `c` `s` | settings that an operator has changed, by name, as JSON | when one is changed or reset |
 //! | `c` `t` | txn safe point, 8 bytes | when it rises |
-//! | `c` `w` | the limit of timestamps that stores are told, 8 bytes | with `t`, once a store has reported |
+//! | `c` `w` | the limit of timestamps that is sent to stores, 8 bytes | with `t`, once a store has reported |
 //! | `d` timestamp | `gcpb.RangeDeletion` | before a store deletes the range |
-//! | `e` key | a pair that a client keeps at etcd, as `etcdserverpb.KeyValue` | when it is put |
+//! | `e` key | a client's etcd key-value pair, as `etcdserverpb.KeyValue` | when it is put |
 //! | `e` `/skerry/` name | a [`Record`], as JSON in such a pair | when it changes |
 //! | `f` id | nothing: this store was removed for good, and is not listed any more | when its tombstone is forgotten |
 //! | `g` | gc safe point, 8 bytes; the other is at least as high | when it rises |
@@ -43,7 +43,7 @@
 //! | `y` | temporary settings and pauses of balancers, as JSON | when one is set |
 //!
 //! Version 0.1.0 kept the records among the clients' pairs. They become typed rows when they are loaded, and no client
-//! changes them. Their place on disk has stayed, so that schedulers of both versions can form a group.
+//! changes them. Their keys on disk are unchanged, so that schedulers of both versions can form a group.
 //!
 //! Numbers are big-endian. A [`Change`] is one row; the cluster decides changes, this file makes them
 //! durable, and then the cluster installs them. Start-up installs the same changes, read back.
@@ -60,6 +60,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::Tenant;
@@ -82,7 +83,7 @@ use crate::state::member_list::MemberList;
 use crate::state::records::{Overrides, Record};
 use crate::state::stores::StoreTuning;
 
-/// Begins the key of the pair that holds a [`Record`].
+/// The key prefix of the etcd pairs that hold a [`Record`].
 pub(crate) const RECORD_PREFIX: &str = "/skerry/";
 
 /// One durable fact, and the row it is stored in.
@@ -90,7 +91,7 @@ pub(crate) const RECORD_PREFIX: &str = "/skerry/";
 pub enum Change {
     /// The cluster's id is chosen.
     ClusterId(ClusterId),
-    /// There is a cluster, with these settings.
+    /// The cluster is bootstrapped, and has these settings.
     Cluster(Cluster),
     /// The cluster writes this data format.
     Format(u32),
@@ -106,13 +107,13 @@ pub enum Change {
     TuningRemoved(StoreId),
     /// Runtime overrides of the configuration file.
     Settings(Map<String, Value>),
-    /// These balancers are on.
+    /// The list of enabled balancers is replaced.
     Balancers(Vec<BalancerSpec>),
-    /// These are the placement rules.
+    /// The placement rules are replaced.
     Rules(RuleConfig),
     /// A region is added or updated.
     Region(Region),
-    /// A region is gone: others have its range.
+    /// A region is removed, because other regions have taken over its range.
     RegionRemoved(RegionId),
     /// Ids up to and including this one may be used.
     IdBound(u64),
@@ -120,7 +121,7 @@ pub enum Change {
     TimestampLimit(u64),
     /// From one Unix millisecond to another, timestamps were ahead of the cluster's time.
     TimestampLead([u64; 2]),
-    /// Stores may have heard of this limit of timestamps.
+    /// The highest timestamp limit that may have been sent to stores.
     Watermark(u64),
     /// Versions that no read at or above this timestamp sees may be collected.
     GcSafePoint(u64),
@@ -134,9 +135,9 @@ pub enum Change {
     BarrierRemoved(BarrierName),
     /// A range is about to be deleted with all its versions.
     RangeDeletion(RangeDeletion),
-    /// The deletion of this timestamp is no longer listed.
+    /// The range deletion with this timestamp is no longer listed.
     RangeDeletionRemoved(u64),
-    /// A keyspace exists.
+    /// A keyspace is added or updated.
     Keyspace(KeyspaceMeta),
     /// One of the scheduler's own records is written or removed.
     Record(Record),
@@ -150,9 +151,9 @@ pub enum Change {
     EtcdTenant(Tenant),
     /// A deleted tenant has no data any more.
     EtcdTenantRemoved(TenantId),
-    /// Tenants have had the ids up to this one.
+    /// The highest id that was ever assigned to an etcd tenant.
     EtcdTenantIdMax(u32),
-    /// These are the members of the group.
+    /// The member list of the scheduler group is replaced.
     MemberList(MemberList),
     /// This store led the region last, if any is known.
     LastLeader(RegionId, Option<StoreId>),
@@ -162,10 +163,19 @@ pub enum Change {
     TemporarySettings(TemporarySettings),
 }
 
-/// Where in an engine the rows are.
+/// Temporary settings and pauses of balancers, each with its end in Unix milliseconds.
+#[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+pub struct TemporarySettings {
+    pub(crate) settings: Vec<(String, Value, u64)>,
+    pub(crate) pauses: Vec<(BalancerName, u64)>,
+}
+
+/// The column family and the key prefix under which an engine stores the rows.
 #[derive(Clone, Copy, Debug)]
 pub enum Layout {
+    /// A single scheduler writes the rows directly, to the column family `raft`.
     Single,
+    /// A group of schedulers replicates the rows as the raw data of its region.
     Group,
 }
 
@@ -184,7 +194,8 @@ impl Layout {
         }
     }
 
-    /// Rows begin with a lowercase letter. Lower keys hold a member's identity and raft state.
+    /// Returns the range of all rows. They begin with a lowercase letter; lower keys hold a member's identity and raft
+    /// state.
     fn range(self) -> KeyRange {
         KeyRange { start: self.key(b"a"), end: self.key(b"\xff") }
     }
@@ -192,11 +203,12 @@ impl Layout {
     /// Reads every row, in the order of the keys.
     pub fn load(self, view: &dyn View) -> Result<Vec<Change>> {
         let mut cursor = view.cursor(self.family(), &self.range())?;
-        let prefix = self.key(b"").len();
+        let prefix_len = self.key(b"").len();
+
         let mut changes = Vec::new();
         let mut is_valid = cursor.seek_to_first()?;
         while is_valid {
-            changes.push(decode(&cursor.key()[prefix..], cursor.value())?);
+            changes.push(decode(&cursor.key()[prefix_len..], cursor.value())?);
             is_valid = cursor.next()?;
         }
         Ok(changes)
@@ -213,7 +225,7 @@ impl Layout {
 
     /// Reads only the online settings of stores.
     pub fn overrides(self, engine: &dyn Engine) -> Result<Overrides> {
-        let row = encode_record(&Record::Overrides(Overrides::default())).0;
+        let (row, _) = encode_record(&Record::Overrides(Overrides::default()));
         let value = engine.get(self.family(), &self.key(&row))?;
         Ok(match value.map(|value| decode(&row, &value)).transpose()? {
             Some(Change::Record(Record::Overrides(overrides))) => overrides,
@@ -221,6 +233,7 @@ impl Layout {
         })
     }
 
+    /// Encodes `changes` as one write batch.
     pub fn batch(self, changes: &[Change]) -> WriteBatch {
         let mut batch = WriteBatch::new();
         for change in changes {
@@ -247,7 +260,8 @@ pub fn cluster_id(rows: &[Change]) -> Option<ClusterId> {
 pub fn timestamp_limit(rows: &[Change]) -> u64 {
     let limit = |row: &Change| match row {
         Change::TimestampLimit(limit_ms) => *limit_ms,
-        // An old copy that catches up writes one at the timestamp to go on from, and may crash before its next limit.
+        // A scheduler that recovers from an old copy of its disk records a range deletion at the timestamp from which
+        // it continues. It may crash before it saves its next limit.
         Change::RangeDeletion(deletion) => Ts::from(deletion.ts).physical_ms(),
         _ => 0,
     };
@@ -291,7 +305,7 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
         Change::TuningRemoved(id) => (id_key(b'w', id.get()), None),
         Change::Settings(settings) => (b"cs".to_vec(), Some(encode_json(settings))),
         Change::Balancers(specs) => (b"cb".to_vec(), Some(encode_json(specs))),
-        Change::Rules(book) => (b"cr".to_vec(), Some(encode_json(book))),
+        Change::Rules(rules) => (b"cr".to_vec(), Some(encode_json(rules))),
         Change::Region(region) => (id_key(b'r', region.id), Some(region.encode_to_vec())),
         Change::RegionRemoved(id) => (id_key(b'r', id.get()), None),
         Change::IdBound(bound) => (b"i".to_vec(), number(*bound)),
@@ -305,13 +319,17 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
         }
         Change::Barrier(name, barrier) => (barrier_key(name), Some(encode_json(barrier))),
         Change::BarrierRemoved(name) => (barrier_key(name), None),
-        Change::RangeDeletion(it) => (id_key(b'd', it.ts), Some(it.encode_to_vec())),
+        Change::RangeDeletion(deletion) => {
+            (id_key(b'd', deletion.ts), Some(deletion.encode_to_vec()))
+        }
         Change::RangeDeletionRemoved(ts) => (id_key(b'd', *ts), None),
         Change::Record(record) => encode_record(record),
         Change::EtcdKey(pair) => (etcd_key(&pair.key), Some(pair.encode_to_vec())),
         Change::EtcdKeyRemoved(key) => (etcd_key(key), None),
         Change::EtcdRevision(revision) => (b"ce".to_vec(), number(revision.cast_unsigned())),
-        Change::EtcdTenant(it) => (id_key(b'n', it.id.into()), Some(it.encode_to_vec())),
+        Change::EtcdTenant(tenant) => {
+            (id_key(b'n', tenant.id.into()), Some(tenant.encode_to_vec()))
+        }
         Change::EtcdTenantRemoved(id) => (id_key(b'n', id.0.into()), None),
         Change::EtcdTenantIdMax(id) => (b"cn".to_vec(), number(u64::from(*id))),
         Change::MemberList(member_list) => (b"cg".to_vec(), Some(encode_json(member_list))),
@@ -327,88 +345,93 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
     }
 }
 
+/// Decodes a row. An unknown key or an invalid value is reported as corruption.
 fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
-    let change = match key {
-        b"ci" => {
-            decode_u64(value).filter(|id| *id != 0).map(|id| Change::ClusterId(ClusterId::new(id)))
-        }
-        b"cb" => serde_json::from_slice(value).ok().map(Change::Balancers),
-        b"ce" => decode_u64(value).map(|it| Change::EtcdRevision(it.cast_signed())),
-        // A newer format is not corruption, and needs another remedy.
-        b"cf" if decode_u64(value) > Some(format::NEWEST.into()) => {
-            return Err(EngineError::NewerVersion { what: "the scheduler's data".into() }.into());
-        }
-        b"cf" => match decode_u64(value).and_then(|format| u32::try_from(format).ok()) {
-            Some(old) if format::is_too_old(old) => {
-                let path = "the scheduler's data".into();
-                let reason = format::too_old_reason(old);
-                return Err(EngineError::DirectoryMismatch { path, reason }.into());
-            }
-            known => known.map(Change::Format),
-        },
-        b"cl" => serde_json::from_slice(value).ok().map(Change::TimestampLead),
-        b"cm" => decode_message(value).map(Change::Cluster),
-        b"cn" => decode_u64(value).and_then(|id| id.try_into().ok()).map(Change::EtcdTenantIdMax),
-        b"cr" => {
-            let book: Option<RuleConfig> = serde_json::from_slice(value).ok();
-            // Validate here, because `Cluster::install` cannot refuse a row.
-            book.filter(|book| Rules::new(book.clone()).is_ok()).map(Change::Rules)
-        }
-        b"cs" => serde_json::from_slice(value).ok().map(Change::Settings),
-        b"ct" => decode_u64(value).map(Change::TxnSafePoint),
-        b"cw" => decode_u64(value).map(Change::Watermark),
-        b"i" => decode_u64(value).map(Change::IdBound),
-        b"t" => decode_u64(value).map(Change::TimestampLimit),
-        b"g" => decode_u64(value).map(Change::GcSafePoint),
-        [b's', id @ ..] => {
-            decode_message(value).filter(|store: &Store| ids_match(id, store.id)).map(Change::Store)
-        }
-        [b'f', id @ ..] if value.is_empty() => {
-            decode_u64(id).map(StoreId::new).map(Change::StoreIdRetired)
-        }
-        [b'r', id @ ..] => decode_message(value)
-            .filter(|region: &Region| ids_match(id, region.id))
-            .map(Change::Region),
-        [b'w', id @ ..] => {
-            let tuning = serde_json::from_slice(value).ok();
-            decode_u64(id).map(StoreId::new).zip(tuning).map(|(id, it)| Change::Tuning(id, it))
-        }
-        [b'e', key @ ..] => {
-            decode_message(value).filter(|pair: &KeyValue| pair.key == key).and_then(decode_pair)
-        }
-        b"cg" => serde_json::from_slice(value).ok().map(Change::MemberList),
-        b"y" => serde_json::from_slice(value).ok().map(Change::TemporarySettings),
-        [b'u', id @ ..] => decode_u64(id)
-            .zip(decode_u64(value))
-            .map(|(id, store)| Change::LastLeader(RegionId::new(id), Some(StoreId::new(store)))),
-        [b'v', id @ ..] => decode_u64(id)
-            .zip(decode_u64(value))
-            .map(|(id, ms)| Change::SilentSince(StoreId::new(id), Some(ms))),
-        [b'd', ..] => decode_message(value).map(Change::RangeDeletion),
-        [b'k', ..] => decode_message(value).map(Change::Keyspace),
-        [b'n', ..] => decode_message(value).map(Change::EtcdTenant),
-        [b'p', id @ ..] => {
-            let id = decode_u64(id).and_then(|id| u32::try_from(id).ok());
-            id.zip(serde_json::from_slice(value).ok())
-                .map(|(id, it)| Change::KeyspaceSafePoints(id, it))
-        }
-        [b'b', name @ ..] => {
-            let barrier = serde_json::from_slice(value).ok();
-            decode_barrier_name(name)
-                .zip(barrier)
-                .map(|(name, barrier)| Change::Barrier(name, barrier))
-        }
-        _ => None,
-    };
-    Ok(change.ok_or_else(|| {
+    // An unsupported format is not corruption, and needs another remedy.
+    if key == b"cf"
+        && let Some(version) = decode_u64(value)
+    {
+        check_format(version)?;
+    }
+
+    let change = decode_row(key, value).ok_or_else(|| {
         EngineError::corrupted(
             CorruptionKind::Record,
             format!("scheduler row {}", key.escape_ascii()),
-            "neither key nor value is known to this version of the program",
+            "this version of Skerry cannot decode its key or value",
         )
-    })?)
+    })?;
+    Ok(change)
 }
 
+/// Refuses a data format that is too new or too old for this build.
+fn check_format(version: u64) -> Result<()> {
+    const DATA_NAME: &str = "the scheduler's data";
+
+    let Some(version) = u32::try_from(version).ok().filter(|version| *version <= format::NEWEST)
+    else {
+        return Err(EngineError::NewerVersion { what: DATA_NAME.into() }.into());
+    };
+    if format::is_too_old(version) {
+        let reason = format::too_old_reason(version);
+        return Err(EngineError::DirectoryMismatch { path: DATA_NAME.into(), reason }.into());
+    }
+    Ok(())
+}
+
+/// The inverse of [`encode`]. Returns `None` if the key is unknown, or if the value is invalid or contradicts the key.
+fn decode_row(key: &[u8], value: &[u8]) -> Option<Change> {
+    let change = match key {
+        // The rows that exist once.
+        b"cb" => Change::Balancers(decode_json(value)?),
+        b"ce" => Change::EtcdRevision(decode_u64(value)?.cast_signed()),
+        b"cf" => Change::Format(decode_u32(value)?),
+        b"cg" => Change::MemberList(decode_json(value)?),
+        b"ci" => Change::ClusterId(ClusterId::new(decode_u64(value).filter(|id| *id != 0)?)),
+        b"cl" => Change::TimestampLead(decode_json(value)?),
+        b"cm" => Change::Cluster(decode_message(value)?),
+        b"cn" => Change::EtcdTenantIdMax(decode_u32(value)?),
+        b"cr" => {
+            let rules: RuleConfig = decode_json(value)?;
+            // Validate here, because `Cluster::install` cannot refuse a row.
+            Rules::new(rules.clone()).ok()?;
+            Change::Rules(rules)
+        }
+        b"cs" => Change::Settings(decode_json(value)?),
+        b"ct" => Change::TxnSafePoint(decode_u64(value)?),
+        b"cw" => Change::Watermark(decode_u64(value)?),
+        b"g" => Change::GcSafePoint(decode_u64(value)?),
+        b"i" => Change::IdBound(decode_u64(value)?),
+        b"t" => Change::TimestampLimit(decode_u64(value)?),
+        b"y" => Change::TemporarySettings(decode_json(value)?),
+
+        // The rows whose key ends in an id or a name.
+        [b'b', name @ ..] => Change::Barrier(decode_barrier_name(name)?, decode_json(value)?),
+        [b'd', ..] => Change::RangeDeletion(decode_message(value)?),
+        [b'e', key @ ..] => {
+            decode_pair(decode_message(value).filter(|pair: &KeyValue| pair.key == key)?)?
+        }
+        [b'f', id @ ..] if value.is_empty() => Change::StoreIdRetired(decode_store_id(id)?),
+        [b'k', ..] => Change::Keyspace(decode_message(value)?),
+        [b'n', ..] => Change::EtcdTenant(decode_message(value)?),
+        [b'p', id @ ..] => Change::KeyspaceSafePoints(decode_u32(id)?, decode_json(value)?),
+        [b'r', id @ ..] => Change::Region(
+            decode_message(value).filter(|region: &Region| ids_match(id, region.id))?,
+        ),
+        [b's', id @ ..] => {
+            Change::Store(decode_message(value).filter(|store: &Store| ids_match(id, store.id))?)
+        }
+        [b'u', id @ ..] => {
+            Change::LastLeader(RegionId::new(decode_u64(id)?), Some(decode_store_id(value)?))
+        }
+        [b'v', id @ ..] => Change::SilentSince(decode_store_id(id)?, Some(decode_u64(value)?)),
+        [b'w', id @ ..] => Change::Tuning(decode_store_id(id)?, decode_json(value)?),
+        _ => return None,
+    };
+    Some(change)
+}
+
+/// Returns the key and value of the etcd pair that holds `record`. No value means a delete.
 fn encode_record(record: &Record) -> (Vec<u8>, Option<Vec<u8>>) {
     let (name, value) = record.encode();
     let pair = KeyValue {
@@ -421,7 +444,8 @@ fn encode_record(record: &Record) -> (Vec<u8>, Option<Vec<u8>>) {
     (etcd_key(&pair.key), (!value.is_null()).then(|| pair.encode_to_vec()))
 }
 
-/// Returns `None` for a record that cannot be parsed.
+/// Converts an etcd pair to the [`Record`] that it holds, or else to a client's key. Returns `None` for a record that
+/// cannot be parsed.
 fn decode_pair(pair: KeyValue) -> Option<Change> {
     let name = str::from_utf8(&pair.key).ok().and_then(|key| key.strip_prefix(RECORD_PREFIX));
     let record = match name {
@@ -431,9 +455,9 @@ fn decode_pair(pair: KeyValue) -> Option<Change> {
     Some(record.map_or(Change::EtcdKey(pair), Change::Record))
 }
 
-/// Values that no other program reads are stored as human-readable JSON.
+/// Encodes a value as JSON. Values that no other program reads are stored this way, so that people can read them.
 fn encode_json(value: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("strings, numbers and lists of them have a form in JSON")
+    serde_json::to_vec(value).expect("the scheduler's rows can be serialized as JSON")
 }
 
 /// The key of a per-id row.
@@ -474,20 +498,26 @@ fn decode_u64(value: &[u8]) -> Option<u64> {
     value.try_into().ok().map(u64::from_be_bytes)
 }
 
+/// Decodes a `u32`, which is stored in 8 bytes like the other numbers.
+fn decode_u32(value: &[u8]) -> Option<u32> {
+    decode_u64(value)?.try_into().ok()
+}
+
+fn decode_store_id(value: &[u8]) -> Option<StoreId> {
+    decode_u64(value).map(StoreId::new)
+}
+
+fn decode_json<T: DeserializeOwned>(value: &[u8]) -> Option<T> {
+    serde_json::from_slice(value).ok()
+}
+
 fn decode_message<M: Message + Default>(value: &[u8]) -> Option<M> {
-    // One copy for the row: the keys inside a region then share it.
+    // Copy the row once, so that the keys inside a region share that copy.
     M::decode(Bytes::copy_from_slice(value)).ok()
 }
 
 fn ids_match(key: &[u8], id: u64) -> bool {
     decode_u64(key) == Some(id)
-}
-
-/// Temporary settings and pauses, each with its end in Unix milliseconds.
-#[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
-pub struct TemporarySettings {
-    pub(crate) settings: Vec<(String, serde_json::Value, u64)>,
-    pub(crate) pauses: Vec<(BalancerName, u64)>,
 }
 
 #[cfg(test)]
@@ -521,7 +551,7 @@ mod tests {
             Change::Cluster(Cluster { id: 7, max_peer_count: 3 }),
             Change::EtcdTenantIdMax(6),
             Change::Rules(RuleConfig::default()),
-            Change::Settings(Map::from_iter([("store-limit".to_string(), 7.into())])),
+            Change::Settings([("store-limit".to_string(), 7.into())].into_iter().collect()),
             Change::TxnSafePoint(45),
             Change::EtcdKey(KeyValue { key: "/note".into(), version: 2, ..KeyValue::default() }),
             Change::StoreIdRetired(StoreId::new(9)),

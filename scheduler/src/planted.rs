@@ -17,6 +17,7 @@ macro_rules! planted_in_scheduler {
 }
 pub use planted_in_scheduler as planted;
 
+/// The bugs that can be planted in the scheduler. Each comment describes the wrong behavior.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Planted {
     /// A heartbeat is accepted despite a newer record of the region.
@@ -37,27 +38,27 @@ pub enum Planted {
     ForeignChangeIgnored,
     /// An operator adds its learner again after something else has removed it.
     LearnerAddedTwice,
-    /// An operator that was cancelled goes on.
+    /// An operator that was cancelled continues.
     CancelledGoesOn,
     /// An operator whose steps are all done never ends.
     DoneStays,
     /// A joint configuration without an operator is never left.
     JointNeverLeft,
-    /// Stores are compared right after a restart.
+    /// Balancing starts right after a restart, before enough reports have arrived.
     BalanceUnprepared,
     /// An offline store becomes a tombstone before it is empty.
     BuriedEarly,
     /// The bound of ids is not saved.
     IdBoundNotSaved,
-    /// Timestamps are given beyond the saved limit.
+    /// Timestamps are issued beyond the saved limit.
     BeyondWindow,
     /// The saved timestamp limit is ignored after a restart.
     WindowForgotten,
-    /// A member that leads again goes on with the state of its earlier term.
+    /// A member that leads again continues with the state of its earlier term.
     LeaderStateSurvives,
     /// Timestamps rely on a confirmation of leadership that is older than the request.
     ConfirmedFirst,
-    /// A deposed leader instructs regions until raft tells it.
+    /// A deposed leader instructs regions until raft reports that it is no longer the leader.
     InstructionUnconfirmed,
     /// A new leader reads the rows before it has applied an entry of its own term.
     OpenedEarly,
@@ -67,9 +68,9 @@ pub enum Planted {
     HintCountsAsReport,
     /// A wiped member gets its old id back.
     MemberIdReused,
-    /// A member is promoted before it has the rows.
+    /// A member is promoted before it has a copy of the scheduler's data.
     VoteBeforeData,
-    /// A cluster is founded although some schedulers have not answered.
+    /// A cluster is founded although some schedulers have not responded.
     FoundedTwice,
     /// The leader trusts its own clock.
     WallClockBelieved,
@@ -77,7 +78,7 @@ pub enum Planted {
     OldestReplicaChosen,
     /// A range deletion is not recorded.
     RangeDeletionForgotten,
-    /// A scheduler goes on from an old copy of its disk as if it were current.
+    /// A scheduler continues from an old copy of its disk as if it were current.
     OldCopyBelieved,
     /// A region counts as led for as long as its last leader's store sends heartbeats.
     LostLeaderOverlooked,

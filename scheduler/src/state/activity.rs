@@ -1,11 +1,11 @@
-//! The cluster's requests in the last day, for the scheduler's page: rates, latencies, slow requests and hot keys.
+//! The cluster's requests in the last day, for the web UI: rates, latencies, slow requests and hot keys.
 //!
 //! 1. Each store heartbeat describes the requests since the one before.
-//! 2. The heartbeats of one step are added up. A store's rate is its requests over the time that its heartbeats
+//! 2. The heartbeats of one time step are added up. A store's rate is its requests over the time that its heartbeats
 //!    cover, so it does not matter how many of them fall into the step.
 //! 3. A finished step becomes a [`Sample`] for each store, and one for the cluster, whose percentiles are those of all
 //!    stores' requests together. Each [`Span`] has steps of its own length.
-//! 4. Bytes arrive late and in lumps, with the reports of regions. A step's throughput is therefore its requests times
+//! 4. Bytes arrive late and in batches, with region heartbeats. A step's throughput is therefore its requests times
 //!    the mean size of a request around that time, so that both begin and end together.
 //!
 //! **Invariant.** Memory is bounded by the number of stores, whatever they send.
@@ -30,8 +30,9 @@ const SIZE_AVERAGING_RADIUS: Duration = Duration::from_secs(60);
 const HOT_KEYS_TTL: Duration = Duration::from_secs(20);
 /// The length of the lists of slow requests and hot keys.
 const LISTED_MAX: usize = 50;
-/// Limits on a heartbeat's contents, above what stores send.
+/// The maximum number of buckets in a histogram. Stores send fewer.
 const BUCKETS_MAX: usize = 64;
+/// The maximum size of a slow request or a hot key. Stores send smaller ones.
 const ITEM_BYTES_MAX: usize = 256;
 
 /// How far a history reaches back.
@@ -44,6 +45,7 @@ pub enum Span {
 impl Span {
     const ALL: [Span; 2] = [Span::Hour, Span::Day];
 
+    /// The time that one [`Sample`] of this span covers.
     pub fn step(self) -> Duration {
         match self {
             Span::Hour => Duration::from_secs(10),
@@ -78,15 +80,15 @@ pub struct Sample {
     pub read_p99_us: Option<u64>,
     pub write_p50_us: Option<u64>,
     pub write_p99_us: Option<u64>,
-    /// Only of a store.
+    /// Set for a store, and `None` for the cluster.
     #[serde(flatten)]
     pub gauges: Option<Gauges>,
 }
 
-/// A store's state at the end of a step. A store of an older release does not report its processor.
+/// A store's state at the end of a step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct Gauges {
-    /// The mean over the step.
+    /// The mean CPU usage over the step. A store of an older release does not report it.
     pub used_cores: Option<f64>,
     pub resident_bytes: u64,
     pub stored_bytes: u64,
@@ -103,19 +105,21 @@ pub struct HotKeyLoad {
     pub writes: f64,
 }
 
+/// The recent activity of each store and of the whole cluster.
 #[derive(Debug, Default)]
 pub struct ActivityHistory {
-    /// Indexed by [`Span`].
+    /// One time series for each [`Span`], in the order of the variants.
     series: [TimeSeries; 2],
-    /// With their stores, newest first.
+    /// The slow requests, newest first, each with the time of its heartbeat and the id of its store.
     slow_requests: VecDeque<(Moment, u64, SlowRequest)>,
-    /// By store, from its latest heartbeat.
-    hot: BTreeMap<u64, (Moment, Vec<HotKeyLoad>)>,
+    /// For each store, the time of its latest heartbeat and the hot keys in it.
+    hot_keys: BTreeMap<u64, (Moment, Vec<HotKeyLoad>)>,
 }
 
+/// The samples of one [`Span`].
 #[derive(Debug, Default)]
 struct TimeSeries {
-    /// By store; `None` is the cluster. Finished steps with their monotonic ends, oldest first.
+    /// The finished steps of each store, oldest first, each with its monotonic end time. The key `None` is the cluster.
     samples: BTreeMap<Option<u64>, VecDeque<(Duration, Sample)>>,
     step: Option<Step>,
 }
@@ -146,11 +150,12 @@ impl ActivityHistory {
     /// Records the heartbeat of a registered store.
     pub fn record(&mut self, stats: &StoreStats, activity: Activity, now: Moment) {
         self.advance(now);
+
         let store = stats.store_id;
         let seconds = activity.interval_ms.max(1) as f64 / 1_000.0;
-        for timeline in &mut self.series {
+        for series in &mut self.series {
             let step =
-                timeline.step.get_or_insert_with(|| Step { started_at: now, ..Step::default() });
+                series.step.get_or_insert_with(|| Step { started_at: now, ..Step::default() });
             step.stores.entry(store).or_default().add(stats, &activity, seconds);
             step.cluster.add(stats, &activity, seconds);
         }
@@ -165,22 +170,22 @@ impl ActivityHistory {
         }
 
         let keys = activity.hot_keys.into_iter().filter(|hot| hot.key.len() <= ITEM_BYTES_MAX);
-        let hot = keys.take(LISTED_MAX).map(|key| HotKeyLoad {
+        let loads = keys.take(LISTED_MAX).map(|key| HotKeyLoad {
             store,
             reads: key.reads as f64 / seconds,
             writes: key.writes as f64 / seconds,
             key: HotKey { key: copy_key(&key.key), ..key },
         });
-        self.hot.insert(store, (now, hot.collect()));
+        self.hot_keys.insert(store, (now, loads.collect()));
     }
 
-    /// Finishes the current step if its time is over, and forgets what is too old.
+    /// Finishes the current steps if their time is over, and drops expired samples, slow requests and hot keys.
     pub fn advance(&mut self, now: Moment) {
         for span in Span::ALL {
             self.series[span as usize].advance(span, now);
         }
         self.slow_requests.retain(|(at, ..)| now.since(*at) < HOUR);
-        self.hot.retain(|_, (at, _)| now.since(*at) < HOT_KEYS_TTL);
+        self.hot_keys.retain(|_, (at, _)| now.since(*at) < HOT_KEYS_TTL);
     }
 
     /// Returns the finished steps of a store or of the cluster, oldest first. Times without heartbeats have none.
@@ -208,7 +213,7 @@ impl ActivityHistory {
     /// Returns the keys that are hot now, the hottest first.
     pub fn hot_keys(&self) -> Vec<HotKeyLoad> {
         let mut hot: Vec<HotKeyLoad> =
-            self.hot.values().flat_map(|(_, keys)| keys).cloned().collect();
+            self.hot_keys.values().flat_map(|(_, keys)| keys).cloned().collect();
         hot.sort_by(|one, other| (other.reads + other.writes).total_cmp(&(one.reads + one.writes)));
         hot.truncate(LISTED_MAX);
         hot
@@ -220,34 +225,45 @@ fn copy_key(key: &[u8]) -> bytes::Bytes {
     bytes::Bytes::copy_from_slice(key)
 }
 
-/// Step 4 of the module docs.
+/// Returns the sample at `index` with a corrected throughput. Bytes are reported later than their requests, so the
+/// sample gets a share of the bytes of the steps around it, in proportion to its requests.
 fn with_throughput(steps: &VecDeque<(Duration, Sample)>, index: usize, span: Span) -> Sample {
-    let near = steps.range(
-        index.saturating_sub(span.averaging_steps())
-            ..steps.len().min(index + span.averaging_steps() + 1),
-    );
-    let sum = |rate: fn(&Sample) -> f64| near.clone().map(|(_, it)| rate(it)).sum::<f64>();
-    let share = |own: f64, all: f64| if own > 0.0 { own / all } else { 0.0 };
+    let start = index.saturating_sub(span.averaging_steps());
+    let end = steps.len().min(index + span.averaging_steps() + 1);
+    let window = sum_rates(steps.range(start..end).map(|(_, sample)| sample));
+
+    let share = |part: f64, total: f64| if part > 0.0 { part / total } else { 0.0 };
     let (_, sample) = &steps[index];
     Sample {
-        read_bytes: sum(|it| it.read_bytes) * share(sample.reads, sum(|it| it.reads)),
-        written_bytes: sum(|it| it.written_bytes) * share(sample.writes, sum(|it| it.writes)),
+        read_bytes: window.read_bytes * share(sample.reads, window.reads),
+        written_bytes: window.written_bytes * share(sample.writes, window.writes),
         ..sample.clone()
     }
 }
 
+/// Adds up the request rates and byte rates of `samples`. The other fields of the result are unset.
+fn sum_rates<'a>(samples: impl Iterator<Item = &'a Sample>) -> Sample {
+    let mut total = Sample::default();
+    for sample in samples {
+        total.reads += sample.reads;
+        total.writes += sample.writes;
+        total.read_bytes += sample.read_bytes;
+        total.written_bytes += sample.written_bytes;
+    }
+    total
+}
+
 impl TimeSeries {
+    /// Finishes the current step if its time is over, and drops the samples that are older than `span`.
     fn advance(&mut self, span: Span, now: Moment) {
         if let Some(step) = self.step.take_if(|step| now.since(step.started_at) >= span.step()) {
-            for (store, sample) in
-                step.samples(step.started_at.wall_ms + span.step().as_secs() * 1_000)
-            {
-                self.samples
-                    .entry(store)
-                    .or_default()
-                    .push_back((step.started_at.monotonic + span.step(), sample));
+            let end = step.started_at.monotonic + span.step();
+            let end_wall_ms = step.started_at.wall_ms + span.step().as_secs() * 1_000;
+            for (store, sample) in step.samples(end_wall_ms) {
+                self.samples.entry(store).or_default().push_back((end, sample));
             }
         }
+
         self.samples.retain(|_, samples| {
             while samples.front().is_some_and(|(end, _)| *end + span.length() <= now.monotonic) {
                 samples.pop_front();
@@ -258,15 +274,19 @@ impl TimeSeries {
 }
 
 impl Step {
+    /// Returns a sample for each store, followed by one for the cluster.
     fn samples(&self, at_ms: u64) -> Vec<(Option<u64>, Sample)> {
         let mut samples: Vec<_> =
-            self.stores.iter().map(|(id, it)| (Some(*id), it.sample(at_ms))).collect();
-        let sum = |rate: fn(&Sample) -> f64| samples.iter().map(|(_, it)| rate(it)).sum();
+            self.stores.iter().map(|(id, totals)| (Some(*id), totals.sample(at_ms))).collect();
+
+        // Each store's heartbeats cover their own length of time, so the cluster's rates are the sums of the stores'
+        // rates. Only the percentiles come from the cluster's totals.
+        let total = sum_rates(samples.iter().map(|(_, sample)| sample));
         let cluster = Sample {
-            reads: sum(|it| it.reads),
-            writes: sum(|it| it.writes),
-            read_bytes: sum(|it| it.read_bytes),
-            written_bytes: sum(|it| it.written_bytes),
+            reads: total.reads,
+            writes: total.writes,
+            read_bytes: total.read_bytes,
+            written_bytes: total.written_bytes,
             gauges: None,
             ..self.cluster.sample(at_ms)
         };
@@ -276,21 +296,24 @@ impl Step {
 }
 
 impl Totals {
+    /// Adds a heartbeat that covers `seconds`.
     fn add(&mut self, stats: &StoreStats, activity: &Activity, seconds: f64) {
         self.seconds += seconds;
         self.reads += self.read_durations.add(&activity.reads);
         self.writes += self.write_durations.add(&activity.writes);
         self.read_bytes += stats.bytes_read as f64;
         self.written_bytes += stats.bytes_written as f64;
+
         let report = stats.report.as_ref();
-        let process = report.and_then(|it| it.node.as_ref()?.stats.as_ref());
-        self.cpu_seconds += process.map_or(0.0, |it| seconds * it.used_millicores as f64 / 1_000.0);
+        let process = report.and_then(|report| report.node.as_ref()?.stats.as_ref());
+        self.cpu_seconds +=
+            process.map_or(0.0, |process| seconds * process.used_millicores as f64 / 1_000.0);
         self.gauges = Gauges {
             used_cores: process.map(|_| self.cpu_seconds / self.seconds),
             resident_bytes: stats.used_memory,
             stored_bytes: stats.used_size,
             replicas: stats.region_count,
-            leaders: report.map_or(0, |it| it.led_regions.len()),
+            leaders: report.map_or(0, |report| report.led_regions.len()),
         };
     }
 
@@ -310,30 +333,34 @@ impl Totals {
     }
 }
 
-/// Requests by the upper and the lower bound of their bucket, in microseconds.
+/// The distribution of request durations.
 #[derive(Debug, Default)]
-struct LatencyHistogram(BTreeMap<(u64, u64), f64>);
+struct LatencyHistogram {
+    /// Request counts, by the upper and then the lower bound of their bucket in microseconds.
+    counts: BTreeMap<(u64, u64), f64>,
+}
 
 impl LatencyHistogram {
-    /// Returns the number of requests in `buckets`.
+    /// Adds `buckets` to the histogram, and returns the number of requests in them.
     fn add(&mut self, buckets: &[Bucket]) -> f64 {
         for bucket in buckets {
             let bounds = (bucket.to_us, bucket.from_us.min(bucket.to_us));
-            if bucket.count > 0 && (self.0.len() < BUCKETS_MAX || self.0.contains_key(&bounds)) {
-                *self.0.entry(bounds).or_default() += bucket.count as f64;
+            let fits = self.counts.len() < BUCKETS_MAX || self.counts.contains_key(&bounds);
+            if bucket.count > 0 && fits {
+                *self.counts.entry(bounds).or_default() += bucket.count as f64;
             }
         }
         buckets.iter().fold(0.0, |sum, bucket| sum + bucket.count as f64)
     }
 
-    /// Assumes that requests are spread evenly within their bucket, as Prometheus does.
+    /// Returns the duration within which `share` of the requests finished, or `None` if there were none. Assumes that
+    /// requests are spread evenly within their bucket, as Prometheus does.
     fn quantile(&self, share: f64) -> Option<u64> {
-        let mut rank = share * self.0.values().sum::<f64>();
-        for (&(to_us, from_us), &count) in &self.0 {
+        let mut rank = share * self.counts.values().sum::<f64>();
+        for (&(to_us, from_us), &count) in &self.counts {
             if rank <= count {
-                return Some(
-                    from_us.saturating_add(((to_us - from_us) as f64 * rank / count) as u64),
-                );
+                let offset_us = (to_us - from_us) as f64 * rank / count;
+                return Some(from_us.saturating_add(offset_us as u64));
             }
             rank -= count;
         }
@@ -375,7 +402,7 @@ mod tests {
             ..Sample::default()
         };
         assert_eq!(history.samples(Span::Hour, None), [expected]);
-        let of = |store| history.latest(store).map(|it| (it.writes, it.write_p50_us));
+        let of = |store| history.latest(store).map(|sample| (sample.writes, sample.write_p50_us));
         assert_eq!(
             [1, 2, 3].map(of),
             [Some((80.0, Some(1_500))), Some((5.0, Some(150_000))), None]
@@ -394,8 +421,9 @@ mod tests {
             );
         }
         for store in [None, Some(1)] {
-            let rates = history.samples(Span::Hour, store).into_iter().map(|it| it.written_bytes);
-            assert_eq!(Vec::from_iter(rates), [0.0, 100.0, 300.0, 0.0]);
+            let rates =
+                history.samples(Span::Hour, store).into_iter().map(|sample| sample.written_bytes);
+            assert_eq!(rates.collect::<Vec<_>>(), [0.0, 100.0, 300.0, 0.0]);
         }
     }
 
@@ -420,7 +448,7 @@ mod tests {
         assert!(history.samples(Span::Hour, None).is_empty() && history.slow_requests().is_empty());
         assert_eq!(history.samples(Span::Day, None).len(), 274);
         history.advance(at(180_000));
-        assert!(history.series.iter().all(|it| it.samples.is_empty()));
+        assert!(history.series.iter().all(|series| series.samples.is_empty()));
     }
 
     #[test]
@@ -437,7 +465,7 @@ mod tests {
         let mut history = ActivityHistory::default();
         history.record(&store(1), activity, at(0));
         assert_eq!(
-            history.series[0].step.as_ref().map(|step| step.cluster.read_durations.0.len()),
+            history.series[0].step.as_ref().map(|step| step.cluster.read_durations.counts.len()),
             Some(BUCKETS_MAX)
         );
         history.advance(at(10));

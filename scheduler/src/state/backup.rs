@@ -1,7 +1,7 @@
-//! What the scheduler records about backups, restores and standbys. The crate `skerry-backup` does the work, and
+//! The scheduler's records of backups, restores and standbys. The crate `skerry-backup` does the work, and
 //! changes these records through `cluster/backups.rs`.
 //!
-//! All times are the cluster's, in Unix milliseconds. One in the future was written under a wrong clock.
+//! All times are cluster times in Unix milliseconds. A time in the future was written under a wrong clock.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,25 +17,27 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 const LOG_START_WAIT: Duration = Duration::from_secs(5);
 /// A restore saves its record this often, to show that it is running.
 pub const RESTORE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// A restore that has missed this many heartbeats counts as interrupted.
+const RESTORE_MISSED_HEARTBEATS_MAX: u32 = 6;
 /// The name of the restore with which a standby begins.
 pub const STANDBY_RESTORE: &str = "standby";
-/// Begins the names of the GC barriers of scheduled and continuous backups.
+/// The name prefix of the GC barriers of scheduled and continuous backups.
 pub const SCHEDULED_BARRIER_PREFIX: &str = "scheduled-backup";
-/// Begins the name of the GC barrier of a backup that an operator has started.
+/// The name prefix of the GC barrier of a backup that an operator has started.
 pub const MANUAL_BARRIER_PREFIX: &str = "backup-";
 
-/// Stands for the URL that a rebuilt scheduler has lost.
+/// A placeholder for the URL that a rebuilt scheduler has lost.
 const UNKNOWN_LOCATION: &str = "an unknown location";
 
-/// All these records. Those about the location of an earlier schedule are left out.
+/// All records of backups, restores and standbys, except those about the location of an earlier schedule.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackupState {
     pub schedule: Option<BackupSchedule>,
     pub status: Option<BackupStatus>,
-    /// Set if and only if the schedule has a log.
+    /// The progress of the continuous backup. Set if and only if the schedule has a log.
     pub log: Option<LogStatus>,
-    /// A log that was stopped may still have its GC barrier.
+    /// Whether there is a log that was stopped. It may still have its GC barrier.
     pub has_stopped_log: bool,
     pub window: Option<RecoveryWindow>,
     pub standby: Option<StandbyRecord>,
@@ -46,15 +48,17 @@ pub struct BackupState {
     pub last_range_deletion_ts: u64,
 }
 
+/// Where and how often the cluster backs itself up.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupSchedule {
     pub url: String,
-    /// The file with the key, on every scheduler's machine.
+    /// The path of the encryption key, which must exist on every scheduler's machine.
     pub key_file: Option<PathBuf>,
     pub interval_seconds: u64,
-    /// `None` keeps all backups.
+    /// How long backups are retained. `None` keeps all backups.
     pub keep_seconds: Option<u64>,
     pub bytes_per_second: u64,
+    /// When the schedule was set. This also distinguishes it from earlier schedules.
     pub set_ms: u64,
     /// Whether all changes between the backups are copied too.
     #[serde(default)]
@@ -66,40 +70,43 @@ pub struct BackupSchedule {
 #[serde(default)]
 pub struct BackupStatus {
     pub url: String,
-    /// That of its schedule. An older release records none.
+    /// The [`BackupSchedule::set_ms`] of the schedule that made this attempt. An older release records none.
     pub set_ms: Option<u64>,
     pub began_ms: u64,
     pub ended_ms: u64,
     pub error: Option<String>,
-    /// The number and timestamp of the last backup that was completed, and when it began.
+    /// The number and the timestamp of the last completed backup.
     pub last_backup: Option<(u64, u64)>,
+    /// When the last completed backup began.
     pub last_backup_ms: Option<u64>,
-    /// When a backup last made up for files that were corrupted or gone.
+    /// When a backup last replaced files that were corrupted or missing.
     pub repaired_ms: Option<u64>,
 }
 
-/// How far a continuous backup, or a standby, has come.
+/// The progress of a continuous backup, or of a standby that follows one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogStatus {
     pub url: String,
-    /// The timestamp since which the log lacks nothing.
+    /// The timestamp from which the log has no gaps.
     pub since: u64,
+    /// The number of the last segment.
     pub segment: u64,
-    /// That of the schedule under which this segment was written.
+    /// The [`BackupSchedule::set_ms`] of the schedule under which `segment` was written.
     pub set_ms: Option<u64>,
-    /// All changes up to this timestamp and time are copied. The timestamp is 0 before the first segment.
+    /// All changes up to this timestamp are copied. It is 0 before the first segment.
     pub ts: u64,
+    /// All changes up to this time are copied.
     pub reached_ms: u64,
     pub error: Option<String>,
 }
 
-/// What could be restored from the schedule's location when it was last inspected.
+/// The result of the last inspection of the schedule's location: which points in time can be restored from it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RecoveryWindow {
     pub url: String,
-    /// When the last inspection that ran to its end began.
+    /// When the last completed inspection began.
     pub checked_ms: u64,
     /// When the oldest backup was made. The moments between it and the recovery point's backup are not inspected.
     pub oldest_backup_ms: Option<u64>,
@@ -122,6 +129,7 @@ pub struct RecoveryPoint {
     pub backup: u64,
 }
 
+/// A defect that an inspection has found in the backup location.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupDamage {
     pub reason: String,
@@ -139,10 +147,11 @@ pub struct VerifiedObjects {
     pub last_segment: u64,
     /// A hash over the listing of the segments from the backup to `last_segment`.
     pub segments_digest: u64,
-    /// Those of the segments that name data files.
+    /// The verified segments that refer to data files.
     pub segments_with_files: Vec<u64>,
 }
 
+/// The state of a cluster that is a standby: it replays the continuous backup of another cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StandbyRecord {
     /// The id of the only client that the stores serve. Each command takes a new one.
@@ -158,8 +167,9 @@ pub struct StandbyRecord {
 /// A standby of this cluster was promoted, so this cluster accepts no more writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplacedRecord {
-    /// The location that says so.
+    /// The backup location in which the promotion is recorded.
     pub url: String,
+    /// The id of the promoted cluster, or 0 if it is unknown.
     pub by_cluster_id: u64,
 }
 
@@ -172,23 +182,23 @@ pub struct RestoreRecord {
     pub moment: Option<(u64, u64)>,
     /// When the command last saved this record.
     pub updated_ms: u64,
-    /// Set if the record was saved without going on with the work.
+    /// Set if the command saved the record and did not continue its work.
     pub is_stopped: bool,
-    /// An operator knows that the command was interrupted.
+    /// Set once an operator has acknowledged that the command was interrupted.
     pub is_disarmed: bool,
     /// Where the next command resumes. Only that command interprets it.
     #[serde(flatten)]
     pub progress: Map<String, Value>,
 }
 
-/// What operators have changed while the cluster ran. Every backup and log segment has a copy.
+/// The settings that operators have changed at runtime. Every backup and log segment has a copy.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OnlineSettings {
-    /// Bytes, by `keyspace/NAME` or `client/NAME`.
+    /// Quotas in bytes, by `keyspace/NAME` or `client/NAME`.
     pub quotas: BTreeMap<String, u64>,
     pub scheduler: Map<String, Value>,
-    /// Those for all stores, by `section.key`.
+    /// The settings that apply to all stores, by `section.key`.
     pub stores: BTreeMap<String, String>,
 }
 
@@ -201,6 +211,8 @@ impl BackupState {
         if self.log.as_ref().is_some_and(|log| log.since == 0 && log.lag(now_ms) < LOG_START_WAIT) {
             return false;
         }
+
+        // These two needs do not wait for the interval. After a failed attempt, the retry interval still applies.
         let has_succeeded = self.status.as_ref().is_some_and(|status| status.error.is_none());
         let log_needs_backup =
             self.log.as_ref().is_some_and(|log| self.last_backup_ts() < log.since);
@@ -211,7 +223,7 @@ impl BackupState {
         now_ms >= schedule.due_ms(self.status.as_ref(), now_ms)
     }
 
-    /// Returns 0 if the schedule has completed no backup.
+    /// Returns the timestamp of the schedule's last completed backup, or 0 if there is none.
     pub fn last_backup_ts(&self) -> u64 {
         self.status.as_ref().and_then(|status| status.last_backup).map_or(0, |(_, ts)| ts)
     }
@@ -298,25 +310,27 @@ impl ReplacedRecord {
 }
 
 impl LogStatus {
-    /// A time in the future was written under a wrong clock, and must not hide that the copy has stopped.
+    /// Returns how far the log is behind. A time in the future counts as lag too: it was written under a wrong clock,
+    /// and must not hide that the copy has stopped.
     pub fn lag(&self, now_ms: u64) -> Duration {
         Duration::from_millis(now_ms.abs_diff(self.reached_ms))
     }
 }
 
 impl RestoreRecord {
+    /// Whether the command is still at work, judging by when it last saved this record.
     pub fn is_running(&self, now_ms: u64) -> bool {
         let silence = Duration::from_millis(now_ms.abs_diff(self.updated_ms));
-        !self.is_stopped && silence < 6 * RESTORE_HEARTBEAT_INTERVAL
+        !self.is_stopped && silence < RESTORE_MISSED_HEARTBEATS_MAX * RESTORE_HEARTBEAT_INTERVAL
     }
 
     /// Returns a phrase such as `restore of backup 3 from s3://bucket`.
     pub fn describe(&self) -> String {
-        let what = match self.moment {
+        let operation = match self.moment {
             Some((number, _)) => format!("restore of backup {number}"),
             None => "import".to_string(),
         };
-        if self.source.is_empty() { what } else { format!("{what} from {}", self.source) }
+        if self.source.is_empty() { operation } else { format!("{operation} from {}", self.source) }
     }
 }
 
@@ -327,19 +341,20 @@ mod tests {
     #[test]
     fn a_backup_is_due_at_once_then_after_its_interval_and_sooner_after_a_failure() {
         let schedule = BackupSchedule { interval_seconds: 300, ..BackupSchedule::default() };
-        let made = BackupStatus { began_ms: 1_000, ended_ms: 9_000, ..BackupStatus::default() };
-        let failed = BackupStatus { error: Some("no".to_string()), ..made.clone() };
-        let in_future = BackupStatus { began_ms: 900_000, ..made.clone() };
-        let of_another = BackupStatus { set_ms: Some(7), ..made.clone() };
+        let completed =
+            BackupStatus { began_ms: 1_000, ended_ms: 9_000, ..BackupStatus::default() };
+        let failed = BackupStatus { error: Some("no".to_string()), ..completed.clone() };
+        let in_future = BackupStatus { began_ms: 900_000, ..completed.clone() };
+        let of_another = BackupStatus { set_ms: Some(7), ..completed.clone() };
 
-        let due = [None, Some(&made), Some(&failed), Some(&in_future), Some(&of_another)]
+        let due = [None, Some(&completed), Some(&failed), Some(&in_future), Some(&of_another)]
             .map(|status| schedule.due_ms(status, 10_000));
         assert_eq!(due, [0, 301_000, 69_000, 0, 0]);
     }
 
     #[test]
     fn one_backup_follows_each_start_of_the_log_and_each_damage() {
-        let made =
+        let completed =
             |ts| Some(BackupStatus { last_backup: Some((1, ts)), ..BackupStatus::default() });
         let log = |since| Some(LogStatus { since, ..LogStatus::default() });
         let schedule =
@@ -348,16 +363,16 @@ mod tests {
         assert!(!state.is_backup_due(1_000) && state.is_backup_due(5_000));
 
         state.log = log(8);
-        state.status = made(7);
+        state.status = completed(7);
         assert!(state.is_backup_due(9_000));
-        state.status = made(8);
+        state.status = completed(8);
         assert!(!state.is_backup_due(9_000));
 
         let damage =
             Some(BackupDamage { reason: String::new(), is_in_backup: false, last_backup_ts: 8 });
         state.window = Some(RecoveryWindow { damage, ..RecoveryWindow::default() });
         assert!(state.is_backup_due(9_000));
-        state.status = made(9);
+        state.status = completed(9);
         assert!(!state.is_backup_due(9_000));
     }
 }

@@ -1,9 +1,9 @@
-//! What has happened to the cluster: a bounded list of events for the page, `ctl events` and bug reports.
+//! The cluster's event log: a bounded list of events for the web UI, `ctl events` and bug reports.
 //!
 //! 1. Every few seconds, the leading scheduler describes the cluster as [`Observation`]s, one for each *subject*: a
 //!    process, a problem, a setting (`api/events.rs`).
-//! 2. The [`EventLog`] remembers the state of each subject. One that is new, has changed or is gone makes an event.
-//! 3. The log is saved with these states, so the next leader goes on where this one stopped, and repeats nothing.
+//! 2. The [`EventLog`] remembers the state of each subject. It records an event when one appears, changes or is gone.
+//! 3. The log is saved with these states, so the next leader continues where this one stopped, and repeats nothing.
 //!
 //! **Invariant.** The number of events and the length of each are bounded. Checked by `the_list_is_bounded`.
 //!
@@ -15,11 +15,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-/// The whole log is written with each change, so it stays at some tens of kilobytes.
+/// The maximum number of events. It keeps the log, which is rewritten with each change, at some tens of kilobytes.
 const EVENTS_MAX: usize = 200;
-/// Names and versions come from other machines.
+/// The maximum length of an event's text, which may include names and versions that other machines have sent.
 const TEXT_CHARS_MAX: usize = 200;
 
+/// How serious an event is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
@@ -30,67 +31,77 @@ pub enum Severity {
     Info,
 }
 
+/// One entry of the event log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Event {
-    /// In Unix milliseconds.
+    /// When the event happened, in Unix milliseconds.
     pub at_ms: u64,
     pub level: Severity,
     pub text: String,
 }
 
-/// What is seen of one subject.
+/// The current state of one subject, with the events to record for it.
 pub(crate) struct Observation {
     pub(crate) state: String,
-    /// Recorded if the state is new.
+    /// The event to record if `state` differs from the last observation.
     pub(crate) event: Event,
-    /// Recorded when the subject is gone.
+    /// The text of the event to record when the subject is gone.
     pub(crate) end_message: String,
 }
 
-/// By subject. `None` means that the subject exists, but its state is not known now.
+/// Observations by subject. `None` means that the subject exists, but its state is not known now.
 pub(crate) type Observations = BTreeMap<String, Option<Observation>>;
 
+/// The recent events, and the states from which the next ones are derived.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EventLog {
-    /// The last recorded first.
+    /// The events, most recently recorded first.
     events: VecDeque<Event>,
-    /// The state and the ending of each subject.
+    /// The last state and the end message of each subject.
     subjects: BTreeMap<String, (String, String)>,
 }
 
 impl EventLog {
     /// Records the differences from the last observations, and returns whether there were any.
     pub(crate) fn observe(&mut self, observations: Observations, now_ms: u64) -> bool {
-        let mut new = Vec::new();
+        let mut new_events = Vec::new();
         self.subjects.retain(|subject, (_, end_message)| {
             let exists = observations.contains_key(subject);
             if !exists {
-                new.push(Event { at_ms: now_ms, level: Severity::Info, text: end_message.clone() });
+                new_events.push(Event {
+                    at_ms: now_ms,
+                    level: Severity::Info,
+                    text: end_message.clone(),
+                });
             }
             exists
         });
+
         for (subject, observation) in observations {
             let Some(Observation { state, event, end_message }) = observation else { continue };
             if self.subjects.get(&subject).is_none_or(|(known, _)| *known != state) {
                 self.subjects.insert(subject, (state, end_message));
-                new.push(event);
+                new_events.push(event);
             }
         }
-        for event in &new {
-            let text = event.text.chars().filter(|it| !it.is_control()).take(TEXT_CHARS_MAX);
+
+        for event in &new_events {
+            let text =
+                event.text.chars().filter(|letter| !letter.is_control()).take(TEXT_CHARS_MAX);
             self.events.push_front(Event { text: text.collect(), ..*event });
         }
         self.events.truncate(EVENTS_MAX);
-        !new.is_empty()
+        !new_events.is_empty()
     }
 
     pub(crate) fn subjects(&self) -> impl Iterator<Item = &String> {
         self.subjects.keys()
     }
 
-    /// Returns the newest first. A start has its own time, which is before it was observed.
+    /// Returns the events, newest first. That can differ from the order of recording: the start of a process carries
+    /// its own time, which is before it was observed.
     pub(crate) fn into_events(self) -> Vec<Event> {
         let mut events = Vec::from(self.events);
         events.sort_by_key(|event| Reverse(event.at_ms));
@@ -116,14 +127,12 @@ mod tests {
         let mut log = EventLog::default();
         let states = [None, Some("a"), Some("a"), None, Some("a"), Some("b")];
         assert_eq!(
-            states.map(|it| log.observe(seen(it, 0), 0)),
+            states.map(|state| log.observe(seen(state, 0), 0)),
             [false, true, false, false, false, true]
         );
         assert_eq!([1, 2].map(|at_ms| log.observe(Observations::new(), at_ms)), [true, false]);
-        assert_eq!(
-            Vec::from_iter(log.into_events().into_iter().map(|it| it.text)),
-            ["end of b", "b", "a"]
-        );
+        let texts: Vec<_> = log.into_events().into_iter().map(|event| event.text).collect();
+        assert_eq!(texts, ["end of b", "b", "a"]);
     }
 
     #[test]

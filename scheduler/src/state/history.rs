@@ -1,9 +1,10 @@
-//! The history of a cluster, as a list of *timelines*. It tells a cluster from its own copies and lost futures, which
-//! all have the same cluster id.
+//! The history of a cluster, as a list of *timelines*. It distinguishes a cluster from its own copies, and from states
+//! that a rollback has discarded. The cluster id cannot do that, because they all share it.
 //!
-//! Each scheduler that leads begins a timeline with a random id. Every manifest and log segment of a backup carries a
-//! [`HistoryStamp`]: the next number of a sequence, with the timeline that has issued it. A copy of the disks, and a cluster
-//! that is rolled back to a snapshot, must start a scheduler, and so issue the same numbers on another timeline:
+//! Each scheduler that becomes the leader begins a timeline with a random id. Every manifest and log segment of a
+//! backup carries a [`HistoryStamp`]: the next number of a sequence, with the timeline that issued it. A copy of the
+//! disks, and a cluster that is rolled back to a snapshot, must start a scheduler, and so issue the same numbers on
+//! another timeline:
 //!
 //! ```text
 //!                        snapshot
@@ -19,10 +20,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+/// The part of a cluster's history during which one scheduler was the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timeline {
     pub id: u64,
-    /// It has issued the numbers from this one up to the first of the next timeline, which may be none.
+    /// The start of this timeline's range of sequence numbers. The range ends at the next timeline's, and may be empty.
     pub first_sequence: u64,
     /// The timestamp limit that the next leader has inherited, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -47,26 +49,26 @@ impl HistoryStamp {
         timeline.map(|timeline| timeline.id)
     }
 
-    /// Whether `earlier` is known to lie on the way to this point.
+    /// Whether `earlier` is known to be part of the history that leads to this stamp.
     pub fn contains(&self, earlier: &HistoryStamp) -> bool {
-        let own = self.timeline_at(earlier.sequence);
-        own.is_some() && own == earlier.timeline_at(earlier.sequence)
+        let timeline = self.timeline_at(earlier.sequence);
+        timeline.is_some() && timeline == earlier.timeline_at(earlier.sequence)
     }
 
-    /// Whether the two are known to lie on different branches.
+    /// Whether the two stamps are known to lie on different branches of the history.
     pub fn conflicts_with(&self, other: &HistoryStamp) -> bool {
         let common = self.sequence.min(other.sequence);
         let timelines = self.timeline_at(common).zip(other.timeline_at(common));
-        timelines.is_some_and(|(own, others)| own != others)
+        timelines.is_some_and(|(timeline, other_timeline)| timeline != other_timeline)
     }
 }
 
-/// What decides, besides the timelines, whether a cluster may write to a backup location.
+/// The state that decides, together with the timelines, whether a cluster may write to a backup location.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ownership {
-    /// The number of the last stamp.
+    /// The sequence number of the last stamp.
     pub sequence: u64,
-    /// The stores at the time of that stamp, by id.
+    /// The stores at the time of the last stamp, by id.
     pub stores: BTreeMap<u64, StoreLocation>,
     /// The last stamp before the stores appeared on other hosts or paths, until an operator confirms the move.
     pub moved_after: Option<u64>,
@@ -76,7 +78,7 @@ pub struct Ownership {
     pub forgotten_until_ms: u64,
 }
 
-/// Where a store runs, and how far its directory has come.
+/// Where a store runs, and the generation that its data directory has reached.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreLocation {
     pub host: String,

@@ -1,13 +1,15 @@
-//! Names members and stores after their hosts.
+//! Derives the names of schedulers and stores from their hosts.
 
 use std::net::IpAddr;
 
 /// Returns the short name of the host in `address`, or its IP address. Returns `None` for the loopback, which does not
 /// tell the processes of a cluster apart.
 pub fn host_name(address: &str) -> Option<&str> {
-    let host = address.rsplit_once(':')?.0.trim_matches(['[', ']']);
+    let (host, _port) = address.rsplit_once(':')?;
+    let host = host.trim_matches(['[', ']']);
     match host.parse::<IpAddr>() {
-        Ok(ip) => (!ip.is_loopback()).then_some(host),
+        Ok(ip) if ip.is_loopback() => None,
+        Ok(_) => Some(host),
         Err(_) => host.split('.').next().filter(|name| !["", "localhost"].contains(name)),
     }
 }

@@ -3,18 +3,18 @@
 
 use crate::planted::planted;
 
-/// No cluster gets this far. A higher id is not believed, so that the sequence cannot overflow.
+/// The highest plausible id. No cluster gets this far, and rejecting higher ids keeps the sequence from overflowing.
 pub(crate) const ID_MAX: u64 = 1 << 63;
 
-/// The sequence. Ids begin at 1.
+/// Allocates ids in ascending order, starting at 1.
 ///
 /// **Invariant.** Every id that has left the process is at most the durable bound, and a restart continues above that
 /// bound. A crash wastes the rest of the batch. Checked by `replicas_restart`.
 #[derive(Debug)]
 pub(crate) struct IdAllocator {
-    /// The newest id taken.
+    /// The last id that was allocated.
     last: u64,
-    /// The bound that is durable.
+    /// The saved upper bound. Ids up to this one can be handed out without a write.
     durable_bound: u64,
     /// How many ids one durable write reserves.
     batch_size: u64,
@@ -35,18 +35,19 @@ impl IdAllocator {
         IdAllocator { last: 0, durable_bound: 0, batch_size }
     }
 
-    /// Takes `count` consecutive ids. They are gone even if the bound never becomes durable.
+    /// Allocates `count` consecutive ids. They are used up even if the bound never becomes durable.
     pub(crate) fn allocate(&mut self, count: u64) -> AllocatedIds {
-        assert!(count > 0, "no ids asked for");
+        assert!(count > 0, "cannot allocate zero ids");
         self.last = self.last.checked_add(count).expect("2^64 ids outlast every cluster");
-        let is_beyond = self.last > self.durable_bound;
-        planted!(IdBoundNotSaved if self.durable_bound > 0, let is_beyond = false);
+
+        let exceeds_bound = self.last > self.durable_bound;
+        planted!(IdBoundNotSaved if self.durable_bound > 0, let exceeds_bound = false);
         // Reserve a batch ahead, so that most requests need no write.
-        let bound = is_beyond.then(|| self.last.saturating_add(self.batch_size));
+        let bound = exceeds_bound.then(|| self.last.saturating_add(self.batch_size));
         AllocatedIds { last: self.last, bound }
     }
 
-    /// Reports that `bound` is durable, by this process or one before it.
+    /// Records that `bound` was saved, by this process or by an earlier one.
     pub(crate) fn on_bound_saved(&mut self, bound: u64) {
         assert!(
             bound >= self.durable_bound,

@@ -23,20 +23,21 @@ const ID_MAX: u32 = KeyspaceId::MAX.get() - 1;
 /// The maximum length of a name.
 const NAME_MAX: usize = 20;
 
-/// Rejects the same names as PD.
+/// Validates the name of a keyspace. Rejects the same names as PD.
 pub fn check_name(name: &str) -> Result<()> {
-    let is_word = |it: char| it.is_ascii_alphanumeric() || ['-', '_'].contains(&it);
-    if (1..=NAME_MAX).contains(&name.len()) && name.chars().all(is_word) {
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || ['-', '_'].contains(&letter);
+    if (1..=NAME_MAX).contains(&name.len()) && name.chars().all(is_allowed) {
         return Ok(());
     }
-    let text =
-        format!("{name:?} is not a valid name: use up to {NAME_MAX} letters, digits, - and _");
-    Err(Error::InvalidValue(text))
+
+    Err(Error::InvalidValue(format!(
+        "{name:?} is not a valid name: use up to {NAME_MAX} letters, digits, - and _"
+    )))
 }
 
-/// The record of the first keyspace, made when the cluster is bootstrapped.
+/// Returns the record of the default keyspace, which is created when the cluster is bootstrapped.
 pub fn default_keyspace(wall_ms: u64) -> KeyspaceMeta {
-    let seconds = i64::try_from(wall_ms / 1_000).expect("milliseconds / 1,000 fit");
+    let seconds = i64::try_from(wall_ms / 1_000).expect("a u64 divided by 1,000 fits in an i64");
     KeyspaceMeta {
         id: Some(DEFAULT_ID),
         name: DEFAULT_NAME.to_string(),
@@ -52,7 +53,7 @@ pub fn is_live(state: KeyspaceState) -> bool {
     matches!(state, KeyspaceState::Enabled | KeyspaceState::Disabled)
 }
 
-/// All keyspaces, by number.
+/// All keyspaces, by id.
 #[derive(Debug, Default)]
 pub struct Keyspaces {
     records: BTreeMap<u32, KeyspaceMeta>,
@@ -60,15 +61,15 @@ pub struct Keyspaces {
 
 impl Keyspaces {
     pub fn by_name(&self, name: &str) -> Result<KeyspaceMeta> {
-        let found = self.records.values().find(|record| record.name == name);
-        found.cloned().ok_or_else(|| Error::UnknownKeyspace(format!("{name:?}")))
+        let record = self.records.values().find(|record| record.name == name);
+        record.cloned().ok_or_else(|| Error::UnknownKeyspace(format!("{name:?}")))
     }
 
     pub fn by_id(&self, id: u32) -> Result<KeyspaceMeta> {
         self.records.get(&id).cloned().ok_or_else(|| Error::UnknownKeyspace(id.to_string()))
     }
 
-    /// At most `limit` keyspaces from number `start` on; 0 is no limit.
+    /// Returns up to `limit` keyspaces whose id is at least `start`. A limit of 0 means no limit.
     pub fn list(&self, start: u32, limit: u32) -> Vec<KeyspaceMeta> {
         let limit = if limit == 0 { usize::MAX } else { limit as usize };
         self.records.range(start..).take(limit).map(|(_, record)| record.clone()).collect()
@@ -83,11 +84,13 @@ impl Keyspaces {
         self.records.iter().filter(|(_, record)| is_live(record.state())).map(|(id, _)| *id)
     }
 
-    /// The id for a new keyspace. Ids are never reused, because old keys may remain.
+    /// Returns the id for a new keyspace. Ids are never reused, because old keys may remain.
     pub fn next_id(&self) -> Result<u32> {
         let last = self.records.keys().next_back().copied().unwrap_or(DEFAULT_ID);
-        let next = Some(last + 1).filter(|next| *next <= ID_MAX);
-        next.ok_or_else(|| Error::InvalidValue("all keyspace ids are in use".to_string()))
+        if last >= ID_MAX {
+            return Err(Error::InvalidValue("all keyspace ids are in use".to_string()));
+        }
+        Ok(last + 1)
     }
 
     /// Adds or replaces a durable record.

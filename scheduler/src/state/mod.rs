@@ -1,14 +1,14 @@
-//! What the scheduler knows, as plain data structures. None of them reads a clock or a disk, or schedules anything.
+//! The scheduler's state, as plain data structures. None of them reads a clock or a disk, or schedules anything.
 //!
 //! | module | purpose |
 //! | --- | --- |
-//! | `moment`, `host` | one reading of the clock, handed in with every event; the name of a machine |
+//! | `moment`, `host` | one reading of the clock, passed in with every event; the name of a machine |
 //! | `stores`, `region_tree` | stores and regions, as their heartbeats report them |
 //! | `ids`, `keyspace`, `member_list` | the id allocator, the keyspaces, and the schedulers of the group |
 //! | `etcd_tenants` | the tenants of etcd's API |
 //! | `records` | the scheduler's own small records, such as alarms, quotas and online settings |
 //! | `backup`, `history` | the records of backups, restores and standbys; the timelines of the cluster |
-//! | `activity`, `events` | the requests of the last day, and what has happened to the cluster; for display |
+//! | `activity`, `events` | the requests of the last day, and the event log; both only for display |
 
 pub mod activity;
 pub mod backup;

@@ -1,19 +1,20 @@
-//! One reading of the clock, handed in with every event: the state below never reads a clock itself.
-//! Used by the cluster (heartbeats) and the oracle (timestamps).
+//! One reading of the clock. It is passed in with every event, so that the cluster and the timestamp oracle never read
+//! a clock themselves.
 
 use std::time::Duration;
 
 use skerry_base::time::Clock;
 
-/// The year 4000. Timestamps end in 4199, which leaves space for every margin and jump that is added to a time.
+/// The latest wall time that is accepted: the year 4000. Timestamps end in 4199, which leaves space for every margin
+/// and jump that is added to a time.
 pub const WALL_MS_MAX: u64 = 64_060_588_800_000;
 
 /// Both readings of a [`Clock`], taken together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Moment {
-    /// For *how long ago*: never goes back, comparable only within one run of the process.
+    /// The time for measuring durations. It never goes back, and is comparable only within one run of the process.
     pub monotonic: Duration,
-    /// For *when*: milliseconds since 1970, may jump.
+    /// The wall time in Unix milliseconds. It may jump in either direction.
     pub wall_ms: u64,
 }
 

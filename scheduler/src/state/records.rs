@@ -1,4 +1,4 @@
-//! The scheduler's own small records: alarms, quotas, online settings, the restart lock, and all about backups.
+//! The scheduler's own small records: alarms, quotas, online settings, the restart lock, and the state of backups.
 //!
 //! Each is one typed row, which only an admin call or the scheduler itself changes. A row is parsed when it is loaded,
 //! and one that cannot be parsed is corruption. `persist.rs` says where they are stored.
@@ -15,29 +15,32 @@ use super::backup::{
 use super::events::EventLog;
 use super::history::{Ownership, Timeline};
 
+/// A problem that health reports as a fault until an operator disarms it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alarm {
-    /// Replaces an earlier alarm of this name.
+    /// Identifies the alarm. A new alarm replaces an earlier one of the same name.
     pub name: String,
     pub title: String,
     pub advice: String,
 }
 
-/// Values of settings as they are typed, by `section.key`.
+/// Values of settings as an operator writes them, by `section.key`.
 pub type SettingValues = BTreeMap<String, String>;
 
 /// The settings of stores that an operator has changed while the cluster runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Overrides {
+    /// The settings for all stores.
     pub all: SettingValues,
-    /// By store id. These win.
+    /// The settings for single stores, by store id. They take precedence over `all`.
     pub stores: BTreeMap<u64, SettingValues>,
 }
 
-/// Held by the one store that may be restarting.
+/// The lock that lets only one store restart at a time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestartLock {
+    /// The address of the store that holds the lock.
     pub address: String,
     pub since_ms: u64,
 }
@@ -71,12 +74,13 @@ pub enum Record {
     Restore(String, Option<RestoreRecord>),
 }
 
+/// The current value of every [`Record`].
 #[derive(Debug, Default)]
 pub(crate) struct Records {
     pub(crate) alarms: BTreeMap<String, Alarm>,
     pub(crate) events: EventLog,
     pub(crate) overrides: Overrides,
-    /// Bytes, by the name that a keyspace or a limited client has in heartbeats.
+    /// Quotas in bytes, by the name that a keyspace or a limited client has in heartbeats.
     pub(crate) quotas: BTreeMap<String, u64>,
     pub(crate) restart_lock: Option<RestartLock>,
     /// For each address, the `start_timestamp` of the last store that became ready there.
@@ -84,7 +88,7 @@ pub(crate) struct Records {
     pub(crate) manual_learners: BTreeSet<ManualLearner>,
     /// A recent reading of the cluster's time, in Unix milliseconds.
     pub(crate) saved_time_ms: Option<u64>,
-    /// The oldest first.
+    /// The cluster's timelines, oldest first.
     pub(crate) timelines: Vec<Timeline>,
     pub(crate) ownership: Ownership,
     pub(crate) backup_schedule: Option<BackupSchedule>,
@@ -97,7 +101,7 @@ pub(crate) struct Records {
 }
 
 impl Record {
-    /// Returns its name, and its value. Null removes the row.
+    /// Returns the name and the JSON value of the record's row. A null value removes the row.
     pub(crate) fn encode(&self) -> (String, Value) {
         match self {
             Record::Alarm(name, alarm) => (format!("alarms/{name}"), json!(alarm)),
@@ -120,7 +124,7 @@ impl Record {
         }
     }
 
-    /// Returns `None` if no record has this name.
+    /// Parses the row called `name`. Returns `None` if no record has this name.
     pub(crate) fn decode(name: &str, json: &[u8]) -> serde_json::Result<Option<Record>> {
         let record = match name {
             "events" => Record::Events(from_slice(json)?),
@@ -150,9 +154,10 @@ impl Record {
 }
 
 impl Records {
+    /// Applies a record that is durable.
     pub(crate) fn install(&mut self, record: Record) {
         match record {
-            Record::Alarm(name, alarm) => set(&mut self.alarms, name, alarm),
+            Record::Alarm(name, alarm) => insert_or_remove(&mut self.alarms, name, alarm),
             Record::Events(events) => self.events = events,
             Record::Overrides(overrides) => self.overrides = overrides,
             Record::Quotas(quotas) => self.quotas = quotas,
@@ -168,12 +173,12 @@ impl Records {
             Record::RecoveryWindow(window) => self.recovery_window = window,
             Record::Standby(standby) => self.standby = standby,
             Record::Replaced(replaced) => self.replaced = replaced,
-            Record::Restore(name, restore) => set(&mut self.restores, name, restore),
+            Record::Restore(name, restore) => insert_or_remove(&mut self.restores, name, restore),
         }
     }
 }
 
-fn set<T>(map: &mut BTreeMap<String, T>, name: String, value: Option<T>) {
+fn insert_or_remove<T>(map: &mut BTreeMap<String, T>, name: String, value: Option<T>) {
     match value {
         Some(value) => map.insert(name, value),
         None => map.remove(&name),

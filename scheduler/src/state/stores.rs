@@ -14,9 +14,10 @@ use crate::state::host::host_name;
 use crate::state::moment::Moment;
 use crate::{Error, Result};
 
+/// The time that a region has, after its leader steps down, to elect a successor and report it.
 const ELECTION_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// One store.
+/// All that the scheduler knows about one store.
 #[derive(Clone, Debug)]
 pub struct StoreRecord {
     /// The durable part: id, addresses, version, labels, state.
@@ -31,18 +32,20 @@ pub struct StoreRecord {
     /// How long the scheduler itself has been paused since the store's last heartbeat.
     pub scheduler_pause: Duration,
     pub arrivals: ReplicaArrivals,
-    /// The highest resolved timestamp that it has reported since the scheduler started.
+    /// The highest resolved timestamp that the store has reported since the scheduler started.
     pub resolved_ts: u64,
-    /// From the last heartbeat, without the list of leaders.
+    /// The report in the last heartbeat, without its list of led regions.
     pub report: StoreReport,
-    /// From the last heartbeat that had it.
+    /// The stored bytes of each quota scope, from the last heartbeat that included them.
     pub usage: Option<Arc<Usage>>,
-    /// From the last heartbeat. An older release sends none.
+    /// The store's settings, from the last heartbeat. An older release sends none.
     pub settings: Option<Arc<skerry_proto::nodepb::Settings>>,
-    /// Regions that it last reported as their leader but does not lead, and since when. Stepping down is not reported.
+    /// The regions whose last report named this store as the leader, but which it no longer leads, and since when. They
+    /// are derived from store heartbeats, because a leader does not report that it steps down.
     lost_leader_since: BTreeMap<RegionId, Moment>,
-    /// Its open streams of region heartbeats, and whether the last has ended since its last heartbeat.
+    /// The number of open region heartbeat streams from this store.
     open_streams: i32,
+    /// Whether the store's last open stream has ended since its last heartbeat.
     has_closed_streams: bool,
 }
 
@@ -50,7 +53,7 @@ pub struct StoreRecord {
 /// cannot receive snapshots, because its disk is full or hung or it expects another format.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReplicaArrivals {
-    /// MiB that have arrived since its last heartbeat: its disk does not show them yet.
+    /// MiB that have arrived since the store's last heartbeat, and are therefore missing from its reported disk usage.
     pub arrived_mib: u64,
     /// Consecutive replicas abandoned because their data never arrived.
     pub failures: u32,
@@ -61,7 +64,7 @@ pub struct ReplicaArrivals {
 /// After this many consecutive failures, a store gets no replicas for a while.
 const FAILURES_MAX: u32 = 2;
 
-/// The length of that backoff. Afterwards the store gets one replica at a time until one succeeds.
+/// How long a failing store gets no replicas. Afterwards it gets one at a time until one succeeds.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1_800);
 
 impl ReplicaArrivals {
@@ -76,13 +79,13 @@ impl ReplicaArrivals {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub struct StoreTuning {
-    /// Its share of leaders, relative to stores of weight 1.
+    /// The store's share of leaders, relative to stores of weight 1.
     pub leader_weight: f64,
-    /// Share of replicas it gets.
+    /// The store's share of replicas, relative to stores of weight 1.
     pub region_weight: f64,
     /// Replicas of typical size that may be added per minute; `None` uses the global limit.
     pub add_limit: Option<u32>,
-    /// Replicas that may be taken away in a minute.
+    /// Replicas that may be removed per minute; `None` uses the global limit.
     pub remove_limit: Option<u32>,
 }
 
@@ -95,6 +98,7 @@ impl Default for StoreTuning {
 /// The score at which a store counts as slow: 1 is healthy, 100 the worst, 0 unreported.
 pub const SLOW_SCORE_MIN: u64 = 80;
 
+/// A store heartbeat, as the scheduler received it.
 #[derive(Clone, Debug)]
 pub struct Heartbeat {
     /// Sizes and counters.
@@ -106,16 +110,16 @@ pub struct Heartbeat {
 /// A store's state, named as in the HTTP API.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Liveness {
-    /// It sends heartbeats.
+    /// The store sends heartbeats.
     Up,
-    /// It has been silent for longer than a few heartbeats.
+    /// The store has been silent for longer than a few heartbeats.
     #[default]
     Disconnected,
-    /// It has been silent for so long that its replicas should be replaced.
+    /// The store has been silent for so long that its replicas should be replaced.
     Down,
-    /// It is being emptied.
+    /// The store is being emptied.
     Offline,
-    /// It was emptied for good.
+    /// The store was emptied and permanently removed.
     Tombstone,
 }
 
@@ -125,25 +129,26 @@ impl std::fmt::Display for Liveness {
     }
 }
 
-/// Silence after which a store counts as ...
+/// How long a store may go without a heartbeat before its [`Liveness`] changes.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreTimeouts {
-    /// ... disconnected.
+    /// The time after which a store counts as disconnected.
     pub disconnected: Duration,
-    /// ... down.
+    /// The time after which a store counts as down.
     pub down: Duration,
 }
 
 impl StoreRecord {
-    pub fn liveness(&self, now: Moment, patience: StoreTimeouts) -> Liveness {
+    pub fn liveness(&self, now: Moment, timeouts: StoreTimeouts) -> Liveness {
         match self.store.state() {
             StoreState::Tombstone => return Liveness::Tombstone,
             StoreState::Offline => return Liveness::Offline,
             StoreState::Up => {}
         }
+
         match self.heartbeat_age(now) {
-            silence if silence > patience.down => Liveness::Down,
-            silence if silence > patience.disconnected => Liveness::Disconnected,
+            silence if silence > timeouts.down => Liveness::Down,
+            silence if silence > timeouts.disconnected => Liveness::Disconnected,
             // A store that is known only from disk may be long dead, so it is not up before its first heartbeat.
             _ if self.heartbeat.is_none() => Liveness::Disconnected,
             _ => Liveness::Up,
@@ -156,14 +161,25 @@ impl StoreRecord {
 
     /// Time since the last heartbeat (or since `known_since`), excluding pauses of the scheduler.
     pub fn heartbeat_age(&self, now: Moment) -> Duration {
-        let last = self.heartbeat.as_ref().map_or(self.known_since, |heartbeat| heartbeat.at);
+        let last_seen = self.last_seen();
+        let age = now.since(last_seen).saturating_sub(self.scheduler_pause);
+
         // Add the time that earlier leaders saw, or every failover would restart the wait for a dead store.
-        let since_ms = self.silent_since_ms.filter(|_| self.heartbeat.is_none());
-        let inherited_ms = since_ms.map_or(0, |since_ms| last.wall_ms.saturating_sub(since_ms));
-        now.since(last).saturating_sub(self.scheduler_pause) + Duration::from_millis(inherited_ms)
+        let inherited_ms = match self.silent_since_ms {
+            Some(since_ms) if self.heartbeat.is_none() => {
+                last_seen.wall_ms.saturating_sub(since_ms)
+            }
+            _ => 0,
+        };
+        age + Duration::from_millis(inherited_ms)
     }
 
-    /// The score from the last heartbeat, or 0.
+    /// Returns the time of the last heartbeat, or `known_since` if there was none.
+    fn last_seen(&self) -> Moment {
+        self.heartbeat.as_ref().map_or(self.known_since, |heartbeat| heartbeat.at)
+    }
+
+    /// The slow score from the last heartbeat, or 0. See [`SLOW_SCORE_MIN`].
     pub fn slow_score(&self) -> u64 {
         self.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.slow_score)
     }
@@ -180,18 +196,18 @@ impl StoreRecord {
     }
 
     /// Whether the store seems unresponsive. It gets neither leaders nor replicas then.
-    pub fn is_silent(&self, now: Moment, patience: StoreTimeouts) -> bool {
+    pub fn is_silent(&self, now: Moment, timeouts: StoreTimeouts) -> bool {
         self.has_stopped()
             || self.has_closed_streams
-            || self.heartbeat_age(now) > patience.disconnected / 2
+            || self.heartbeat_age(now) > timeouts.disconnected / 2
     }
 
-    /// Returns the regions that it has stopped leading for longer than a successor needs to report.
+    /// Returns the regions that this store stopped leading so long ago that a successor should have reported by now.
     pub fn lost_leaders(&self) -> impl Iterator<Item = RegionId> {
-        let last = self.heartbeat.as_ref().map_or(self.known_since, |heartbeat| heartbeat.at);
+        let last_seen = self.last_seen();
         self.lost_leader_since
             .iter()
-            .filter(move |(_, since)| last.since(**since) > ELECTION_GRACE_PERIOD)
+            .filter(move |(_, since)| last_seen.since(**since) > ELECTION_GRACE_PERIOD)
             .map(|(id, _)| *id)
     }
 
@@ -201,13 +217,13 @@ impl StoreRecord {
         host_name(address).map_or_else(|| id.to_string(), |host| format!("{id} on {host}"))
     }
 
-    /// The value of a label, if it has one.
+    /// The value of a label, if the store has that label.
     pub fn label(&self, key: &str) -> Option<&str> {
         let label = self.store.labels.iter().find(|label| label.key == key);
         label.map(|label| &label.value[..])
     }
 
-    /// The store as clients see it: with the time of its last heartbeat, in nanoseconds as the wire has it.
+    /// Returns the store as clients see it, with the time of its last heartbeat in Unix nanoseconds.
     pub fn to_wire(&self) -> metapb::Store {
         let mut store = self.store.clone();
         if let Some(heartbeat) = &self.heartbeat {
@@ -217,7 +233,7 @@ impl StoreRecord {
         store
     }
 
-    /// Whether it was emptied for good.
+    /// Whether the store was emptied and permanently removed.
     pub fn is_tombstone(&self) -> bool {
         self.store.state() == StoreState::Tombstone
     }
@@ -230,7 +246,7 @@ impl StoreRecord {
 #[derive(Clone, Debug, Default)]
 pub struct Stores {
     records: BTreeMap<StoreId, StoreRecord>,
-    /// Stores that were removed for good and are not listed any more.
+    /// Stores that were permanently removed and are no longer listed.
     retired_ids: BTreeSet<StoreId>,
 }
 
@@ -261,15 +277,17 @@ impl Stores {
             return Err(Error::InvalidValue("a store needs an id other than 0".to_string()));
         }
         if store.address.is_empty() {
-            return Err(Error::InvalidValue(format!("store {} names no address", store.id)));
+            return Err(Error::InvalidValue(format!("store {} has no address", store.id)));
         }
-        let known = self.records.get(&StoreId::new(store.id));
-        if known.is_some_and(StoreRecord::is_tombstone) {
+
+        let existing = self.records.get(&StoreId::new(store.id));
+        if existing.is_some_and(StoreRecord::is_tombstone) {
             return Err(Error::StoreTombstone(store.id));
         }
         self.check_version(&store)?;
         self.check_addresses(&store)?;
-        match known {
+
+        match existing {
             Some(record) => {
                 // Otherwise a restart of the store would undo its removal.
                 store.state = record.store.state;
@@ -289,7 +307,9 @@ impl Stores {
     }
 
     pub fn set_silent_since(&mut self, id: StoreId, since_ms: Option<u64>) {
-        self.records.entry(id).and_modify(|record| record.silent_since_ms = since_ms);
+        if let Some(record) = self.records.get_mut(&id) {
+            record.silent_since_ms = since_ms;
+        }
     }
 
     /// Adds or replaces a durable record. Returns whether more than its generation has changed.
@@ -300,12 +320,14 @@ impl Stores {
                     // An operator has accepted an old copy, which counts from the start again.
                     record.report.generation = 0;
                 }
+
                 // Align the generation first, so that the comparison ignores it.
                 record.store.generation = store.generation;
-                std::mem::replace(&mut record.store, store) != record.store
+                let has_changed = record.store != store;
+                record.store = store;
+                has_changed
             }
             None => {
-                let tuning = StoreTuning::default();
                 let record = StoreRecord {
                     store,
                     heartbeat: None,
@@ -313,7 +335,7 @@ impl Stores {
                     settings: None,
                     known_since: now,
                     silent_since_ms: None,
-                    tuning,
+                    tuning: StoreTuning::default(),
                     scheduler_pause: Duration::ZERO,
                     arrivals: ReplicaArrivals::default(),
                     resolved_ts: 0,
@@ -336,14 +358,16 @@ impl Stores {
     }
 
     /// Corrects the last heartbeat of a store that was empty then, and has been given a replica since. If no further
-    /// heartbeat came, that one would allow the store to become a tombstone.
+    /// heartbeat came, the uncorrected one would allow the store to become a tombstone.
     pub fn mark_non_empty(&mut self, id: StoreId) {
-        if let Some(heartbeat) = self.records.get_mut(&id).and_then(|it| it.heartbeat.as_mut()) {
+        if let Some(record) = self.records.get_mut(&id)
+            && let Some(heartbeat) = &mut record.heartbeat
+        {
             heartbeat.stats.region_count = heartbeat.stats.region_count.max(1);
         }
     }
 
-    /// Takes a store out of the list.
+    /// Removes a store's record.
     pub fn remove(&mut self, id: StoreId) {
         self.records.remove(&id);
     }
@@ -353,12 +377,12 @@ impl Stores {
         self.retired_ids.insert(id);
     }
 
-    /// Refuses a store that was removed for good, and is not listed any more.
+    /// Returns an error for a store that was permanently removed and is no longer listed.
     pub fn check_not_retired(&self, id: StoreId) -> Result<()> {
         if self.retired_ids.contains(&id) { Err(Error::StoreTombstone(id.get())) } else { Ok(()) }
     }
 
-    /// Records a resolved timestamp. A store reports a lower one while it has a replica that is new.
+    /// Raises a store's resolved timestamp. Lower values, which a store reports while a replica is new, are ignored.
     pub fn record_resolved_ts(&mut self, id: StoreId, ts: u64) -> Result<()> {
         self.registered(id)?;
         self.records.entry(id).and_modify(|record| record.resolved_ts = record.resolved_ts.max(ts));
@@ -374,24 +398,29 @@ impl Stores {
     ) -> Result<&StoreRecord> {
         let id = StoreId::new(stats.store_id);
         self.registered(id)?;
-        let record = self.records.get_mut(&id).expect("checked a line above");
+        let record = self.records.get_mut(&id).expect("a registered store has a record");
+
         if let Some(mut report) = stats.report.take() {
             let led: BTreeSet<_> = std::mem::take(&mut report.led_regions).into_iter().collect();
-            let unled = leaders.filter(|id| !led.contains(&id.get()));
+            let no_longer_led = leaders.filter(|id| !led.contains(&id.get()));
             // Keep the time of the first such heartbeat: only a lasting absence means that no successor was elected.
-            record.lost_leader_since =
-                unled.map(|id| (id, *record.lost_leader_since.get(&id).unwrap_or(&at))).collect();
+            record.lost_leader_since = no_longer_led
+                .map(|id| (id, *record.lost_leader_since.get(&id).unwrap_or(&at)))
+                .collect();
             record.report = report;
         }
-        record.has_closed_streams = false;
-        // Not left in the statistics, which any client can read.
+
+        // Move these out of the statistics, which any client can read.
         record.usage = stats.usage.take().map(Arc::new).or(record.usage.take());
         record.settings = stats.settings.take().map(Arc::new);
         record.heartbeat = Some(Heartbeat { stats, at });
-        (record.scheduler_pause, record.arrivals.arrived_mib) = (Duration::ZERO, 0);
+        record.has_closed_streams = false;
+        record.scheduler_pause = Duration::ZERO;
+        record.arrivals.arrived_mib = 0;
         Ok(record)
     }
 
+    /// Records that a store has opened (`change` is 1) or closed (-1) a stream of region heartbeats.
     pub fn adjust_stream_count(&mut self, id: StoreId, change: i32) {
         if let Some(record) = self.records.get_mut(&id) {
             record.open_streams += change;
@@ -424,47 +453,57 @@ impl Stores {
 
     /// Whether more than half of the stores have sent a heartbeat since this process began.
     pub fn most_have_reported(&self) -> bool {
-        let alive = self.records.values().filter(|record| !record.is_tombstone());
-        let (count, reported) = alive.fold((0, 0), |(count, reported), record| {
-            (count + 1, reported + usize::from(record.heartbeat.is_some()))
-        });
-        reported > count / 2
+        let reported =
+            self.without_tombstones().filter(|record| record.heartbeat.is_some()).count();
+        reported > self.without_tombstones().count() / 2
     }
 
     /// The lowest version among the stores that are not tombstones.
     pub fn cluster_version(&self) -> Option<Version> {
-        let alive = self.records.values().filter(|record| !record.is_tombstone());
-        alive.filter_map(|record| Version::parse(&record.store.version)).min()
+        self.without_tombstones().filter_map(|record| Version::parse(&record.store.version)).min()
     }
 
-    /// A store must be newer than the cluster, or of the same major and minor version.
+    fn without_tombstones(&self) -> impl Iterator<Item = &StoreRecord> {
+        self.records.values().filter(|record| !record.is_tombstone())
+    }
+
+    /// Checks that a store is newer than the cluster, or has the same major and minor version.
     fn check_version(&self, store: &metapb::Store) -> Result<()> {
         let cluster = self.cluster_version();
-        let fits = match (Version::parse(&store.version), cluster) {
+        let is_compatible = match (Version::parse(&store.version), cluster) {
             (None, _) => false,
             (Some(_), None) => true,
-            (Some(own), Some(cluster)) => {
-                own > cluster || (own.major, own.minor) == (cluster.major, cluster.minor)
+            (Some(version), Some(cluster)) => {
+                version > cluster
+                    || (version.major, version.minor) == (cluster.major, cluster.minor)
             }
         };
-        if fits {
+        if is_compatible {
             return Ok(());
         }
-        let cluster = cluster.map_or("(none yet)".to_string(), |version| version.to_string());
-        let version = store.version.clone();
-        Err(Error::IncompatibleVersion { store: store.id, version, cluster })
+
+        Err(Error::IncompatibleVersion {
+            store: store.id,
+            version: store.version.clone(),
+            cluster: cluster.map_or("(none yet)".to_string(), |version| version.to_string()),
+        })
     }
 
+    /// Checks that no other store uses either of this store's addresses.
     fn check_addresses(&self, store: &metapb::Store) -> Result<()> {
-        let others = self.records.values().filter(|record| record.store.id != store.id);
         // A removed or destroyed store no longer listens on its address.
-        let is_gone = |it: &&StoreRecord| it.is_tombstone() || it.store.physically_destroyed;
-        for other in others.filter(|record| !is_gone(record)) {
-            for wanted in [&store.address, &store.peer_address] {
-                let taken = [&other.store.address, &other.store.peer_address];
-                if !wanted.is_empty() && taken.contains(&wanted) {
-                    let address = wanted.clone();
-                    return Err(Error::AddressInUse { store: other.store.id, address });
+        for other in self.without_tombstones() {
+            if other.store.id == store.id || other.store.physically_destroyed {
+                continue;
+            }
+
+            let addresses_in_use = [&other.store.address, &other.store.peer_address];
+            for address in [&store.address, &store.peer_address] {
+                if !address.is_empty() && addresses_in_use.contains(&address) {
+                    return Err(Error::AddressInUse {
+                        store: other.store.id,
+                        address: address.clone(),
+                    });
                 }
             }
         }
@@ -472,31 +511,31 @@ impl Stores {
     }
 }
 
-/// Checks the spelling of a label.
+/// Returns an error message if a label has an empty key or a forbidden character.
 pub fn label_problem(key: &str, value: &str) -> Option<String> {
-    let is_sound =
-        |text: &str| text.chars().all(|it| it.is_ascii_alphanumeric() || "-_./$".contains(it));
-    (key.is_empty() || !is_sound(key) || !is_sound(value))
-        .then(|| format!("{key:?}={value:?} is not a valid label: use letters, digits and -_./$"))
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_./$".contains(letter);
+    if !key.is_empty() && key.chars().chain(value.chars()).all(is_allowed) {
+        return None;
+    }
+    Some(format!("{key:?}={value:?} is not a valid label: use letters, digits and -_./$"))
 }
 
-/// Whether only the store itself may set this label. Its API version decides which stores may join.
+/// Whether only the store itself may set this label. One such label, the API version, decides which stores may join.
 pub fn is_reserved_label(key: &str) -> bool {
     key.starts_with("skerry.")
 }
 
-/// Keeps the labels that an operator has set through the scheduler: a store that starts again names only
-/// those of its own configuration, and these win.
-pub(crate) fn merge_labels(labels: &mut Vec<metapb::StoreLabel>, known: &[metapb::StoreLabel]) {
-    for label in known.iter().filter(|label| !is_reserved_label(&label.key)) {
-        if !labels.iter().any(|own| own.key == label.key) {
+/// Adds the `stored` labels whose keys are missing from `labels`. This keeps the labels that an operator has set
+/// through the scheduler: a store that restarts sends only those of its own configuration, which take precedence.
+pub(crate) fn merge_labels(labels: &mut Vec<metapb::StoreLabel>, stored: &[metapb::StoreLabel]) {
+    for label in stored.iter().filter(|label| !is_reserved_label(&label.key)) {
+        if !labels.iter().any(|existing| existing.key == label.key) {
             labels.push(label.clone());
         }
     }
 }
 
-/// A semantic version, as far as stores are compared by it. Ordered by its numbers; a pre-release counts
-/// as its release.
+/// The semantic version of a store. Versions are ordered by their numbers; a pre-release counts as its release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version {
     major: u32,
@@ -505,12 +544,13 @@ pub struct Version {
 }
 
 impl Version {
-    /// Reads `8.5.5`, `v8.5.5` or `8.5.5-rc.1`; the empty string is 1.0.0, as a store that names no
-    /// version is taken to be the oldest. `None` if it is none of these.
+    /// Parses `8.5.5`, `v8.5.5` or `8.5.5-rc.1`, and returns `None` for any other form. The empty string is 1.0.0,
+    /// because a store that reports no version is taken to be the oldest.
     pub fn parse(text: &str) -> Option<Version> {
         if text.is_empty() {
             return Some(Version { major: 1, minor: 0, patch: 0 });
         }
+
         let text = text.strip_prefix('v').unwrap_or(text);
         let numbers = text.split_once(['-', '+']).map_or(text, |(numbers, _)| numbers);
         let mut parts = numbers.split('.').map(|part| part.parse::<u32>().ok());
@@ -546,7 +586,7 @@ mod tests {
 
     #[test]
     fn a_store_is_alive_as_long_as_it_speaks() {
-        let patience = StoreTimeouts {
+        let timeouts = StoreTimeouts {
             disconnected: Duration::from_secs(20),
             down: Duration::from_secs(1_800),
         };
@@ -555,7 +595,7 @@ mod tests {
         let store = metapb::Store { id: 1, ..metapb::Store::default() };
         stores.install(store.clone(), at(90));
         let liveness = |stores: &Stores, seconds| {
-            stores.get(StoreId::new(1)).expect("installed").liveness(at(seconds), patience)
+            stores.get(StoreId::new(1)).expect("installed").liveness(at(seconds), timeouts)
         };
         assert_eq!(liveness(&stores, 90), Liveness::Disconnected);
         assert_eq!(liveness(&stores, 1_890), Liveness::Disconnected);

@@ -137,11 +137,14 @@ async fn stores_that_cannot_be_do_not_join() {
     let wrong = [
         (None, "no store"),
         (Some(Store { id: 0, ..store(7) }), "an id other than 0"),
-        (Some(Store { address: String::new(), ..store(7) }), "store 7 names no address"),
+        (Some(Store { address: String::new(), ..store(7) }), "store 7 has no address"),
         (Some(Store { address: address_of_3.clone(), ..store(7) }), "store 3 has address"),
         (Some(Store { peer_address: address_of_3, ..store(7) }), "store 3 has address"),
         (Some(Store { version: "banana".to_string(), ..store(7) }), "has version \"banana\""),
-        (Some(Store { version: "5.0.0".to_string(), ..store(7) }), "does not fit the cluster"),
+        (
+            Some(Store { version: "5.0.0".to_string(), ..store(7) }),
+            "is incompatible with the cluster",
+        ),
     ];
     for (store, words) in wrong {
         let request = PutStoreRequest { header: served.header(), store };

@@ -1,8 +1,8 @@
 //! The load of a region: how the counts of its heartbeats become rates, and for how long it has been hot. Part of each
 //! record of the tree.
 //!
-//! Load is weighed in bytes a second, and a key weighs at least [`KEY_BYTES_MIN`]: many small requests keep a store as
-//! busy as few large ones. Stores count keys, not requests.
+//! Load is weighed in bytes per second, and a key weighs at least [`KEY_BYTES_MIN`]: many small requests keep a store
+//! as busy as few large ones. Stores count keys, not requests.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ const KEY_BYTES_MIN: u64 = 128;
 const WEIGHT_MAX: u64 = 1 << 40;
 /// The shortest time over which a rate is measured: reports come in bunches when something changes.
 const RATE_MS_MIN: u64 = 1_000;
-/// The heartbeat interval of a region that is awake and unchanged.
+/// The heartbeat interval of a region that is unchanged and not hibernating.
 const HEARTBEAT_INTERVAL_MS: u64 = 60_000;
 
-/// Load of a region over one interval, or in a second.
+/// The reads and writes of a region, either over one interval or per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Flow {
     pub bytes_written: u64,
@@ -39,6 +39,7 @@ impl Flow {
         read.saturating_add(self.write_weight()).min(WEIGHT_MAX)
     }
 
+    /// Combines each counter with the same counter of `other`.
     fn zip_with(self, other: Flow, combine: impl Fn(u64, u64) -> u64) -> Flow {
         Flow {
             bytes_written: combine(self.bytes_written, other.bytes_written),
@@ -49,16 +50,17 @@ impl Flow {
     }
 }
 
+/// The load of a region, averaged over its recent heartbeats.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Load {
-    /// When the last heartbeat came; none before the first.
+    /// When the last heartbeat arrived, or `None` before the first.
     reported_at: Option<Moment>,
     /// The flow and the time accumulated since the last measurement.
     accumulated: Flow,
     accumulated_ms: u64,
     /// A per-second moving average, in which the newest measurement has half the weight.
     pub(super) rates: Flow,
-    /// For how long every measurement has been hot. The rates would not do: they stay high long after a burst.
+    /// How long every measurement has been hot. `rates` cannot show this, because they stay high long after a burst.
     pub(super) hot_ms: u64,
 }
 
@@ -72,24 +74,27 @@ impl Load {
         now: Moment,
     ) -> Load {
         let reported_at = Some(now);
-        let passed = match (interval, self.reported_at) {
+        let elapsed = match (interval, self.reported_at) {
             (Some(interval), _) => interval,
             (None, Some(before)) => now.since(before),
             // The first heartbeat covers an unknown period.
             (None, None) => return Load { reported_at, ..self },
         };
-        let passed = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
-        let accumulated_ms = self.accumulated_ms.saturating_add(passed);
+
+        let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+        let accumulated_ms = self.accumulated_ms.saturating_add(elapsed_ms);
         let accumulated = self.accumulated.zip_with(flow, u64::saturating_add);
         if accumulated_ms < RATE_MS_MIN {
             return Load { reported_at, accumulated, accumulated_ms, ..self };
         }
+
         let per_second = |count: u64| count.saturating_mul(1_000) / accumulated_ms;
         // A hibernating region reports less often, so decay the old rate once per usual interval.
         let halvings = (accumulated_ms / HEARTBEAT_INTERVAL_MS).clamp(1, u64::from(u64::BITS));
         let rates = self.rates.zip_with(accumulated, |rate, count| {
             (0..halvings).fold(rate, |rate, _| rate.midpoint(per_second(count)))
         });
+
         // A hot region stays hot down to half the rate. A long interval is capped: it may hold only a final burst.
         let threshold = if self.hot_ms > 0 { HOT_RATE / 2 } else { HOT_RATE };
         let is_hot = per_second(accumulated.weight()) >= threshold;
@@ -98,7 +103,7 @@ impl Load {
         Load { reported_at, rates, hot_ms, ..Load::default() }
     }
 
-    /// After a split: it is not known yet which part is hot.
+    /// Returns the load after a split. The hot time starts over, because it is not known yet which part is hot.
     pub(super) fn after_split(self) -> Load {
         Load { hot_ms: 0, ..self }
     }

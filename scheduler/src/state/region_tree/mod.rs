@@ -1,4 +1,4 @@
-//! Regions: by id and by range, as their leaders report them.
+//! The regions of the cluster as their leaders report them, indexed by id and by key range.
 //!
 //! The tree is always slightly stale and may have holes. These epoch rules, applied to every incoming region, keep it
 //! from going backwards:
@@ -9,9 +9,9 @@
 //!    record wins if its leader has reported to this scheduler, and loses if it came only from disk or bootstrap.
 //! 3. An accepted region replaces its own older record and every region it overlaps, in one step.
 //!
-//! 4. A heartbeat that repeats range, epoch and peers, as nearly all do, costs two look-ups.
+//! A heartbeat that repeats the known range, epoch and peers, as nearly all do, costs only two lookups.
 //!
-//! **Invariant.** Regions in the tree never overlap, both maps hold the same regions, and the tallies of stores
+//! **Invariant.** Regions in the tree never overlap, both maps hold the same regions, and the totals of stores
 //! ([`totals`]) match them. Checked by `every_key_has_at_most_one_region_and_its_version_never_falls`.
 //!
 //! What it does not do: it never invents a region to fill a hole, and it knows nothing of stores. The versions of holes
@@ -65,21 +65,22 @@ pub struct RegionRecord {
     pub size_mib: u64,
     /// Approximate number of keys.
     pub keys: u64,
-    /// The bytes that the region has at most, if its leader has measured it.
+    /// An upper bound on the region's size in bytes, if its leader has measured it.
     pub size_bound: Option<u64>,
     /// When the region last lost keys, or became known to this process.
     pub split_at: Moment,
     /// Reads and writes during the last heartbeat's interval.
     pub flow: Flow,
-    /// Measured over the last few heartbeats.
+    /// The region's load, measured over the last few heartbeats.
     load: Load,
 }
 
-/// How long an interval was, if its leader knows both ends.
+/// Returns the length of a heartbeat's interval, unless its start is unknown or it ends before it starts.
 fn interval_duration(interval: TimeInterval) -> Option<Duration> {
-    let is_known = interval.start_timestamp > 0;
-    let seconds = interval.end_timestamp.checked_sub(interval.start_timestamp);
-    seconds.filter(|_| is_known).map(Duration::from_secs)
+    if interval.start_timestamp == 0 {
+        return None;
+    }
+    interval.end_timestamp.checked_sub(interval.start_timestamp).map(Duration::from_secs)
 }
 
 impl RegionRecord {
@@ -88,14 +89,14 @@ impl RegionRecord {
         RegionRecord { region, ..RegionRecord::default() }
     }
 
-    /// The same, for a region that has become known at `now`.
+    /// A record without a leader, for a region that became known to this process at `now`.
     pub fn from_disk(region: Region, now: Moment) -> RegionRecord {
         RegionRecord { split_at: now, ..RegionRecord::without_leader(region) }
     }
 
-    /// A record for a region that has not reported, assuming that its leader is on store `store_totals`.
-    pub fn with_assumed_leader(region: Region, on: Option<StoreId>) -> RegionRecord {
-        let leader = on.and_then(|store| region.peer_on_store(store)).copied();
+    /// A record for a region that has not reported, assuming that its leader is on `leader_store`.
+    pub fn with_assumed_leader(region: Region, leader_store: Option<StoreId>) -> RegionRecord {
+        let leader = leader_store.and_then(|store| region.peer_on_store(store)).copied();
         RegionRecord { leader, ..RegionRecord::without_leader(region) }
     }
 
@@ -103,20 +104,22 @@ impl RegionRecord {
     /// both as 0, and the old values are kept. The same goes for a term of 0.
     pub fn from_heartbeat(
         report: RegionHeartbeatRequest,
-        earlier: Option<&RegionRecord>,
+        previous: Option<&RegionRecord>,
         now: Moment,
     ) -> RegionRecord {
         let (size_mib, keys) = match (report.approximate_size, report.approximate_keys) {
-            (0, 0) => earlier.map_or((0, 0), |earlier| (earlier.size_mib, earlier.keys)),
-            (size, keys) => (
-                (size >> 20).clamp(u64::from(size > 0), REPORTED_SIZE_MAX),
-                keys.min(REPORTED_SIZE_MAX),
-            ),
+            (0, 0) => previous.map_or((0, 0), |previous| (previous.size_mib, previous.keys)),
+            (bytes, keys) => {
+                // Do not round a small region down to 0, which means that the size is unknown.
+                let size_mib = (bytes >> 20).clamp(u64::from(bytes > 0), REPORTED_SIZE_MAX);
+                (size_mib, keys.min(REPORTED_SIZE_MAX))
+            }
         };
         let term = match report.term {
-            0 => earlier.map_or(0, |earlier| earlier.term),
+            0 => previous.map_or(0, |previous| previous.term),
             term => term,
         };
+
         let flow = Flow {
             bytes_written: report.bytes_written,
             bytes_read: report.bytes_read,
@@ -124,9 +127,13 @@ impl RegionRecord {
             keys_read: report.keys_read,
         };
         let region = report.region.unwrap_or_default();
-        let load = earlier.map(|earlier| earlier.inherited_load(&region)).unwrap_or_default();
-        let since = |peer: &Peer| earlier.and_then(|it| it.pending_since(peer)).unwrap_or(now);
-        let pending_since = report.pending_peers.iter().map(since).collect();
+        let load = previous.map(|previous| previous.inherited_load(&region)).unwrap_or_default();
+        let pending_since = report
+            .pending_peers
+            .iter()
+            .map(|peer| previous.and_then(|previous| previous.pending_since(peer)).unwrap_or(now))
+            .collect();
+
         RegionRecord {
             load: load.with_heartbeat(flow, report.interval.and_then(interval_duration), now),
             flow,
@@ -154,7 +161,7 @@ impl RegionRecord {
         RegionRecord { load: self.inherited_load(&region), region, ..self.clone() }
     }
 
-    /// The load that a newer form of the region starts with.
+    /// Returns the load that `region`, a newer state of this region, starts with.
     fn inherited_load(&self, region: &Region) -> Load {
         let is_split = region.epoch().version != self.region.epoch().version;
         if is_split { self.load.after_split() } else { self.load }
@@ -174,12 +181,12 @@ impl RegionRecord {
         if self.load.hot_ms > 0 { self.load.rates.write_weight() } else { 0 }
     }
 
-    /// Bytes and keys a second.
+    /// The bytes and keys that are read and written per second.
     pub fn rates(&self) -> Flow {
         self.load.rates
     }
 
-    /// For how long it has been hot, without a break and without a split.
+    /// How long the region has been hot, without a break and without a split.
     pub fn hot_duration(&self) -> Duration {
         Duration::from_millis(self.load.hot_ms)
     }
@@ -189,7 +196,7 @@ impl RegionRecord {
         self.size_mib.max(1)
     }
 
-    /// Whether it has the range of an etcd tenant. Such a region is never split.
+    /// Whether the region has the range of an etcd tenant. Such a region is never split.
     pub fn is_etcd_tenant(&self) -> bool {
         TenantId::from_region(&self.region).is_some()
     }
@@ -206,20 +213,22 @@ impl RegionRecord {
 
     /// Whether the leader has not heard from this replica for a while.
     pub fn is_peer_down(&self, peer: &Peer) -> bool {
-        self.down_peers.iter().any(|down| down.peer.is_some_and(|it| it.id == peer.id))
+        self.down_stats(peer).is_some()
     }
 
     /// When this replica became pending, if it is.
     pub fn pending_since(&self, peer: &Peer) -> Option<Moment> {
         let mut pending = self.pending_peers.iter().zip(&self.pending_since);
-        pending.find(|(it, _)| it.id == peer.id).map(|(_, since)| *since)
+        pending.find(|(other, _)| other.id == peer.id).map(|(_, since)| *since)
     }
 
     /// How long this replica had been down at the leader's last report.
     pub fn down_time(&self, peer: &Peer) -> Duration {
-        let is_it = |down: &&PeerStats| down.peer.is_some_and(|it| it.id == peer.id);
-        let down = self.down_peers.iter().find(is_it);
-        Duration::from_secs(down.map_or(0, |down| down.down_seconds))
+        Duration::from_secs(self.down_stats(peer).map_or(0, |stats| stats.down_seconds))
+    }
+
+    fn down_stats(&self, peer: &Peer) -> Option<&PeerStats> {
+        self.down_peers.iter().find(|stats| stats.peer.is_some_and(|down| down.id == peer.id))
     }
 
     /// Whether the leader is on this store.
@@ -236,10 +245,10 @@ impl RegionRecord {
         self.leader.is_some()
     }
 
-    /// Whether `other` contributes the same to the stores' tallies.
+    /// Whether `other` contributes the same to the stores' totals.
     fn has_same_totals(&self, other: &RegionRecord) -> bool {
-        let place = |leader: Peer| (leader.id, leader.store_id);
-        self.leader.map(place) == other.leader.map(place)
+        let identity = |leader: Peer| (leader.id, leader.store_id);
+        self.leader.map(identity) == other.leader.map(identity)
             && self.size_mib == other.size_mib
             && self.rate() == other.rate()
             && self.write_rate() == other.write_rate()
@@ -251,10 +260,10 @@ impl RegionRecord {
 #[derive(Debug, Default)]
 pub struct RegionTree {
     by_id: BTreeMap<RegionId, Arc<RegionRecord>>,
-    /// Start key of each region. Ranges do not overlap, so starts are as good as ranges.
+    /// The regions by start key. Ranges do not overlap, so this is enough to find the region of any key.
     by_start: BTreeMap<Bytes, RegionId>,
-    /// The version that the keys from each of these on had last. It outlasts the records, so that a late heartbeat
-    /// cannot bring a merged region back into the hole that a later split has left.
+    /// The latest version of every key: an entry covers the keys from its own up to the next entry's. Entries outlast
+    /// the records, so that a late heartbeat cannot bring a merged region back into the hole left by a later split.
     versions: BTreeMap<Bytes, u64>,
     totals: TotalsByStore,
     /// The number of regions with a known leader.
@@ -268,8 +277,10 @@ impl RegionTree {
             self.update_in_place(record);
             return Ok(Vec::new());
         }
+
         // Check all overlaps before removing any, so that a refused record changes nothing.
         self.check_epoch(&record)?;
+
         let id = record.id();
         let mut replaced = Vec::new();
         for other in self.overlapping(record.region.bounds()) {
@@ -278,8 +289,9 @@ impl RegionTree {
                 replaced.push(other.id());
             }
         }
-        // Its old range need not overlap the new one.
+        // The loop misses the region's own record if its old range does not overlap the new one.
         self.remove(id);
+
         self.set_version(&record.region);
         self.totals.add(&record);
         self.reported_count += usize::from(record.has_leader());
@@ -292,14 +304,12 @@ impl RegionTree {
     /// Whether `record` has the known range, epoch and peers, and no older term. If so, it has already passed the epoch
     /// rules.
     fn is_unchanged(&self, record: &RegionRecord) -> bool {
-        let is_repeated = |known: &Arc<RegionRecord>| {
-            planted!(OldTermBelieved, return known.region == record.region);
-            known.region == record.region && (record.term == 0 || record.term >= known.term)
-        };
-        self.by_id.get(&record.id()).is_some_and(is_repeated)
+        let Some(known) = self.by_id.get(&record.id()) else { return false };
+        planted!(OldTermBelieved, return known.region == record.region);
+        known.region == record.region && (record.term == 0 || record.term >= known.term)
     }
 
-    /// Replaces the record of the same region.
+    /// Replaces the record of a region whose range, epoch and peers have not changed.
     fn update_in_place(&mut self, record: RegionRecord) {
         let known = self.by_id.get_mut(&record.id()).expect("the region is known");
         self.reported_count += usize::from(record.has_leader());
@@ -322,13 +332,13 @@ impl RegionTree {
     pub fn remove(&mut self, id: RegionId) {
         if let Some(record) = self.by_id.remove(&id) {
             let removed = self.by_start.remove(&record.region.start_key);
-            assert_eq!(removed, Some(id), "the two maps differ about {id}");
+            assert_eq!(removed, Some(id), "the indexes by id and by key disagree about {id}");
             self.totals.remove(&record);
             self.reported_count -= usize::from(record.has_leader());
         }
     }
 
-    /// The tally of a store.
+    /// The totals over all regions that have a replica on `store`.
     pub fn store_totals(&self, store: StoreId) -> &StoreTotals {
         self.totals.get(store)
     }
@@ -343,7 +353,7 @@ impl RegionTree {
         self.reported_count
     }
 
-    /// At most `limit` regions after the one with this id, by id.
+    /// Returns up to `limit` regions whose id is greater than `id`, in the order of their ids.
     pub fn iter_after(
         &self,
         id: RegionId,
@@ -383,6 +393,8 @@ impl RegionTree {
         if range.is_empty() {
             return Vec::new();
         }
+
+        // The first region may start before the range.
         let first = self.by_key(range.start).into_iter();
         let later = self.by_start.range::<[u8], _>((Excluded(range.start), Unbounded));
         let later = later.take_while(|(start, _)| is_before_end(start, range.end));
@@ -393,6 +405,7 @@ impl RegionTree {
         self.scan(range, usize::MAX)
     }
 
+    /// Returns the version of the last region that contained `key`, or 0 if there was none.
     fn version_at(&self, key: &[u8]) -> u64 {
         let mut before = self.versions.range::<[u8], _>((Unbounded, Included(key)));
         before.next_back().map_or(0, |(_, version)| *version)
@@ -404,25 +417,30 @@ impl RegionTree {
         later.take_while(move |(start, _)| is_before_end(start, range.end))
     }
 
+    /// Records that all keys of `region` now have its version.
     fn set_version(&mut self, region: &Region) {
-        // Copies, because the keys of a heartbeat would keep its whole network buffer alive.
-        let [start, end] =
-            [&region.start_key, &region.end_key].map(|it| Bytes::copy_from_slice(it));
-        if !end.is_empty() {
-            self.versions.insert(end, self.version_at(&region.end_key));
+        // The keys after the region keep their version, so read it before the entry that holds it is removed below.
+        // Keys are copied, because those of a heartbeat would keep its whole network buffer alive.
+        if !region.end_key.is_empty() {
+            let version_after = self.version_at(&region.end_key);
+            self.versions.insert(Bytes::copy_from_slice(&region.end_key), version_after);
         }
-        let inside = self.versions_inside(region.bounds()).map(|(key, _)| key.clone());
-        for key in inside.collect::<Vec<_>>() {
+
+        let covered_keys: Vec<_> =
+            self.versions_inside(region.bounds()).map(|(key, _)| key.clone()).collect();
+        for key in covered_keys {
             self.versions.remove(&key);
         }
-        self.versions.insert(start, region.epoch().version);
+        self.versions.insert(Bytes::copy_from_slice(&region.start_key), region.epoch().version);
     }
 
-    /// Applies rules 1 and 2 of the module docs.
+    /// Refuses a record that is older than the tree's knowledge of its region or its keys, or that contradicts a
+    /// leader's report of the same version. These are rules 1 and 2 of the module docs.
     fn check_epoch(&self, record: &RegionRecord) -> Result<()> {
         planted!(StaleHeartbeat, return Ok(()));
         let id = record.id();
         let epoch = record.region.epoch();
+
         if let Some(known) = self.by_id.get(&id) {
             let known_epoch = known.region.epoch();
             // A deposed leader may report the current epoch. Only its term gives it away.
@@ -430,21 +448,24 @@ impl RegionTree {
                 return Err(stale_region_error(record, known));
             }
             // Every change of range raises the version, so one of the two records is wrong.
-            let moved = record.region.bounds() != known.region.bounds();
-            if moved && epoch.version == known_epoch.version && known.has_leader() {
+            let has_other_range = record.region.bounds() != known.region.bounds();
+            if has_other_range && epoch.version == known_epoch.version && known.has_leader() {
                 return Err(stale_region_error(record, known));
             }
         }
+
         // Versions of different regions are comparable where they overlap, because splits and merges raise them.
         for known in self.overlapping(record.region.bounds()) {
             let version = known.region.epoch().version;
-            let must_give_way = version < epoch.version
+            let is_replaceable = version < epoch.version
                 || (version == epoch.version && !known.has_leader())
                 || known.id() == id;
-            if !must_give_way {
+            if !is_replaceable {
                 return Err(stale_region_error(record, &known));
             }
         }
+
+        // Keys that lie in a hole have no record to compare with, but their last version is remembered.
         let inside = self.versions_inside(record.region.bounds()).map(|(_, version)| *version);
         let newest = inside.fold(self.version_at(&record.region.start_key), u64::max);
         if epoch.version < newest {

@@ -7,24 +7,28 @@ use super::*;
 
 const NOW: Moment = Moment { monotonic: Duration::from_secs(50), wall_ms: 0 };
 
-/// Checks the tallies against a scan of all regions.
-fn assert_tallied(tree: &RegionTree) {
+/// Checks the totals against a scan of all regions.
+fn assert_totals_match(tree: &RegionTree) {
     for store in (1..=3).map(StoreId::new) {
         let here = || {
             tree.iter_after(RegionId::new(0), usize::MAX)
-                .filter(|it| it.region.peer_on_store(store).is_some())
+                .filter(|record| record.region.peer_on_store(store).is_some())
         };
-        let led =
-            || tree.iter_after(RegionId::new(0), usize::MAX).filter(|it| it.has_leader_on(store));
-        let tally = tree.store_totals(store);
-        assert_eq!(tally.replicas.len(), here().count());
-        assert_eq!(tally.leaders.len(), led().count());
-        assert!(here().all(|it| tally.replicas.iter().any(|id| id == it.id())));
-        assert_eq!(tally.size_mib, here().map(|it| it.weight()).sum::<u64>());
+        let led = || {
+            tree.iter_after(RegionId::new(0), usize::MAX)
+                .filter(|record| record.has_leader_on(store))
+        };
+        let totals = tree.store_totals(store);
+        assert_eq!(totals.replicas.len(), here().count());
+        assert_eq!(totals.leaders.len(), led().count());
+        assert!(here().all(|record| totals.replicas.iter().any(|id| id == record.id())));
+        assert_eq!(totals.size_mib, here().map(|record| record.weight()).sum::<u64>());
     }
     assert_eq!(
         tree.reported_count(),
-        tree.iter_after(RegionId::new(0), usize::MAX).filter(|it| it.leader.is_some()).count()
+        tree.iter_after(RegionId::new(0), usize::MAX)
+            .filter(|record| record.leader.is_some())
+            .count()
     );
 }
 
@@ -69,14 +73,15 @@ proptest! {
         let mut tree = RegionTree::default();
         let mut newest = probes.map(|_| 0);
         for report in reports {
-            let (id, bounds) = (report.id(), report.region.clone());
+            let id = report.id();
+            let bounds = report.region.clone();
             let accepted = tree.accept(report).is_ok();
             for (key, newest) in probes.iter().zip(&mut newest) {
                 let owners = owners(&tree, key);
                 prop_assert!(owners.len() <= 1, "{:?} at {:?}", owners, key);
                 prop_assert_eq!(tree.by_key(key).map(|record| record.id()), owners.first().copied());
                 // A key may fall into a hole, but never back to an older region.
-                let version = tree.by_key(key).map_or(*newest, |it| it.region.epoch().version);
+                let version = tree.by_key(key).map_or(*newest, |record| record.region.epoch().version);
                 prop_assert!(version >= *newest, "{:?}: {} to {}", key, newest, version);
                 prop_assert_eq!(tree.version_at(key), version);
                 *newest = version;
@@ -84,7 +89,7 @@ proptest! {
                     prop_assert_eq!(owners, vec![id]);
                 }
             }
-            assert_tallied(&tree);
+            assert_totals_match(&tree);
         }
     }
 
@@ -99,15 +104,15 @@ proptest! {
             let _ = tree.accept(report);
         }
         let range = KeyBounds::new(&start, &end);
-        let mut wanted: Vec<_> =
+        let mut expected: Vec<_> =
             tree.by_id.values().filter(|record| record.region.bounds().overlaps(&range)).collect();
-        wanted.sort_by(|a, b| a.region.start_key.cmp(&b.region.start_key));
-        let wanted: Vec<_> = wanted.into_iter().map(|record| record.id()).collect();
-        let ids = |found: Vec<Arc<RegionRecord>>| -> Vec<RegionId> {
-            found.iter().map(|record| record.id()).collect()
+        expected.sort_by(|a, b| a.region.start_key.cmp(&b.region.start_key));
+        let expected: Vec<_> = expected.into_iter().map(|record| record.id()).collect();
+        let ids = |records: Vec<Arc<RegionRecord>>| -> Vec<RegionId> {
+            records.iter().map(|record| record.id()).collect()
         };
-        prop_assert_eq!(ids(tree.scan(range, usize::MAX)), wanted.clone());
-        prop_assert_eq!(ids(tree.scan(range, 1)), wanted.into_iter().take(1).collect::<Vec<_>>());
+        prop_assert_eq!(ids(tree.scan(range, usize::MAX)), expected.clone());
+        prop_assert_eq!(ids(tree.scan(range, 1)), expected.into_iter().take(1).collect::<Vec<_>>());
     }
 }
 
@@ -139,7 +144,7 @@ fn a_rate_goes_by_the_interval_that_the_leader_tells_whenever_its_heartbeats_com
     // A thousand bytes a second, and the first heartbeat counts like the others.
     let mut record = RegionRecord::from_heartbeat(report(10_000, 100, 110), None, at(0));
     assert_eq!(record.rate(), 500);
-    let told = [
+    let heartbeats = [
         // The one from 110 to 170 is lost.
         (report(60_000, 170, 230), 120_000),
         // Two within a second, because something has changed, and the rest of that minute.
@@ -150,7 +155,7 @@ fn a_rate_goes_by_the_interval_that_the_leader_tells_whenever_its_heartbeats_com
         (report(60_000, 350, 410), 900_000),
     ];
     let mut rates = Vec::new();
-    for (report, ms) in told {
+    for (report, ms) in heartbeats {
         record = RegionRecord::from_heartbeat(report, Some(&record), at(ms));
         rates.push(record.rate());
     }

@@ -1,8 +1,8 @@
 //! Per-store totals, maintained incrementally so that scoring a store or picking one of its regions at random is cheap
 //! however many regions there are. Owned by the tree.
 //!
-//! **Invariant.** The tallies are those of the regions in the tree: every change is one `TotalsByStore::remove` of the old
-//! record and one `TotalsByStore::add` of the new one.
+//! **Invariant.** The totals are those of the regions in the tree: every change is one `TotalsByStore::remove` of the
+//! old record and one `TotalsByStore::add` of the new one.
 //! Checked by `every_key_has_at_most_one_region_and_its_version_never_falls`.
 
 use std::collections::btree_map::Entry;
@@ -18,27 +18,27 @@ pub const HOT_RATE: u64 = 256 << 10;
 /// The totals of one store.
 #[derive(Debug, Default)]
 pub struct StoreTotals {
-    /// Regions with a replica here.
+    /// The regions with a replica on this store.
     pub replicas: RegionSet,
-    /// Those of them that are led from here.
+    /// The regions that this store leads.
     pub leaders: RegionSet,
-    /// MiB of all replicas; each counts for at least one.
+    /// The size of all replicas, where each counts as at least 1 MiB.
     pub size_mib: u64,
-    /// MiB of all replicas as reported, without that minimum.
+    /// The size of all replicas as reported, where an unknown size counts as 0.
     pub reported_mib: u64,
-    /// The part of `reported_mib` that is led from here.
+    /// The reported size of the regions that this store leads.
     pub leader_mib: u64,
-    /// Regions whose replica here needs a snapshot first.
+    /// The regions whose replica on this store still needs a snapshot.
     pub pending: BTreeSet<RegionId>,
-    /// MiB of these.
+    /// The size of the `pending` regions.
     pub pending_mib: u64,
-    /// Bytes per second read and written in the regions led from here.
+    /// Bytes per second read and written in the regions that this store leads.
     pub rate: u64,
-    /// The busiest of them, by rate.
+    /// The led regions whose rate is at least [`HOT_RATE`], ordered by that rate.
     pub hot_leaders: BTreeSet<(u64, RegionId)>,
-    /// Bytes a second that are written to the replicas of hot regions here.
+    /// Bytes per second written to this store's replicas of hot regions.
     pub write_rate: u64,
-    /// The most written of these, by that rate.
+    /// The replicas whose write rate is at least [`HOT_RATE`], ordered by that rate.
     pub write_hot_replicas: BTreeSet<(u64, RegionId)>,
 }
 
@@ -53,10 +53,11 @@ impl StoreTotals {
     }
 }
 
-/// The tallies of all stores that have replicas.
+/// The totals of all stores that have replicas.
 #[derive(Debug, Default)]
 pub(crate) struct TotalsByStore {
     by_store: BTreeMap<StoreId, StoreTotals>,
+    /// Returned for a store that has no replicas.
     empty: StoreTotals,
 }
 
@@ -65,62 +66,69 @@ impl TotalsByStore {
         self.by_store.get(&store).unwrap_or(&self.empty)
     }
 
-    /// Counts a region.
+    /// Adds a region to the totals of each of its stores.
     pub(super) fn add(&mut self, record: &RegionRecord) {
         let id = record.id();
         for peer in &record.region.peers {
-            let tally = self.by_store.entry(peer.store()).or_default();
-            tally.replicas.insert(id);
-            tally.size_mib += record.weight();
-            tally.reported_mib += record.size_mib;
-            tally.write_rate += record.write_rate();
+            let totals = self.by_store.entry(peer.store()).or_default();
+            totals.replicas.insert(id);
+            totals.size_mib += record.weight();
+            totals.reported_mib += record.size_mib;
+            totals.write_rate += record.write_rate();
             if record.write_rate() >= HOT_RATE {
-                tally.write_hot_replicas.insert((record.write_rate(), id));
+                totals.write_hot_replicas.insert((record.write_rate(), id));
             }
         }
+
         for peer in &record.pending_peers {
-            let tally = self.by_store.entry(peer.store()).or_default();
-            tally.pending.insert(id);
-            tally.pending_mib += record.weight();
+            let totals = self.by_store.entry(peer.store()).or_default();
+            totals.pending.insert(id);
+            totals.pending_mib += record.weight();
         }
+
         if let Some(leader) = record.leader {
-            let tally = self.by_store.entry(leader.store()).or_default();
-            tally.leaders.insert(id);
-            tally.leader_mib += record.size_mib;
-            tally.rate += record.rate();
+            let totals = self.by_store.entry(leader.store()).or_default();
+            totals.leaders.insert(id);
+            totals.leader_mib += record.size_mib;
+            totals.rate += record.rate();
             if record.rate() >= HOT_RATE {
-                tally.hot_leaders.insert((record.rate(), id));
+                totals.hot_leaders.insert((record.rate(), id));
             }
         }
     }
 
     /// Reverses `add` for the same record.
     pub(super) fn remove(&mut self, record: &RegionRecord) {
-        const COUNTED: &str = "it was counted when it was added";
+        const HAS_TOTALS: &str = "adding the region created totals for each of its stores";
         let id = record.id();
+
         for peer in &record.pending_peers {
-            let tally = self.by_store.get_mut(&peer.store()).expect(COUNTED);
-            tally.pending.remove(&id);
-            tally.pending_mib -= record.weight();
+            let totals = self.by_store.get_mut(&peer.store()).expect(HAS_TOTALS);
+            totals.pending.remove(&id);
+            totals.pending_mib -= record.weight();
         }
+
         if let Some(leader) = record.leader {
-            let tally = self.by_store.get_mut(&leader.store()).expect(COUNTED);
-            tally.leaders.remove(id);
-            tally.leader_mib -= record.size_mib;
-            tally.rate -= record.rate();
-            tally.hot_leaders.remove(&(record.rate(), id));
+            let totals = self.by_store.get_mut(&leader.store()).expect(HAS_TOTALS);
+            totals.leaders.remove(id);
+            totals.leader_mib -= record.size_mib;
+            totals.rate -= record.rate();
+            totals.hot_leaders.remove(&(record.rate(), id));
         }
+
         for peer in &record.region.peers {
-            let tally = self.by_store.get_mut(&peer.store()).expect(COUNTED);
-            tally.replicas.remove(id);
-            tally.size_mib -= record.weight();
-            tally.reported_mib -= record.size_mib;
-            tally.write_rate -= record.write_rate();
-            tally.write_hot_replicas.remove(&(record.write_rate(), id));
+            let totals = self.by_store.get_mut(&peer.store()).expect(HAS_TOTALS);
+            totals.replicas.remove(id);
+            totals.size_mib -= record.weight();
+            totals.reported_mib -= record.size_mib;
+            totals.write_rate -= record.write_rate();
+            totals.write_hot_replicas.remove(&(record.write_rate(), id));
         }
-        let touched = record.region.peers.iter().chain(&record.pending_peers).chain(&record.leader);
-        for peer in touched {
-            if self.by_store.get(&peer.store()).is_some_and(|tally| tally.is_empty()) {
+
+        // Forget the stores that have nothing left.
+        let peers = record.region.peers.iter().chain(&record.pending_peers).chain(&record.leader);
+        for peer in peers {
+            if self.by_store.get(&peer.store()).is_some_and(|totals| totals.is_empty()) {
                 self.by_store.remove(&peer.store());
             }
         }
@@ -131,6 +139,7 @@ impl TotalsByStore {
 #[derive(Debug, Default)]
 pub struct RegionSet {
     items: Vec<RegionId>,
+    /// The index of each region in `items`.
     positions: BTreeMap<RegionId, usize>,
 }
 
@@ -143,11 +152,11 @@ impl RegionSet {
         self.items.is_empty()
     }
 
-    /// The region that a random number points at.
+    /// Returns the region that the number `random` selects, or `None` if the set is empty.
     pub fn pick(&self, random: u64) -> Option<RegionId> {
-        let count = u64::try_from(self.items.len()).expect("a count fits");
-        let place = random.checked_rem(count)?;
-        self.items.get(usize::try_from(place).expect("below a count")).copied()
+        let count = u64::try_from(self.items.len()).expect("a length fits in a u64");
+        let index = random.checked_rem(count)?;
+        self.items.get(usize::try_from(index).expect("the index is less than a length")).copied()
     }
 
     /// Iterates in arbitrary order.
@@ -156,18 +165,18 @@ impl RegionSet {
     }
 
     fn insert(&mut self, id: RegionId) {
-        if let Entry::Vacant(place) = self.positions.entry(id) {
-            place.insert(self.items.len());
+        if let Entry::Vacant(entry) = self.positions.entry(id) {
+            entry.insert(self.items.len());
             self.items.push(id);
         }
     }
 
-    /// Takes a region out; the last one moves to its place.
+    /// Removes a region. The last region fills the gap, so that no other has to move.
     fn remove(&mut self, id: RegionId) {
-        let Some(place) = self.positions.remove(&id) else { return };
-        self.items.swap_remove(place);
-        if let Some(moved) = self.items.get(place) {
-            self.positions.insert(*moved, place);
+        let Some(index) = self.positions.remove(&id) else { return };
+        self.items.swap_remove(index);
+        if let Some(moved) = self.items.get(index) {
+            self.positions.insert(*moved, index);
         }
     }
 }
