@@ -1,7 +1,8 @@
-//! What a store needs to open a repository in an object store. [`crate::jobs`] sends it with every job.
+//! The location, credentials and encryption key with which a store opens a repository in an object store.
+//! [`crate::jobs`] sends them with every job.
 //!
-//! **Invariant.** It makes a store use nothing of its own: no folder, no file of credentials, and not its machine's
-//! role. Otherwise a caller could send those to an endpoint of its choice. Checked by
+//! **Invariant.** A job cannot make a store use its own directories, its credential files or its machine's cloud role.
+//! Otherwise a caller could send those to an endpoint of its choice. Checked by
 //! `a_store_lends_neither_its_files_nor_its_role`.
 
 use bytes::Bytes;
@@ -17,10 +18,11 @@ use crate::repository::{Repository, object_store_variables};
 /// The rules for one kind of object store.
 struct Scheme {
     prefix: &'static str,
-    /// The variable that holds the credentials, and the others that may be sent.
+    /// The variable that holds the credentials. It is required, so that the client cannot fall back on the store's own.
     secret_variable: &'static str,
+    /// The other variables that a job may set.
     allowed_variables: &'static [&'static str],
-    /// Whether its client reads the variable of this lower-case name.
+    /// Whether the object store's client reads the variable with this lower-case name.
     is_known_variable: fn(&str) -> bool,
 }
 
@@ -59,63 +61,66 @@ const SCHEMES: [Scheme; 3] = [
 /// Why stores cannot be given access to a repository.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AccessError {
-    #[error("stores take only s3://, gs:// and az://")]
+    #[error("stores support only s3://, gs:// and az://")]
     UnsupportedScheme,
 
-    #[error("stores do not take {0}")]
+    #[error("stores do not accept the variable {0}")]
     ForbiddenVariable(String),
 
     #[error("stores need {0}")]
     MissingSecret(&'static str),
 }
 
-/// It has no `Debug`, so that it cannot be logged.
+/// Everything that is needed to open a repository. It contains secrets, so it has no `Debug` and cannot be logged.
 #[derive(Serialize, Deserialize)]
 struct RepositoryAccess {
     location: String,
     variables: Vec<(String, String)>,
+    /// The content of the key file, if the backups are encrypted.
     key: Option<Vec<u8>>,
 }
 
 impl RepositoryAccess {
-    /// Drops the variables that have no effect, and checks the invariant.
+    /// Drops the variables that have no effect, and rejects anything that could make a store use its own resources.
     fn validate(mut self) -> Result<RepositoryAccess, AccessError> {
         let scheme = SCHEMES
             .iter()
-            .find(|it| self.location.starts_with(it.prefix))
+            .find(|scheme| self.location.starts_with(scheme.prefix))
             .ok_or(AccessError::UnsupportedScheme)?;
+
         self.variables.retain(|(name, _)| (scheme.is_known_variable)(&name.to_ascii_lowercase()));
-        let mut names = self.variables.iter().map(|(name, _)| name.as_str());
-        if let Some(name) = names.clone().find(|name| {
-            *name != scheme.secret_variable && !scheme.allowed_variables.contains(name)
-        }) {
-            return Err(AccessError::ForbiddenVariable(name.to_string()));
+        for (name, _) in &self.variables {
+            if name != scheme.secret_variable && !scheme.allowed_variables.contains(&name.as_str())
+            {
+                return Err(AccessError::ForbiddenVariable(name.clone()));
+            }
         }
-        if names.any(|name| name == scheme.secret_variable) {
-            Ok(self)
-        } else {
-            Err(AccessError::MissingSecret(scheme.secret_variable))
+
+        if !self.variables.iter().any(|(name, _)| name == scheme.secret_variable) {
+            return Err(AccessError::MissingSecret(scheme.secret_variable));
         }
+        Ok(self)
     }
 }
 
-/// Returns the access that this process has to `repository`, or why stores cannot have it.
+/// Encodes this process's access to `repository` for a job. Fails if stores would reject it.
 pub(crate) fn encode(repository: &Repository) -> Result<Bytes, AccessError> {
     let access = RepositoryAccess {
         location: repository.location().to_string(),
         variables: object_store_variables().collect(),
         key: repository.key.as_ref().map(|key| key.identity_file.clone()),
     };
-    Ok(serde_json::to_vec(&access.validate()?).expect("it has no maps").into())
+    Ok(serde_json::to_vec(&access.validate()?).expect("strings and lists always serialize").into())
 }
 
-/// Opens the repository that a job names.
+/// Opens a repository with the encoded access that came with a job.
 pub fn open(access: &[u8]) -> Result<Repository> {
-    // A parser's error may quote a secret.
-    let malformed = || Error::Refused("the access to the backups is malformed".to_string());
+    // The parsers' errors are discarded, because they may quote a secret.
+    let malformed = || Error::Refused("the job's repository credentials are malformed".to_string());
     let access: RepositoryAccess = serde_json::from_slice(access).map_err(|_| malformed())?;
     let RepositoryAccess { location, variables, key } =
         access.validate().map_err(|error| Error::Refused(error.to_string()))?;
+
     let key = key.map(EncryptionKey::parse).transpose().map_err(|_| malformed())?;
     Ok(Repository::open_with(&location, variables)?.with_key(key))
 }

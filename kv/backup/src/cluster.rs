@@ -1,5 +1,5 @@
-//! All that this crate needs from the outside, apart from the object store. The crate `skerry-admin` implements it over
-//! the network, and the simulator in memory. Time passes only through the client's transport.
+//! The interface to a cluster, which is all that this crate needs besides the object store. `skerry-admin` implements
+//! it over the network, and the simulator in memory. All waiting goes through the client's runtime.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -28,7 +28,7 @@ use crate::manifest::ClusterMetadata;
 use crate::repository::Repository;
 use crate::target::WallClock;
 
-/// A call that may fail.
+/// The boxed future of a call that may fail.
 pub type CallFuture<'a, T> = LocalBoxFuture<'a, Result<T>>;
 
 /// What a backup needs from the cluster that it reads.
@@ -40,11 +40,12 @@ pub trait Cluster {
     /// Returns a number that no other process, and no copy of this one, returns.
     fn random(&self) -> u64;
 
+    /// Has the scheduler check that the cluster's history contains the given objects, and issue a stamp if requested.
     fn check_owner(&self, check: OwnerCheck) -> CallFuture<'_, OwnerVerdict>;
 
-    /// Keeps all versions from `ts` on for `time`, or removes the barrier if that is zero. Returns `false` if some of
-    /// them may have been collected already.
-    fn set_barrier(&self, name: String, ts: u64, time: Duration) -> CallFuture<'_, bool>;
+    /// Sets a GC barrier that keeps all versions from `ts` on, and expires after `ttl`. A `ttl` of zero removes the
+    /// barrier. Returns `false` if some of those versions may have been collected already.
+    fn set_barrier(&self, name: String, ts: u64, ttl: Duration) -> CallFuture<'_, bool>;
 
     /// Returns the parts of `range` that may have been deleted with all their versions after `ts`.
     fn range_deletions<'a>(
@@ -55,7 +56,7 @@ pub trait Cluster {
 
     fn metadata(&self) -> CallFuture<'_, ClusterMetadata>;
 
-    /// Returns the scheduler's records of etcd's tenants. Wakes none.
+    /// Returns the scheduler's records of the etcd tenants, without waking hibernated ones.
     fn etcd_tenants(&self) -> CallFuture<'_, Vec<EtcdTenantInfo>>;
 
     /// Makes one attempt at `etcdpb.Backup/Changes`.
@@ -65,26 +66,27 @@ pub trait Cluster {
     fn export_etcd(&self, request: ExportRequest) -> LocalBoxStream<'_, Result<ExportResponse>>;
 }
 
-/// What schedules, restores and standbys need besides.
+/// The further calls that backup schedules, restores and standbys need.
 pub trait Admin: Cluster {
-    /// Has the cluster's time. This machine's clock may be wrong.
+    /// Returns a clock that follows the cluster's time, because this machine's clock may be wrong.
     fn clock(&self) -> Arc<dyn Clock>;
 
-    /// Whether that clock is confirmed. A new leader's own may be wrong, until it has heard the other nodes.
+    /// Whether [`Admin::clock`] is confirmed. A new leader's time may be wrong until the other nodes have reported.
     fn knows_time(&self) -> bool;
 
     /// Returns the data format in use, or 0 for a cluster of TiKV.
     fn format(&self) -> u32;
 
-    /// Returns a connection whose requests are those of a standby's writer; with 0, of an ordinary client.
+    /// Returns a connection that sends its requests as the given standby writer, or as an ordinary client for 0.
     fn as_standby_writer(&self, writer: u64) -> Box<dyn Admin>;
 
+    /// Returns the scheduler's records of backups.
     fn backup_state(&self) -> CallFuture<'_, BackupState>;
 
-    /// Returns `false` if the change was ignored, because its condition does not hold.
+    /// Changes the scheduler's records of backups. Returns `false` if the change's precondition does not hold.
     fn change_backups(&self, change: BackupChange) -> CallFuture<'_, bool>;
 
-    /// Returns the last report of each store. Of a store that has not reported, only the id is set.
+    /// Returns the last report of each store. For a store that has not reported, only the id is set.
     fn stores(&self) -> CallFuture<'_, Vec<StoreStats>>;
 
     /// Returns the stores that write and read the files of `repository`.
@@ -104,27 +106,28 @@ pub trait Admin: Cluster {
 
     fn change_keyspace<'a>(&'a self, name: &'a str, change: KeyspaceChange) -> CallFuture<'a, ()>;
 
-    /// Returns when the tenant serves, or takes loads.
+    /// Creates an etcd tenant, and waits until it serves requests or accepts [`Admin::load_tenant`].
     fn create_tenant(&self, new: NewEtcdTenant) -> CallFuture<'_, EtcdTenantInfo>;
 
     fn configure_tenant<'a>(&'a self, name: &'a str, settings: EtcdSettings) -> CallFuture<'a, ()>;
 
     fn delete_tenant<'a>(&'a self, name: &'a str) -> CallFuture<'a, ()>;
 
-    /// Asks the tenant itself, because the scheduler hears late of the end of a load.
+    /// Whether a tenant is still being loaded. Queries the tenant itself, because the scheduler's record lags behind.
     fn is_tenant_loading(&self, tenant_id: u32) -> CallFuture<'_, bool>;
 
     fn count_tenant_keys(&self, tenant_id: u32) -> CallFuture<'_, u64>;
 
-    /// Writes leases and keys, in as many commands as it takes.
+    /// Writes leases and keys to a tenant that is being loaded, in as many commands as their size requires.
     fn load_tenant(&self, tenant_id: u32, load: Load) -> CallFuture<'_, ()>;
 }
 
+/// A change for [`Admin::change_keyspace`].
 #[derive(Clone, Debug)]
 pub enum KeyspaceChange {
-    /// With this configuration.
+    /// Creates the keyspace with this configuration.
     Create(BTreeMap<String, String>),
-    /// `None` removes a key of the configuration.
+    /// Sets entries of the configuration. A value of `None` removes the entry.
     Configure(BTreeMap<String, Option<String>>),
     SetState(&'static str),
     Rename(String),
@@ -136,6 +139,6 @@ pub fn wall_clock(cluster: &dyn Admin) -> WallClock {
     Rc::new(move || clock.wall_ms() / 1_000)
 }
 
-pub(crate) async fn sleep(cluster: &dyn Cluster, time: Duration) {
-    cluster.client().runtime().sleep(time).await;
+pub(crate) async fn sleep(cluster: &dyn Cluster, duration: Duration) {
+    cluster.client().runtime().sleep(duration).await;
 }

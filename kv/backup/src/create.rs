@@ -1,7 +1,7 @@
-//! Makes a backup while clients work.
+//! Makes a backup while the cluster serves clients.
 //!
 //! 1. Claim the location (`owner`). Begin with an interrupted backup, with the previous one, or with nothing (`draft`).
-//!    Check the files taken over.
+//!    Check the files that are reused.
 //! 2. Set a barrier, so that garbage collection keeps the versions that are still to be read. It expires soon unless it
 //!    is renewed, so a backup that dies leaves nothing behind for long.
 //! 3. Take a cut of the raw pairs, and with it the backup's timestamp (`cut`).
@@ -45,31 +45,35 @@ use crate::repository::Repository;
 
 /// How often a backup takes a new cut before it gives up.
 const ATTEMPTS_MAX: usize = 5;
-/// The same if the cause is a range deletion, which costs no timeout.
+/// The limit on attempts after a range deletion. It is higher, because such an attempt does not wait for a timeout.
 const DELETION_ATTEMPTS_MAX: usize = 30;
-/// How long the barrier of a running backup lasts, and how often it and the cut are renewed.
+/// How long the GC barrier of a running backup lasts without renewal.
 const BARRIER_TTL: Duration = Duration::from_secs(600);
+/// How often the barrier and the cut are renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
-/// A schedule without progress for this long gives up its versions, or their garbage would fill the stores.
+/// A scheduled backup without progress for this long releases its old versions, or they would fill the stores.
 const SCHEDULED_HISTORY_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// How often the progress is saved for a later run to resume.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
-/// The same among etcd tenants, where each save is a whole one; and how many of them are read at once.
+/// How often the progress is saved while etcd tenants are read, when every save writes the whole draft.
 const ETCD_SAVE_INTERVAL: Duration = Duration::from_secs(20);
+/// How many etcd tenants are read concurrently.
 const ETCD_CONCURRENCY: usize = 4;
 
+/// The options of [`create`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BackupOptions {
-    /// Read everything anew, and share no file with earlier backups.
+    /// Whether to read all data again, and share no file with earlier backups.
     pub is_full: bool,
     /// How long the cluster keeps old versions afterwards, so that the next backup can be incremental.
     pub next_within: Duration,
-    /// Whether the cluster makes it by itself, and will try again and again.
+    /// Whether the backup is made by the cluster's schedule, which keeps retrying after failures.
     pub is_scheduled: bool,
     /// Within this many backups, each old file is read once and compared with its checksum.
     pub verify_cycle_backups: u64,
 }
 
+/// The result of a completed backup.
 #[derive(Debug)]
 pub struct BackupReport {
     pub manifest: Manifest,
@@ -105,25 +109,18 @@ pub fn create<'a>(
             _ => Draft::empty(number, cluster.id(), options.is_full),
         };
 
-        // A backup by hand must not remove the barrier of the schedule.
-        let location_hash = &sha256(repository.location().as_bytes())[..8];
-        let barrier = if options.is_scheduled {
-            format!("{SCHEDULED_BARRIER_PREFIX}-{location_hash}")
-        } else {
-            format!("{MANUAL_BARRIER_PREFIX}{location_hash}")
-        };
-        // If this backup fails, its barrier must still last until the next.
-        let barrier_ttl = BARRIER_TTL.max(options.next_within);
         let mut run = BackupRun {
             cluster,
             repository,
             workers,
             meter,
             owner: &owner,
-            barrier_name: barrier.clone(),
-            barrier_ttl,
+            barrier_name: barrier_name(repository, options),
+            // If this backup fails, its barrier must still last until the next backup.
+            barrier_ttl: BARRIER_TTL.max(options.next_within),
             barrier_ts: 0,
-            started_at: (cluster.client().timestamp().await?, cluster.client().runtime().now()),
+            start_ts: cluster.client().timestamp().await?,
+            started_at: cluster.client().runtime().now(),
             range_deletions: RefCell::default(),
         };
         draft
@@ -133,20 +130,27 @@ pub fn create<'a>(
         let cut = run.read_all(&mut draft).await?;
         draft.progress_ts = run.estimate_current_ts();
 
-        // Asked last, so that it lists every keyspace that has data in the backup.
+        // The metadata is fetched last, so that it lists every keyspace that has data in the backup.
         let mut manifest = draft.finish(cut.ts, cluster.metadata().await?);
         manifest.last_with_all_tenants = last_with_all_tenants(&manifest, previous.as_ref());
-        for moment in [manifest.earliest_ts(), manifest.ts] {
-            Moment::new(repository, &manifest, moment)?;
+
+        // Never publish a manifest whose pieces do not cover all keys.
+        for ts in [manifest.earliest_ts(), manifest.ts] {
+            Moment::new(repository, &manifest, ts)?;
         }
         manifest.stamp = Some(owner.stamp_manifest().await?);
         repository.publish(&manifest).await?;
 
-        // The backup is complete even if this fails. The old barrier then expires by itself.
-        let _ = cluster.set_barrier(barrier, cut.ts, options.next_within).await;
+        // Advance the barrier for the next backup. If this fails, the backup is still complete, and the old barrier
+        // expires by itself.
+        let _ = cluster
+            .set_barrier(barrier_name(repository, options), cut.ts, options.next_within)
+            .await;
+
         let previous_ts = previous.map(|previous| previous.ts);
-        let new = manifest.files().filter(|file| DataFile::written_at(&file.name) > previous_ts);
-        let new_bytes = new.map(|file| file.stored_bytes).sum();
+        let new_files =
+            manifest.files().filter(|file| DataFile::written_at(&file.name) > previous_ts);
+        let new_bytes = new_files.map(|file| file.stored_bytes).sum();
         Ok(BackupReport {
             manifest,
             is_resumed,
@@ -155,6 +159,16 @@ pub fn create<'a>(
             raw_pause: cut.write_pause,
         })
     })
+}
+
+/// Returns the name of a backup's GC barrier. A manual backup has its own, so that it cannot remove the schedule's.
+fn barrier_name(repository: &Repository, options: BackupOptions) -> String {
+    let location_hash = &sha256(repository.location().as_bytes())[..8];
+    if options.is_scheduled {
+        format!("{SCHEDULED_BARRIER_PREFIX}-{location_hash}")
+    } else {
+        format!("{MANUAL_BARRIER_PREFIX}{location_hash}")
+    }
 }
 
 /// Returns the progress of an interrupted attempt at backup `number`, unless another history has made it.
@@ -170,8 +184,13 @@ async fn find_resumable(
     Ok(is_usable.then_some(unfinished))
 }
 
+/// If `manifest` has unread etcd tenants, returns the number of the last backup that has read all tenants.
 fn last_with_all_tenants(manifest: &Manifest, previous: Option<&Manifest>) -> Option<u64> {
-    let previous = previous.filter(|_| !manifest.unread_tenants.is_empty())?;
+    if manifest.unread_tenants.is_empty() {
+        return None;
+    }
+
+    let previous = previous?;
     if previous.unread_tenants.is_empty() {
         Some(previous.number)
     } else {
@@ -179,24 +198,29 @@ fn last_with_all_tenants(manifest: &Manifest, previous: Option<&Manifest>) -> Op
     }
 }
 
-/// Steps 2 to 4.
+/// The reading phase of a backup: holds the GC barrier, takes cuts, and brings the draft up to date.
 struct BackupRun<'a> {
     cluster: &'a dyn Cluster,
     repository: &'a Repository,
     meter: &'a ProgressMeter<'a>,
     workers: &'a StoreWorkers,
     owner: &'a Ownership<'a>,
-    /// The barrier's name, how long it lasts without renewal, and its timestamp.
     barrier_name: String,
+    /// How long the barrier lasts without renewal.
     barrier_ttl: Duration,
+    /// The barrier keeps all versions from this timestamp on.
     barrier_ts: u64,
-    /// A timestamp that identifies this run, and the monotonic clock at that time.
-    started_at: (Ts, Duration),
+    /// The timestamp at which this run started, which also identifies it.
+    start_ts: Ts,
+    /// The monotonic clock at `start_ts`.
+    started_at: Duration,
     /// The deletions that came between a cut and the reading of their range.
     range_deletions: RefCell<Vec<RangeDeletion>>,
 }
 
 impl BackupRun<'_> {
+    /// Sets the barrier that keeps the versions that `draft` needs. If they are gone or have been kept for too long,
+    /// drops the draft's transactional pieces and sets the barrier at the present.
     async fn hold_versions(&mut self, draft: &mut Draft, is_scheduled: bool) -> Result<()> {
         let now = self.cluster.client().timestamp().await?;
         if let Some(since) = draft.needs_versions_since() {
@@ -208,20 +232,23 @@ impl BackupRun<'_> {
             }
             draft.drop_transactional_pieces();
         }
-        // If collection overtakes even this timestamp, the stores refuse to be read.
+
+        // The verdict can be ignored: if garbage collection has passed even this timestamp, the stores reject the
+        // reads.
         self.barrier_ts = now.get();
-        self.set_barrier().await.map(drop)
+        self.set_barrier().await?;
+        Ok(())
     }
 
     async fn save(&self, draft: &mut Draft) -> Result<()> {
         let stamp = self.owner.stamp_draft().await?;
-        draft.save(self.repository, self.started_at.0.get(), stamp).await
+        draft.save(self.repository, self.start_ts.get(), stamp).await
     }
 
-    /// Estimates the present timestamp.
+    /// Estimates the current timestamp without a request to the scheduler.
     fn estimate_current_ts(&self) -> u64 {
-        let passed = self.cluster.client().runtime().now() - self.started_at.1;
-        let now_ms = self.started_at.0.physical_ms() + passed.as_millis() as u64;
+        let elapsed = self.cluster.client().runtime().now() - self.started_at;
+        let now_ms = self.start_ts.physical_ms() + elapsed.as_millis() as u64;
         Ts::compose(now_ms.min(Ts::PHYSICAL_MS_MAX), 0).get()
     }
 
@@ -229,14 +256,15 @@ impl BackupRun<'_> {
         self.cluster.set_barrier(self.barrier_name.clone(), self.barrier_ts, self.barrier_ttl).await
     }
 
-    /// Returns the cut that all pieces have reached.
+    /// Brings the whole draft up to date, and returns the cut that all pieces have reached.
     async fn read_all(&self, draft: &mut Draft) -> Result<Cut> {
-        let mut delay = DeletionDelay::new(self.started_at.0.get());
+        let mut delay = DeletionDelay::new(self.start_ts.get());
         let result = self.read_with_retries(draft, &mut delay).await;
         delay.end(self.cluster.client()).await;
         result
     }
 
+    /// Reads at a new cut after each temporary failure. The draft keeps the pieces of the failed attempts.
     async fn read_with_retries(&self, draft: &mut Draft, delay: &mut DeletionDelay) -> Result<Cut> {
         let mut attempts = 0;
         loop {
@@ -251,77 +279,90 @@ impl BackupRun<'_> {
                 }
             };
             let Err(error) = result else { return Ok(cut) };
+
             cut.send_step(self.cluster.client(), Step::Release).await;
             // If the repository itself has failed, its first error is the one to report.
             let _ = self.save(draft).await;
+
             attempts += 1;
-            let attempts_max = if let Error::RangeDeleted(_) = error {
-                DELETION_ATTEMPTS_MAX
-            } else {
-                ATTEMPTS_MAX
-            };
+            let is_range_deleted = matches!(error, Error::RangeDeleted(_));
+            let attempts_max = if is_range_deleted { DELETION_ATTEMPTS_MAX } else { ATTEMPTS_MAX };
             if !error.is_temporary() || attempts >= attempts_max {
                 return Err(error);
             }
 
             // The first attempt has read most pieces, so deletions wait only while the changes since then are read.
-            if attempts > 1 && matches!(error, Error::RangeDeleted(_)) {
+            if attempts > 1 && is_range_deleted {
                 delay.begin(self.cluster.client(), &cut).await;
             }
         }
     }
 
+    /// Makes one attempt to bring the draft up to `cut`. Clears `is_pinned` once the stores' views are no longer
+    /// needed.
     async fn read_at(&self, cut: &Cut, draft: &mut Draft, is_pinned: &Cell<bool>) -> Result<()> {
         let boundaries: Vec<Bytes> =
-            cut.regions.iter().map(|(it, _)| it.start_key.clone()).collect();
-        // A range that was deleted once may be deleted often, and is only safe to read just after the cut.
+            cut.regions.iter().map(|(region, _)| region.start_key.clone()).collect();
 
+        // A range that was deleted once may be deleted often, and is only safe to read just after the cut.
         let was_deleted = |task: &ExportTask| {
-            self.range_deletions.borrow().iter().any(|it| it.bounds().overlaps(&task.bounds()))
+            self.range_deletions
+                .borrow()
+                .iter()
+                .any(|deletion| deletion.bounds().overlaps(&task.bounds()))
         };
-        let (first, rest) =
+        let (urgent_tasks, transactional_tasks) =
             draft.tasks(Space::Transactional, &boundaries).into_iter().partition(was_deleted);
         if !self.range_deletions.borrow().is_empty() {
-            self.run_tasks("reading deleted ranges", first, cut, draft).await?;
+            self.run_tasks("reading deleted ranges", urgent_tasks, cut, draft).await?;
         }
-        let raw =
-            spaces(self.cluster.client().keyspace().is_some()).iter().filter(|it| is_raw(**it));
-        // The two rare spaces are almost always empty, and not worth a piece for each region.
-        let boundaries_in = |space| if space == Space::Raw { &boundaries[..] } else { &[] };
-        let tasks = raw.flat_map(|space| draft.tasks(*space, boundaries_in(*space))).collect();
-        self.run_tasks("reading raw keys", tasks, cut, draft).await?;
+
+        // Raw keys come next, because the stores must keep their views until these are read.
+        let has_keyspaces = self.cluster.client().keyspace().is_some();
+        let mut raw_tasks = Vec::new();
+        for &space in spaces(has_keyspaces).iter().filter(|space| is_raw(**space)) {
+            // The `lock` and `write` spaces are almost always empty, and not worth a piece for each region.
+            let split_keys = if space == Space::Raw { &boundaries[..] } else { &[] };
+            raw_tasks.extend(draft.tasks(space, split_keys));
+        }
+        self.run_tasks("reading raw keys", raw_tasks, cut, draft).await?;
         is_pinned.set(false);
         cut.send_step(self.cluster.client(), Step::Release).await;
-        self.run_tasks("reading transactional keys", rest, cut, draft).await?;
+
+        self.run_tasks("reading transactional keys", transactional_tasks, cut, draft).await?;
         self.read_etcd_tenants(cut.ts, draft).await
     }
 
     async fn read_etcd_tenants(&self, ts: u64, draft: &mut Draft) -> Result<()> {
         let BackupRun { cluster, repository, meter, .. } = *self;
         let exporter = EtcdExporter { cluster, repository, meter, ts };
-        let clock = cluster.client().runtime();
+        let runtime = cluster.client().runtime();
         let tenants = draft.etcd_tasks(
             cluster.etcd_tenants().await?.into_iter().map(to_manifest_tenant).collect(),
         );
+
         meter.begin_stage("reading etcd tenants", tenants.len());
-        let runs = stream::iter(&tenants).map(async |tenant| (tenant, exporter.run(tenant).await));
-        let mut results = runs.buffer_unordered(ETCD_CONCURRENCY);
-        let mut saved_at = clock.now();
-        while let Some((tenant, exported)) = results.next().await {
-            match exported {
+        let exports =
+            stream::iter(&tenants).map(async |tenant| (tenant, exporter.run(tenant).await));
+        let mut results = exports.buffer_unordered(ETCD_CONCURRENCY);
+        let mut saved_at = runtime.now();
+        while let Some((tenant, result)) = results.next().await {
+            match result {
                 // One tenant must not keep all other data from being backed up.
                 Err(Error::Cluster(error)) => draft.record_unread_etcd(tenant, error.to_string()),
-                exported => draft.record_etcd(tenant.id, exported?),
+                result => draft.record_etcd(tenant.id, result?),
             }
             meter.step();
-            if clock.now() >= saved_at + ETCD_SAVE_INTERVAL {
+            if runtime.now() >= saved_at + ETCD_SAVE_INTERVAL {
                 self.save(draft).await?;
-                saved_at = clock.now();
+                saved_at = runtime.now();
             }
         }
         Ok(())
     }
 
+    /// Runs the tasks of one stage concurrently, and saves the progress regularly. If range deletions invalidate some
+    /// tasks, finishes the others and then fails with [`Error::RangeDeleted`].
     async fn run_tasks(
         &self,
         stage: &'static str,
@@ -330,12 +371,12 @@ impl BackupRun<'_> {
         draft: &mut Draft,
     ) -> Result<()> {
         let client = self.cluster.client();
-        let repository = self.repository;
-        let meter = self.meter;
-        let exporter =
-            Exporter { cluster: self.cluster, repository, meter, cut, workers: self.workers };
-        let known = self.range_deletions.borrow().len();
+        let BackupRun { cluster, repository, meter, workers, .. } = *self;
+        let exporter = Exporter { cluster, repository, meter, cut, workers };
+        let earlier_deletions = self.range_deletions.borrow().len();
         meter.begin_stage(stage, tasks.len());
+
+        // Spread the tasks in flight over all stores.
         let tasks = interleave_by(tasks, |task| cut.store_at(task.bounds().start));
         let run = async |task: ExportTask| {
             // Updating the same pieces in every attempt brings a backup no nearer to its end.
@@ -344,11 +385,12 @@ impl BackupRun<'_> {
             (is_progress, exporter.run(task).await)
         };
         let mut results = stream::iter(tasks).map(run).buffer_unordered(self.workers.concurrency());
+
         let mut saved_at = client.runtime().now();
-        while let Some((is_progress, exported)) = results.next().await {
-            match exported? {
-                Ok(exported) => {
-                    draft.record(exported);
+        while let Some((is_progress, result)) = results.next().await {
+            match result? {
+                Ok(output) => {
+                    draft.record(output);
                     if is_progress {
                         draft.progress_ts = self.estimate_current_ts();
                     }
@@ -361,14 +403,12 @@ impl BackupRun<'_> {
                 saved_at = client.runtime().now();
             }
         }
-        let Some(deletion) = self.range_deletions.borrow().get(known).cloned() else {
+
+        let Some(deletion) = self.range_deletions.borrow().get(earlier_deletions).cloned() else {
             return Ok(());
         };
-        Err(Error::RangeDeleted(describe_range(
-            Space::Transactional,
-            deletion.bounds(),
-            &self.cluster.metadata().await?,
-        )))
+        let metadata = cluster.metadata().await?;
+        Err(Error::RangeDeleted(describe_range(Space::Transactional, deletion.bounds(), &metadata)))
     }
 
     /// Keeps the barrier and the cut alive. Failures are ignored: if either lapses, a store refuses the next read.

@@ -18,18 +18,24 @@ use skerry_proto::types::StoreId;
 use crate::manifest::first_gap_or_overlap;
 use crate::range::skip_tenants;
 
-/// Longer than a store waits for its regions. A store that hangs delays the cut by this much, but holds no write.
+/// The timeout of one step, which is longer than a store waits for its regions. A store that hangs delays the cut by
+/// this much, but blocks no write.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause after a failed attempt, in which an election or a split can end. It doubles, because an attempt may have
-/// held writes.
+/// The first delay after a failed attempt, in which an election or a split can finish. The delay doubles, because each
+/// attempt may block writes.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
-/// How often in a row the stores may confirm no further region before an attempt is given up.
+/// An attempt fails after this many consecutive rounds in which the stores confirm no further region.
 const STALLS_MAX: usize = 4;
-/// The time for range deletions that stores have admitted before a delay.
+/// How long a new [`DeletionDelay`] waits for the range deletions that stores have already admitted.
 const DELETION_DRAIN_TIME: Duration = Duration::from_millis(500);
 
+/// Regions in key order, each with the store that has its view.
+type Regions = Vec<(Region, StoreId)>;
+
+/// A consistent set of region views. The stores keep them until the cut is released or no longer renewed.
 pub(crate) struct Cut {
+    /// A timestamp that identifies the cut at the stores.
     pub(crate) id: u64,
     /// The timestamp of the backup.
     pub(crate) ts: u64,
@@ -41,8 +47,8 @@ pub(crate) struct Cut {
     stores: BTreeSet<StoreId>,
 }
 
-/// Makes range deletions wait at the stores, across the cuts of one backup. Only its progress depends on that: a
-/// deletion that gets through is noticed as always.
+/// Makes range deletions wait at the stores, across all cuts of one backup. This only helps the backup to finish.
+/// Correctness does not depend on it, because a deletion that gets through is still detected.
 pub(crate) struct DeletionDelay {
     /// A timestamp that no cut has as its id.
     id: u64,
@@ -50,7 +56,7 @@ pub(crate) struct DeletionDelay {
 }
 
 impl DeletionDelay {
-    /// Delays nothing yet.
+    /// Returns a delay that has no effect until [`DeletionDelay::begin`] is called.
     pub(crate) fn new(id: u64) -> DeletionDelay {
         DeletionDelay { id, stores: BTreeSet::new() }
     }
@@ -62,6 +68,7 @@ impl DeletionDelay {
         client.runtime().sleep(DELETION_DRAIN_TIME).await;
     }
 
+    /// Keeps the delay from expiring at the stores.
     pub(crate) async fn renew(&self, client: &Client) {
         client.broadcast_cut_step(&self.stores, self.id, Step::DelayDeletions).await;
     }
@@ -71,63 +78,69 @@ impl DeletionDelay {
     }
 }
 
-type Regions = Vec<(Region, StoreId)>;
-
 impl Cut {
-    /// Tries until the client's timeout. Every region of raw or transactional keys needs a leader.
+    /// Takes a cut, and retries until the client's timeout. Every region of raw or transactional keys needs a leader.
     pub(crate) async fn take(client: &Client) -> Result<Cut> {
         let options = client.options().with_attempt_timeout(STEP_TIMEOUT);
-        let (client, clock) = (&client.with_options(options), client.runtime());
-        let end = clock.now() + options.timeout;
+        let runtime = client.runtime();
+        let client = &client.with_options(options);
+        let deadline = runtime.now() + options.timeout;
+
         let mut stores = BTreeSet::new();
         let mut backoff = Backoff::exponential(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         loop {
             match Cut::try_take(client, &mut stores).await {
-                Err(Error::Busy(reason)) if clock.now() >= end => {
+                Err(Error::Busy(reason)) if runtime.now() >= deadline => {
                     return Err(Error::Busy(
-                        reason.with_context("no moment of all regions was found"),
+                        reason.with_context("cannot take a consistent snapshot of all regions"),
                     ));
                 }
-                Err(Error::Busy(_)) => clock.sleep(backoff.next_delay()).await,
+                Err(Error::Busy(_)) => runtime.sleep(backoff.next_delay()).await,
                 result => return result,
             }
         }
     }
 
+    /// Makes one attempt. `stores` collects the stores that were discovered, so that the next attempt starts with them.
     async fn try_take(client: &Client, stores: &mut BTreeSet<StoreId>) -> Result<Cut> {
         let id = client.timestamp().await?.get();
-        let taken = async {
-            let holders = prepare(client, id, stores).await?;
-            let began = client.runtime().now();
-            broadcast_step(client, &holders, id, Step::Hold).await.result?;
+        let attempt = async {
+            let participants = prepare(client, id, stores).await?;
+
+            // Raw writes wait from `Hold` to `Pin`. The timestamp is taken in between, so it matches the views.
+            let hold_start = client.runtime().now();
+            broadcast_step(client, &participants, id, Step::Hold).await.result?;
             let ts = client.timestamp().await?.get();
-            let pinned = broadcast_step(client, &holders, id, Step::Pin).await;
-            let write_pause = pinned.held_for.unwrap_or(client.runtime().now() - began);
+            let responses = broadcast_step(client, &participants, id, Step::Pin).await;
+            let write_pause = responses.held_for.unwrap_or(client.runtime().now() - hold_start);
+
             Ok(Cut {
                 id,
                 ts,
                 write_pause,
-                regions: confirm_all(client, id, pinned).await?,
-                stores: holders,
+                regions: confirm_all(client, id, responses).await?,
+                stores: participants,
             })
         };
-        let taken = taken.await;
-        if taken.is_err() {
+
+        let result = attempt.await;
+        if result.is_err() {
             // Some stores may still hold writes.
             let _ = broadcast_step(client, stores, id, Step::Release).await;
         }
-        taken
+        result
     }
 
     /// Returns the store that has the view of the region at `boundary`.
     pub(crate) fn store_at(&self, boundary: &[u8]) -> StoreId {
-        self.regions_from(boundary)[0].1
+        let (_, store) = &self.regions_from(boundary)[0];
+        *store
     }
 
     /// Returns the region at `boundary`, and all after it.
     pub(crate) fn regions_from(&self, boundary: &[u8]) -> &[(Region, StoreId)] {
-        let after = self.regions.partition_point(|(region, _)| region.start_key <= boundary);
-        &self.regions[after - 1..]
+        let next_index = self.regions.partition_point(|(region, _)| region.start_key <= boundary);
+        &self.regions[next_index - 1..]
     }
 
     /// Sends [`Step::Keep`] or [`Step::Release`]. A store that misses it drops its views later by itself.
@@ -136,62 +149,66 @@ impl Cut {
     }
 }
 
-/// Prepares the cut, and adds to `stores` those that it learns of on the way. Returns those that have responded.
+/// Sends [`Step::Prepare`] until no further store is discovered, and adds the discovered ones to `stores`. Returns the
+/// stores that responded in the last round.
 async fn prepare(
     client: &Client,
     id: u64,
     stores: &mut BTreeSet<StoreId>,
 ) -> Result<BTreeSet<StoreId>> {
     loop {
-        // A store that does not respond may well lead nothing.
-        let StepResponses { regions, stores: responding, .. } =
+        // Failures are ignored, because a store that does not respond may not lead any region.
+        let StepResponses { regions, stores: responding_stores, .. } =
             broadcast_step(client, stores, id, Step::Prepare).await;
-        let missing = match find_uncovered_key(&regions) {
-            Some(flaw) => Some(client.look_up_region(flaw).await?),
+        let missing_region = match find_uncovered_key(&regions) {
+            Some(uncovered_key) => Some(client.look_up_region(uncovered_key).await?),
             None => None,
         };
-        let seen = regions.iter().map(|(region, _)| region).chain(&missing);
-        let known = stores.len();
-        stores.extend(seen.flat_map(|region| &region.peers).map(|peer| peer.store()));
-        if stores.len() == known {
-            return Ok(responding);
+
+        // Any store with a replica may be a leader, and may know of further regions.
+        let known_regions = regions.iter().map(|(region, _)| region).chain(&missing_region);
+        let previous_store_count = stores.len();
+        stores.extend(known_regions.flat_map(|region| &region.peers).map(|peer| peer.store()));
+        if stores.len() == previous_store_count {
+            return Ok(responding_stores);
         }
     }
 }
 
-/// Repeats the last step until the views cover all keys.
-async fn confirm_all(client: &Client, id: u64, mut pinned: StepResponses) -> Result<Regions> {
+/// Repeats [`Step::Pin`] until the confirmed views cover all keys. `responses` are those to the first `Pin`.
+async fn confirm_all(client: &Client, id: u64, mut responses: StepResponses) -> Result<Regions> {
     let mut backoff = Backoff::linear(Duration::ZERO, RETRY_DELAY_MIN);
     let mut stalls = 0;
-    let mut most = pinned.regions.len();
-    while let Some(flaw) = find_uncovered_key(&pinned.regions) {
-        if stalls == STALLS_MAX || pinned.result.is_err() {
-            let region = client.look_up_region(flaw).await?.id;
-            let cause = pinned.result.err().map_or(String::new(), |error| format!(" ({error})"));
+    let mut confirmed_max = responses.regions.len();
+    while let Some(uncovered_key) = find_uncovered_key(&responses.regions) {
+        if stalls == STALLS_MAX || responses.result.is_err() {
+            let region = client.look_up_region(uncovered_key).await?.id;
+            let cause = responses.result.err().map_or(String::new(), |error| format!(" ({error})"));
             return Err(Error::Busy(
-                format!("region {region} has no leader, or has changed it{cause}").into(),
+                format!("region {region} has no leader, or its leader has changed{cause}").into(),
             ));
         }
+
         client.runtime().sleep(backoff.next_delay()).await;
-        pinned = broadcast_step(client, &pinned.stores, id, Step::Pin).await;
-        if pinned.regions.len() > most {
-            most = pinned.regions.len();
+        responses = broadcast_step(client, &responses.stores, id, Step::Pin).await;
+        if responses.regions.len() > confirmed_max {
+            confirmed_max = responses.regions.len();
             stalls = 0;
             backoff.reset();
         } else {
             stalls += 1;
         }
     }
-    Ok(pinned.regions)
+    Ok(responses.regions)
 }
 
 /// The responses of all stores to one step.
 struct StepResponses {
-    /// In key order. None lies within another.
+    /// The regions that the stores contribute, in key order. No region lies within another.
     regions: Regions,
-    /// Those that have taken the step.
+    /// The stores that have completed the step.
     stores: BTreeSet<StoreId>,
-    /// The longest hold, if all stores name theirs.
+    /// The longest time for which a store held raw writes, or `None` if some store did not report it.
     held_for: Option<Duration>,
     /// The first failure.
     result: Result<()>,
@@ -206,7 +223,8 @@ async fn broadcast_step(
 ) -> StepResponses {
     let responses =
         join_all(stores.iter().map(|store| client.send_cut_step(*store, id, step))).await;
-    let mut all = StepResponses {
+
+    let mut merged = StepResponses {
         regions: Vec::new(),
         stores: BTreeSet::new(),
         held_for: Some(Duration::ZERO),
@@ -215,30 +233,33 @@ async fn broadcast_step(
     for (store, response) in stores.iter().zip(responses) {
         match response {
             Ok(response) => {
-                all.stores.insert(*store);
-                all.regions.extend(response.regions.into_iter().map(|region| (region, *store)));
-                all.held_for = all
+                merged.stores.insert(*store);
+                merged.regions.extend(response.regions.into_iter().map(|region| (region, *store)));
+                merged.held_for = merged
                     .held_for
                     .zip(response.held_micros)
                     .map(|(longest, micros)| longest.max(Duration::from_micros(micros)));
             }
-            Err(error) => {
-                all.result = all
-                    .result
-                    .and(Err(Error::Busy(format!("store {}: {error}", store.get()).into())))
+            Err(error) if merged.result.is_ok() => {
+                merged.result = Err(Error::Busy(format!("store {}: {error}", store.get()).into()));
             }
+            Err(_) => {}
         }
     }
-    all.regions.retain(|(region, _)| !bounds_without_tenants(region).is_empty());
+
+    merged.regions.retain(|(region, _)| !bounds_without_tenants(region).is_empty());
 
     // After a move, a split or a merge, several stores may have views of the same keys. Any of them will do.
-    all.regions.sort_by(|(one, _), (other, _)| {
+    merged.regions.sort_by(|(one, _), (other, _)| {
         one.start_key.cmp(&other.start_key).then(compare_ends(&other.end_key, &one.end_key))
     });
-    all.regions.dedup_by(|(next, _), (kept, _)| compare_ends(&next.end_key, &kept.end_key).is_le());
-    all
+    merged.regions.dedup_by(|(next, _), (previous, _)| {
+        compare_ends(&next.end_key, &previous.end_key).is_le()
+    });
+    merged
 }
 
+/// Returns the first boundary at which the regions leave a gap or overlap. The etcd tenants are ignored.
 fn find_uncovered_key(regions: &Regions) -> Option<&[u8]> {
     first_gap_or_overlap(regions.iter().map(|(region, _)| bounds_without_tenants(region)))
 }

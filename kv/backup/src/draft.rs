@@ -1,8 +1,8 @@
-//! The manifest of a backup in the making.
+//! The manifest of a backup in progress.
 //!
-//! A draft begins as the previous backup, and each of its pieces is then brought up to the new timestamp. Every piece
-//! knows how far it has come. So an interrupted backup resumes exactly as an incremental one begins, and a first backup
-//! is a draft without pieces.
+//! A draft begins as a copy of the previous backup, and each of its pieces is then brought up to the new timestamp.
+//! Every piece records the timestamp that it has reached. So an interrupted backup resumes exactly as an incremental
+//! one begins, and a first backup is a draft without pieces.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,15 +24,17 @@ use crate::planted::planted;
 use crate::repository::Repository;
 use crate::verify::verify_incrementally;
 
-/// A draft is saved whole after one increment for this many pieces, so that a save costs the same at any size.
+/// Between two full saves, a draft may write one increment per this many pieces. That keeps the average cost of a save
+/// independent of the draft's size.
 const PIECES_PER_INCREMENT: usize = 256;
 
+/// A backup in progress. Most fields become the [`Manifest`] fields of the same names.
 pub(crate) struct Draft {
     number: u64,
     cluster_id: u64,
     since: Option<u64>,
     is_full: bool,
-    /// By space and start.
+    /// The current pieces, by space and start key.
     pieces: BTreeMap<(Space, Bytes), Piece>,
     retired: Vec<Piece>,
     gaps: Vec<Gap>,
@@ -40,12 +42,13 @@ pub(crate) struct Draft {
     unread_tenants: BTreeMap<String, String>,
     corrupted: Vec<String>,
     verified_to: String,
-    /// See [`Manifest::progress_ts`].
+    /// The timestamp at which one of the oldest pieces was last brought up to date.
     pub(crate) progress_ts: u64,
     /// The pieces and gaps that were recorded since the last save.
     unsaved: Manifest,
-    /// The saves of this run, and the number of the last whole one.
+    /// How many saves this run has attempted.
     save_count: u64,
+    /// The value of `save_count` at the last full save, or `None` if the next save must be a full one.
     last_full_save: Option<u64>,
 }
 
@@ -58,7 +61,7 @@ impl Draft {
     /// Returns the draft of the backup after `previous`.
     pub(crate) fn from_previous(previous: Manifest) -> Draft {
         let number = previous.number + 1;
-        let since = Some(previous.ts).filter(|_| !previous.cluster.lacks_deletion_records);
+        let since = if previous.cluster.lacks_deletion_records { None } else { Some(previous.ts) };
         let Manifest { cluster_id, pieces, etcd_tenants, verified_to, progress_ts, .. } = previous;
         Draft::from_unfinished(Manifest {
             number,
@@ -72,63 +75,80 @@ impl Draft {
         })
     }
 
+    /// Returns a draft that continues from the saved progress of an interrupted backup.
     pub(crate) fn from_unfinished(unfinished: Manifest) -> Draft {
-        let Manifest { number, cluster_id, since, is_full, pieces, retired, .. } = unfinished;
-        let Manifest { gaps, corrupted, verified_to, progress_ts, .. } = unfinished;
         let mut draft = Draft {
-            number,
-            cluster_id,
-            since,
-            is_full,
+            number: unfinished.number,
+            cluster_id: unfinished.cluster_id,
+            since: unfinished.since,
+            is_full: unfinished.is_full,
             pieces: BTreeMap::new(),
-            retired,
-            gaps,
-            etcd_tenants: unfinished.etcd_tenants.into_iter().map(|it| (it.id, it)).collect(),
+            retired: unfinished.retired,
+            gaps: unfinished.gaps,
+            etcd_tenants: unfinished
+                .etcd_tenants
+                .into_iter()
+                .map(|tenant| (tenant.id, tenant))
+                .collect(),
             unread_tenants: BTreeMap::new(),
-            corrupted,
-            verified_to,
-            progress_ts,
+            corrupted: unfinished.corrupted,
+            verified_to: unfinished.verified_to,
+            progress_ts: unfinished.progress_ts,
             unsaved: Manifest::default(),
             save_count: 0,
             last_full_save: None,
         };
-        draft.insert(pieces);
+        draft.insert(unfinished.pieces);
         draft
     }
 
-    /// Gives up the pieces that have a corrupted file, so that their ranges are read anew. See [`verify_incrementally`].
+    /// Drops the pieces and tenants in which [`verify_incrementally`] finds a corrupted file, so that they are read
+    /// again in full.
     pub(crate) async fn drop_corrupted(
         &mut self,
         repository: &Repository,
         previous: Option<&Manifest>,
-        parts: u64,
+        cycle_backups: u64,
         meter: &ProgressMeter<'_>,
     ) -> Result<()> {
         planted!(LostFileOverlooked, return Ok(()));
+
         let files = self.pieces.values().chain(&self.retired).flat_map(Piece::files);
         let files = files.chain(self.etcd_tenants.values().flat_map(EtcdTenant::files)).collect();
-        let corrupted =
-            verify_incrementally(repository, files, previous, parts, &mut self.verified_to, meter)
-                .await?;
+        let corrupted = verify_incrementally(
+            repository,
+            files,
+            previous,
+            cycle_backups,
+            &mut self.verified_to,
+            meter,
+        )
+        .await?;
+
         self.pieces.retain(|_, piece| piece.files().all(|file| !corrupted.contains(&file.name)));
-        self.etcd_tenants.retain(|_, it| it.files().all(|file| !corrupted.contains(&file.name)));
-        self.since = self.since.filter(|_| corrupted.is_empty());
+        self.etcd_tenants
+            .retain(|_, tenant| tenant.files().all(|file| !corrupted.contains(&file.name)));
+        if !corrupted.is_empty() {
+            // Reading the data again does not bring back the moments since the previous backup.
+            self.since = None;
+        }
         self.corrupted.extend(corrupted);
         Ok(())
     }
 
     /// Returns the oldest timestamp after which versions are still to be read.
     pub(crate) fn needs_versions_since(&self) -> Option<u64> {
-        self.pieces.values().filter(|it| !is_raw(it.space)).map(|piece| piece.until).min()
+        self.pieces.values().filter(|piece| !is_raw(piece.space)).map(|piece| piece.until).min()
     }
 
-    /// Returns for how long those versions have been kept without any progress.
+    /// Returns how long the cluster has kept old versions for this draft without the draft making progress.
     pub(crate) fn stalled_for(&self, now: Ts) -> Duration {
-        let last = Ts::from(self.progress_ts.max(self.needs_versions_since().unwrap_or(0)));
-        Duration::from_millis(now.physical_ms().saturating_sub(last.physical_ms()))
+        let last_progress =
+            Ts::from(self.progress_ts.max(self.needs_versions_since().unwrap_or(0)));
+        Duration::from_millis(now.physical_ms().saturating_sub(last_progress.physical_ms()))
     }
 
-    /// Gives up the transactional pieces, because those versions were collected.
+    /// Drops the transactional pieces, for when the versions that would update them are no longer kept.
     pub(crate) fn drop_transactional_pieces(&mut self) {
         self.pieces.retain(|(space, _), _| is_raw(*space));
         self.since = None;
@@ -137,32 +157,29 @@ impl Draft {
     /// Returns the work for one space. New ranges are divided at `boundaries`, so that they can be read in parallel.
     pub(crate) fn tasks(&self, space: Space, boundaries: &[Bytes]) -> Vec<ExportTask> {
         let mut tasks = Vec::new();
-        let mut next = Some(Bytes::new());
-        let read = |start: Bytes, end: Bytes| {
-            let after_start = &boundaries[boundaries.partition_point(|it| *it <= start)..];
-            let inside = after_start.iter().take_while(|it| is_before_end(it, &end)).cloned();
-            let edges: Vec<Bytes> =
-                [start].into_iter().chain(inside).chain([end.clone()]).collect();
-            edges
-                .windows(2)
-                .map(|it| ExportTask::Read(space, it[0].clone(), it[1].clone()))
-                .into_iter()
-                .collect::<Vec<_>>()
-        };
+        // The first key that no task covers yet, or `None` after an unbounded piece.
+        let mut next_start = Some(Bytes::new());
         for piece in self.pieces.values().filter(|piece| piece.space == space) {
-            if let Some(gap) = next.filter(|next| *next < piece.start) {
-                tasks.extend(read(gap, piece.start.clone()));
+            if let Some(start) = next_start
+                && start < piece.start
+            {
+                tasks.extend(read_tasks(space, start, piece.start.clone(), boundaries));
             }
             tasks.push(ExportTask::Update(piece.clone()));
-            next = Some(piece.end.clone()).filter(|end| !end.is_empty());
+            next_start = if piece.end.is_empty() { None } else { Some(piece.end.clone()) };
         }
-        tasks.extend(next.into_iter().flat_map(|rest| read(rest, Bytes::new())));
+
+        if let Some(start) = next_start {
+            tasks.extend(read_tasks(space, start, Bytes::new(), boundaries));
+        }
         tasks
     }
 
+    /// Adds the output of a finished task to the draft, and to the next increment.
     pub(crate) fn record(&mut self, ExportOutput { pieces, history, gaps }: ExportOutput) {
         self.unsaved.pieces.extend_from_slice(&pieces);
         self.unsaved.gaps.extend_from_slice(&gaps);
+
         // The first new piece has the start of the old one, and so replaces it.
         self.insert(pieces);
         self.gaps.extend(gaps);
@@ -176,25 +193,29 @@ impl Draft {
         }
     }
 
-    /// Keeps only the `listed` etcd tenants, and returns them with the parts that they have so far.
-    pub(crate) fn etcd_tasks(&mut self, listed: Vec<EtcdTenant>) -> Vec<EtcdTenant> {
+    /// Replaces the draft's etcd tenants with `current_tenants`, and returns them with the parts already backed up.
+    pub(crate) fn etcd_tasks(&mut self, current_tenants: Vec<EtcdTenant>) -> Vec<EtcdTenant> {
         self.unread_tenants.clear();
-        let mut before = std::mem::take(&mut self.etcd_tenants);
-        for EtcdTenant { id, name, settings, .. } in listed {
-            let known = before.remove(&id).unwrap_or_default();
-            self.etcd_tenants.insert(id, EtcdTenant { id, name, settings, ..known });
+        let mut old_tenants = std::mem::take(&mut self.etcd_tenants);
+        for EtcdTenant { id, name, settings, .. } in current_tenants {
+            let old_tenant = old_tenants.remove(&id).unwrap_or_default();
+            self.etcd_tenants.insert(id, EtcdTenant { id, name, settings, ..old_tenant });
         }
         self.etcd_tenants.values().cloned().collect()
     }
 
+    /// Records the export of a tenant. `None` removes the tenant from the draft.
     pub(crate) fn record_etcd(&mut self, id: u32, tenant: Option<EtcdTenant>) {
-        self.etcd_tenants.remove(&id);
-        self.etcd_tenants.extend(tenant.map(|tenant| (id, tenant)));
-        // Increments have no tenants.
+        match tenant {
+            Some(tenant) => self.etcd_tenants.insert(id, tenant),
+            None => self.etcd_tenants.remove(&id),
+        };
+
+        // Increments do not contain tenants, so the next save must be a full one.
         self.last_full_save = None;
     }
 
-    /// Keeps the tenant as an earlier backup has read it, if one has.
+    /// Records that a tenant could not be read. Its data from an earlier backup, if there is any, is kept.
     pub(crate) fn record_unread_etcd(&mut self, tenant: &EtcdTenant, reason: String) {
         self.record_etcd(tenant.id, (tenant.revision > 0).then(|| tenant.clone()));
         self.unread_tenants.insert(tenant.name.clone(), reason);
@@ -211,9 +232,11 @@ impl Draft {
         let saves = self.save_count;
         let increments_max = self.pieces.len().div_ceil(PIECES_PER_INCREMENT) as u64;
         let Manifest { pieces, retired, gaps, .. } = std::mem::take(&mut self.unsaved);
-        // After a failure, the next save is a whole one.
-        let whole = self.last_full_save.take().filter(|whole| saves - whole <= increments_max);
-        let saved = match whole {
+
+        // `last_full_save` stays empty until the write has succeeded, so a failed save is followed by a full one.
+        let base_save =
+            self.last_full_save.take().filter(|full_save| saves - full_save <= increments_max);
+        let content = match base_save {
             None => self.to_manifest(),
             Some(_) => Manifest {
                 format: FORMAT_WITHOUT_ETCD,
@@ -225,15 +248,15 @@ impl Draft {
                 ..Manifest::default()
             },
         };
-        let whole = whole.unwrap_or(saves);
-        repository
-            .save_unfinished(saves - whole, &Manifest { ts, saves, stamp: Some(stamp), ..saved })
-            .await?;
-        self.last_full_save = Some(whole);
+        let manifest = Manifest { ts, saves, stamp: Some(stamp), ..content };
+
+        let full_save = base_save.unwrap_or(saves);
+        repository.save_unfinished(saves - full_save, &manifest).await?;
+        self.last_full_save = Some(full_save);
         Ok(())
     }
 
-    /// Returns the draft as it is, to be [resumed](Draft::resumed).
+    /// Returns the current state of the draft, from which [`Draft::from_unfinished`] can resume.
     pub(crate) fn to_manifest(&self) -> Manifest {
         Manifest {
             format: if self.etcd_tenants.is_empty() {
@@ -259,50 +282,88 @@ impl Draft {
 
     /// Returns the manifest, once every piece has reached `ts`.
     pub(crate) fn finish(&self, ts: u64, cluster: ClusterMetadata) -> Manifest {
-        let since = self.since.filter(|_| !cluster.lacks_deletion_records);
+        let since = if cluster.lacks_deletion_records { None } else { self.since };
         let mut manifest = Manifest { ts, since, cluster, ..self.to_manifest() };
-        assert!(manifest.pieces.iter().all(|piece| piece.until == ts), "a piece is behind");
-        // Of earlier raw pieces, only those of the previous backup form a moment.
-        let earliest = manifest.earliest_ts();
-        manifest
-            .retired
-            .retain(|it| since.is_some_and(|since| !is_raw(it.space) || it.from <= since));
-        // A range may be deleted many times, and one deletion is found piece by piece.
-        let mut seen = BTreeSet::new();
-        manifest.gaps.sort_by_key(|gap| Reverse(gap.before));
-        manifest.gaps.retain(|it| {
-            since.is_some() && seen.insert((it.after, it.start.clone(), it.end.clone()))
-        });
-        manifest.gaps.sort();
-        manifest.gaps.dedup_by(|next, kept| {
-            let joins = (kept.after, kept.before, &kept.end)
-                == (next.after, next.before, &next.start)
-                && !kept.end.is_empty();
-            if joins {
-                kept.end = next.end.clone();
-            }
-            joins
-        });
-        let empty = manifest.pieces.iter_mut().filter(|piece| piece.files().next().is_none());
-        for piece in empty.chain(&mut manifest.retired) {
+        assert!(
+            manifest.pieces.iter().all(|piece| piece.until == ts),
+            "a piece has not reached the backup's timestamp"
+        );
+
+        if let Some(since) = since {
+            // Of the retired raw pieces, only those of the previous backup form a consistent moment.
+            manifest.retired.retain(|piece| !is_raw(piece.space) || piece.from <= since);
+            merge_gaps(&mut manifest.gaps);
+        } else {
+            // Only `ts` itself can be restored, which involves neither retired pieces nor gaps.
+            manifest.retired.clear();
+            manifest.gaps.clear();
+        }
+
+        // Retired pieces are never updated again, and the ranges of empty pieces may change below.
+        let empty_pieces =
+            manifest.pieces.iter_mut().filter(|piece| piece.files().next().is_none());
+        for piece in empty_pieces.chain(&mut manifest.retired) {
             piece.spans.clear();
         }
-        // Join empty neighbours, or the pieces of deleted data would stay for ever.
-        for piece in manifest.pieces.iter_mut() {
-            piece.from = piece.from.max(earliest);
+
+        // This comes before the merge, which needs neighbours to begin at the same timestamp.
+        let earliest_ts = manifest.earliest_ts();
+        for piece in &mut manifest.pieces {
+            piece.from = piece.from.max(earliest_ts);
         }
-        manifest.pieces.dedup_by(|next, kept| {
-            let are_empty = kept.files().chain(next.files()).next().is_none();
-            let joins = are_empty && (kept.space, kept.from) == (next.space, next.from);
-            if joins {
-                kept.end = next.end.clone();
-            }
-            joins
-        });
+        merge_empty_pieces(&mut manifest.pieces);
         manifest
     }
 
     fn insert(&mut self, pieces: Vec<Piece>) {
-        self.pieces.extend(pieces.into_iter().map(|it| ((it.space, it.start.clone()), it)));
+        self.pieces
+            .extend(pieces.into_iter().map(|piece| ((piece.space, piece.start.clone()), piece)));
     }
+}
+
+/// Returns the tasks that read the range from `start` to `end`, divided at the sorted `boundaries`.
+fn read_tasks(space: Space, mut start: Bytes, end: Bytes, boundaries: &[Bytes]) -> Vec<ExportTask> {
+    let first_inside = boundaries.partition_point(|boundary| *boundary <= start);
+
+    let mut tasks = Vec::new();
+    for boundary in &boundaries[first_inside..] {
+        if !is_before_end(boundary, &end) {
+            break;
+        }
+        tasks.push(ExportTask::Read(space, start, boundary.clone()));
+        start = boundary.clone();
+    }
+    tasks.push(ExportTask::Read(space, start, end));
+    tasks
+}
+
+/// Sorts gaps, and merges those that are redundant or adjacent.
+fn merge_gaps(gaps: &mut Vec<Gap>) {
+    // A range may be deleted many times. The gap of its last deletion contains the others.
+    let mut seen = BTreeSet::new();
+    gaps.sort_by_key(|gap| Reverse(gap.before));
+    gaps.retain(|gap| seen.insert((gap.after, gap.start.clone(), gap.end.clone())));
+
+    // One deletion yields a gap for each piece that it overlaps.
+    gaps.sort();
+    gaps.dedup_by(|next, previous| {
+        let is_same_period = previous.after == next.after && previous.before == next.before;
+        let should_merge = is_same_period && !previous.end.is_empty() && previous.end == next.start;
+        if should_merge {
+            previous.end = next.end.clone();
+        }
+        should_merge
+    });
+}
+
+/// Merges neighbouring pieces without files. Otherwise the pieces of deleted data would stay in all later manifests.
+fn merge_empty_pieces(pieces: &mut Vec<Piece>) {
+    pieces.dedup_by(|next, previous| {
+        let are_empty = previous.files().chain(next.files()).next().is_none();
+        let should_merge = are_empty && previous.space == next.space && previous.from == next.from;
+        if should_merge {
+            previous.end = next.end.clone();
+        }
+        should_merge
+    });
 }

@@ -1,5 +1,7 @@
-//! The key of encrypted backups. Keys and files have the format of [age](https://age-encryption.org), so its tools
-//! can make the one and open the other. Also the digest that identifies keys and files.
+//! The key of encrypted backups, and the SHA-256 digest that identifies keys and files.
+//!
+//! Keys and encrypted files have the format of [age](https://age-encryption.org), so its tools can generate a key and
+//! decrypt a file.
 
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -10,14 +12,18 @@ use age::{Decryptor, Encryptor, IdentityFile};
 
 use crate::error::{Error, Result};
 
+/// The number of hexadecimal digits in a key's fingerprint.
+const FINGERPRINT_DIGITS: usize = 16;
+
+/// A secret key that encrypts and decrypts the files of a repository.
 pub struct EncryptionKey {
-    /// The content of its file.
+    /// The content of the key file, which age calls an identity file.
     pub(crate) identity_file: Vec<u8>,
     fingerprint: String,
 }
 
 impl EncryptionKey {
-    /// Writes a new key to a file that only its owner may read. Never replaces one.
+    /// Writes a new key to a file that only its owner may read. Fails if the file exists.
     pub fn create(path: &Path) -> Result<EncryptionKey> {
         let write = || {
             let mut file =
@@ -27,9 +33,11 @@ impl EncryptionKey {
         };
         write()
             .map_err(|source| Error::Io { action: format!("write {}", path.display()), source })?;
+
         EncryptionKey::read(path)
     }
 
+    /// Reads a key from a file.
     pub fn read(path: &Path) -> Result<EncryptionKey> {
         std::fs::read(path).map_err(Into::into).and_then(EncryptionKey::parse).map_err(|error| {
             Error::Refused(format!("cannot read a key from {}: {error}", path.display()))
@@ -39,37 +47,43 @@ impl EncryptionKey {
     pub(crate) fn parse(
         identity_file: Vec<u8>,
     ) -> Result<EncryptionKey, Box<dyn std::error::Error>> {
-        let mut public = Vec::new();
-        IdentityFile::from_buffer(&identity_file[..])?.write_recipients_file(&mut public)?;
-        Ok(EncryptionKey { identity_file, fingerprint: sha256(&public)[..16].to_string() })
+        let mut public_key = Vec::new();
+        IdentityFile::from_buffer(&identity_file[..])?.write_recipients_file(&mut public_key)?;
+
+        let fingerprint = sha256(&public_key)[..FINGERPRINT_DIGITS].to_string();
+        Ok(EncryptionKey { identity_file, fingerprint })
     }
 
-    /// Names the key in manifests and messages. The public key itself would let a reader of backups forge one.
+    /// Identifies the key in manifests and messages. The public key is not used for this, because anyone who knows it
+    /// can forge a backup.
     pub fn fingerprint(&self) -> &str {
         &self.fingerprint
     }
 
-    pub(crate) fn encrypt(&self, plain: &[u8]) -> io::Result<Vec<u8>> {
+    pub(crate) fn encrypt(&self, plaintext: &[u8]) -> io::Result<Vec<u8>> {
         let recipients = IdentityFile::from_buffer(&self.identity_file[..])?
             .to_recipients()
             .map_err(io::Error::other)?;
-        let encryptor = Encryptor::with_recipients(recipients.iter().map(|it| &**it as _));
+        let encryptor =
+            Encryptor::with_recipients(recipients.iter().map(|recipient| &**recipient as _));
+
         let mut writer = encryptor.map_err(io::Error::other)?.wrap_output(Vec::new())?;
-        writer.write_all(plain)?;
+        writer.write_all(plaintext)?;
         writer.finish()
     }
 
     pub(crate) fn decrypt(&self, content: &[u8]) -> Result<Vec<u8>, age::DecryptError> {
         let identities = IdentityFile::from_buffer(&self.identity_file[..])?.into_identities()?;
-        let mut plain = Vec::new();
-        let mut reader =
-            Decryptor::new_buffered(content)?.decrypt(identities.iter().map(|it| &**it as _))?;
-        reader.read_to_end(&mut plain)?;
-        Ok(plain)
+        let mut reader = Decryptor::new_buffered(content)?
+            .decrypt(identities.iter().map(|identity| &**identity as _))?;
+
+        let mut plaintext = Vec::new();
+        reader.read_to_end(&mut plaintext)?;
+        Ok(plaintext)
     }
 }
 
-/// Returns the digest in hexadecimal.
+/// Returns the SHA-256 of `content` in hexadecimal.
 pub fn sha256(content: &[u8]) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, content);
     digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()

@@ -1,7 +1,8 @@
-//! The errors of backups, grouped by where the trouble is.
+//! The errors of backups, restores and imports.
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// The error of any operation in this crate.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -13,7 +14,7 @@ pub enum Error {
     #[error("{0}")]
     Denied(String),
 
-    /// The location does not respond, or lacks what it should hold.
+    /// The backup location does not respond, or lacks files that it should have.
     #[error("{0}")]
     Storage(String),
 
@@ -25,11 +26,11 @@ pub enum Error {
     #[error("cannot {action}: {source}")]
     Io { action: String, source: std::io::Error },
 
-    /// A file of a backup is not what was written. The tag in the message is stable, for scripts and tests.
+    /// A file of a backup is missing or has changed. The tag in the message is stable, for scripts and tests.
     #[error("{file} is corrupted: {reason} [corruption=backup-file]")]
     Corrupted { file: String, reason: String },
 
-    /// These keys were deleted with all their versions before they could be read.
+    /// The described keys were deleted with all their versions before the backup could read them.
     #[error("a range deletion has removed {0} while they were being read; try again")]
     RangeDeleted(String),
 
@@ -41,8 +42,8 @@ pub enum Error {
         reason: OwnershipError,
     },
 
-    /// Two things that would be combined are of different clusters, or of different branches of one.
-    #[error("{one} and {other} are of different histories")]
+    /// Two objects cannot be combined, because different clusters, or diverged copies of one cluster, wrote them.
+    #[error("{one} and {other} belong to different histories")]
     MixedHistories { one: String, other: String },
 
     /// The standby has another writer now, or was promoted.
@@ -67,7 +68,7 @@ fn single_line(error: &impl ToString) -> String {
     error.to_string().split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Each message continues the name of a location.
+/// Why a cluster may not write to a location. Each message is printed after the name of the location.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OwnershipError {
@@ -93,7 +94,7 @@ pub enum OwnershipError {
 
     #[error(
         "ignores conditional writes (If-None-Match), so two writers would overwrite each other's backups; use a \
-         folder, or an object store that supports them"
+          directory, or an object store that supports them"
     )]
     NoConditionalWrites,
 }

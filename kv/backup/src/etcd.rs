@@ -1,4 +1,4 @@
-//! The tenants of etcd's API in a backup. Each is at one revision of its own, without its history.
+//! Backs up and loads etcd tenants. Each tenant is saved at a single revision of its own, without its history.
 //!
 //! A store sends a tenant in *parts*, and leaves out those whose digests the previous backup has. Each part is a data
 //! file with one record, whose value is a [`Load`].
@@ -23,7 +23,7 @@ use crate::manifest::{DataFile, EtcdPart, EtcdTenant};
 use crate::meter::ProgressMeter;
 use crate::repository::Repository;
 
-/// Together they outlast an election, and the scheduler's hearing of it.
+/// How often the export of a tenant is attempted. The retries outlast an election and its report to the scheduler.
 const ATTEMPTS_MAX: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -31,12 +31,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// counts from 2026, and so for 30 years stays within the 14 digits that Lua prints.
 const REVISIONS_PER_MS: i64 = 100;
 const REVISION_EPOCH_MS: u64 = 1_767_225_600_000;
-/// For a clock that is far behind.
+/// The lowest first revision. It applies if the clock is far behind.
 const REVISION_MIN: i64 = 1_000_000_000;
 
-/// A tenant, with its revision if its leader has reported one. That is 0 until the tenant is loaded.
+/// A tenant, with its revision if its leader has reported one. The revision is 0 while the tenant is being loaded.
 pub(crate) type ReportedTenant = (EtcdTenant, Option<i64>);
 
+/// Writes the data files of etcd tenants. `ts` is the timestamp in the names of the new files.
 pub(crate) struct EtcdExporter<'a> {
     pub(crate) cluster: &'a dyn Cluster,
     pub(crate) repository: &'a Repository,
@@ -48,7 +49,8 @@ impl EtcdExporter<'_> {
     /// Brings a tenant up to date. Returns `None` if it is deleted, or not yet loaded.
     pub(crate) async fn run(&self, tenant: &EtcdTenant) -> Result<Option<EtcdTenant>> {
         let mut files =
-            tenant.parts.iter().map(|it| (it.digest.clone(), it.file.clone())).collect();
+            tenant.parts.iter().map(|part| (part.digest.clone(), part.file.clone())).collect();
+
         let mut backoff = Backoff::linear(RETRY_DELAY, RETRY_DELAY);
         for _ in 1..ATTEMPTS_MAX {
             match self.try_export(tenant, &mut files).await {
@@ -60,7 +62,8 @@ impl EtcdExporter<'_> {
         self.try_export(tenant, &mut files).await
     }
 
-    /// `files` are by digest. It adds those that it writes, for the next attempt.
+    /// Makes one attempt at an export. `files` maps the digests of stored parts to their files. New files are added to
+    /// it, so that a retry does not transfer them again.
     async fn try_export(
         &self,
         old: &EtcdTenant,
@@ -68,24 +71,28 @@ impl EtcdExporter<'_> {
     ) -> Result<Option<EtcdTenant>> {
         let known = files.keys().chain([&old.digest]).cloned().collect();
         let mut responses = self.cluster.export_etcd(ExportRequest { tenant_id: old.id, known });
+
         let mut new = EtcdTenant { keys: 0, parts: Vec::new(), ..old.clone() };
         while let Some(ExportResponse { part, digest, keys, revision }) =
             responses.try_next().await?
         {
+            // The tenant has not changed.
             if digest == old.digest {
                 return Ok(Some(old.clone()));
-            } else if revision > 0 {
+            }
+            // Only the last response has a revision. Its digest is that of the whole tenant.
+            if revision > 0 {
                 return Ok(Some(EtcdTenant { revision, digest, ..new }));
             }
+
             if !files.contains_key(&digest) {
                 let record = Record { value: part, ..Record::default() };
-                files.insert(
-                    digest.clone(),
-                    self.repository.write_records(self.ts, vec![record]).await?,
-                );
+                let file = self.repository.write_records(self.ts, vec![record]).await?;
+                files.insert(digest.clone(), file);
             }
             let file = files[&digest].clone();
-            // The store has read it, even if it has not sent it.
+
+            // A known part counts towards the rate limit too, because the store has read it.
             self.meter.consume(file.bytes).await;
             new.keys += keys;
             new.parts.push(EtcdPart { digest, file });
@@ -94,11 +101,12 @@ impl EtcdExporter<'_> {
     }
 }
 
+/// Reads the leases and keys of one part from its data file.
 pub async fn read_part(repository: &Repository, part: &EtcdPart) -> Result<Load> {
     let record = repository.read_records(&part.file).await?.pop();
     record.and_then(|record| Load::decode(record.value).ok()).ok_or_else(|| Error::Corrupted {
         file: part.file.name.clone(),
-        reason: "it is no part of an etcd tenant".to_string(),
+        reason: "it does not contain etcd tenant data".to_string(),
     })
 }
 
@@ -108,12 +116,14 @@ pub fn parse_parts(json: &[u8]) -> Result<Vec<EtcdPart>> {
         .map_err(|error| Error::Corrupted { file: "a segment".into(), reason: error.to_string() })
 }
 
+/// Converts the scheduler's record of a tenant to a manifest entry that has no data yet.
 pub(crate) fn to_manifest_tenant(
     EtcdTenantInfo { id, name, settings, .. }: EtcdTenantInfo,
 ) -> EtcdTenant {
     EtcdTenant { id, name, settings: serde_json::json!(settings), ..EtcdTenant::default() }
 }
 
+/// Parses the settings of a tenant in a backup. JSON `null` stands for the defaults.
 pub(crate) fn parse_settings(json: &serde_json::Value) -> Result<EtcdSettings> {
     let settings: Option<EtcdSettings> = serde_json::from_value(json.clone()).map_err(|error| {
         Error::Corrupted { file: "the record of an etcd tenant".into(), reason: error.to_string() }
@@ -128,17 +138,19 @@ pub(crate) async fn live_tenants(cluster: &dyn Cluster) -> Result<Vec<EtcdTenant
     Ok(tenants)
 }
 
+/// Returns the tenants that are not being deleted, with the revisions last reported to the scheduler.
 pub(crate) async fn reported_revisions(cluster: &dyn Cluster) -> Result<Vec<ReportedTenant>> {
-    let reported = |shape: EtcdTenantInfo| {
-        let revision = shape
-            .revision
-            .map(|revision| if shape.state == EtcdTenantState::Loading { 0 } else { revision });
-        (to_manifest_tenant(shape), revision)
-    };
-    Ok(live_tenants(cluster).await?.into_iter().map(reported).collect())
+    let mut tenants = Vec::new();
+    for tenant in live_tenants(cluster).await? {
+        let is_loading = tenant.state == EtcdTenantState::Loading;
+        let revision = tenant.revision.map(|revision| if is_loading { 0 } else { revision });
+        tenants.push((to_manifest_tenant(tenant), revision));
+    }
+    Ok(tenants)
 }
 
-/// Whether this is the tenant that any request to the etcd port creates, even a health probe, and was never written.
+/// Whether `tenant` is the default tenant and was never written. Any request to the etcd port creates that tenant, even
+/// a health probe.
 pub(crate) async fn is_unused_default(
     cluster: &dyn Admin,
     tenant: &EtcdTenantInfo,
@@ -146,13 +158,14 @@ pub(crate) async fn is_unused_default(
     if tenant.name != DEFAULT_NAME || cluster.is_tenant_loading(tenant.id).await? {
         return Ok(false);
     }
-    // The revision that the scheduler knows may be a second old.
+
+    // Query the tenant itself, because the revision that the scheduler knows may be a second old.
     let request = ChangesRequest { tenant_id: tenant.id, revision: 1, fingerprint: 0 };
     let changes = cluster.etcd_changes(request).await?;
     Ok(!changes.needs_export && changes.revision <= 1)
 }
 
-/// Writes the files of a tenant to one that is not yet open.
+/// Loads `parts` into a tenant that does not serve clients yet.
 pub(crate) async fn load_parts(
     cluster: &dyn Admin,
     repository: &Repository,
@@ -168,7 +181,7 @@ pub(crate) async fn load_parts(
     Ok(())
 }
 
-/// Ends the load of data of this `revision`.
+/// Ends the load of a tenant, which opens it to clients. `revision` is the revision of the loaded data.
 pub(crate) async fn finish_tenant_load(
     cluster: &dyn Admin,
     tenant_id: u32,
@@ -178,12 +191,16 @@ pub(crate) async fn finish_tenant_load(
     cluster.load_tenant(tenant_id, Load { revision, ..Load::default() }).await
 }
 
-/// Returns a revision that neither the source nor an earlier copy has reached, so that no client's cache passes for
-/// current.
-pub fn first_revision(of_source: i64, now_ms: u64) -> i64 {
-    let by_clock =
+/// Returns the first revision of a restored or imported tenant. Neither the source nor an earlier copy has reached it,
+/// so no client can mistake its cached data for current.
+pub fn first_revision(source_revision: i64, now_ms: u64) -> i64 {
+    let clock_revision =
         REVISION_MIN + now_ms.saturating_sub(REVISION_EPOCH_MS) as i64 * REVISIONS_PER_MS;
-    if of_source < by_clock { by_clock } else { of_source.saturating_add(by_clock) }
+    if source_revision < clock_revision {
+        clock_revision
+    } else {
+        source_revision.saturating_add(clock_revision)
+    }
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Deletes old backups, and the files and segments that only they need. Safe while another backup is being made.
 //!
-//! A backup takes over files only from the one before it. So a file that is no newer than the oldest backup that stays,
-//! and that this backup does not name, is needed by no later backup either, finished or not. That also finds the files
-//! of backups that were interrupted. Manifests go first: an interruption here leaves only spare files.
+//! A backup reuses files only from the backup before it. So if a file is no newer than the oldest remaining backup, and
+//! that backup does not list it, no later backup needs it either, finished or not. This rule also finds the files of
+//! interrupted backups. Manifests are deleted first, so an interrupted expiry leaves only unused files behind.
 //!
 //! Nothing is deleted while the newest backup is damaged, because an older one may then be the only good copy.
 
@@ -21,65 +21,68 @@ use crate::repository::Repository;
 use crate::text::ts_before;
 use crate::verify::verify;
 
-/// Files that are deleted at once.
+/// How many files are deleted concurrently.
 const DELETE_CONCURRENCY: usize = 16;
 
+/// How many backups and files an expiry has deleted.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ExpireReport {
     pub backups: usize,
     pub files: usize,
-    /// The number of the oldest backup that stays.
+    /// The number of the oldest remaining backup.
     pub oldest: u64,
 }
 
-/// Deletes the backups before timestamp `keep_from`. The newest `count` stay in any case, and at least one.
+/// Deletes the backups before timestamp `keep_from`, but always keeps the newest `count` backups, and at least one.
 pub async fn expire(repository: &Repository, keep_from: u64, count: u64) -> Result<ExpireReport> {
     let numbers = repository.backup_numbers().await?;
-    let by_count = numbers.last().map_or(0, |last| last.saturating_sub(count.max(1) - 1));
+    let nothing_expired =
+        ExpireReport { oldest: numbers.first().copied().unwrap_or(0), ..ExpireReport::default() };
     let Some(newest) = repository.newest_intact_manifest(u64::MAX).await? else {
-        return Ok(ExpireReport {
-            oldest: numbers.first().copied().unwrap_or(0),
-            ..ExpireReport::default()
-        });
-    };
-    // The log brings an unread tenant up to date only from the last backup that has read it.
-    let by_tenants = newest.last_with_all_tenants.unwrap_or(u64::MAX);
-    let by_time = first_backup_since(repository, keep_from).await?.map_or(u64::MAX, |it| it.number);
-    let Some(oldest) =
-        repository.newest_intact_manifest(by_count.min(by_time).min(by_tenants)).await?
-    else {
-        return Ok(ExpireReport {
-            oldest: numbers.first().copied().unwrap_or(0),
-            ..ExpireReport::default()
-        });
+        return Ok(nothing_expired);
     };
 
-    let mut spare = repository.data_files().await?;
+    // Each of three rules gives the number of the oldest backup to keep, and the lowest number wins.
+    let by_count = numbers.last().map_or(0, |last| last.saturating_sub(count.max(1) - 1));
+    let by_time = first_backup_since(repository, keep_from)
+        .await?
+        .map_or(u64::MAX, |manifest| manifest.number);
+    // The log can bring an unread tenant up to date only from the last backup that has read it.
+    let by_tenants = newest.last_with_all_tenants.unwrap_or(u64::MAX);
+    let oldest_number = by_count.min(by_time).min(by_tenants);
+    let Some(oldest) = repository.newest_intact_manifest(oldest_number).await? else {
+        return Ok(nothing_expired);
+    };
+
+    // If the newest backup is damaged, an older one may be the only good copy.
+    let mut files = repository.data_files().await?;
     repository.check_matches_owner(&newest.origin()).await.map_err(with_nothing_deleted_advice)?;
     repository
-        .check_present(newest.files().collect(), &spare)
+        .check_present(newest.files().collect(), &files)
         .await
         .map_err(with_nothing_deleted_advice)?;
 
-    let mut expired = ExpireReport { oldest: oldest.number, ..ExpireReport::default() };
+    // The hint is written first, so that a concurrent `verify` does not report the deleted manifests as lost.
+    let mut report = ExpireReport { oldest: oldest.number, ..ExpireReport::default() };
     repository.write_oldest_hint(oldest.number).await?;
-    for number in numbers.into_iter().filter(|it| *it < oldest.number) {
+    for number in numbers.into_iter().filter(|number| *number < oldest.number) {
         repository.delete_manifest(number).await?;
-        expired.backups += 1;
+        report.backups += 1;
     }
-    let needed: BTreeSet<&str> = oldest.files().map(|file| file.name.as_str()).collect();
-    spare.retain(|name, _| {
+
+    let needed_files: BTreeSet<&str> = oldest.files().map(|file| file.name.as_str()).collect();
+    files.retain(|name, _| {
         DataFile::written_at(name).is_some_and(|ts| ts <= oldest.ts)
-            && !needed.contains(name.as_str())
+            && !needed_files.contains(name.as_str())
     });
-    expired.files = spare.len() + repository.expire_log(oldest.ts).await?;
-    let deletions = stream::iter(spare.keys()).map(|name| repository.delete_data_file(name));
+    report.files = files.len() + repository.expire_log(oldest.ts).await?;
+    let deletions = stream::iter(files.keys()).map(|name| repository.delete_data_file(name));
     deletions.buffer_unordered(DELETE_CONCURRENCY).try_collect::<()>().await?;
-    Ok(expired)
+    Ok(report)
 }
 
-/// Deletes the backups that are more than `keep` older than the newest, once all files of that one have been read. A
-/// schedule need not read them, because it has just made that backup.
+/// Verifies all files of the newest backup, and then deletes the backups that are more than `keep` older than it. A
+/// schedule calls [`expire`] directly, because it has just made the newest backup.
 pub fn verify_and_expire<'a>(
     repository: &'a Repository,
     keep: Duration,

@@ -2,10 +2,9 @@
 
 use bytes::Bytes;
 use prost::Message as _;
+use skerry_proto::backuppb::{ExportRequest, Space, Sum};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::{KeyBounds, is_before_end};
-
-use skerry_proto::backuppb::{ExportRequest, Space, Sum};
 
 use crate::cluster::Cluster;
 use crate::cursor::{ExportCursor, FILE_PAGES_MAX};
@@ -17,12 +16,14 @@ use crate::meter::ProgressMeter;
 use crate::range::keyspace_to_id;
 use crate::repository::Repository;
 
-/// A piece with more layers is read anew, so that manifests and restores do not grow with the number of backups.
+/// A piece with more layers is rewritten, so that manifests and restores do not grow with the number of backups.
 const LAYERS_MAX: usize = 64;
 
-/// A range that no backup has read yet, or a piece of an earlier one.
+/// The work of a backup for one key range.
 pub(crate) enum ExportTask {
+    /// Reads a range that no piece covers yet, given by its start and end.
     Read(Space, Bytes, Bytes),
+    /// Adds the changes to a piece of an earlier backup or attempt.
     Update(Piece),
 }
 
@@ -35,9 +36,9 @@ impl ExportTask {
     }
 }
 
-/// The result of a [`ExportTask`].
+/// The result of an [`ExportTask`].
 pub(crate) struct ExportOutput {
-    /// They cover the task's range.
+    /// The up-to-date pieces, which cover the task's range.
     pub(crate) pieces: Vec<Piece>,
     pub(crate) history: PieceHistory,
     pub(crate) gaps: Vec<Gap>,
@@ -45,13 +46,15 @@ pub(crate) struct ExportOutput {
 
 /// How the moments before the backup's timestamp can be restored in a task's range.
 pub(crate) enum PieceHistory {
-    /// From the new pieces, as far back as before.
+    /// The new pieces reach as far back as the old ones did.
     Kept,
+    /// Earlier moments need these replaced pieces.
     Retired(Vec<Piece>),
-    /// Not at all: their versions were collected.
+    /// Earlier moments cannot be restored, because their versions were garbage collected.
     Lost,
 }
 
+/// Runs export tasks at the timestamp of one cut.
 pub(crate) struct Exporter<'a> {
     pub(crate) cluster: &'a dyn Cluster,
     pub(crate) repository: &'a Repository,
@@ -61,7 +64,8 @@ pub(crate) struct Exporter<'a> {
 }
 
 impl Exporter<'_> {
-    /// Carries out a task, unless a range deletion after the backup's timestamp may have taken some of its keys.
+    /// Runs a task. If a range deletion after the backup's timestamp may have removed some of its keys before they were
+    /// read, returns that deletion as the inner error.
     pub(crate) async fn run(
         &self,
         task: ExportTask,
@@ -70,72 +74,88 @@ impl Exporter<'_> {
             ExportTask::Read(space, ..) => (*space, self.cut.ts),
             ExportTask::Update(piece) => (piece.space, piece.until),
         };
-        let [start, end] = [task.bounds().start, task.bounds().end].map(Bytes::copy_from_slice);
-        let read = async |history| {
+        let start = Bytes::copy_from_slice(task.bounds().start);
+        let end = Bytes::copy_from_slice(task.bounds().end);
+        let read_in_full = async |history| {
             let pieces = self.read(space, start.clone(), end.clone(), self.cut.ts).await?;
             Ok(ExportOutput { pieces, history, gaps: Vec::new() })
         };
-        let exported = match task {
-            ExportTask::Read(..) => read(PieceHistory::Kept).await,
-            ExportTask::Update(piece) if is_raw(space) => match self
-                .add_layer(piece.clone())
-                .await?
-            {
-                (raised, true) if !needs_rewrite(&raised) => Ok(ExportOutput {
-                    pieces: vec![raised],
-                    history: PieceHistory::Kept,
-                    gaps: Vec::new(),
-                }),
-                _ => read(PieceHistory::Retired(vec![Piece { until: self.cut.ts, ..piece }])).await,
-            },
+
+        let result = match task {
+            ExportTask::Read(..) => read_in_full(PieceHistory::Kept).await,
+            ExportTask::Update(piece) if is_raw(space) => {
+                let (updated, is_intact) = self.add_layer(piece.clone()).await?;
+                if is_intact && !needs_rewrite(&updated) {
+                    Ok(ExportOutput {
+                        pieces: vec![updated],
+                        history: PieceHistory::Kept,
+                        gaps: Vec::new(),
+                    })
+                } else {
+                    let retired = Piece { until: self.cut.ts, ..piece };
+                    read_in_full(PieceHistory::Retired(vec![retired])).await
+                }
+            }
             ExportTask::Update(piece) => match self.update(piece).await {
                 Err(Error::Cluster(skerry_client::Error::TooOld(_))) => {
-                    read(PieceHistory::Lost).await
+                    read_in_full(PieceHistory::Lost).await
                 }
-                updated => updated,
+                result => result,
             },
         };
+
+        // Raw pairs come from the views of the cut, which later deletions do not affect.
         if is_raw(space) {
-            return exported.map(Ok);
+            return result.map(Ok);
         }
-        // Only now, because a deletion may begin at any time during the read.
+
+        // Look for range deletions only after the read, because one may begin at any time during it.
         let deletions = self.cluster.range_deletions(KeyBounds::new(&start, &end), after).await?;
-        if let Some(later) = deletions.iter().find(|deletion| deletion.ts > self.cut.ts) {
-            return Ok(Err(later.clone()));
+        if let Some(deletion) = deletions.iter().find(|deletion| deletion.ts > self.cut.ts) {
+            return Ok(Err(deletion.clone()));
         }
-        let mut exported = exported?;
+
+        // Recorded deletions are more precise than the gap over the whole piece that `update` assumes.
+        let mut output = result?;
         if !deletions.is_empty() {
-            let gap = |it: RangeDeletion| Gap {
-                after,
-                before: it.ts,
-                start: it.start_key,
-                end: it.end_key,
-            };
-            exported.gaps = deletions.into_iter().map(gap).collect();
+            output.gaps = deletions
+                .into_iter()
+                .map(|deletion| Gap {
+                    after,
+                    before: deletion.ts,
+                    start: deletion.start_key,
+                    end: deletion.end_key,
+                })
+                .collect();
         }
-        Ok(Ok(exported))
+        Ok(Ok(output))
     }
 
-    /// Brings a transactional piece up to date. If keys have vanished from its past, all of it gets a gap.
+    /// Brings a transactional piece up to date. If keys were deleted with their versions, its whole range gets a gap.
     async fn update(&self, old: Piece) -> Result<ExportOutput> {
-        let mut pieces = Vec::new();
+        let mut updated_pieces = Vec::new();
         let mut retired = Vec::new();
         let mut gaps = Vec::new();
-        let (raised, is_intact) = self.add_layer(old.clone()).await?;
-        let mut raised = vec![raised];
-        if !is_intact {
-            // The old layers would bring deleted keys back. Later moments build on what the deletion has left of them.
-            raised.clear();
+
+        let (updated, is_intact) = self.add_layer(old.clone()).await?;
+        if is_intact {
+            updated_pieces.push(updated);
+        } else {
+            // The old layers would bring deleted keys back. So read the keys that survived, at the old timestamp, and
+            // build the later moments on them.
             let start = old.start.clone();
             let end = old.end.clone();
             let from = old.until + 1;
-            for left in self.read(old.space, start.clone(), end.clone(), old.until).await? {
-                raised.push(self.add_layer(Piece { from, ..left }).await?.0);
+            for base in self.read(old.space, start.clone(), end.clone(), old.until).await? {
+                let (updated, _) = self.add_layer(Piece { from, ..base }).await?;
+                updated_pieces.push(updated);
             }
             gaps.push(Gap { after: old.until, before: self.cut.ts, start, end });
             retired.push(Piece { until: from, ..old });
         }
-        for piece in raised {
+
+        let mut pieces = Vec::new();
+        for piece in updated_pieces {
             if needs_rewrite(&piece) {
                 pieces.extend(
                     self.read(piece.space, piece.start.clone(), piece.end.clone(), self.cut.ts)
@@ -151,63 +171,81 @@ impl Exporter<'_> {
 
     /// Reads a range in full as of `ts`, into pieces of one file each.
     async fn read(&self, space: Space, start: Bytes, end: Bytes, ts: u64) -> Result<Vec<Piece>> {
-        let mut pages = self.new_cursor(space, start, end);
+        let mut cursor = self.new_cursor(space, start, end);
+        cursor.request.ts = ts;
+
         let mut pieces = Vec::new();
-        pages.request.ts = ts;
-        while !pages.is_done {
-            let start = pages.request.start.clone();
-            let file = self.next_file(&mut pages).await?;
-            let Sum { pairs, hash } = std::mem::take(&mut pages.sum);
-            let end = pages.request.start.clone();
-            let from = ts;
-            let until = ts;
-            let layers = vec![Vec::from_iter(file)];
-            let spans = std::mem::take(&mut pages.spans);
-            pieces.push(Piece { space, start, end, from, until, pairs, hash, layers, spans });
+        while !cursor.is_done {
+            let start = cursor.request.start.clone();
+            let file = self.next_file(&mut cursor).await?;
+            let Sum { pairs, hash } = std::mem::take(&mut cursor.sum);
+            pieces.push(Piece {
+                space,
+                start,
+                end: cursor.request.start.clone(),
+                from: ts,
+                until: ts,
+                pairs,
+                hash,
+                layers: vec![file.into_iter().collect()],
+                spans: std::mem::take(&mut cursor.spans),
+            });
         }
         Ok(pieces)
     }
 
-    /// Adds the changes to a piece. Also returns whether its layers then hold the truth.
+    /// Adds a layer with the changes since the piece was last updated. Also returns whether the result is intact, which
+    /// it is not if the range has changed in a way that the layer does not record.
     async fn add_layer(&self, mut piece: Piece) -> Result<(Piece, bool)> {
-        let mut pages = self
+        let mut cursor = self
             .new_cursor(piece.space, piece.start.clone(), piece.end.clone())
             .incremental_from(&piece);
         let mut layer = Vec::new();
-        while !pages.is_done {
-            layer.extend(self.next_file(&mut pages).await?);
+        while !cursor.is_done {
+            layer.extend(self.next_file(&mut cursor).await?);
         }
+
         let is_intact = if is_raw(piece.space) {
-            !pages.has_unknown_changes
+            !cursor.has_unknown_changes
         } else {
             // The past of a range changes only if keys were deleted together with their versions.
-            pages.sum_since == piece.sum()
+            cursor.sum_since == piece.sum()
         };
-        piece.spans = pages.spans;
-        piece.layers.extend(Some(layer).filter(|layer| !layer.is_empty()));
-        (piece.until, piece.pairs, piece.hash) = (self.cut.ts, pages.sum.pairs, pages.sum.hash);
+
+        if !layer.is_empty() {
+            piece.layers.push(layer);
+        }
+        piece.spans = cursor.spans;
+        piece.until = self.cut.ts;
+        piece.pairs = cursor.sum.pairs;
+        piece.hash = cursor.sum.hash;
         Ok((piece, is_intact))
     }
 
     fn new_cursor(&self, space: Space, start: Bytes, end: Bytes) -> ExportCursor {
-        let space = space.into();
-        let ts = self.cut.ts;
-        let cut = self.cut.id;
-        ExportCursor::new(ExportRequest { space, start, end, ts, cut, ..ExportRequest::default() })
+        ExportCursor::new(ExportRequest {
+            space: space.into(),
+            start,
+            end,
+            ts: self.cut.ts,
+            cut: self.cut.id,
+            ..ExportRequest::default()
+        })
     }
 
-    async fn next_file(&self, pages: &mut ExportCursor) -> Result<Option<DataFile>> {
-        let regions = self.cut.regions_from(&pages.request.start).iter().take(FILE_PAGES_MAX);
-        let inside =
-            regions.take_while(|(region, _)| is_before_end(&region.start_key, &pages.request.end));
-        let holders: Vec<_> = inside
+    /// Writes the next file of a range and advances `cursor`: on a store if possible, and otherwise in this process.
+    async fn next_file(&self, cursor: &mut ExportCursor) -> Result<Option<DataFile>> {
+        // A page ends with its region at the latest, so the page limit also bounds the regions of a file.
+        let regions = self.cut.regions_from(&cursor.request.start).iter().take(FILE_PAGES_MAX);
+        let holders: Vec<_> = regions
+            .take_while(|(region, _)| is_before_end(&region.start_key, &cursor.request.end))
             .map(|(region, store)| (region.start_key.to_vec(), store.get()))
-            .into_iter()
             .collect();
+
         let client = self.cluster.client();
-        let store = self.cut.store_at(&pages.request.start);
+        let store = self.cut.store_at(&cursor.request.start);
         let job = || Job::WriteFile {
-            pages: pages.encode_to_vec(),
+            pages: cursor.encode_to_vec(),
             keyspace: keyspace_to_id(client.keyspace()),
             ts: self.cut.ts,
             holders: holders.clone(),
@@ -217,16 +255,17 @@ impl Exporter<'_> {
             && let Ok(advanced) = ExportCursor::decode(&advanced[..])
             && self.workers.has_written(store, file.as_ref(), self.repository).await
         {
-            *pages = advanced;
+            *cursor = advanced;
             return Ok(file);
         }
-        pages.next_file(client, self.repository, self.cut.ts, &holders, self.meter).await
+
+        cursor.next_file(client, self.repository, self.cut.ts, &holders, self.meter).await
     }
 }
 
-/// Whether reading the piece anew is cheaper than carrying its layers on.
+/// Whether reading the piece again in full is cheaper than keeping its layers.
 fn needs_rewrite(piece: &Piece) -> bool {
-    let first: u64 = piece.layers[0].iter().map(|file| file.bytes).sum();
-    let all: u64 = piece.files().map(|file| file.bytes).sum();
-    all > 2 * first || piece.layers.len() > LAYERS_MAX
+    let base_bytes: u64 = piece.layers[0].iter().map(|file| file.bytes).sum();
+    let total_bytes: u64 = piece.files().map(|file| file.bytes).sum();
+    total_bytes > 2 * base_bytes || piece.layers.len() > LAYERS_MAX
 }

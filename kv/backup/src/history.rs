@@ -1,5 +1,5 @@
-//! The two files that say whose history a location holds, and the check that keeps readers from mixing two histories.
-//! [`crate::owner`] keeps writers from doing so.
+//! The marker files `owner` and `promoted`, which record whose history a location holds, and the check that keeps
+//! readers from mixing two histories. [`crate::owner`] has the checks for writers.
 //!
 //! Both files are written once, by a conditional write. They hold no user data, and are not encrypted.
 
@@ -17,19 +17,19 @@ use crate::repository::Repository;
 pub(crate) const OWNER_FILE: &str = "owner";
 const PROMOTED_FILE: &str = "promoted";
 
-/// The cluster that has written an object, and the point in its history.
+/// The cluster that wrote a manifest, a log segment or the `owner` file, and the point in its history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
-    /// The object, for messages.
+    /// The name of the object in messages, such as "backup 7".
     pub name: String,
     pub cluster_id: u64,
-    /// Version 0.1.0 writes none.
+    /// The position in the cluster's history. Version 0.1.0 writes no stamp.
     pub stamp: Option<HistoryStamp>,
-    /// A timestamp of when it was written.
+    /// The timestamp at which the object was written.
     pub ts: u64,
 }
 
-/// Closes a location: a standby has taken the place of its owner.
+/// The content of the file `promoted`, which closes a location because a standby has replaced its owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promotion {
     pub old_cluster_id: u64,
@@ -37,10 +37,13 @@ pub struct Promotion {
 }
 
 impl Origin {
+    /// Fails if the two objects come from different clusters, or from diverged copies of one cluster.
     pub(crate) fn check_same_history(&self, other: &Origin) -> Result<()> {
         planted!(OwnerUnchecked, return Ok(()));
+
         let stamps = self.stamp.as_ref().zip(other.stamp.as_ref());
-        let has_forked = stamps.is_some_and(|(own, others)| own.conflicts_with(others));
+        let has_forked =
+            stamps.is_some_and(|(stamp, other_stamp)| stamp.conflicts_with(other_stamp));
         if has_forked || self.cluster_id != other.cluster_id {
             return Err(Error::MixedHistories {
                 one: self.name.clone(),
@@ -63,12 +66,13 @@ impl Manifest {
 }
 
 impl Repository {
-    /// Returns the cluster that has claimed the location. Version 0.1.0 claims none.
+    /// Returns the cluster that has claimed the location. Version 0.1.0 does not claim locations.
     pub(crate) async fn owner(&self) -> Result<Option<Origin>> {
         self.read_marker(OWNER_FILE).await
     }
 
-    /// Like [`Repository::owner`], but takes a corrupted file for a missing one. Every object has its origin too.
+    /// Like [`Repository::owner`], but treats a corrupted file as missing. That is safe, because every manifest and
+    /// segment also records its own origin.
     pub(crate) async fn intact_owner(&self) -> Result<Option<Origin>> {
         match self.owner().await {
             Err(Error::Corrupted { .. }) => Ok(None),
@@ -76,7 +80,7 @@ impl Repository {
         }
     }
 
-    /// Fails if an object is not of the history that has claimed the location.
+    /// Fails if an object does not belong to the history of the location's owner.
     pub(crate) async fn check_matches_owner(&self, origin: &Origin) -> Result<()> {
         match self.intact_owner().await? {
             Some(owner) => origin.check_same_history(&owner),
@@ -84,20 +88,23 @@ impl Repository {
         }
     }
 
+    /// Returns the promotion that has closed the location, if there was one.
     pub async fn promotion(&self) -> Result<Option<Promotion>> {
         self.read_marker(PROMOTED_FILE).await
     }
 
-    /// Returns `false` if another standby was promoted first.
+    /// Closes the location. Returns `false` if another standby was promoted first.
     pub(crate) async fn record_promotion(&self, promotion: Promotion) -> Result<bool> {
         self.create(&PROMOTED_FILE.into(), self.encode_marker(&promotion)?).await
     }
 
+    /// Encodes a marker file: JSON with a checksum, never encrypted.
     pub(crate) fn encode_marker(&self, value: &impl Serialize) -> Result<Bytes> {
         let json = format!("{}\n", serde_json::json!(value));
         self.clone().with_key(None).seal(json.into())
     }
 
+    /// Reads and verifies a marker file. Returns `None` if it does not exist.
     pub(crate) async fn read_marker<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
         let path = Path::from(name);
         let Some(content) = self.get(&path).await? else { return Ok(None) };

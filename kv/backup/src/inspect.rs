@@ -1,4 +1,4 @@
-//! Finds the *recovery point* of a location: the newest moment that can be restored from what is there now.
+//! Finds the *recovery point* of a location: the newest moment that can be restored from its current files.
 //!
 //! 1. Take the newest backup whose manifest and files are all there.
 //! 2. Follow the log from that backup to its end, or to the first segment that is lost, corrupted or foreign.
@@ -20,16 +20,17 @@ use skerry_scheduler::state::backup::{RecoveryPoint, VerifiedObjects};
 
 use crate::cluster::CallFuture;
 use crate::error::{Error, Result};
-use crate::log::{Replay, SegmentHeader};
+use crate::log::{Replay, SegmentHeader, referenced_files};
 use crate::manifest::{ClusterMetadata, DataFile, Manifest};
 use crate::planted::planted;
 use crate::repository::{FileMeta, Listing, Repository};
 
-/// Files that are read at once.
+/// How many files are read concurrently.
 const READ_CONCURRENCY: usize = 4;
-/// Backups share their files, so one that is lost usually takes all with it.
+/// How many backups are tried, newest first. Backups share their files, so a lost file usually damages all of them.
 const BACKUPS_TRIED_MAX: usize = 10;
 
+/// The result of [`inspect`].
 #[derive(Debug, Default)]
 pub struct Inspection {
     pub recovery_point: Option<RecoveryPoint>,
@@ -39,10 +40,11 @@ pub struct Inspection {
     pub backup_damage: Option<Error>,
     /// Why the log cannot be replayed to its end.
     pub log_damage: Option<Error>,
+    /// The objects that the next inspection need not read again, unless they change.
     pub verified: VerifiedObjects,
 }
 
-/// `already_verified` is from the last inspection, or empty.
+/// Finds the recovery point of `repository`. `already_verified` comes from the previous inspection, or is empty.
 pub fn inspect<'a>(
     repository: &'a Repository,
     already_verified: &'a VerifiedObjects,
@@ -63,34 +65,36 @@ struct Inspector<'a> {
 
 impl Inspector<'_> {
     async fn run(&mut self) -> Result<()> {
-        // In this order, the listing has the files of every backup that is found.
+        // List the files after the backups, so that the listing has the files of every backup that is found.
         let numbers = self.repository.backup_numbers().await?;
         let files = self.repository.data_files().await?;
 
         // A restore begins with the last backup before its moment, so a damaged one hides the log after it.
         let mut ts_max = u64::MAX;
         for number in numbers.into_iter().rev().take(BACKUPS_TRIED_MAX) {
-            let read = self.repository.manifest(number).await;
-            let Some(Some(manifest)) = record_damage(read, &mut self.inspection.backup_damage)?
+            let result = self.repository.manifest(number).await;
+            let Some(Some(manifest)) = record_damage(result, &mut self.inspection.backup_damage)?
             else {
                 continue;
             };
-            let checked = self.check_backup(&manifest, &files).await;
-            if record_damage(checked, &mut self.inspection.backup_damage)?.is_none() {
+
+            let result = self.check_backup(&manifest, &files).await;
+            if record_damage(result, &mut self.inspection.backup_damage)?.is_none() {
                 ts_max = manifest.ts.saturating_sub(1);
                 continue;
             }
 
             self.inspection.backup_ts = manifest.ts;
             self.set_recovery_point(&manifest, manifest.ts, &manifest.cluster);
-            let checked = self.check_log(&manifest, &files, ts_max).await;
-            record_damage(checked, &mut self.inspection.log_damage)?;
+            let result = self.check_log(&manifest, &files, ts_max).await;
+            record_damage(result, &mut self.inspection.log_damage)?;
             break;
         }
         Ok(())
     }
 
-    /// Step 1.
+    /// Checks that a backup belongs to the location's owner and has all its files. Files that were modified after the
+    /// manifest are also read, unless the previous inspection has verified them.
     async fn check_backup(&mut self, manifest: &Manifest, listing: &Listing) -> Result<()> {
         let repository = self.repository;
         repository.check_matches_owner(&manifest.origin()).await?;
@@ -99,15 +103,19 @@ impl Inspector<'_> {
         let changed = repository.changed_files(manifest, listing).await?;
         let digest = listing_digest(changed.iter().map(|file| &listing[&file.name]));
         if digest != self.already_verified.files_digest {
-            let reads = stream::iter(changed)
-                .map(async |file| repository.read_verified(file).await.map(drop));
-            reads.buffer_unordered(READ_CONCURRENCY).try_collect::<()>().await?;
+            let mut reads = stream::iter(changed)
+                .map(|file| repository.read_verified(file))
+                .buffer_unordered(READ_CONCURRENCY);
+            while let Some(result) = reads.next().await {
+                result?;
+            }
         }
         self.inspection.verified.files_digest = digest;
         Ok(())
     }
 
-    /// Step 2.
+    /// Follows the log from a backup up to `ts_max`, and advances the recovery point past each intact segment. Fails at
+    /// the first damaged one.
     async fn check_log(&mut self, manifest: &Manifest, files: &Listing, ts_max: u64) -> Result<()> {
         let repository = self.repository;
         let Some(replay) = Replay::find(repository, manifest.ts, None).await? else {
@@ -119,30 +127,36 @@ impl Inspector<'_> {
 
         let mut segments = repository.segments(first..=replay.last);
         let mut previous: Option<SegmentHeader> = None;
-        while let Some((head, entries)) = segments.try_next().await? {
+        while let Some((header, entries)) = segments.try_next().await? {
             repository
-                .check_follows(&head, previous.as_ref().map(|previous| previous.closed_ts))?;
-            head.origin().check_same_history(&manifest.origin())?;
-            let named = crate::log::referenced_files(&entries)?;
-            let written_ms = listing.get(&head.number).map_or(0, |segment| segment.modified_ms);
-            self.check_files(&named, files, written_ms).await?;
-            if head.ts > ts_max {
+                .check_follows(&header, previous.as_ref().map(|previous| previous.closed_ts))?;
+            header.origin().check_same_history(&manifest.origin())?;
+
+            let segment_files = referenced_files(&entries)?;
+            let written_ms = listing.get(&header.number).map_or(0, |segment| segment.modified_ms);
+            self.check_files(&segment_files, files, written_ms).await?;
+            if header.ts > ts_max {
                 return Ok(());
             }
 
-            self.set_recovery_point(manifest, head.checkpoint().max(manifest.ts), &head.cluster);
-            let with_files = &mut self.inspection.verified.segments_with_files;
-            if !named.is_empty() && !with_files.contains(&head.number) {
-                with_files.push(head.number);
+            self.set_recovery_point(
+                manifest,
+                header.checkpoint().max(manifest.ts),
+                &header.cluster,
+            );
+            let segments_with_files = &mut self.inspection.verified.segments_with_files;
+            if !segment_files.is_empty() && !segments_with_files.contains(&header.number) {
+                segments_with_files.push(header.number);
             }
-            previous = Some(head);
+            previous = Some(header);
         }
 
-        // A listing may be late, and the loss of a segment that it lacks would not change it.
-        let listed =
+        // Only listed segments count as verified. If a stale listing lacks a segment, the loss of that segment would
+        // not change the digest.
+        let listed_numbers =
             (replay.from.first..=replay.last).take_while(|number| listing.contains_key(number));
         let verified = &mut self.inspection.verified;
-        verified.last_segment = listed.last().unwrap_or(0);
+        verified.last_segment = listed_numbers.last().unwrap_or(0);
         verified.segments_digest = digest_up_to(&listing, verified.last_segment);
         Ok(())
     }
@@ -154,32 +168,39 @@ impl Inspector<'_> {
         listing: &BTreeMap<u64, FileMeta>,
         files: &Listing,
     ) -> Result<u64> {
-        let known = self.already_verified;
+        let verified = self.already_verified;
         let is_unchanged = listing.contains_key(&first)
-            && known.last_segment >= first
-            && known.segments_digest == digest_up_to(listing, known.last_segment);
+            && verified.last_segment >= first
+            && verified.segments_digest == digest_up_to(listing, verified.last_segment);
         if !is_unchanged {
             return Ok(first);
         }
 
-        for number in &known.segments_with_files {
-            let named =
-                crate::log::referenced_files(&self.repository.require_segment(*number).await?.1)?;
-            // The files that have the segment's own time were read with it.
+        // The segments are unchanged, but the data files that they refer to may not be.
+        for number in &verified.segments_with_files {
+            let (_, entries) = self.repository.require_segment(*number).await?;
+            let segment_files = referenced_files(&entries)?;
+            // Files with the same modification time as the segment were verified together with it.
             let later_ms = listing.get(number).map_or(0, |segment| segment.modified_ms + 1);
-            if self.check_files(&named, files, later_ms).await.is_err() {
+            if self.check_files(&segment_files, files, later_ms).await.is_err() {
                 return Ok(first);
             }
         }
-        self.inspection.verified.segments_with_files = known.segments_with_files.clone();
-        Ok(known.last_segment)
+
+        self.inspection.verified.segments_with_files = verified.segments_with_files.clone();
+        Ok(verified.last_segment)
     }
 
     /// Checks that the files of a segment are there, and reads those that were written from `since_ms` on.
-    async fn check_files(&self, named: &[DataFile], files: &Listing, since_ms: i64) -> Result<()> {
-        self.repository.check_present(named.iter().collect(), files).await?;
-        for file in named {
-            if files.get(&file.name).is_some_and(|listed| listed.modified_ms >= since_ms) {
+    async fn check_files(
+        &self,
+        segment_files: &[DataFile],
+        files: &Listing,
+        since_ms: i64,
+    ) -> Result<()> {
+        self.repository.check_present(segment_files.iter().collect(), files).await?;
+        for file in segment_files {
+            if files.get(&file.name).is_some_and(|meta| meta.modified_ms >= since_ms) {
                 self.repository.read_verified(file).await?;
             }
         }
@@ -193,7 +214,7 @@ impl Inspector<'_> {
     }
 }
 
-/// Keeps the first error that means damage, and returns any other.
+/// Stores the first error that indicates damage in `damage`, and returns `None` for it. Other errors are passed on.
 fn record_damage<T>(result: Result<T>, damage: &mut Option<Error>) -> Result<Option<T>> {
     match result {
         Err(error @ (Error::Corrupted { .. } | Error::MixedHistories { .. })) => {
@@ -205,9 +226,10 @@ fn record_damage<T>(result: Result<T>, damage: &mut Option<Error>) -> Result<Opt
 }
 
 fn digest_up_to(listing: &BTreeMap<u64, FileMeta>, last: u64) -> u64 {
-    listing_digest(listing.range(..=last).map(|(_, listed)| listed))
+    listing_digest(listing.range(..=last).map(|(_, meta)| meta))
 }
 
+/// Returns a digest that changes if any of the objects is added, removed or rewritten.
 fn listing_digest<'a>(objects: impl Iterator<Item = &'a FileMeta>) -> u64 {
-    objects.fold(0, |digest, listed| skerry_base::time::splitmix64(digest ^ listed.fingerprint))
+    objects.fold(0, |digest, meta| skerry_base::time::splitmix64(digest ^ meta.fingerprint))
 }

@@ -1,20 +1,21 @@
-//! Has stores write and read the files in an object store, so that the data does not pass through one machine.
+//! Delegates the reading and writing of files in an object store to the stores, so that the data does not pass through
+//! one machine. The *coordinator* is the process that runs the backup or restore.
 //!
-//! 1. The tool divides its work into *jobs*: write one file, check one piece, or restore one piece.
-//! 2. It sends each to the store that leads its keys, with the [`access`] to the repository.
-//! 3. The store runs the code that the tool would (`serve`), as a client of its own cluster. So leaders may move
-//!    meanwhile, and quotas hold.
-//! 4. If that fails for any reason, the tool runs the job itself. It then spares that store for a while.
+//! 1. The coordinator divides its work into *jobs*: write one file, check one piece, or restore one piece.
+//! 2. It sends each job to the store that leads its keys, with the [`access`] to the repository.
+//! 3. The store runs the same code as the coordinator would (`serve`), as a client of its own cluster. So leaders may
+//!    move meanwhile, and quotas apply.
+//! 4. If that fails for any reason, the coordinator runs the job itself, and sends that store no jobs for a while.
 //!
 //! **Invariants.**
 //!
-//! 1. A job may run twice. Only the tool writes manifests, so a file whose response was lost is merely spare.
+//! 1. A job may run twice. Only the coordinator writes manifests, so a file whose response was lost is merely unused.
 //! 2. A restore does not end while a job of it may still write ([`StoreWorkers::wait_for_lost_jobs`]).
 //!
 //! Checked by `stores_move_the_files_of_an_object_store_and_keep_no_secret` and
 //! `settling_outlasts_a_job_whose_response_was_lost`.
 //!
-//! What it does not do: it sends no job about a folder, which must stay whole on one machine.
+//! What it does not do: it sends no jobs for a local directory, whose files must all be on one machine.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,18 +38,21 @@ use crate::repository::{Repository, local_directory};
 
 /// The jobs that one store runs at once. Each holds a few files in memory.
 pub const STORE_JOBS_MAX: usize = 4;
-/// A store stops a job this long after it has arrived, and the tool waits a little longer.
+/// A store aborts a job this long after the job has arrived.
 pub const JOB_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the coordinator waits for a response. It is a little longer than [`JOB_TIMEOUT`].
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(35);
 /// For how long a store gets no job after it has failed one.
 const FAILED_STORE_BACKOFF: Duration = Duration::from_secs(300);
-/// The most jobs in flight, and those that the tool runs at once if there are no stores for them.
+/// The maximum number of jobs in flight.
 const CONCURRENCY_MAX: usize = 64;
+/// The number of jobs in flight if there are few or no stores to run them.
 const CONCURRENCY_MIN: usize = 6;
 
+/// A unit of work that is sent to a store as JSON.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Job {
-    /// See [`crate::cursor::Pages::next_file`].
+    /// Runs [`crate::cursor::ExportCursor::next_file`]. `pages` is the encoded cursor.
     WriteFile {
         pages: Vec<u8>,
         keyspace: Option<u32>,
@@ -58,10 +62,10 @@ pub(crate) enum Job {
     ReadPiece(Box<PieceJob>),
 }
 
-/// Has a store check one piece or, if there are targets, write it.
+/// A job that checks one piece or, if there are targets, restores it.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PieceJob {
-    /// Has only what reading the piece needs.
+    /// The backup's manifest, reduced to the fields that are needed to read the piece.
     pub(crate) manifest: Manifest,
     pub(crate) piece: Piece,
     pub(crate) ts: u64,
@@ -70,6 +74,7 @@ pub(crate) struct PieceJob {
     pub(crate) targets: Vec<JobTarget>,
 }
 
+/// Tells a [`PieceJob`] to restore the backup's keyspace `from` into the cluster's keyspace `into`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct JobTarget {
     pub(crate) from: Option<u32>,
@@ -78,40 +83,42 @@ pub(crate) struct JobTarget {
     pub(crate) batch_bytes_max: usize,
 }
 
-/// The stores that take the jobs of one command. By default there are none.
+/// The stores that run the jobs of one command. The default has no stores, so the coordinator does all the work.
 #[derive(Default)]
 pub struct StoreWorkers {
+    /// The client that sends the jobs, and the template for their requests.
     cluster: Option<(Client, JobRequest)>,
-    /// Each with the time until which it is spared.
+    /// The stores, each with the time before which it gets no jobs because it has failed one.
     stores: RefCell<BTreeMap<StoreId, Duration>>,
-    /// The stores of which a file was found in the repository.
+    /// The stores whose first file was read back from the repository.
     verified_stores: RefCell<BTreeSet<StoreId>>,
-    /// Until then a job whose response was lost may be running.
+    /// The time until which a job whose response was lost may still be running.
     lost_jobs_deadline: Cell<Duration>,
     completed_jobs: Cell<u64>,
     fallback_reason: RefCell<Option<String>>,
 }
 
 impl StoreWorkers {
-    /// `stores` are those to which secrets may be sent.
+    /// Returns the workers for `repository`. `stores` must contain only stores to which credentials may be sent.
     pub fn new(
         repository: &Repository,
         client: &Client,
         cluster_id: u64,
         stores: &[StoreId],
     ) -> StoreWorkers {
-        let without = |trouble: Option<String>| StoreWorkers {
-            fallback_reason: trouble.into(),
-            ..StoreWorkers::default()
-        };
+        if local_directory(repository.location()).is_some() {
+            return StoreWorkers::default();
+        }
+        if stores.is_empty() {
+            return StoreWorkers::unavailable(
+                "credentials are sent to other machines only with TLS".to_string(),
+            );
+        }
         let access = match access::encode(repository) {
-            _ if local_directory(repository.location()).is_some() => return without(None),
-            _ if stores.is_empty() => {
-                return without(Some("credentials go to other machines only with TLS".to_string()));
-            }
-            Err(error) => return without(Some(error.to_string())),
             Ok(access) => access,
+            Err(error) => return StoreWorkers::unavailable(error.to_string()),
         };
+
         let request = JobRequest {
             context: Some(Context { cluster_id, ..Context::default() }),
             access,
@@ -119,6 +126,10 @@ impl StoreWorkers {
         };
         let stores = RefCell::new(stores.iter().map(|store| (*store, Duration::ZERO)).collect());
         StoreWorkers { cluster: Some((client.clone(), request)), stores, ..StoreWorkers::default() }
+    }
+
+    fn unavailable(reason: String) -> StoreWorkers {
+        StoreWorkers { fallback_reason: RefCell::new(Some(reason)), ..StoreWorkers::default() }
     }
 
     /// Returns the number of jobs that stores have done.
@@ -131,45 +142,49 @@ impl StoreWorkers {
         self.fallback_reason.borrow().clone()
     }
 
+    /// Returns how many jobs the coordinator should have in flight.
     pub(crate) fn concurrency(&self) -> usize {
         (STORE_JOBS_MAX * self.stores.borrow().len()).clamp(CONCURRENCY_MIN, CONCURRENCY_MAX)
     }
 
-    /// Returns the stores in turn.
+    /// Returns the store for job number `turn` in round-robin order, or `None` if there are no stores.
     pub(crate) fn round_robin_store(&self, turn: usize) -> Option<StoreId> {
         let stores = self.stores.borrow();
         stores.keys().nth(turn.checked_rem(stores.len())?).copied()
     }
 
+    /// Returns the store that leads the region at `boundary`, if that is known.
     pub(crate) async fn leader_at(&self, boundary: &[u8]) -> Option<StoreId> {
-        let found = self.cluster.as_ref()?.0.transport().region(boundary).await;
-        Some(found.ok()?.1?.store())
+        let (client, _) = self.cluster.as_ref()?;
+        let (_, leader) = client.transport().region(boundary).await.ok()?;
+        Some(leader?.store())
     }
 
-    /// Returns the output of a job, or `None` if the caller must run it.
+    /// Runs a job on `store`, and returns its output. Returns `None` if the caller must do the work itself.
     pub(crate) async fn run<T: DeserializeOwned>(
         &self,
         store: StoreId,
-        job: impl FnOnce() -> Job,
+        make_job: impl FnOnce() -> Job,
         meter: &ProgressMeter<'_>,
     ) -> Option<T> {
-        let (client, request) = self.cluster.as_ref()?;
+        let (client, template) = self.cluster.as_ref()?;
         let now = client.runtime().now();
-        if *self.stores.borrow().get(&store)? > now {
+        let backoff_until = *self.stores.borrow().get(&store)?;
+        if backoff_until > now {
             return None;
         }
-        let job = serde_json::to_vec(&(MANIFEST_FORMAT, job()))
-            .expect("its maps have text as keys")
-            .into();
-        let output = match client
-            .run_backup_job(store, JobRequest { job, ..request.clone() }, RESPONSE_TIMEOUT)
-            .await
-        {
+
+        // The format lets a store of another release reject the job.
+        let job =
+            serde_json::to_vec(&(MANIFEST_FORMAT, make_job())).expect("all map keys are strings");
+        let request = JobRequest { job: job.into(), ..template.clone() };
+        let result = match client.run_backup_job(store, request, RESPONSE_TIMEOUT).await {
             Ok(response) if response.error.is_empty() => {
                 serde_json::from_slice(&response.output).map_err(|error| error.to_string())
             }
             Ok(response) => Err(response.error),
             Err(error) => {
+                // If only the response was lost, the job may run on until the store aborts it.
                 if let skerry_client::Error::Unknown(_) = error {
                     self.lost_jobs_deadline.update(|until| until.max(now + RESPONSE_TIMEOUT));
                 }
@@ -177,40 +192,44 @@ impl StoreWorkers {
             }
         };
         let (output, bytes): (T, u64) =
-            output.map_err(|reason| self.mark_failed(store, &reason)).ok()?;
-        self.completed_jobs.update(|done| done + 1);
+            result.inspect_err(|reason| self.mark_failed(store, reason)).ok()?;
+
+        self.completed_jobs.update(|count| count + 1);
         meter.consume(bytes).await;
         Some(output)
     }
 
-    /// Reads back the first file of each store: from there, the endpoint's name may lead to another object store.
+    /// Whether `store` writes its files to this repository. The first file of each store is read back, because the
+    /// endpoint's name may resolve to a different object store on that machine.
     pub(crate) async fn has_written(
         &self,
         store: StoreId,
         file: Option<&DataFile>,
         repository: &Repository,
     ) -> bool {
-        let Some(file) = file.filter(|_| !self.verified_stores.borrow().contains(&store)) else {
+        let Some(file) = file else { return true };
+        if self.verified_stores.borrow().contains(&store) {
             return true;
-        };
-        let found = repository.read_verified(file).await;
-        match &found {
-            Ok(_) => _ = self.verified_stores.borrow_mut().insert(store),
-            Err(error) => self.mark_failed(store, &error.to_string()),
         }
-        found.is_ok()
+
+        if let Err(error) = repository.read_verified(file).await {
+            self.mark_failed(store, &error.to_string());
+            return false;
+        }
+        self.verified_stores.borrow_mut().insert(store);
+        true
     }
 
     /// Waits until the jobs whose responses were lost have ended.
     pub async fn wait_for_lost_jobs(&self) {
         if let Some((client, _)) = &self.cluster {
-            client
-                .runtime()
-                .sleep(self.lost_jobs_deadline.get().saturating_sub(client.runtime().now()))
-                .await;
+            let runtime = client.runtime();
+            let remaining = self.lost_jobs_deadline.get().saturating_sub(runtime.now());
+            runtime.sleep(remaining).await;
         }
     }
 
+    /// Stops sending jobs to `store` for a while. Only the reason of the first failure is kept.
     fn mark_failed(&self, store: StoreId, reason: &str) {
         let now = self.cluster.as_ref().map(|(client, _)| client.runtime().now());
         self.stores.borrow_mut().insert(store, now.unwrap_or_default() + FAILED_STORE_BACKOFF);
@@ -220,14 +239,18 @@ impl StoreWorkers {
     }
 }
 
-/// Orders work so that its groups take turns.
-pub(crate) fn interleave_by<T, G: Ord>(work: Vec<T>, group_of: impl Fn(&T) -> G) -> Vec<T> {
-    let mut counts = BTreeMap::new();
-    let with_turn =
-        |it| (*counts.entry(group_of(&it)).and_modify(|count| *count += 1).or_insert(0_usize), it);
-    let mut work: Vec<_> = work.into_iter().map(with_turn).collect();
-    work.sort_by_key(|(turn, _)| *turn);
-    work.into_iter().map(|(_, it)| it).collect()
+/// Reorders items so that their groups take turns: the first item of each group, then the second of each, and so on.
+pub(crate) fn interleave_by<T, G: Ord>(items: Vec<T>, group_of: impl Fn(&T) -> G) -> Vec<T> {
+    let mut group_sizes: BTreeMap<G, usize> = BTreeMap::new();
+    let mut turns = Vec::with_capacity(items.len());
+    for item in items {
+        let group_size = group_sizes.entry(group_of(&item)).or_default();
+        turns.push((*group_size, item));
+        *group_size += 1;
+    }
+
+    turns.sort_by_key(|(turn, _)| *turn);
+    turns.into_iter().map(|(_, item)| item).collect()
 }
 
 #[cfg(test)]

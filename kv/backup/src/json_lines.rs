@@ -1,4 +1,4 @@
-//! Pairs as lines of JSON, which any program can read and write:
+//! Exports and imports pairs in the JSON Lines format, which any program can read and write:
 //!
 //! ```text
 //! {"kind":"txn","key":"alice","value":"70"}
@@ -23,6 +23,7 @@ use crate::meter::ProgressMeter;
 use crate::range::KeySelection;
 use crate::target::Pair;
 
+/// One line of a file. The key and the value are each given either as text or in base64.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Line {
@@ -54,21 +55,23 @@ pub fn export<'a>(
     meter: &'a ProgressMeter<'_>,
 ) -> LocalBoxFuture<'a, Result<u64>> {
     Box::pin(async move {
-        let failed = |source| Error::Io { action: "write the keys".to_string(), source };
+        let write_error = |source| Error::Io { action: "write the keys".to_string(), source };
         meter.begin_stage("writing keys", 0);
+
         let mut pairs = source.pairs(keys);
         let mut count = 0;
         while let Some(pair) = pairs.try_next().await? {
             meter.consume((pair.key.len() + pair.value.len()) as u64).await;
-            writeln!(output, "{}", encode_line(pair)).map_err(failed)?;
+            writeln!(output, "{}", encode_line(pair)).map_err(write_error)?;
             count += 1;
         }
-        output.flush().map_err(failed)?;
+
+        output.flush().map_err(write_error)?;
         Ok(count)
     })
 }
 
-/// A file of such lines.
+/// The path of a JSON Lines file to import.
 pub struct JsonLinesFile(pub PathBuf);
 
 impl PairSource for JsonLinesFile {
@@ -81,30 +84,39 @@ impl PairSource for JsonLinesFile {
                 return stream::iter([Err(error)]).boxed_local();
             }
         };
+
         let pairs = lines.map(move |(line, number): (_, u64)| {
             let pair = line.map_err(LineError::Read).and_then(|line| decode_line(&line));
             pair.map_err(|reason| Error::Refused(format!("line {number} of {path}: {reason}")))
         });
-        let is_wanted =
-            |pair: &Result<Pair>| pair.as_ref().map_or(true, |it| keys.contains(&it.key));
-        stream::iter(pairs.filter(is_wanted)).boxed_local()
+        let selected_pairs = pairs.filter(|result| match result {
+            Ok(pair) => keys.contains(&pair.key),
+            Err(_) => true,
+        });
+        stream::iter(selected_pairs).boxed_local()
     }
 }
 
 pub(crate) fn encode_line(Pair { space, key, value, expires_at }: Pair) -> String {
-    let encoded = |bytes| match String::from_utf8(bytes) {
+    let text_or_base64 = |bytes| match String::from_utf8(bytes) {
         Ok(text) => (Some(text), None),
         Err(error) => (None, Some(BASE64_STANDARD.encode(error.as_bytes()))),
     };
-    let (key, key_base64) = encoded(key);
-    let (value, value_base64) = encoded(value.into());
-    let kind = if is_raw(space) { KeyKind::Raw } else { KeyKind::Txn };
-    let expires_at = Some(expires_at).filter(|at| *at != 0);
-    let line = Line { kind, key, key_base64, value, value_base64, expires_at };
-    serde_json::to_string(&line).expect("it has only text and numbers")
+    let (key, key_base64) = text_or_base64(key);
+    let (value, value_base64) = text_or_base64(value.into());
+
+    let line = Line {
+        kind: if is_raw(space) { KeyKind::Raw } else { KeyKind::Txn },
+        key,
+        key_base64,
+        value,
+        value_base64,
+        expires_at: (expires_at != 0).then_some(expires_at),
+    };
+    serde_json::to_string(&line).expect("strings and numbers always serialize")
 }
 
-/// Why a line yields no pair. `name` is the field concerned: `key` or `value`.
+/// Why a line cannot be decoded. `name` is the affected field: `key` or `value`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LineError {
     #[error(transparent)]
@@ -125,23 +137,31 @@ pub(crate) enum LineError {
 
 pub(crate) fn decode_line(line: &str) -> Result<Pair, LineError> {
     let line: Line = serde_json::from_str(line).map_err(LineError::Json)?;
-    let decoded =
-        |name: &'static str, text: Option<String>, base64: Option<String>| match (text, base64) {
-            (Some(text), None) => Ok(text.into_bytes()),
-            (None, Some(base64)) => {
-                BASE64_STANDARD.decode(base64).map_err(|source| LineError::Base64 { name, source })
-            }
-            _ => Err(LineError::MissingOrDuplicate { name }),
-        };
     let space = match (line.kind, line.expires_at) {
         (KeyKind::Raw, _) => Space::Raw,
         (KeyKind::Txn, None) => Space::Transactional,
         (KeyKind::Txn, Some(_)) => return Err(LineError::TransactionalExpiry),
     };
+
     Ok(Pair {
         space,
-        key: decoded("key", line.key, line.key_base64)?,
-        value: decoded("value", line.value, line.value_base64)?.into(),
+        key: decode_field("key", line.key, line.key_base64)?,
+        value: decode_field("value", line.value, line.value_base64)?.into(),
         expires_at: line.expires_at.unwrap_or(0),
     })
+}
+
+/// Decodes the field `name`, of which exactly one form must be present.
+fn decode_field(
+    name: &'static str,
+    text: Option<String>,
+    base64: Option<String>,
+) -> Result<Vec<u8>, LineError> {
+    match (text, base64) {
+        (Some(text), None) => Ok(text.into_bytes()),
+        (None, Some(base64)) => {
+            BASE64_STANDARD.decode(base64).map_err(|source| LineError::Base64 { name, source })
+        }
+        _ => Err(LineError::MissingOrDuplicate { name }),
+    }
 }

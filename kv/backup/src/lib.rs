@@ -2,7 +2,7 @@
 //!
 //! # What a backup is
 //!
-//! A [`Repository`] is a folder or a bucket. It holds numbered backups of one cluster, which share their data files:
+//! A [`Repository`] is a directory or a bucket. It holds numbered backups of one cluster, which share their data files:
 //!
 //! ```text
 //! owner                 the cluster that has claimed the location
@@ -10,7 +10,7 @@
 //! backups/000007        the manifest of backup 7: JSON, then its SHA-256
 //! data/TS-SHA256        records, compressed; TS is the timestamp of the backup that wrote the file
 //! unfinished            the manifest of an interrupted backup, as far as it got
-//! increments/3          the pieces that it has finished since, in its third further save
+//! increments/3          the third incremental save of that backup: the pieces finished since the second
 //! log/000012/345        segment 12,345 of the log, if the backup is continuous
 //! abandoned             the cluster has gone on with another schedule, so a silent log does not mean that it is dead
 //! oldest                a hint: the number of the oldest backup, once some have expired
@@ -26,11 +26,11 @@
 //! | 3      | 30 | A(30)                       | M(10) M(20..30)            | most keys below `m` were rewritten |
 //! |        |    | *A(10) A(10..20) A(20..30)* |                            | *retired by backup 3*              |
 //!
-//! When a stack has grown too high, it is read anew. The old stack stays in that one manifest as a *retired* piece, so
+//! When a stack has grown too high, it is rewritten. The old stack stays in that one manifest as a *retired* piece, so
 //! that backup 3 can still restore the moment 25. Raw pairs have no versions: their layers hold the keys that the
-//! store remembers as changed. If it cannot say, a changed raw piece is read anew.
+//! store remembers as changed. If the store does not know them, a changed raw piece is read again in full.
 //!
-//! A range deletion takes versions away before a backup has read them. The manifest then has a *gap*: that range cannot
+//! A range deletion can remove versions before a backup has read them. The manifest then has a *gap*: that range cannot
 //! be restored between the previous backup and the deletion. If the piece's layers hold deleted keys, it is retired.
 //!
 //! # The files of this crate
@@ -41,11 +41,11 @@
 //! | --- | --- |
 //! | `error`, `planted`, `meter`, `text` | the errors; the bugs that a test plants; progress and its rate; messages |
 //! | `manifest`, `encryption` | the contents of a backup; its key |
-//! | `repository`, `range` | the folder or bucket; ranges of keys |
-//! | `history`, `cut`, `cursor` | whose history a location holds; the raw pairs' moment; read one file of a piece |
+//! | `repository`, `range` | the directory or bucket; ranges of keys |
+//! | `history`, `cut`, `cursor` | whose history a location holds; a snapshot of raw pairs; read a range by pages |
 //! | `moment`, `target` | read the pairs of one moment; write pairs to a cluster |
 //! | `access` | what a store needs to open a repository |
-//! | `jobs` | has stores write and read the files in an object store |
+//! | `jobs` | delegates reading and writing the files of an object store to the stores |
 //! | `cluster` | the interface to the cluster |
 //! | `owner` | keeps a cluster from extending the history of another |
 //! | `export`, `etcd` | back up one piece; one tenant of etcd's API |
@@ -55,13 +55,13 @@
 //! | `create`, `restore`, `import` | make a backup; restore one; copy from another cluster |
 //! | `service`, `serve`, `json_lines` | run the schedule; run a job on a store; copy from and to lines of JSON |
 //! | `omissions` | lists the data that such a copy leaves out |
-//! | `standby` | follows the log in a second cluster, and promotes that |
+//! | `standby` | follows the log in a second cluster, and promotes that cluster |
 //!
 //! # Invariants
 //!
-//! 1. A manifest is written last, and never changed. All files that it names are complete before.
+//! 1. A manifest is written last, and never changed. All files that it names are complete by then.
 //! 2. A manifest names every file that it needs, so no backup depends on another one's manifest.
-//! 3. A backup takes over files only from the backup before it. [`expire`] relies on that.
+//! 3. A backup reuses files only from the backup before it. [`expire`] relies on that.
 //! 4. Nothing is read from a file before its checksum has been compared.
 //! 5. A backup has no gap at its own timestamp, and every file that it names was there when it began.
 //!

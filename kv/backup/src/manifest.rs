@@ -14,11 +14,12 @@ use skerry_scheduler::state::history::HistoryStamp;
 use crate::error::Error;
 use crate::text::join_truncated;
 
-/// The number of this format. A manifest with a higher one is refused.
+/// The newest manifest format. A manifest with a higher format is rejected.
 pub const MANIFEST_FORMAT: u32 = 4;
-/// The format of a manifest without etcd tenants, which the release before can read.
+/// The format written for a manifest without etcd tenants, so that builds without etcd support can read it.
 pub(crate) const FORMAT_WITHOUT_ETCD: u32 = 3;
 
+/// Describes one backup, and lists every file that is needed to restore it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Manifest {
@@ -26,40 +27,42 @@ pub struct Manifest {
     /// Backups are numbered from 1, without gaps.
     pub number: u64,
     pub cluster_id: u64,
-    /// Its place in the history of that cluster. Version 0.1.0 writes none.
+    /// The backup's position in the history of its cluster. Version 0.1.0 writes no stamp.
     pub stamp: Option<HistoryStamp>,
     /// The timestamp of the backup.
     pub ts: u64,
-    /// The timestamp of the backup before, if every moment since then can be restored.
+    /// The timestamp of the previous backup, if every moment since then can be restored.
     pub since: Option<u64>,
-    /// Whether it was told to share no file with earlier backups.
+    /// Whether a full backup was requested, which shares no file with earlier backups.
     pub is_full: bool,
     pub cluster: ClusterMetadata,
-    /// They cover all keys of each space, in order.
+    /// The current pieces, in key order. They cover all keys of each space.
     pub pieces: Vec<Piece>,
-    /// Pieces that were replaced after `since`. Only earlier moments than `ts` need them.
+    /// Pieces that were replaced after `since`. They are needed only to restore moments before `ts`.
     pub retired: Vec<Piece>,
-    /// The exceptions to `since`.
+    /// The key ranges that cannot be restored during part of the time between `since` and `ts`.
     pub gaps: Vec<Gap>,
-    /// By id.
+    /// The etcd tenants, sorted by id.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub etcd_tenants: Vec<EtcdTenant>,
-    /// The tenants that could not be read, by name, each with the reason. They are as of an earlier backup, or missing.
+    /// Maps the name of each tenant that could not be read to the reason. `etcd_tenants` has such a tenant as of an
+    /// earlier backup, or not at all.
     pub unread_tenants: BTreeMap<String, String>,
-    /// Only with unread tenants: the number of the last backup that had none.
+    /// The number of the last backup that read all tenants. Set only if this backup has unread tenants.
     pub last_with_all_tenants: Option<u64>,
-    /// The names of the files that this backup could not take over. It has read their keys anew.
+    /// The names of the missing or corrupted files that this backup could not reuse. It read their keys again.
     #[serde(rename = "damaged")]
     pub corrupted: Vec<String>,
-    /// The checksum of the last old file that it verified. The next backup goes on from there.
+    /// The checksum of the last reused file that this backup verified. The next backup continues after that file.
     pub verified_to: String,
-    /// A timestamp of when it ended or, while it is unfinished, last brought one of its oldest pieces up to date.
+    /// The timestamp at which the backup ended or, if it is unfinished, last updated one of its oldest pieces.
     pub progress_ts: u64,
-    /// Only while it is unfinished: counts the saves of one run.
+    /// How often the current run has saved its progress. Set only in an unfinished backup.
     pub saves: u64,
 }
 
-/// Transactional keys that a range deletion has made unknown between two timestamps, though not at either.
+/// A range of transactional keys that cannot be restored strictly between the timestamps `after` and `before`, because
+/// a range deletion removed their versions.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Gap {
     pub after: u64,
@@ -81,14 +84,14 @@ pub struct KeyspaceSettings {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterMetadata {
-    /// The ids of its keyspaces by name. A cluster of API V1 has none.
+    /// The ids of the keyspaces, by name. A cluster with API V1 has none.
     pub keyspaces: BTreeMap<String, u32>,
     pub keyspace_settings: BTreeMap<String, KeyspaceSettings>,
-    /// How far its timestamps were ahead of its time.
+    /// How far the cluster's timestamps were ahead of its wall clock.
     pub clock_lead_ms: u64,
-    /// The last period in which they were far ahead, in Unix milliseconds.
+    /// The start and end of the last period in which timestamps were far ahead of the clock, in Unix milliseconds.
     pub timestamp_lead: Option<[u64; 2]>,
-    /// Whether it may have deleted ranges without recording that.
+    /// Whether the cluster may have deleted ranges without recording the deletions.
     pub lacks_deletion_records: bool,
     /// The scheduler's settings and placement rules, for people to read.
     pub settings: serde_json::Value,
@@ -100,10 +103,10 @@ pub struct ClusterMetadata {
 pub struct Piece {
     #[serde(with = "space_by_name")]
     pub space: Space,
-    /// A region boundary.
+    /// The inclusive start of the range, encoded as a region boundary.
     #[serde(with = "in_base64")]
     pub start: Bytes,
-    /// Likewise, and empty for no end.
+    /// The exclusive end of the range, encoded as a region boundary. Empty if the range is unbounded.
     #[serde(with = "in_base64")]
     pub end: Bytes,
     pub from: u64,
@@ -111,39 +114,41 @@ pub struct Piece {
     /// The number of pairs at `until`, and the hash of their [`Sum`].
     pub pairs: u64,
     pub hash: u64,
-    /// The oldest first. The files of one layer are in key order.
+    /// The layers of data files, oldest first. The files of one layer are in key order.
     pub layers: Vec<Vec<DataFile>>,
-    /// They cover its range, unless there are none. Only the next backup needs them.
+    /// Lets the next backup skip unchanged parts of the range. The spans cover the whole range, unless there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty", with = "spans_in_base64")]
     pub spans: Vec<Span>,
 }
 
+/// A compressed file of records in the repository.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DataFile {
     /// The timestamp of the backup that wrote it, a dash, and its SHA-256.
     pub name: String,
-    /// The size of its keys and values.
+    /// The uncompressed size of the keys and values.
     pub bytes: u64,
-    /// Its size in the repository.
+    /// The size of the file in the repository.
     pub stored_bytes: u64,
 }
 
-/// A tenant of etcd's API at one revision.
+/// An etcd tenant at one revision.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct EtcdTenant {
     pub id: u32,
     pub name: String,
-    /// As the scheduler's JSON has them.
+    /// The tenant's settings, in the scheduler's JSON format.
     pub settings: serde_json::Value,
     pub revision: i64,
     pub keys: u64,
-    /// Shows a store that the tenant has not changed.
+    /// The digest of the whole tenant, by which a store recognises that the tenant has not changed.
     #[serde(with = "in_base64")]
     pub digest: Bytes,
-    /// Its leases, and then its keys.
+    /// The tenant's data: first its leases, and then its keys.
     pub parts: Vec<EtcdPart>,
 }
 
+/// Some of the leases or keys of an etcd tenant. Later backups reuse the file as long as the digest is the same.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct EtcdPart {
     #[serde(with = "in_base64")]
@@ -157,7 +162,7 @@ impl KeyspaceSettings {
 
     /// Whether the keyspace can never be enabled again.
     pub fn is_archived(&self) -> bool {
-        !Self::STATES[..2].contains(&self.state.as_str())
+        !matches!(self.state.as_str(), "ENABLED" | "DISABLED")
     }
 }
 
@@ -177,16 +182,18 @@ impl Manifest {
         self.since.unwrap_or(self.ts)
     }
 
+    /// Returns all data files that the backup needs.
     pub fn files(&self) -> impl Iterator<Item = &DataFile> {
-        let of_etcd = self.etcd_tenants.iter().flat_map(EtcdTenant::files);
-        self.pieces.iter().chain(&self.retired).flat_map(Piece::files).chain(of_etcd)
+        let tenant_files = self.etcd_tenants.iter().flat_map(EtcdTenant::files);
+        self.pieces.iter().chain(&self.retired).flat_map(Piece::files).chain(tenant_files)
     }
 
-    /// Fails if the backup was completed without reading some of etcd's tenants.
+    /// Fails if the backup was completed without reading some etcd tenants.
     pub fn check_has_all_tenants(&self) -> Result<(), Error> {
         if self.unread_tenants.is_empty() {
             return Ok(());
         }
+
         let tenants = self.unread_tenants.iter().map(|(name, reason)| format!("{name} ({reason})"));
         Err(Error::Refused(format!(
             "backup {} has all other keys, but not the present state of these etcd tenants: {}",
@@ -201,17 +208,21 @@ impl Manifest {
 
     /// Returns the number of transactional or raw pairs at the backup's timestamp.
     pub fn pair_count(&self, are_raw: bool) -> u64 {
-        let counted = self.pieces.iter().filter(|piece| is_raw(piece.space) == are_raw);
-        counted.map(|piece| piece.pairs).sum()
+        let pieces = self.pieces.iter().filter(|piece| is_raw(piece.space) == are_raw);
+        pieces.map(|piece| piece.pairs).sum()
     }
 }
 
 impl ClusterMetadata {
-    /// Returns the keyspaces with their names, or the one without id and name of API V1.
+    /// Returns the id and name of each keyspace. With API V1, returns a single entry that has neither.
     pub fn all_keyspaces(&self) -> Vec<(Option<KeyspaceId>, Option<&str>)> {
-        let named =
-            self.keyspaces.iter().map(|(name, id)| ((*id).try_into().ok(), Some(&name[..])));
-        named.chain(self.keyspaces.is_empty().then_some((None, None))).collect()
+        if self.keyspaces.is_empty() {
+            return vec![(None, None)];
+        }
+        self.keyspaces
+            .iter()
+            .map(|(name, id)| ((*id).try_into().ok(), Some(name.as_str())))
+            .collect()
     }
 }
 
@@ -240,13 +251,15 @@ impl Piece {
 }
 
 impl DataFile {
+    /// Returns the SHA-256 in the file's name.
     pub(crate) fn checksum(&self) -> &str {
-        self.name.split_once('-').unwrap_or_default().1
+        self.name.split_once('-').map_or("", |(_, checksum)| checksum)
     }
 
     /// Returns the timestamp of the backup that wrote the file of this name.
     pub fn written_at(name: &str) -> Option<u64> {
-        name.split_once('-')?.0.parse().ok()
+        let (ts, _) = name.split_once('-')?;
+        ts.parse().ok()
     }
 }
 
@@ -267,64 +280,78 @@ pub fn spaces(has_keyspaces: bool) -> &'static [Space] {
 pub(crate) fn first_gap_or_overlap<'a>(
     ranges: impl IntoIterator<Item = KeyBounds<'a>>,
 ) -> Option<&'a [u8]> {
-    // `None` once a range has had no end.
-    let mut next: Option<&[u8]> = Some(&[]);
+    // Where the next range must start, or `None` after an unbounded range.
+    let mut expected_start: Option<&[u8]> = Some(&[]);
     for range in ranges {
-        if next != Some(range.start) {
-            return Some(next.map_or(range.start, |next| next.min(range.start)));
+        if expected_start != Some(range.start) {
+            return Some(expected_start.map_or(range.start, |start| start.min(range.start)));
         }
-        next = Some(range.end).filter(|end| !end.is_empty());
+        expected_start = Some(range.end).filter(|end| !end.is_empty());
     }
-    next
+    expected_start
 }
 
+/// Serializes a [`Space`] as its protobuf name.
 mod space_by_name {
     use serde::de::Error as _;
     use serde::{Deserialize, Deserializer, Serializer};
     use skerry_proto::backuppb::Space;
 
-    pub(super) fn serialize<S: Serializer>(space: &Space, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(space.as_str_name())
+    pub(super) fn serialize<S: Serializer>(
+        space: &Space,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(space.as_str_name())
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Space, D::Error> {
-        let name = String::deserialize(from)?;
-        Space::from_str_name(&name).ok_or_else(|| D::Error::custom(format!("no space is {name}")))
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Space, D::Error> {
+        let name = String::deserialize(deserializer)?;
+        Space::from_str_name(&name).ok_or_else(|| D::Error::custom(format!("unknown space {name}")))
     }
 }
 
+/// Serializes bytes as a base64 string.
 mod in_base64 {
     use base64::prelude::{BASE64_STANDARD, Engine as _};
     use bytes::Bytes;
     use serde::de::Error as _;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    pub(super) fn serialize<S: Serializer>(key: &Bytes, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(&BASE64_STANDARD.encode(key))
+    pub(super) fn serialize<S: Serializer>(key: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&BASE64_STANDARD.encode(key))
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
-        let key = BASE64_STANDARD.decode(String::deserialize(from)?);
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Bytes, D::Error> {
+        let key = BASE64_STANDARD.decode(String::deserialize(deserializer)?);
         key.map(Bytes::from).map_err(D::Error::custom)
     }
 }
 
-/// As protocol buffers, which take a third of the space of JSON.
+/// Serializes spans as protocol buffers in base64, which take a third of the space of JSON.
 mod spans_in_base64 {
     use prost::Message as _;
     use serde::de::Error as _;
     use serde::{Deserializer, Serializer};
     use skerry_proto::backuppb::Span;
 
-    pub(super) fn serialize<S: Serializer>(spans: &[Span], to: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(
+        spans: &[Span],
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         super::in_base64::serialize(
             &spans.iter().flat_map(Span::encode_length_delimited_to_vec).collect(),
-            to,
+            serializer,
         )
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Span>, D::Error> {
-        let mut rest = super::in_base64::deserialize(from)?;
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Vec<Span>, D::Error> {
+        let mut rest = super::in_base64::deserialize(deserializer)?;
         let mut spans = Vec::new();
         while !rest.is_empty() {
             spans.push(Span::decode_length_delimited(&mut rest).map_err(D::Error::custom)?);

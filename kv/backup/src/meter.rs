@@ -1,32 +1,34 @@
-//! Counts the work of a long command, reports it, and limits its rate.
+//! Tracks and reports the progress of a long-running command, and limits its rate.
 
 use std::cell::Cell;
 
 use skerry_base::rate::RateLimiter;
 use skerry_base::runtime::Runtime;
 
-/// How far a command has come in its current stage.
+/// The progress of a command in its current stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StageProgress {
-    /// Such as "reading raw keys".
+    /// The name of the stage, such as "reading raw keys".
     pub stage: &'static str,
-    /// The stage's steps that are done, and all of them. `total` is 0 if it is not known.
+    /// The number of completed steps.
     pub done: u64,
+    /// The number of steps in the stage, or 0 if it is unknown.
     pub total: u64,
-    /// The bytes of this stage.
+    /// The bytes processed in this stage.
     pub bytes: u64,
 }
 
+/// Counts the steps and bytes of one command. All concurrent tasks of the command share it.
 pub struct ProgressMeter<'a> {
     report: &'a dyn Fn(StageProgress),
     progress: Cell<StageProgress>,
-    /// With the clock that it goes by.
+    /// The rate limiter, and the runtime that provides its clock.
     limit: Option<(&'a dyn Runtime, RateLimiter)>,
     consumed_bytes: Cell<u64>,
 }
 
 impl<'a> ProgressMeter<'a> {
-    /// Calls `report` at every change.
+    /// Returns a meter that calls `report` whenever the progress changes.
     pub fn new(report: &'a dyn Fn(StageProgress)) -> ProgressMeter<'a> {
         ProgressMeter {
             report,
@@ -36,11 +38,12 @@ impl<'a> ProgressMeter<'a> {
         }
     }
 
+    /// Returns a meter that reports nothing.
     pub fn silent() -> ProgressMeter<'static> {
         ProgressMeter::new(&|_| {})
     }
 
-    /// 0 bytes per second is no limit.
+    /// Limits the rate of [`ProgressMeter::consume`]. A rate of 0 means no limit.
     pub fn with_rate_limit(
         self,
         clock: &'a dyn Runtime,
@@ -62,39 +65,43 @@ impl<'a> ProgressMeter<'a> {
         }
     }
 
+    /// Resets the progress for a new stage. `steps` is 0 if the number of steps is unknown.
     pub fn begin_stage(&self, stage: &'static str, steps: usize) {
         self.update(|progress| {
             *progress = StageProgress { stage, total: steps as u64, done: 0, bytes: 0 }
         });
     }
 
-    /// Returns the bytes of all stages that were a load on a cluster.
+    /// Returns the bytes passed to [`ProgressMeter::consume`] in all stages.
     pub(crate) fn consumed_bytes(&self) -> u64 {
         self.consumed_bytes.get()
     }
 
+    /// Returns the rate limit, or `usize::MAX` if there is none.
     pub(crate) fn bytes_per_second(&self) -> usize {
-        let rate = self.limit.as_ref().map(|(_, limit)| limit.bytes_per_second());
-        rate.and_then(|rate| rate.try_into().ok()).unwrap_or(usize::MAX)
+        let Some((_, limiter)) = &self.limit else { return usize::MAX };
+        limiter.bytes_per_second().try_into().unwrap_or(usize::MAX)
     }
 
+    /// Counts one completed step.
     pub fn step(&self) {
         self.update(|progress| progress.done += 1);
     }
 
-    /// Counts bytes that are no load on a cluster.
+    /// Counts bytes that put no load on a cluster, and so are exempt from the rate limit.
     pub fn add_bytes(&self, bytes: u64) {
         self.update(|progress| progress.bytes += bytes);
     }
 
-    /// Counts bytes, and waits for as long as the limit demands.
+    /// Counts bytes that a cluster has read or written, and waits as long as the rate limit requires.
     pub async fn consume(&self, bytes: u64) {
         self.add_bytes(bytes);
-        self.consumed_bytes.update(|spent| spent + bytes);
-        let Some((clock, limit)) = &self.limit else { return };
-        let wait = limit.take_on_credit(clock.now(), bytes);
-        if !wait.is_zero() {
-            clock.sleep(wait).await;
+        self.consumed_bytes.update(|total| total + bytes);
+
+        let Some((clock, limiter)) = &self.limit else { return };
+        let delay = limiter.take_on_credit(clock.now(), bytes);
+        if !delay.is_zero() {
+            clock.sleep(delay).await;
         }
     }
 

@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::etcd::{is_unused_default, live_tenants};
 use crate::range::KeySelection;
 
-/// Data that is not in the copy. It is displayed with the way to copy it.
+/// Data that a copy leaves out. Its message also tells the operator how to copy that data.
 #[derive(Debug)]
 pub enum Omission {
     Keyspace(String),
@@ -59,6 +59,7 @@ pub async fn find(
             }
         }
     }
+
     if !keys.start.is_empty() || !keys.end.is_empty() {
         return Ok(omissions);
     }
@@ -72,8 +73,9 @@ pub async fn find(
     Ok(omissions)
 }
 
+/// Returns an omission for each etcd tenant that may have data.
 async fn etcd_tenants(cluster: &dyn Admin) -> Result<Vec<Omission>> {
-    // Any role can see whether a region was ever split off for a tenant.
+    // Listing tenants needs a role, so first check whether a region was ever split off for one, which anyone can see.
     let last_region = cluster.client().look_up_region(&TenantId::END.start_key()).await?;
     if !is_reserved(&last_region.start_key) {
         return Ok(Vec::new());
@@ -81,8 +83,9 @@ async fn etcd_tenants(cluster: &dyn Admin) -> Result<Vec<Omission>> {
 
     let tenants = match live_tenants(cluster).await {
         Err(Error::Denied(_)) => return Ok(vec![Omission::UnknownEtcdTenants]),
-        listed => listed?,
+        result => result?,
     };
+
     let mut omissions = Vec::new();
     for tenant in tenants {
         // A tenant that does not respond may have data, and must not keep the other keys from being copied.

@@ -1,4 +1,4 @@
-//! One owner and one history for each location. `scheduler/src/state/history.rs` explains the stamps.
+//! Ensures that each location has one owner and one history. `scheduler/src/state/history.rs` explains the stamps.
 //!
 //! 1. Before a cluster writes anything else, it *claims* the location: it creates the file `owner`, and tests that a
 //!    second conditional write of that file fails.
@@ -25,7 +25,7 @@ use crate::history::{OWNER_FILE, Origin};
 use crate::planted::planted;
 use crate::repository::Repository;
 
-/// Together they outlast the first heartbeats that a new scheduler gets.
+/// How often to poll a new scheduler that is waiting for the stores. The polls outlast their first heartbeats.
 const REPORT_POLLS_MAX: usize = 60;
 const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -33,10 +33,11 @@ const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct Ownership<'a> {
     cluster: &'a dyn Cluster,
     repository: &'a Repository,
-    /// The file `owner`, and the number of the newest backup, when they were last checked.
+    /// The content of the file `owner` at the last check.
     claim: Option<Origin>,
+    /// The number of the newest backup at the last check, or 0 if there was none.
     last_backup: u64,
-    /// See [`OwnerGrant::uncertain_until_ms`].
+    /// The stores may lack a few seconds of the data in objects that were written up to this Unix millisecond.
     pub(crate) uncertain_until_ms: u64,
 }
 
@@ -48,12 +49,12 @@ impl<'a> Ownership<'a> {
     ) -> Result<Ownership<'a>> {
         let mut owner =
             Ownership { cluster, repository, claim: None, last_backup: 0, uncertain_until_ms: 0 };
-        let newest = owner.read_newest().await?;
-        owner.uncertain_until_ms = owner.request_grant(&newest, false).await?.uncertain_until_ms;
+        let origins = owner.read_newest().await?;
+        owner.uncertain_until_ms = owner.request_grant(&origins, false).await?.uncertain_until_ms;
         Ok(owner)
     }
 
-    /// Step 1.
+    /// Claims the location unless the cluster owns it already, and tests that conditional writes work there.
     pub(crate) async fn claim(
         cluster: &'a dyn Cluster,
         repository: &'a Repository,
@@ -61,12 +62,12 @@ impl<'a> Ownership<'a> {
         let mut owner = Ownership::check(cluster, repository).await?;
         if owner.claim.is_none() {
             owner.create_claim().await?;
-            // Another writer, of this cluster or not, may have been faster.
+            // Check again, because another writer, of this or another cluster, may have created its claim first.
             owner = Ownership::check(cluster, repository).await?;
         }
 
-        // With the same content, so that a store which ignores the condition does no harm. Twice, because the file may
-        // have been lost a moment ago.
+        // A conditional write of the existing file must fail. It has the same content, so an object store that ignores
+        // the condition does no harm. It is tried twice, because the file may have been lost a moment ago.
         let claim = owner.claim.as_ref().ok_or_else(|| owner.claim_lost_error())?;
         let content = repository.encode_marker(claim)?;
         for _ in 0..2 {
@@ -77,25 +78,25 @@ impl<'a> Ownership<'a> {
         Err(owner.refusal(OwnershipError::NoConditionalWrites))
     }
 
-    /// Step 2 for a manifest.
+    /// Checks that the cluster still owns the location, and returns the stamp for a new manifest.
     pub(crate) async fn stamp_manifest(&mut self) -> Result<HistoryStamp> {
-        let claim = self.claim.clone();
-        let newest = self.read_newest().await?;
-        let grant = self.request_grant(&newest, true).await?;
+        let previous_claim = self.claim.clone();
+        let origins = self.read_newest().await?;
+        let grant = self.request_grant(&origins, true).await?;
 
-        // A folder that was unmounted meanwhile lacks the files of this backup.
-        if self.claim != claim {
+        // If the directory was unmounted meanwhile, both the claim and the files of this backup are gone.
+        if self.claim != previous_claim {
             return Err(self.claim_lost_error());
         }
         Ok(grant.stamp)
     }
 
-    /// Step 2 for the segment after `last`, which has this number.
-    /// It lists the location only if another writer has changed it.
+    /// Checks that the cluster still owns the location, and returns the stamp for the log segment after `last_number`.
+    /// Lists the location only if another writer has changed it, or if the last segment has no stamp.
     pub(crate) async fn stamp_segment(
         &mut self,
         last_number: u64,
-        last: Origin,
+        last_origin: Origin,
     ) -> Result<HistoryStamp> {
         let repository = self.repository;
         let (claim, promotion, has_new_backup, has_new_segment) = try_join4(
@@ -109,14 +110,16 @@ impl<'a> Ownership<'a> {
             return Err(self.claim_lost_error());
         }
 
-        let mut newest = vec![last.clone()];
-        if promotion.is_some() || has_new_backup || has_new_segment || last.stamp.is_none() {
-            newest.extend(self.read_newest().await?);
+        let mut origins = vec![last_origin.clone()];
+        let has_changed = promotion.is_some() || has_new_backup || has_new_segment;
+        if has_changed || last_origin.stamp.is_none() {
+            origins.extend(self.read_newest().await?);
         }
-        Ok(self.request_grant(&newest, true).await?.stamp)
+        Ok(self.request_grant(&origins, true).await?.stamp)
     }
 
-    /// Returns a stamp for the progress of a backup, which is no part of the history until it is finished.
+    /// Returns a stamp for the saved progress of a backup. It needs no check against the location, because an
+    /// unfinished backup is not part of the history.
     pub(crate) async fn stamp_draft(&self) -> Result<HistoryStamp> {
         Ok(self.request_grant(&[], true).await?.stamp)
     }
@@ -129,15 +132,20 @@ impl<'a> Ownership<'a> {
         }
     }
 
+    /// Creates the file `owner`, unless another writer does so first.
     async fn create_claim(&mut self) -> Result<()> {
         let repository = self.repository;
         let ts = self.cluster.client().timestamp().await?.get();
-        let newest = self.read_newest().await?;
-        let stamp = Some(self.request_grant(&newest, true).await?.stamp);
-        let name = "the owner of the location".to_string();
-        let claim = Origin { name, cluster_id: self.cluster.id(), stamp, ts };
+        let origins = self.read_newest().await?;
+        let grant = self.request_grant(&origins, true).await?;
+        let claim = Origin {
+            name: "the owner of the location".to_string(),
+            cluster_id: self.cluster.id(),
+            stamp: Some(grant.stamp),
+            ts,
+        };
 
-        // The newest objects have just shown whose the location is.
+        // A corrupted claim can be replaced, because the newest objects have just proved that the location is ours.
         if let Err(Error::Corrupted { .. }) = repository.owner().await {
             repository.delete(&OWNER_FILE.into()).await?;
         }
@@ -159,21 +167,23 @@ impl<'a> Ownership<'a> {
         self.last_backup = repository.backup_numbers().await?.pop().unwrap_or(0);
         let backup =
             repository.newest_intact_manifest(u64::MAX).await?.map(|manifest| manifest.origin());
-        let segment = repository.last_intact_header().await?.map(|head| head.origin());
+        let segment = repository.last_intact_header().await?.map(|header| header.origin());
         Ok([self.claim.clone(), backup, segment].into_iter().flatten().collect())
     }
 
+    /// Has the scheduler confirm that the cluster's history contains all `origins`. Waits if too few stores have
+    /// reported for it to decide.
     async fn request_grant(&self, origins: &[Origin], wants_stamp: bool) -> Result<OwnerGrant> {
         planted!(OwnerUnchecked, let origins = &origins[..0]);
-        let mut found = Vec::new();
+        let mut objects = Vec::new();
         for origin in origins {
             self.check_cluster(origin.cluster_id)?;
-            found.push(StampedObject { stamp: origin.stamp.clone(), ts: origin.ts });
+            objects.push(StampedObject { stamp: origin.stamp.clone(), ts: origin.ts });
         }
 
         for _ in 0..REPORT_POLLS_MAX {
             let check =
-                OwnerCheck { found: found.clone(), wants_stamp, nonce: self.cluster.random() };
+                OwnerCheck { found: objects.clone(), wants_stamp, nonce: self.cluster.random() };
             match self.cluster.check_owner(check).await? {
                 OwnerVerdict::Owner(grant) => return Ok(grant),
                 OwnerVerdict::Diverged => return Err(self.refusal(OwnershipError::Diverged)),
@@ -185,10 +195,10 @@ impl<'a> Ownership<'a> {
             .into())
     }
 
-    fn check_cluster(&self, found: u64) -> Result<()> {
-        let own = self.cluster.id();
-        if found != own {
-            return Err(self.refusal(OwnershipError::OtherCluster { found, own }));
+    fn check_cluster(&self, cluster_id: u64) -> Result<()> {
+        if cluster_id != self.cluster.id() {
+            let reason = OwnershipError::OtherCluster { found: cluster_id, own: self.cluster.id() };
+            return Err(self.refusal(reason));
         }
         Ok(())
     }
@@ -199,7 +209,7 @@ impl<'a> Ownership<'a> {
 
     fn claim_lost_error(&self) -> Error {
         Error::Storage(format!(
-            "{}/{OWNER_FILE} is gone, or has changed",
+            "{}/{OWNER_FILE} is missing or has changed",
             self.repository.location()
         ))
     }

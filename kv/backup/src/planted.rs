@@ -15,9 +15,10 @@ macro_rules! planted {
 }
 pub(crate) use planted;
 
+/// The bugs that can be planted in this crate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Planted {
-    /// A backup takes over the files of the previous one without checking them.
+    /// A backup reuses the files of the previous backup without checking them.
     LostFileOverlooked,
     /// The log moves its barrier before it has stored the segment.
     BarrierBeforeSegment,

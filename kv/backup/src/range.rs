@@ -1,4 +1,5 @@
-//! Selects keys of applications, and converts between them and the region boundaries that manifests have.
+//! Selects ranges of keys, and converts between the three forms of a key: the *user key* that an application sees, the
+//! *wire key* in requests, and the *region boundary* in manifests.
 
 use std::sync::LazyLock;
 
@@ -13,20 +14,21 @@ use skerry_proto::types::KeyspaceId;
 
 use crate::manifest::{ClusterMetadata, is_raw};
 
-/// The mode and keyspace before a key of API V2.
+/// The length of the prefix of a wire key in API V2: the key mode and the keyspace id.
 pub const KEYSPACE_PREFIX_BYTES: usize = 4;
 
-/// `None` with API V1.
+/// The id of a keyspace, or `None` with API V1.
 pub type Keyspace = Option<KeyspaceId>;
 
-/// Which keys are taken, and what they are called afterwards. The default is all, unchanged.
+/// A range of user keys to copy, with an optional change of prefix. The default selects all keys and changes none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeySelection {
     pub start: Vec<u8>,
-    /// Empty for no end.
+    /// The exclusive end of the range. Empty if the range is unbounded.
     pub end: Vec<u8>,
-    /// A prefix of all keys in the range, and the one that replaces it.
+    /// A prefix that all keys in the range have.
     pub old_prefix: Vec<u8>,
+    /// The prefix that replaces `old_prefix` in the copy.
     pub new_prefix: Vec<u8>,
 }
 
@@ -35,31 +37,35 @@ impl KeySelection {
         KeyBounds::new(&self.start, &self.end).contains(key)
     }
 
-    /// Returns those of a keyspace that lie in a range of keys as requests carry them.
+    /// Narrows the selection, taken in `keyspace`, to a `range` of wire keys. Returns `None` if they do not overlap.
     pub fn intersect(
         &self,
         space: Space,
         keyspace: Keyspace,
         range: KeyBounds<'_>,
     ) -> Option<KeySelection> {
-        let form = key_form(space, keyspace);
-        let start = form.to_wire(&self.start);
-        let end = form.to_wire_end(&self.end);
-        let inside = range.clamp(&KeyBounds::new(&start, &end)).filter(|it| !it.is_empty())?;
-        let end = if inside.end == end { self.end.clone() } else { form.to_user(inside.end) };
-        Some(KeySelection { start: form.to_user(inside.start), end, ..self.clone() })
+        let codec = key_form(space, keyspace);
+        let start = codec.to_wire(&self.start);
+        let end = codec.to_wire_end(&self.end);
+        let overlap =
+            range.clamp(&KeyBounds::new(&start, &end)).filter(|overlap| !overlap.is_empty())?;
+
+        let end = if overlap.end == end { self.end.clone() } else { codec.to_user(overlap.end) };
+        Some(KeySelection { start: codec.to_user(overlap.start), end, ..self.clone() })
     }
 
     pub(crate) fn scan(&self) -> Scan {
         Scan::range(&self.start, &self.end)
     }
 
+    /// Replaces the prefix of a key, which must be in the selected range.
     pub(crate) fn rewrite_key(&self, key: &[u8]) -> Vec<u8> {
-        let rest = key.strip_prefix(&self.old_prefix[..]).expect("all keys in the range have it");
+        let rest =
+            key.strip_prefix(&self.old_prefix[..]).expect("all selected keys have the old prefix");
         [&self.new_prefix[..], rest].concat()
     }
 
-    /// Returns the range in which the renamed keys lie.
+    /// Returns the range that the selected keys occupy once their prefix is replaced.
     pub(crate) fn rewritten_range(&self) -> Scan {
         let end = if !self.end.is_empty() && self.end.starts_with(&self.old_prefix) {
             self.rewrite_key(&self.end)
@@ -70,13 +76,14 @@ impl KeySelection {
     }
 }
 
-/// Divides a key as requests carry it into its keyspace and the application's key.
+/// Splits a wire key into its keyspace and the user key.
 pub fn split_keyspace_prefix(key: &[u8], has_keyspaces: bool) -> (Keyspace, &[u8]) {
-    match key.split_first_chunk::<KEYSPACE_PREFIX_BYTES>().filter(|_| has_keyspaces) {
-        Some(([_mode, high, middle, low], rest)) => {
-            (u32::from_be_bytes([0, *high, *middle, *low]).try_into().ok(), rest)
+    match key.split_first_chunk::<KEYSPACE_PREFIX_BYTES>() {
+        Some(([_mode, high, middle, low], user_key)) if has_keyspaces => {
+            let id = u32::from_be_bytes([0, *high, *middle, *low]);
+            (id.try_into().ok(), user_key)
         }
-        None => (None, key),
+        _ => (None, key),
     }
 }
 
@@ -85,46 +92,56 @@ pub(crate) fn keyspace_from_id(id: Option<u32>) -> Keyspace {
 }
 
 pub(crate) fn keyspace_to_id(keyspace: Keyspace) -> Option<u32> {
-    keyspace.map(|it| it.get())
+    keyspace.map(|id| id.get())
 }
 
+/// Returns the codec that converts between the forms of the keys in a space and keyspace.
 pub(crate) fn key_form(space: Space, keyspace: Keyspace) -> KeyCodec {
     KeyCodec::new(if is_raw(space) { KeyMode::Raw } else { KeyMode::Transactional }, keyspace)
 }
 
-/// Returns the start and the end of `keys`.
+/// Returns the start and the end of `keys` as region boundaries.
 pub fn boundaries(space: Space, keyspace: Keyspace, keys: &KeySelection) -> [Vec<u8>; 2] {
-    let form = key_form(space, keyspace);
+    let codec = key_form(space, keyspace);
     let boundary = |wire: &[u8]| {
-        if wire.is_empty() { Vec::new() } else { form.to_boundary(wire).into_owned() }
+        if wire.is_empty() { Vec::new() } else { codec.to_boundary(wire).into_owned() }
     };
-    [boundary(&form.to_wire(&keys.start)), boundary(&form.to_wire_end(&keys.end))]
+    [boundary(&codec.to_wire(&keys.start)), boundary(&codec.to_wire_end(&keys.end))]
 }
 
-/// Moves a boundary among the regions of etcd's tenants to their end. They have no raw or transactional keys, so a
-/// tenant without a leader must not keep those from being read.
+/// Moves a boundary that lies in the key range of the etcd tenants to the end of that range. Their regions have no raw
+/// or transactional keys, so a tenant without a leader must not block the reading of such keys.
 pub(crate) fn skip_tenants(boundary: &[u8]) -> &[u8] {
     static END: LazyLock<[u8; 18]> = LazyLock::new(|| TenantId::END.start_key());
-    let is_of_tenant = &TenantId(1).start_key()[..] <= boundary && boundary < &END[..];
-    if is_of_tenant { &END[..] } else { boundary }
+    let is_in_tenant_range = &TenantId(1).start_key()[..] <= boundary && boundary < &END[..];
+    if is_in_tenant_range { &END[..] } else { boundary }
 }
 
-/// Returns a text such as `the raw keys from "a" before "m" in keyspace shop`.
+/// Describes a range of region boundaries for a message: `the raw keys from "a" before "m" in keyspace shop`.
 pub fn describe_range(space: Space, range: KeyBounds<'_>, cluster: &ClusterMetadata) -> String {
-    let part = |(keyspace, name): (Keyspace, Option<&str>)| {
-        let form = key_form(space, keyspace);
-        let [first, last] = boundaries(space, keyspace, &KeySelection::default());
-        let inside = range.clamp(&KeyBounds::new(&first, &last))?;
-        let key =
-            |boundary| form.to_user(&form.first_key_from(boundary)).escape_ascii().to_string();
-        let words = [
-            Some(format!("the {} keys", if is_raw(space) { "raw" } else { "transactional" })),
-            (inside.start != first).then(|| format!("from \"{}\"", key(inside.start))),
-            (inside.end != last).then(|| format!("before \"{}\"", key(inside.end))),
-            name.map(|name| format!("in keyspace {name}")),
-        ];
-        Some(words.into_iter().flatten().collect::<Vec<_>>().join(" "))
-    };
-    let parts: Vec<_> = cluster.all_keyspaces().into_iter().filter_map(part).collect();
+    let kind = if is_raw(space) { "raw" } else { "transactional" };
+    let mut parts = Vec::new();
+    for (keyspace, name) in cluster.all_keyspaces() {
+        let [keyspace_start, keyspace_end] = boundaries(space, keyspace, &KeySelection::default());
+        let Some(overlap) = range.clamp(&KeyBounds::new(&keyspace_start, &keyspace_end)) else {
+            continue;
+        };
+        let codec = key_form(space, keyspace);
+        let format_key =
+            |boundary| codec.to_user(&codec.first_key_from(boundary)).escape_ascii().to_string();
+
+        let mut words = vec![format!("the {kind} keys")];
+        if overlap.start != keyspace_start {
+            words.push(format!("from \"{}\"", format_key(overlap.start)));
+        }
+        if overlap.end != keyspace_end {
+            words.push(format!("before \"{}\"", format_key(overlap.end)));
+        }
+        if let Some(name) = name {
+            words.push(format!("in keyspace {name}"));
+        }
+        parts.push(words.join(" "));
+    }
+
     if parts.is_empty() { "keys outside of all keyspaces".to_string() } else { parts.join(" and ") }
 }

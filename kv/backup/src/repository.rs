@@ -1,7 +1,7 @@
-//! A folder or bucket of backups: writes its files with checksums, and compares them on every read.
+//! A directory or bucket of backups. Its files are written with checksums, which every read verifies.
 //!
-//! Object stores may list a new object late, but return it at once when asked by name. So backups are found by asking
-//! for the neighbours of known numbers: those that are listed, and the oldest that an expiry has left.
+//! An object store may list a new object late, but returns it at once when it is requested by name. So backups are
+//! found by probing the neighbours of known numbers: those in the listing, and the oldest one that expiry has kept.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -37,23 +37,23 @@ const OLDEST_FILE: &str = "oldest";
 /// Begins the first line of an encrypted manifest.
 const KEY_LINE_PREFIX: &str = "encrypted with key ";
 
-/// Variables of the environment that configure an object store begin with one of these.
+/// The prefixes of the environment variables that configure an object store.
 const VARIABLE_PREFIXES: [&str; 3] = ["AWS_", "AZURE_", "GOOGLE_"];
 
 /// The length of a manifest's last line: 64 hexadecimal digits and a newline.
 const CHECKSUM_LINE_BYTES: usize = 65;
 
-/// No byte of LZ4 stands for more bytes than this.
+/// The highest compression ratio that LZ4 can reach.
 const COMPRESSION_RATIO_MAX: usize = 255;
 
-/// Files by name.
+/// The files of one directory, by name.
 pub type Listing = BTreeMap<String, FileMeta>;
 
-/// What an object store says about a file without reading it.
+/// The metadata of a file, which an object store returns without reading the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileMeta {
     pub bytes: u64,
-    /// By the object store's clock.
+    /// The modification time in Unix milliseconds, by the object store's clock.
     pub(crate) modified_ms: i64,
     /// Changes when the file is written again.
     pub(crate) fingerprint: u64,
@@ -62,21 +62,22 @@ pub struct FileMeta {
 impl FileMeta {
     fn from_object(object: &ObjectMeta) -> FileMeta {
         let modified_ms = object.last_modified.timestamp_millis();
+        let identity =
+            format!("{} {} {modified_ms} {:?}", object.location, object.size, object.e_tag);
+
         let mut digest = crc64fast::Digest::new();
-        digest.write(
-            format!("{} {} {modified_ms} {:?}", object.location, object.size, object.e_tag)
-                .as_bytes(),
-        );
+        digest.write(identity.as_bytes());
         FileMeta { bytes: object.size, modified_ms, fingerprint: digest.sum64() }
     }
 }
 
-/// The newest manifest that was read, and the state of its file before that.
+/// The manifest that was read last, with the metadata that its file had just before the read.
 pub(crate) type ManifestCache = Arc<Mutex<Option<(FileMeta, Manifest)>>>;
 
-/// Runs a function on another thread. The future is ready when it has returned.
+/// Runs a function on another thread. The future completes when the function has returned.
 pub type SpawnBlocking = fn(Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
 
+/// A handle to the directory or bucket that holds the backups of one cluster. Clones share their caches.
 #[derive(Clone)]
 pub struct Repository {
     pub(crate) store: Arc<dyn ObjectStore>,
@@ -90,49 +91,52 @@ pub struct Repository {
 }
 
 impl Repository {
-    /// Opens a folder, or a URL such as `s3://bucket/path`. Credentials come from the environment.
+    /// Opens a directory, or a URL such as `s3://bucket/path`. Credentials come from the environment.
     pub fn open(location: &str) -> Result<Repository> {
         Repository::open_with(location, object_store_variables().collect())
     }
 
+    /// Opens a location, and configures its object store with `variables` instead of the environment.
     pub(crate) fn open_with(
         location: &str,
         variables: Vec<(String, String)>,
     ) -> Result<Repository> {
-        let refused = |reason: &dyn std::fmt::Display| {
+        let open_error = |reason: &dyn std::fmt::Display| {
             Error::Refused(format!("{location} cannot hold backups: {reason}"))
         };
+
         let store: Arc<dyn ObjectStore> = match local_directory(location) {
-            Some(folder) if !std::path::Path::new(folder).is_dir() => {
-                return Err(Error::Storage(format!("there is no folder {folder}")));
+            Some(directory) if !std::path::Path::new(directory).is_dir() => {
+                return Err(Error::Storage(format!("directory {directory} does not exist")));
             }
-            Some(folder) => {
-                let store = LocalFileSystem::new_with_prefix(folder).map_err(|it| refused(&it))?;
+            Some(directory) => {
+                let store = LocalFileSystem::new_with_prefix(directory)
+                    .map_err(|error| open_error(&error))?;
                 Arc::new(store.with_fsync(true).with_automatic_cleanup(true))
             }
             None => {
                 let url = parse_url(location)?;
-                variables
-                    .iter()
-                    .cloned()
-                    .try_for_each(check_variable)
-                    .map_err(|it| refused(&it))?;
-                // An error only says that it is installed already.
+                for variable in &variables {
+                    check_variable(variable.clone()).map_err(|error| open_error(&error))?;
+                }
+
+                // This fails only if a provider is already installed.
                 #[allow(
                     deprecated,
                     reason = "ring has no post-quantum key exchange; see docs/decisions/dependencies.md"
                 )]
                 let _ = rustls::crypto::ring::default_provider().install_default();
-                let opened = object_store::parse_url_opts(&url, variables);
-                let (store, prefix) = opened.map_err(|it| refused(&it))?;
+                let (store, prefix) = object_store::parse_url_opts(&url, variables)
+                    .map_err(|error| open_error(&error))?;
                 Arc::new(PrefixStore::new(store, prefix))
             }
         };
+
         let canonical_location = canonicalize_location(location.trim_end_matches('/'));
         Ok(Repository { canonical_location, ..Repository::with_store(store, location) })
     }
 
-    /// Uses any object store. `location` names it in messages.
+    /// Returns a repository in the given object store. `location` is its name in messages.
     pub fn with_store(store: Arc<dyn ObjectStore>, location: &str) -> Repository {
         Repository {
             store,
@@ -145,11 +149,12 @@ impl Repository {
         }
     }
 
-    /// Like [`Repository::open`], but creates a missing folder. Only its owner may read it.
+    /// Like [`Repository::open`], but creates a missing directory, which only its owner may read.
     pub fn open_or_create(location: &str) -> Result<Repository> {
-        if let Some(folder) = local_directory(location) {
-            let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
-            created.map_err(|source| Error::Io { action: format!("create {folder}"), source })?;
+        if let Some(directory) = local_directory(location) {
+            let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
+            created
+                .map_err(|source| Error::Io { action: format!("create {directory}"), source })?;
         }
         Repository::open(location)
     }
@@ -159,16 +164,17 @@ impl Repository {
         Repository::with_store(Arc::new(InMemory::new()), "memory")
     }
 
-    /// Encrypts all that is written, and refuses backups that have another key or none.
+    /// Sets the key that encrypts new files. Backups with another key, or without one, are then rejected.
     pub fn with_key(self, key: Option<EncryptionKey>) -> Repository {
         Repository { key: key.map(Arc::new), ..self }
     }
 
-    /// Hashes, compresses and encrypts data files on these threads.
-    pub fn with_spawn_blocking(self, threads: SpawnBlocking) -> Repository {
-        Repository { spawn_blocking: Some(threads), ..self }
+    /// Moves the hashing, compression and encryption of data files to other threads.
+    pub fn with_spawn_blocking(self, spawn_blocking: SpawnBlocking) -> Repository {
+        Repository { spawn_blocking: Some(spawn_blocking), ..self }
     }
 
+    /// Avoids downloading the same manifest again as long as its file is unchanged.
     pub(crate) fn with_manifest_cache(self, cache: ManifestCache) -> Repository {
         Repository { manifest_cache: Some(cache), ..self }
     }
@@ -177,7 +183,7 @@ impl Repository {
         &self.location
     }
 
-    /// Like [`Repository::location`], but the same for all paths of a folder.
+    /// Like [`Repository::location`], but equal for all paths that lead to the same directory.
     pub(crate) fn canonical_location(&self) -> &str {
         &self.canonical_location
     }
@@ -185,15 +191,17 @@ impl Repository {
     /// Returns the numbers of the backups, in order. Some may have been deleted a moment ago.
     pub async fn backup_numbers(&self) -> Result<Vec<u64>> {
         let names = self.list(MANIFEST_DIRECTORY).await?;
-        let mut known: Vec<u64> = names.keys().filter_map(|name| name.parse().ok()).collect();
+        let mut numbers: Vec<u64> = names.keys().filter_map(|name| name.parse().ok()).collect();
         if let Some(oldest) = self.read_oldest_hint().await?
-            && !known.contains(&oldest)
+            && !numbers.contains(&oldest)
             && self.get(&manifest_path(oldest)).await?.is_some()
         {
-            known.push(oldest);
+            numbers.push(oldest);
         }
-        let mut first = known.iter().copied().min().unwrap_or(1);
-        let mut last = known.iter().copied().max().unwrap_or(0);
+
+        // The listing may be stale, so probe beyond both of its ends.
+        let mut first = numbers.iter().copied().min().unwrap_or(1);
+        let mut last = numbers.iter().copied().max().unwrap_or(0);
         while first > 1 && self.get(&manifest_path(first - 1)).await?.is_some() {
             first -= 1;
         }
@@ -207,8 +215,8 @@ impl Repository {
     pub async fn manifest(&self, number: u64) -> Result<Option<Manifest>> {
         let Some(cache) = &self.manifest_cache else { return self.download_manifest(number).await };
         let Some(file) = self.stat(&manifest_path(number)).await? else { return Ok(None) };
-        if let Some((known, manifest)) = &*cache.lock()
-            && *known == file
+        if let Some((cached_file, manifest)) = &*cache.lock()
+            && *cached_file == file
         {
             return Ok(Some(manifest.clone()));
         }
@@ -228,15 +236,15 @@ impl Repository {
 
     async fn download_manifest(&self, number: u64) -> Result<Option<Manifest>> {
         let path = manifest_path(number);
-        match self.read_manifest(&path).await? {
-            Some(found) if found.number != number => {
-                Err(self.corruption_error(&path, &format!("it belongs to backup {}", found.number)))
-            }
-            found => Ok(found),
+        let Some(manifest) = self.read_manifest(&path).await? else { return Ok(None) };
+        if manifest.number != number {
+            let reason = format!("it belongs to backup {}", manifest.number);
+            return Err(self.corruption_error(&path, &reason));
         }
+        Ok(Some(manifest))
     }
 
-    /// Like [`Repository::manifest`], but takes a corrupted manifest for a missing one.
+    /// Like [`Repository::manifest`], but treats a corrupted manifest as missing.
     pub(crate) async fn intact_manifest(&self, number: u64) -> Result<Option<Manifest>> {
         match self.manifest(number).await {
             Err(Error::Corrupted { .. }) => Ok(None),
@@ -244,9 +252,10 @@ impl Repository {
         }
     }
 
-    /// Returns the newest manifest that is not corrupted, of backup `number` or an earlier one.
-    pub async fn newest_intact_manifest(&self, number: u64) -> Result<Option<Manifest>> {
-        for number in self.backup_numbers().await?.into_iter().rev().filter(|it| *it <= number) {
+    /// Returns the newest manifest that is not corrupted, among the backups up to `number_max`.
+    pub async fn newest_intact_manifest(&self, number_max: u64) -> Result<Option<Manifest>> {
+        let numbers = self.backup_numbers().await?;
+        for number in numbers.into_iter().rev().filter(|number| *number <= number_max) {
             if let Some(manifest) = self.intact_manifest(number).await? {
                 return Ok(Some(manifest));
             }
@@ -262,29 +271,32 @@ impl Repository {
         }
     }
 
-    /// Returns the manifest of backup `number`, or of the newest one.
+    /// Returns the manifest of backup `number`, or of the newest backup if that is `None`. Fails if it does not exist.
     pub async fn require_manifest(&self, number: Option<u64>) -> Result<Manifest> {
-        let (found, missing) = match number {
+        let (manifest, missing) = match number {
             Some(number) => (self.manifest(number).await?, format!("no backup {number}")),
             None => (self.newest_manifest().await?, "no backup".to_string()),
         };
-        found.ok_or_else(|| Error::Refused(format!("{} has {missing}", self.location)))
+        manifest.ok_or_else(|| Error::Refused(format!("{} has {missing}", self.location)))
     }
 
-    /// Completes a backup. Fails if another one has taken its number.
+    /// Completes a backup by writing its manifest. Fails if another backup has taken its number.
     pub(crate) async fn publish(&self, manifest: &Manifest) -> Result<()> {
         let path = manifest_path(manifest.number);
         let content = self.encode_manifest(manifest)?;
-        let overtaken =
-            || Error::Refused(format!("another backup to {} was faster", self.location));
-        // The number may have been taken and have expired since, and with it this backup's files.
+        let conflict_error =
+            || Error::Refused(format!("another backup to {} finished first", self.location));
+
+        // The conditional write is not enough. Another backup may have taken the number and expired since, and that
+        // expiry would have deleted this backup's files too.
         if self.backup_numbers().await?.last() > Some(&manifest.number) {
-            return Err(overtaken());
+            return Err(conflict_error());
         }
         if !self.create(&path, content).await? {
-            return Err(overtaken());
+            return Err(conflict_error());
         }
-        // A leftover does no harm: the next backup ignores it, because of its number.
+
+        // The saved progress is obsolete. If it cannot be deleted, the next backup ignores it because of its number.
         let _ = self.delete(&UNFINISHED_FILE.into()).await;
         for name in self.list(INCREMENT_DIRECTORY).await.unwrap_or_default().keys() {
             let _ = self.delete(&format!("{INCREMENT_DIRECTORY}/{name}").into()).await;
@@ -292,14 +304,17 @@ impl Repository {
         Ok(())
     }
 
-    /// Writes a file that does not exist. Returns `false` if it does, with another content.
+    /// Writes a new file. Returns `false` if the file already exists with different content.
     pub(crate) async fn create(&self, path: &Path, content: Bytes) -> Result<bool> {
-        // The store's client repeats a write whose response was lost.
-        Ok(self.put_if_absent(path, content.clone()).await?
-            || self.get(path).await? == Some(content))
+        if self.put_if_absent(path, content.clone()).await? {
+            return Ok(true);
+        }
+
+        // The file may be our own, because the object store's client retries a write whose response was lost.
+        Ok(self.get(path).await? == Some(content))
     }
 
-    /// Returns `false` if the file exists.
+    /// Writes a file on the condition that it does not exist. Returns `false` if it exists.
     pub(crate) async fn put_if_absent(&self, path: &Path, content: Bytes) -> Result<bool> {
         match self.store.put_opts(path, content.into(), PutMode::Create.into()).await {
             Ok(_) => Ok(true),
@@ -308,29 +323,34 @@ impl Repository {
         }
     }
 
-    /// Returns the progress of an interrupted backup. A corrupted record of it only costs that progress.
+    /// Returns the saved progress of an interrupted backup. A corrupted save is ignored, which only loses its progress.
     pub(crate) async fn load_unfinished(&self) -> Result<Option<Manifest>> {
         let read = async |increment| match self.read_manifest(&unfinished_path(increment)).await {
             Err(Error::Corrupted { .. }) => Ok(None),
             other => other,
         };
-        let Some(mut all) = read(0).await? else { return Ok(None) };
+        let Some(mut draft) = read(0).await? else { return Ok(None) };
+
         for increment in 1.. {
-            // An increment may be left from another run, or from before the last whole save.
-            let follows =
-                |it: &Manifest| (it.ts, it.saves) == (all.ts, all.saves.wrapping_add(increment));
-            let Some(next) = read(increment).await?.filter(follows) else { break };
-            (all.since, all.progress_ts) = (next.since, next.progress_ts);
-            all.stamp = next.stamp;
-            // A draft lets a later piece replace an earlier one.
-            all.pieces.extend(next.pieces);
-            all.retired.extend(next.retired);
-            all.gaps.extend(next.gaps);
+            let Some(next) = read(increment).await? else { break };
+
+            // An increment may be left over from another run, or from before the last full save.
+            if next.ts != draft.ts || next.saves != draft.saves.wrapping_add(increment) {
+                break;
+            }
+
+            draft.since = next.since;
+            draft.progress_ts = next.progress_ts;
+            draft.stamp = next.stamp;
+            // Appending is enough: in `Draft::from_unfinished`, a later piece replaces an earlier one.
+            draft.pieces.extend(next.pieces);
+            draft.retired.extend(next.retired);
+            draft.gaps.extend(next.gaps);
         }
-        Ok(Some(all))
+        Ok(Some(draft))
     }
 
-    /// Increment 0 is the whole draft.
+    /// Saves the progress of a running backup. Increment 0 is the whole draft, and later increments add to it.
     pub(crate) async fn save_unfinished(&self, increment: u64, manifest: &Manifest) -> Result<()> {
         self.put(&unfinished_path(increment), self.encode_manifest(manifest)?).await
     }
@@ -338,13 +358,14 @@ impl Repository {
     /// Writes a data file for the backup at `ts`.
     pub(crate) async fn write_records(&self, ts: u64, records: Vec<Record>) -> Result<DataFile> {
         let bytes = records.iter().map(size_of_record).sum();
-        let encode = move |it: &Repository| {
-            let content = it.encrypt(lz4_flex::block::compress_prepend_size(
+        let encode = move |repository: &Repository| {
+            let content = repository.encrypt(lz4_flex::block::compress_prepend_size(
                 &Records { records }.encode_to_vec(),
             ))?;
             Ok((format!("{ts}-{}", sha256(&content)), content))
         };
         let (name, content) = self.run_blocking(encode).await?;
+
         let stored_bytes = content.len() as u64;
         self.put(&data_path(&name), content.into()).await?;
         Ok(DataFile { name, bytes, stored_bytes })
@@ -354,11 +375,15 @@ impl Repository {
     pub async fn read_records(&self, file: &DataFile) -> Result<Vec<Record>> {
         let path = data_path(&file.name);
         let content = self.read_verified(file).await?;
-        let decode = move |it: &Repository| {
-            let plain = decompress(&it.decrypt(&path, &content)?);
-            let plain = plain.map_err(|error| it.corruption_error(&path, &error.to_string()))?;
-            let records = Records::decode(Bytes::from(plain));
-            Ok(records.map_err(|error| it.corruption_error(&path, &error.to_string()))?.records)
+
+        let decode = move |repository: &Repository| {
+            let encoded = decompress(&repository.decrypt(&path, &content)?);
+            let encoded =
+                encoded.map_err(|error| repository.corruption_error(&path, &error.to_string()))?;
+            let records = Records::decode(Bytes::from(encoded));
+            Ok(records
+                .map_err(|error| repository.corruption_error(&path, &error.to_string()))?
+                .records)
         };
         self.run_blocking(decode).await
     }
@@ -368,35 +393,44 @@ impl Repository {
         let path = data_path(&file.name);
         let content =
             self.get(&path).await?.ok_or_else(|| self.corruption_error(&path, "it is missing"))?;
+
         let name = file.name.clone();
-        let check = move |it: &Repository| {
-            if it.matches_checksum(name, &content) {
+        let check = move |repository: &Repository| {
+            if repository.matches_checksum(name, &content) {
                 Ok(content)
             } else {
-                Err(it.corruption_error(&path, "its checksum is wrong"))
+                Err(repository.corruption_error(&path, "its checksum is wrong"))
             }
         };
         self.run_blocking(check).await
     }
 
+    /// Whether `content` has the SHA-256 in the file's name. Only the first check of a file needs to compute it.
     fn matches_checksum(&self, name: String, content: &[u8]) -> bool {
-        let mut crc = crc64fast::Digest::new();
-        crc.write(content);
-        let is_known = self.verified_crcs.lock().get(&name) == Some(&crc.sum64());
-        let is_whole = is_known || name.ends_with(&sha256(content));
-        self.verified_crcs.lock().extend(is_whole.then_some((name, crc.sum64())));
-        is_whole
+        let mut digest = crc64fast::Digest::new();
+        digest.write(content);
+        let crc = digest.sum64();
+
+        let was_verified = self.verified_crcs.lock().get(&name) == Some(&crc);
+        let is_intact = was_verified || name.ends_with(&sha256(content));
+        if is_intact {
+            self.verified_crcs.lock().insert(name, crc);
+        }
+        is_intact
     }
 
+    /// Runs CPU-heavy work on another thread, or on this one if the repository has no [`SpawnBlocking`].
     pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Repository) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let Some(threads) = self.spawn_blocking else { return work(self) };
+        let Some(spawn_blocking) = self.spawn_blocking else { return work(self) };
+
         let repository = self.clone();
         let result = Arc::new(Mutex::new(None));
         let slot = Arc::clone(&result);
-        threads(Box::new(move || *slot.lock() = Some(work(&repository)))).await;
+        spawn_blocking(Box::new(move || *slot.lock() = Some(work(&repository)))).await;
+
         let result = result.lock().take();
         result.unwrap_or_else(|| {
             Err(Error::Storage("a thread has ended without a result".to_string()))
@@ -407,10 +441,11 @@ impl Repository {
         self.list(DATA_DIRECTORY).await
     }
 
-    /// Whether a data file is there in its full size. A listing of [`Repository::data_files`] saves the request.
+    /// Whether a data file exists with its full size. `listing` is from [`Repository::data_files`]. It may be stale, so
+    /// a file that it lacks is requested by name.
     pub async fn has_data_file(&self, file: &DataFile, listing: &Listing) -> Result<bool> {
-        if let Some(listed) = listing.get(&file.name) {
-            return Ok(listed.bytes == file.stored_bytes);
+        if let Some(meta) = listing.get(&file.name) {
+            return Ok(meta.bytes == file.stored_bytes);
         }
         match self.read_verified(file).await {
             Err(Error::Corrupted { .. }) => Ok(false),
@@ -418,14 +453,15 @@ impl Repository {
         }
     }
 
-    /// Like [`Repository::has_data_file`], but fails for the first file that is not there.
+    /// Fails for the first of `files` that is missing or has the wrong size. Reads only those that `listing` does not
+    /// confirm.
     pub(crate) async fn check_present(
         &self,
         files: Vec<&DataFile>,
         listing: &Listing,
     ) -> Result<()> {
         for file in files {
-            if listing.get(&file.name).is_none_or(|listed| listed.bytes != file.stored_bytes) {
+            if listing.get(&file.name).is_none_or(|meta| meta.bytes != file.stored_bytes) {
                 self.read_verified(file).await?;
             }
         }
@@ -438,10 +474,11 @@ impl Repository {
         manifest: &'a Manifest,
         listing: &Listing,
     ) -> Result<Vec<&'a DataFile>> {
-        let published = self.stat(&manifest_path(manifest.number)).await?;
-        let published_ms = published.map_or(i64::MAX, |listed| listed.modified_ms);
+        let manifest_meta = self.stat(&manifest_path(manifest.number)).await?;
+        let published_ms = manifest_meta.map_or(i64::MAX, |meta| meta.modified_ms);
+
         let is_changed = |file: &&DataFile| {
-            listing.get(&file.name).is_some_and(|listed| listed.modified_ms >= published_ms)
+            listing.get(&file.name).is_some_and(|meta| meta.modified_ms >= published_ms)
         };
         Ok(manifest.files().filter(is_changed).collect())
     }
@@ -452,11 +489,11 @@ impl Repository {
 
     /// Returns the number below which backups have expired, if any have.
     pub(crate) async fn read_oldest_hint(&self) -> Result<Option<u64>> {
-        let noted = self.get(&OLDEST_FILE.into()).await?;
-        Ok(noted.and_then(|text| str::from_utf8(&text).ok()?.parse().ok()))
+        let hint = self.get(&OLDEST_FILE.into()).await?;
+        Ok(hint.and_then(|text| str::from_utf8(&text).ok()?.parse().ok()))
     }
 
-    /// Leaves a hint at where the numbers will begin.
+    /// Records the number of the oldest backup that an expiry is going to keep.
     pub(crate) async fn write_oldest_hint(&self, number: u64) -> Result<()> {
         self.put(&OLDEST_FILE.into(), number.to_string().into()).await
     }
@@ -473,26 +510,30 @@ impl Repository {
     async fn read_manifest(&self, path: &Path) -> Result<Option<Manifest>> {
         let Some(content) = self.get(path).await? else { return Ok(None) };
         let json = &self.unseal(path, &content)?;
-        // The format first: the other fields of a later one may not parse.
+
+        // Check the format first, because the other fields of a newer format may not parse.
         #[derive(serde::Deserialize)]
-        struct Head {
+        struct Header {
             format: u32,
         }
         let corrupted = |error: serde_json::Error| self.corruption_error(path, &error.to_string());
-        let Head { format } = serde_json::from_slice(json).map_err(corrupted)?;
+        let Header { format } = serde_json::from_slice(json).map_err(corrupted)?;
         self.check_format(path, format, MANIFEST_FORMAT)?;
+
         let mut manifest: Manifest = serde_json::from_slice(json).map_err(corrupted)?;
         if format == 1 {
-            // It has no gaps, so only its own moment is certain.
-            (manifest.since, manifest.cluster.lacks_deletion_records) = (None, true);
+            // Format 1 does not record gaps, so only the backup's own timestamp is safe to restore.
+            manifest.since = None;
+            manifest.cluster.lacks_deletion_records = true;
         }
         Ok(Some(manifest))
     }
 
-    pub(crate) fn check_format(&self, path: &Path, format: u32, known: u32) -> Result<()> {
-        if format > known {
+    /// Fails if the file at `path` has a newer format than this version can read.
+    pub(crate) fn check_format(&self, path: &Path, format: u32, format_max: u32) -> Result<()> {
+        if format > format_max {
             return Err(Error::Refused(format!(
-                "{}/{path} has format {format}, and this skerry knows only {known}; use the version that wrote it",
+                "{}/{path} has format {format}, but at most {format_max} is supported; use the version that wrote it",
                 self.location
             )));
         }
@@ -500,47 +541,52 @@ impl Repository {
     }
 
     fn encode_manifest(&self, manifest: &Manifest) -> Result<Bytes> {
-        let json = serde_json::to_string(manifest).expect("its maps have text as keys") + "\n";
+        let json = serde_json::to_string(manifest).expect("all map keys are strings") + "\n";
         self.seal(json.into())
     }
 
-    /// Returns `json_lines`, or the key's name and `json_lines` encrypted. A checksum follows.
-    pub(crate) fn seal(&self, plain: Vec<u8>) -> Result<Bytes> {
-        let head = self.key.as_ref().map(|key| format!("{KEY_LINE_PREFIX}{}\n", key.fingerprint()));
-        let body = [head.unwrap_or_default().into(), self.encrypt(plain)?].concat();
+    /// Encodes the content of a file that ends with its own checksum. If the repository has a key, the content is
+    /// encrypted, and preceded by a line with the key's fingerprint.
+    pub(crate) fn seal(&self, plaintext: Vec<u8>) -> Result<Bytes> {
+        let key_line =
+            self.key.as_ref().map(|key| format!("{KEY_LINE_PREFIX}{}\n", key.fingerprint()));
+        let body = [key_line.unwrap_or_default().into(), self.encrypt(plaintext)?].concat();
         Ok([&body, sha256(&body).as_bytes(), b"\n"].concat().into())
     }
 
-    /// Undoes [`Repository::seal`]. A wrong key must not pass for corruption, which a backup would try to repair.
+    /// Verifies and decodes the output of [`Repository::seal`]. A wrong key is not reported as corruption, because a
+    /// backup would then try to repair it.
     pub(crate) fn unseal<'a>(&self, path: &Path, content: &'a [u8]) -> Result<Cow<'a, [u8]>> {
         let (body, checksum) = content.split_at(content.len().saturating_sub(CHECKSUM_LINE_BYTES));
         if checksum != format!("{}\n", sha256(body)).as_bytes() {
             return Err(self.corruption_error(path, "its checksum is wrong"));
         }
+
         let mut lines = body.splitn(2, |byte| *byte == b'\n');
-        let needed =
+        let required_key =
             lines.next().and_then(|line| str::from_utf8(line).ok()?.strip_prefix(KEY_LINE_PREFIX));
-        let reason = match (needed, self.key.as_deref().map(EncryptionKey::fingerprint)) {
+
+        let reason = match (required_key, self.key.as_deref().map(EncryptionKey::fingerprint)) {
             (None, None) => return Ok(body.into()),
-            (needed, given) if needed == given => {
+            (required_key, given_key) if required_key == given_key => {
                 return self.decrypt(path, lines.next().unwrap_or_default());
             }
-            (Some(needed), Some(given)) => {
-                format!("encrypted with key {needed}, and --key-file has key {given}")
+            (Some(required_key), Some(given_key)) => {
+                format!("encrypted with key {required_key}, and --key-file has key {given_key}")
             }
-            (Some(needed), None) => {
-                format!("encrypted with key {needed}; name its file with --key-file")
+            (Some(required_key), None) => {
+                format!("encrypted with key {required_key}; name its file with --key-file")
             }
             (None, Some(_)) => {
-                "not encrypted; leave out --key-file, or choose another place".to_string()
+                "not encrypted; omit --key-file, or choose another location".to_string()
             }
         };
         Err(Error::Refused(format!("the backups in {} are {reason}", self.location)))
     }
 
-    fn encrypt(&self, plain: Vec<u8>) -> Result<Vec<u8>> {
-        let Some(key) = &self.key else { return Ok(plain) };
-        key.encrypt(&plain).map_err(|error| Error::Refused(format!("cannot encrypt: {error}")))
+    fn encrypt(&self, plaintext: Vec<u8>) -> Result<Vec<u8>> {
+        let Some(key) = &self.key else { return Ok(plaintext) };
+        key.encrypt(&plaintext).map_err(|error| Error::Refused(format!("cannot encrypt: {error}")))
     }
 
     fn decrypt<'a>(&self, path: &Path, content: &'a [u8]) -> Result<Cow<'a, [u8]>> {
@@ -550,40 +596,51 @@ impl Repository {
             .map_err(|error| self.corruption_error(path, &error.to_string()))
     }
 
-    pub(crate) async fn list(&self, folder: &str) -> Result<Listing> {
-        let folder = Path::from(folder);
-        let listed: Result<Vec<_>, _> = self.store.list(Some(&folder)).try_collect().await;
-        let listed = listed.map_err(|error| self.storage_error("list", &folder, error))?;
-        Ok(listed
-            .iter()
-            .filter_map(|object| {
-                Some((object.location.filename()?.to_string(), FileMeta::from_object(object)))
-            })
-            .collect())
+    pub(crate) async fn list(&self, directory: &str) -> Result<Listing> {
+        let directory = Path::from(directory);
+        let objects: Vec<ObjectMeta> = self
+            .store
+            .list(Some(&directory))
+            .try_collect()
+            .await
+            .map_err(|error| self.storage_error("list", &directory, error))?;
+
+        let mut listing = Listing::new();
+        for object in &objects {
+            if let Some(name) = object.location.filename() {
+                listing.insert(name.to_string(), FileMeta::from_object(object));
+            }
+        }
+        Ok(listing)
     }
 
+    /// Returns the unverified content of a file, or `None` if the file does not exist.
     pub(crate) async fn get(&self, path: &Path) -> Result<Option<Bytes>> {
-        match async { read_body(self.store.get(path).await?).await }.await {
+        let download = async { read_body(self.store.get(path).await?).await };
+        match download.await {
             Ok(content) => Ok(Some(content)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(self.storage_error("read", path, error)),
         }
     }
 
-    /// Returns `None` if there is no such file.
+    /// Returns the metadata of a file, or `None` if the file does not exist.
     pub(crate) async fn stat(&self, path: &Path) -> Result<Option<FileMeta>> {
         match self.store.head(path).await {
-            Ok(found) => Ok(Some(FileMeta::from_object(&found))),
+            Ok(object) => Ok(Some(FileMeta::from_object(&object))),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(self.storage_error("read", path, error)),
         }
     }
 
     pub(crate) async fn put(&self, path: &Path, content: Bytes) -> Result<()> {
-        let written = self.store.put(path, content.into()).await;
-        written.map(drop).map_err(|error| self.storage_error("write", path, error))
+        match self.store.put(path, content.into()).await {
+            Ok(_) => Ok(()),
+            Err(error) => Err(self.storage_error("write", path, error)),
+        }
     }
 
+    /// Deletes a file. A missing file is not an error.
     pub(crate) async fn delete(&self, path: &Path) -> Result<()> {
         match self.store.delete(path).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
@@ -616,7 +673,8 @@ pub(crate) enum DecompressError {
     Lz4(#[from] lz4_flex::block::DecompressError),
 }
 
-/// The size in front of the block is checked first, because that much memory is taken at once.
+/// Decompresses an LZ4 block that is preceded by its uncompressed size. The size is checked first, because that much
+/// memory is allocated at once.
 pub(crate) fn decompress(content: &[u8]) -> Result<Vec<u8>, DecompressError> {
     let (size, block) = lz4_flex::block::uncompressed_size(content)?;
     if size > block.len().saturating_mul(COMPRESSION_RATIO_MAX) {
@@ -625,46 +683,51 @@ pub(crate) fn decompress(content: &[u8]) -> Result<Vec<u8>, DecompressError> {
     Ok(lz4_flex::block::decompress(block, size)?)
 }
 
-async fn read_body(found: GetResult) -> object_store::Result<Bytes> {
-    let GetResultPayload::File(file, _) = &found.payload else { return found.bytes().await };
-    // `bytes` would first fill its buffer with zeros. Unoptimised, as that crate is here, it took 40% of a restore.
+async fn read_body(response: GetResult) -> object_store::Result<Bytes> {
+    let GetResultPayload::File(file, _) = &response.payload else { return response.bytes().await };
+
+    // Read a local file directly, because `GetResult::bytes` first fills its buffer with zeros. With `object_store`
+    // compiled without optimisation, that took 40% of the time of a restore.
     let mut file = file;
     let mut content = Vec::new();
     match file.read_to_end(&mut content) {
         Ok(_) => Ok(content.into()),
-        Err(error) => Err(object_store::Error::Generic { store: "folder", source: error.into() }),
+        Err(error) => {
+            Err(object_store::Error::Generic { store: "directory", source: error.into() })
+        }
     }
 }
 
-/// Returns the folder that a location names, or `None` for the URL of an object store.
+/// Returns the directory that a location names, or `None` for the URL of an object store.
 pub fn local_directory(location: &str) -> Option<&str> {
-    location.strip_prefix("file://").or(Some(location).filter(|it| !it.contains("://")))
+    if location.contains("://") { location.strip_prefix("file://") } else { Some(location) }
 }
 
-/// Returns the absolute path of a folder or file without links, and any other location as it is.
+/// Resolves a local path to an absolute one without symbolic links. Returns any other location unchanged.
 pub fn canonicalize_location(location: &str) -> String {
     let path = local_directory(location).and_then(|path| std::fs::canonicalize(path).ok());
     path.map_or(location.to_string(), |path| path.display().to_string())
 }
 
-/// Parses the URL of an object store. It may not hold secrets, because it is shown and stored.
+/// Parses the URL of an object store. The URL must not contain secrets, because it is displayed and stored.
 pub fn parse_url(location: &str) -> Result<Url> {
     let refused = |reason: &str| Err(Error::Refused(reason.to_string()));
     match Url::parse(location) {
         Err(error) => refused(&format!("{location} is not a URL: {error}")),
         Ok(url) if url.password().is_some() || url.query().is_some() => refused(
-            "a URL of backups has no password or query; set AWS_ACCESS_KEY_ID, AWS_ENDPOINT and the like instead",
+            "a backup URL must not have a password or query; set variables such as AWS_ACCESS_KEY_ID and AWS_ENDPOINT",
         ),
         Ok(url) if url.scheme() == "memory" => refused("a backup in memory would be lost at once"),
         Ok(url) => Ok(url),
     }
 }
 
-/// Other variables must not count: the store would take `TOKEN` or `REGION` for its own.
+/// Returns the environment variables that configure object stores. All others are left out, because the client would
+/// also interpret unrelated variables such as `TOKEN` or `REGION`.
 pub(crate) fn object_store_variables() -> impl Iterator<Item = (String, String)> {
-    let all = std::env::vars_os()
+    let variables = std::env::vars_os()
         .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-    all.filter(|(name, _)| VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
+    variables.filter(|(name, _)| VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
 }
 
 /// An invalid environment variable. The error has only its name, because the value may be a secret.
@@ -677,17 +740,16 @@ pub(crate) enum VariableError {
     ControlCharacter { name: String },
 }
 
-/// The store's client panics on these two common mistakes.
+/// Rejects two common mistakes in a variable, on which the object store's client would panic.
 pub(crate) fn check_variable((name, value): (String, String)) -> Result<(), VariableError> {
     let is_url = value.starts_with("http://") || value.starts_with("https://");
     if (name.ends_with("_ENDPOINT") || name.contains("_ENDPOINT_URL")) && !is_url {
         return Err(VariableError::NotUrl { name });
     }
     if name.starts_with("AWS_") && value.contains(char::is_control) {
-        Err(VariableError::ControlCharacter { name })
-    } else {
-        Ok(())
+        return Err(VariableError::ControlCharacter { name });
     }
+    Ok(())
 }
 
 pub(crate) fn size_of_record(record: &Record) -> u64 {

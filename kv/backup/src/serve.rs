@@ -1,4 +1,4 @@
-//! A store's end of the [`jobs`](crate::jobs) of backups and restores.
+//! Runs the [`jobs`](crate::jobs) of backups and restores on a store.
 
 use std::time::Duration;
 
@@ -15,7 +15,9 @@ use crate::meter::ProgressMeter;
 use crate::range::keyspace_from_id;
 use crate::repository::Repository;
 
-/// Runs a job that has `arrived` at a store, by the clock of `client`. Returns its output.
+/// Runs an encoded job. `arrived` is the time at which the store received it, by the clock of `client`.
+///
+/// Returns JSON with the job's output and the bytes that count towards the coordinator's rate limit.
 pub fn serve_job<'a>(
     job: &'a [u8],
     arrived: Duration,
@@ -23,25 +25,23 @@ pub fn serve_job<'a>(
     repository: &'a Repository,
 ) -> LocalBoxFuture<'a, Result<Bytes>> {
     Box::pin(async move {
-        let unknown = || Error::Refused("the job is of another release".to_string());
-        let Ok((MANIFEST_FORMAT, job)) = serde_json::from_slice(job) else { return Err(unknown()) };
+        let version_error =
+            || Error::Refused("the job was sent by an incompatible version".to_string());
+        let Ok((MANIFEST_FORMAT, job)) = serde_json::from_slice(job) else {
+            return Err(version_error());
+        };
+
         let meter = ProgressMeter::silent();
         let output = match job {
             Job::WriteFile { pages, keyspace, ts, holders } => {
-                let mut pages = ExportCursor::decode(&pages[..]).map_err(|_| unknown())?;
-                let file = pages
-                    .next_file(
-                        &client.in_keyspace(keyspace_from_id(keyspace)),
-                        repository,
-                        ts,
-                        &holders,
-                        &meter,
-                    )
-                    .await?;
-                serde_json::json!((pages.encode_to_vec(), file))
+                let mut cursor = ExportCursor::decode(&pages[..]).map_err(|_| version_error())?;
+                let client = client.in_keyspace(keyspace_from_id(keyspace));
+                let file = cursor.next_file(&client, repository, ts, &holders, &meter).await?;
+                serde_json::json!((cursor.encode_to_vec(), file))
             }
             Job::ReadPiece(job) => job.run(arrived, client, repository, &meter).await?,
         };
+
         Ok(serde_json::json!((output, meter.consumed_bytes())).to_string().into())
     })
 }

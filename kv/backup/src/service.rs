@@ -5,9 +5,9 @@
 //! * One [inspects](crate::inspect) the location, for the recovery point that `health` reports. Damage makes a backup
 //!   due. A promotion that is recorded there makes this cluster read-only.
 //!
-//! Each saves its outcome in the scheduler, and the location has all else that a new leader needs. The tasks are
-//! abandoned when the schedule changes or the leadership is lost. If an old and a new leader overlap, the location
-//! takes each manifest and segment from only one of them.
+//! Each task saves its outcome in the scheduler, and everything else that a new leader needs is in the location. The
+//! tasks are cancelled when the schedule changes or the leadership is lost. If an old and a new leader overlap, the
+//! location accepts each manifest and segment from only one of them.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -33,33 +33,35 @@ use crate::inspect::inspect;
 use crate::log::{FlushPolicy, LOG_BARRIER, SegmentHeader, record};
 use crate::meter::ProgressMeter;
 use crate::owner::Ownership;
-use crate::repository::Repository;
+use crate::repository::{ManifestCache, Repository};
 use crate::text::ts_before;
 
-/// How often the tasks look at the scheduler's records.
+/// How often the tasks poll the scheduler's records.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after the log has failed. Raw keys must be reloaded if the stores' logs pass them meanwhile.
+/// The delay after recording the log has failed. If the stores truncate their raft logs meanwhile, raw keys must be
+/// reloaded.
 const LOG_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// The time between two inspections, and the same while something is wrong.
+/// The time between two inspections.
 pub const INSPECTION_INTERVAL: Duration = Duration::from_secs(30);
+/// The time until the next inspection after one has failed or was refused.
 const INSPECTION_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// How long [`set_schedule`] waits for the first attempt. Wrong credentials, keys or folders fail at its beginning.
+/// How long [`set_schedule`] waits for the first backup. A wrong credential, key or directory makes it fail early.
 const FIRST_ATTEMPT_WAIT: Duration = Duration::from_secs(10);
 /// Old versions are kept for this many intervals, so that a late backup is still incremental.
 const INTERVALS_KEPT: u32 = 3;
 /// Each old file is verified once in this time.
 const VERIFY_CYCLE_SECONDS: u64 = 7 * 86_400;
 
-/// Opens a location, with the key in a file.
+/// Opens a repository, given its location and the path of its key file, if it is encrypted.
 pub type OpenRepository<'a> = &'a dyn Fn(&str, Option<&Path>) -> Result<Repository>;
 
-/// Replaces the cluster's schedule. Only a scheduler has the credentials that count, so its first attempt tests them.
+/// Replaces the cluster's schedule, and waits briefly to report a failure of the first backup. The caller cannot test
+/// the location itself, because the scheduler uses its own credentials.
 pub fn set_schedule(cluster: &dyn Admin, schedule: BackupSchedule) -> CallFuture<'_, ()> {
     Box::pin(async move {
         let set_ms = cluster.clock().wall_ms();
-        cluster
-            .change_backups(BackupChange::SetSchedule(BackupSchedule { set_ms, ..schedule }))
-            .await?;
+        let schedule = BackupSchedule { set_ms, ..schedule };
+        cluster.change_backups(BackupChange::SetSchedule(schedule)).await?;
 
         let first_attempt = async {
             loop {
@@ -76,7 +78,7 @@ pub fn set_schedule(cluster: &dyn Admin, schedule: BackupSchedule) -> CallFuture
             None => Ok(()),
             Some(error) => Err(Error::Refused(format!(
                 "the first backup failed: {error}. The schedule is saved, and the scheduler keeps trying with its own \
-                 credentials and files; `skerry ctl backup stop` ends that"
+                  credentials and files until you run `skerry ctl backup stop`"
             ))),
         }
     })
@@ -89,29 +91,29 @@ pub fn run<'a>(
     logger: &'a Logger,
 ) -> LocalBoxFuture<'a, Infallible> {
     Box::pin(async move {
-        let mut previous = None;
+        let mut previous_schedule = None;
         loop {
             let schedule = read_state(cluster).await.schedule;
-            let changed = wait_for_schedule_change(cluster, schedule.as_ref());
+            let schedule_change = wait_for_schedule_change(cluster, schedule.as_ref());
             let Some(schedule) = &schedule else {
-                changed.await;
+                schedule_change.await;
                 continue;
             };
 
             let service =
                 Service { cluster, open, logger, schedule, is_inspection_due: Cell::new(false) };
             let tasks = join4(
-                service.abandon_previous_log(previous.replace(schedule.clone())),
+                service.abandon_previous_log(previous_schedule.replace(schedule.clone())),
                 service.make_backups(),
                 service.record_log(),
                 service.inspect_location(),
             );
-            run_until(changed, Box::pin(tasks)).await;
+            run_until(schedule_change, Box::pin(tasks)).await;
         }
     })
 }
 
-/// Saves a failure of the whole service as that of a backup, so that `health` shows it.
+/// Records a failure of the whole service as a failed backup, so that `health` shows it.
 pub async fn report_failure(cluster: &dyn Admin, error: &str) {
     let state = read_state(cluster).await;
     let Some(BackupSchedule { url, set_ms, .. }) = state.schedule else { return };
@@ -122,10 +124,12 @@ pub async fn report_failure(cluster: &dyn Admin, error: &str) {
         error: Some(error.to_string()),
         ..state.status.unwrap_or_default()
     };
-    // Otherwise the backup shows as overdue.
+
+    // If this fails too, `health` reports the backup as overdue.
     let _ = cluster.change_backups(BackupChange::SaveStatus(status)).await;
 }
 
+/// Reads the scheduler's records of backups, and retries until it succeeds.
 async fn read_state(cluster: &dyn Admin) -> BackupState {
     loop {
         if let Ok(state) = cluster.backup_state().await {
@@ -135,13 +139,14 @@ async fn read_state(cluster: &dyn Admin) -> BackupState {
     }
 }
 
-/// Meanwhile releases the versions that a stopped log has held.
+/// Waits until the cluster's schedule differs from `schedule`. Meanwhile, removes the GC barrier of a stopped log.
 async fn wait_for_schedule_change(cluster: &dyn Admin, schedule: Option<&BackupSchedule>) {
     loop {
         let state = read_state(cluster).await;
         if state.schedule.as_ref() != schedule {
             return;
         }
+
         if state.has_stopped_log
             && cluster.set_barrier(LOG_BARRIER.into(), 0, Duration::ZERO).await.is_ok()
         {
@@ -152,6 +157,7 @@ async fn wait_for_schedule_change(cluster: &dyn Admin, schedule: Option<&BackupS
     }
 }
 
+/// The state that the tasks of one schedule share.
 struct Service<'a> {
     cluster: &'a dyn Admin,
     open: OpenRepository<'a>,
@@ -162,23 +168,24 @@ struct Service<'a> {
 }
 
 impl Service<'_> {
-    /// Tells the standbys of the previous schedule that their log has not ended by a disaster.
+    /// Marks the log of the previous schedule as abandoned, so that its standbys do not mistake its end for a disaster.
     async fn abandon_previous_log(&self, previous: Option<BackupSchedule>) {
         let Some(previous) = previous.filter(|previous| previous.has_log) else { return };
         if self.schedule.has_log && self.schedule.url == previous.url {
             return;
         }
 
-        let left = async {
+        let abandon = async {
             let repository = (self.open)(&previous.url, previous.key_file.as_deref())?;
             Ownership::check(self.cluster, &repository).await?;
             repository.abandon_log().await
         };
-        if let Err(error) = left.await {
+        if let Err(error) = abandon.await {
             info!(self.logger, "the end of the old log was not recorded"; "url" => previous.url, "because" => %error);
         }
     }
 
+    /// Makes a backup whenever one is due, and saves its outcome. Never returns.
     async fn make_backups(&self) {
         let url = &self.schedule.url;
         loop {
@@ -204,15 +211,18 @@ impl Service<'_> {
 
             status.ended_ms = self.now_ms();
             status.error = result.err().map(|error| error.to_string());
-            let saved = self.cluster.change_backups(BackupChange::SaveStatus(status)).await;
+            let save_result = self.cluster.change_backups(BackupChange::SaveStatus(status)).await;
             self.is_inspection_due.set(true);
 
             // Without a saved status, nothing else would delay the next attempt.
-            let pause = if saved.is_ok() { POLL_INTERVAL } else { self.schedule.retry_interval() };
-            sleep(self.cluster, pause).await;
+            let delay =
+                if save_result.is_ok() { POLL_INTERVAL } else { self.schedule.retry_interval() };
+            sleep(self.cluster, delay).await;
         }
     }
 
+    /// Makes one backup, records it in `status`, and deletes expired backups. `damage` is the finding of an inspection
+    /// that this backup is to repair.
     async fn back_up(
         &self,
         damage: Option<&BackupDamage>,
@@ -223,7 +233,7 @@ impl Service<'_> {
         self.check_unstamped_log(&repository).await?;
         let interval_seconds = schedule.interval_seconds.max(1);
 
-        // A backup that repairs another must not take over any corrupted file.
+        // A backup that repairs another must not reuse any corrupted file.
         let verifies_all = damage.is_some_and(|damage| damage.is_in_backup);
         let options = BackupOptions {
             is_full: false,
@@ -235,6 +245,7 @@ impl Service<'_> {
                 VERIFY_CYCLE_SECONDS / interval_seconds
             },
         };
+
         let meter = ProgressMeter::silent()
             .with_rate_limit(cluster.client().runtime(), schedule.bytes_per_second);
         let workers = cluster.workers(&repository).await?;
@@ -243,6 +254,7 @@ impl Service<'_> {
             info!(self.logger, "the files of a backup went through the scheduler"; "because" => reason);
         }
 
+        // A number is used again only if the location has lost backups.
         let reuses_number = status.last_backup.is_some_and(|(last, _)| last >= manifest.number);
         if damage.is_some() || reuses_number || !manifest.corrupted.is_empty() {
             status.repaired_ms = Some(status.began_ms);
@@ -251,21 +263,23 @@ impl Service<'_> {
         status.last_backup = Some((manifest.number, manifest.ts));
 
         if let Some(keep) = schedule.keep_seconds.map(Duration::from_secs) {
-            // By count as well as by time, so that no clock can make it delete more.
+            // Keep backups by count as well as by age, so that a wrong clock cannot cause more to be deleted.
             let mut count = keep.as_secs().div_ceil(interval_seconds);
 
-            // While inspections are behind, `health` goes on reporting an old recovery point.
+            // While inspections lag behind, `health` reports an old recovery point, so its backup must be kept.
             if let Some(point) = read_state(cluster).await.recovery_point()
                 && point.backup + 1 < manifest.number
             {
                 count = count.max(manifest.number - point.backup + 1);
             }
-            expire(&repository, ts_before(Ts::from(manifest.ts).physical_ms(), keep), count)
-                .await?;
+
+            let keep_from = ts_before(Ts::from(manifest.ts).physical_ms(), keep);
+            expire(&repository, keep_from, count).await?;
         }
         manifest.check_has_all_tenants()
     }
 
+    /// Records the log for as long as the schedule has one, and restarts the recorder after each failure.
     async fn record_log(&self) {
         while let Some(mut status) = read_state(self.cluster).await.log {
             let Err(error) = self.record_until_failure(&mut status).await;
@@ -275,12 +289,13 @@ impl Service<'_> {
                 self.is_inspection_due.set(true);
             }
 
-            // The inspection that the first refusal has caused may have missed the promotion.
+            // The inspection after the first refusal may have missed the promotion, so repeat it until it is recorded.
             if matches!(error, Error::NotOwner { reason: OwnershipError::Replaced { .. }, .. })
                 && read_state(self.cluster).await.replaced.is_none()
             {
                 self.is_inspection_due.set(true);
             }
+
             status.error = Some(message);
             self.save_log_status(&status).await;
             sleep(self.cluster, LOG_RETRY_INTERVAL).await;
@@ -292,28 +307,30 @@ impl Service<'_> {
         let repository = self.repository()?;
         self.check_unstamped_log(&repository).await?;
 
-        // A new run would release the versions with which the old one can go on.
+        // If the log has vanished, do not start a new one. That would release the versions that the old log needs in
+        // order to continue once it is back.
         let has_written_segments = status.set_ms == Some(*set_ms);
         if has_written_segments && repository.last_segment().await? == 0 {
             return Err(Error::Storage(format!(
-                "the log is gone from {url}; is it mounted? If it is lost, set the schedule again"
+                "the log is missing from {url}; check that it is mounted. If it is lost, set the schedule again"
             )));
         }
 
-        let report = async |head: &SegmentHeader, trouble: Option<Error>| {
-            head.update_status(status);
+        let report = async |header: &SegmentHeader, error: Option<Error>| {
+            header.update_status(status);
             status.set_ms = Some(*set_ms);
-            status.error = trouble.map(|error| error.to_string());
+            status.error = error.map(|error| error.to_string());
             self.save_log_status(status).await;
         };
         record(self.cluster, &repository, FlushPolicy::default(), report).await
     }
 
     async fn save_log_status(&self, status: &LogStatus) {
-        // A status that is not saved shows as a lag.
+        // If this fails, the log merely appears to lag.
         let _ = self.cluster.change_backups(BackupChange::SaveLog(status.clone())).await;
     }
 
+    /// Inspects the location periodically and whenever another task requests it, and saves the result. Never returns.
     async fn inspect_location(&self) {
         let mut cache = InspectionCache::default();
         loop {
@@ -326,24 +343,25 @@ impl Service<'_> {
             if let Err(error) = self.update_window(&state, &mut window, &mut cache).await {
                 window.error = Some(error.to_string());
             }
-            let is_well = window.error.is_none() && window.refusal.is_none();
-            let saved = self.cluster.change_backups(BackupChange::SaveWindow(window)).await;
+            let is_healthy = window.error.is_none() && window.refusal.is_none();
+            let save_result = self.cluster.change_backups(BackupChange::SaveWindow(window)).await;
 
-            let pause = if is_well && saved.is_ok() {
+            let delay = if is_healthy && save_result.is_ok() {
                 INSPECTION_INTERVAL
             } else {
                 INSPECTION_RETRY_INTERVAL
             };
-            let requested = async {
+            let inspection_due = async {
                 while !self.is_inspection_due.get() {
                     sleep(self.cluster, POLL_INTERVAL / 4).await;
                 }
             };
-            timeout(self.cluster.client().runtime(), pause, requested).await;
+            timeout(self.cluster.client().runtime(), delay, inspection_due).await;
         }
     }
 
-    /// `state` was read before the location, so all that it names must be there.
+    /// Inspects the location once, and updates `window`. `state` must have been read before, so that a backup which it
+    /// records and the location lacks is really lost.
     async fn update_window(
         &self,
         state: &BackupState,
@@ -351,39 +369,41 @@ impl Service<'_> {
         cache: &mut InspectionCache,
     ) -> Result<()> {
         let began_ms = self.now_ms();
-        // Opened each time, because a key file or a mount may have changed.
+        // Open the repository each time, because a key file or a mount may have changed.
         let repository = self.repository()?.with_manifest_cache(cache.newest.clone());
 
-        let owned = async {
+        let ownership_check = async {
             Ownership::check(self.cluster, &repository).await?;
             self.check_unstamped_log(&repository).await
         };
-        if let Err(error) = owned.await {
+        if let Err(error) = ownership_check.await {
             return self.record_refusal(error, window).await;
         }
         window.refusal = None;
 
-        let found = inspect(&repository, &window.verified).await?;
+        let inspection = inspect(&repository, &window.verified).await?;
         let last_backup_ts = state.last_backup_ts();
         let damage = |reason: String, is_in_backup| {
             Some(BackupDamage { reason, is_in_backup, last_backup_ts })
         };
-        window.damage = match (&found.backup_damage, &found.log_damage) {
+        window.damage = match (&inspection.backup_damage, &inspection.log_damage) {
             (Some(error), _) => damage(error.to_string(), true),
             (None, Some(error)) => damage(error.to_string(), false),
-            (None, None) if found.backup_ts < last_backup_ts => {
+            (None, None) if inspection.backup_ts < last_backup_ts => {
                 damage("the last backup is missing".into(), false)
             }
             (None, None) => None,
         };
-        window.recovery_point = found.recovery_point;
-        window.verified = found.verified;
+
+        window.recovery_point = inspection.recovery_point;
+        window.verified = inspection.verified;
         window.checked_ms = began_ms;
         window.oldest_backup_ms = cache.oldest_backup_ms(&repository).await?;
         Ok(())
     }
 
-    /// Returns `error` unless it says that the location is not this cluster's.
+    /// Records in `window` that the cluster does not own the location, and marks the cluster as replaced if a standby
+    /// was promoted. Any other kind of `error` is returned.
     async fn record_refusal(&self, error: Error, window: &mut RecoveryWindow) -> Result<()> {
         let Error::NotOwner { reason, .. } = &error else { return Err(error) };
         let url = self.schedule.url.clone();
@@ -401,15 +421,19 @@ impl Service<'_> {
         Ok(())
     }
 
-    /// Version 0.1.0 writes no stamps, but saves the number of each segment just after writing it. So a segment beyond
-    /// that number is of another history, unless its scheduler was stopped in between.
+    /// Fails if a log written by version 0.1.0 belongs to another history.
+    ///
+    /// That version writes no stamps, but saves the number of each segment in the scheduler just after writing it. So
+    /// the log can be ahead of the saved number by at most one segment, if the scheduler stopped in between.
     async fn check_unstamped_log(&self, repository: &Repository) -> Result<()> {
-        let Some(last) = repository.last_intact_header().await?.filter(|head| head.stamp.is_none())
+        let Some(last_segment) =
+            repository.last_intact_header().await?.filter(|header| header.stamp.is_none())
         else {
             return Ok(());
         };
-        let saved = self.cluster.backup_state().await?.log.map_or(0, |log| log.segment);
-        if saved > 0 && last.number > saved + 1 {
+
+        let saved_number = self.cluster.backup_state().await?.log.map_or(0, |log| log.segment);
+        if saved_number > 0 && last_segment.number > saved_number + 1 {
             return Err(Error::NotOwner {
                 location: repository.location().to_string(),
                 reason: OwnershipError::Diverged,
@@ -427,22 +451,33 @@ impl Service<'_> {
     }
 }
 
-/// Spares each inspection the download of two manifests, which grow with the cluster.
+/// Saves each inspection from downloading the newest and the oldest manifest, which grow with the cluster.
 #[derive(Default)]
 struct InspectionCache {
-    newest: crate::repository::ManifestCache,
-    /// The number and the time of the oldest backup.
-    oldest: Option<(u64, u64)>,
+    newest: ManifestCache,
+    oldest: Option<OldestBackup>,
+}
+
+struct OldestBackup {
+    number: u64,
+    time_ms: u64,
 }
 
 impl InspectionCache {
+    /// Returns the time of the oldest backup with an intact manifest, in Unix milliseconds.
     async fn oldest_backup_ms(&mut self, repository: &Repository) -> Result<Option<u64>> {
         for number in repository.backup_numbers().await? {
-            if self.oldest.is_none_or(|(known, _)| known != number) {
-                let Some(manifest) = repository.intact_manifest(number).await? else { continue };
-                self.oldest = Some((number, Ts::from(manifest.ts).physical_ms()));
+            if let Some(oldest) = &self.oldest
+                && oldest.number == number
+            {
+                return Ok(Some(oldest.time_ms));
             }
-            return Ok(self.oldest.map(|(_, time_ms)| time_ms));
+
+            if let Some(manifest) = repository.intact_manifest(number).await? {
+                let time_ms = Ts::from(manifest.ts).physical_ms();
+                self.oldest = Some(OldestBackup { number, time_ms });
+                return Ok(Some(time_ms));
+            }
         }
         Ok(None)
     }

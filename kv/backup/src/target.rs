@@ -1,4 +1,4 @@
-//! Where a restore or an import writes: one keyspace of a cluster, perhaps under another prefix.
+//! Writes the pairs of a restore or an import to one keyspace of a cluster, optionally under another prefix.
 //!
 //! Pairs are written as any client writes them, and get new timestamps. So the cluster can be in use, and have any
 //! number of stores. Writing a pair twice does no harm, so a write with an unknown outcome is repeated.
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
-use skerry_client::{Client, CommitMode, Scan};
+use skerry_client::{Client, CommitMode};
 use skerry_client_core::{BackupExt as _, ColumnFamilyExt as _};
 use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::codec::boundary_near;
@@ -25,58 +25,59 @@ use crate::range::{KeySelection, key_form};
 /// The most that one write adds to a log entry, within the default `storage.entry-size-max`. Within a region, a
 /// transaction of this size commits with a single request.
 const BATCH_BYTES: usize = 7 << 20;
-/// The same for a cluster that refuses so much.
+/// The batch size for a cluster that rejects batches of [`BATCH_BYTES`].
 const SMALL_BATCH_BYTES: usize = 512 << 10;
-/// Covers a pair's commit record, and keeps a batch of tiny pairs below 60,000.
+/// The estimated overhead of a pair. It covers the commit record, and keeps a batch below 60,000 pairs.
 const PAIR_OVERHEAD_BYTES: usize = 128;
 /// A new region is split off after this many bytes: by default too many to be merged, and too few to be split.
 pub(crate) const REGION_BYTES: u64 = 64 << 20;
-/// Keys that one transaction counts or erases. A single one would not outlive garbage collection.
+/// How many keys one transaction counts or deletes. Garbage collection could overtake a single transaction for all.
 const SCAN_PAGE_KEYS: usize = 10_000;
-/// How often a write is tried. The client retries within each try.
+/// How often a write is attempted. The client also retries within each attempt.
 const WRITE_ATTEMPTS_MAX: usize = 5;
 
-/// A pair with its key as the application writes it.
+/// A key-value pair. The key is a user key, without a keyspace prefix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Pair {
     pub space: Space,
     pub key: Vec<u8>,
     pub value: Bytes,
-    /// In seconds since 1970; 0 for never.
+    /// The expiry time in Unix seconds, or 0 if the pair never expires.
     pub expires_at: u64,
 }
 
 impl Pair {
-    /// Estimates its part of a log entry, in which a transaction has the encoded key twice.
+    /// Estimates the pair's size in a raft log entry. A transaction writes the key twice, encoded as 9 bytes per 8.
     pub(crate) fn entry_bytes(&self) -> usize {
         self.value.len() + self.key.len() * 9 / 4 + PAIR_OVERHEAD_BYTES
     }
 }
 
-/// Returns the most [`Pair::entry_bytes`] of one write. Under a limit, that is a second's worth.
+/// Returns the size limit of a batch, in [`Pair::entry_bytes`]. With a rate limit, a batch takes about one second.
 pub(crate) fn batch_bytes(meter: &ProgressMeter<'_>) -> usize {
     meter.bytes_per_second().clamp(SMALL_BATCH_BYTES, BATCH_BYTES)
 }
 
-/// How far a restore or an import has come.
+/// The progress from which an interrupted restore or import resumes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
-    /// The first pieces of a restore that are written; or the first pairs of an import, of those that never expire.
+    /// For a restore, the number of leading pieces that are written. For an import, the number of leading pairs without
+    /// a TTL that are written.
     pub done: u64,
-    /// The pairs that these have.
+    /// The total number of pairs up to that point.
     pub pairs: u64,
 }
 
-/// What a restore or an import asks of the scheduler. A failure costs only time, and so is not returned.
+/// The calls that a restore or an import makes to the scheduler. A failure costs only time, and so is not returned.
 pub trait RestoreHooks {
     /// Starts a region at each boundary, and spreads these regions over the stores.
     fn split_and_scatter(&self, boundaries: Vec<Bytes>) -> LocalBoxFuture<'_, ()>;
 
-    /// Called after every step.
+    /// Records the progress. Called after every step.
     fn save_checkpoint(&self, checkpoint: Checkpoint);
 }
 
-/// Splits regions off near these keys, and scatters them. A raw key itself is no boundary for transactional clients.
+/// Splits regions near `keys`, and scatters them. A raw key itself is not a valid boundary for transactional clients.
 pub(crate) async fn split_near(
     scheduler: &dyn RestoreHooks,
     keys: impl IntoIterator<Item = Bytes>,
@@ -85,18 +86,21 @@ pub(crate) async fn split_near(
     scheduler.split_and_scatter(boundaries.collect()).await;
 }
 
-/// Returns the seconds since 1970. Expiry follows the cluster's time, which timestamps may be far ahead of.
+/// Returns the cluster's time in Unix seconds. TTLs follow this clock, because timestamps may be far ahead of it.
 pub type WallClock = Rc<dyn Fn() -> u64>;
 
+/// The destination of a restore or an import.
 pub struct Target<'a> {
     pub(crate) client: Client,
+    /// The source keys to write, and the prefix that they get.
     pub(crate) keys: &'a KeySelection,
     pub(crate) now_seconds: WallClock,
+    /// The size limit of a batch. It is lowered once the cluster has rejected a large batch.
     pub(crate) batch_bytes_max: Cell<usize>,
 }
 
 impl<'a> Target<'a> {
-    /// Writes to the keyspace of `client`.
+    /// Returns a target that writes to the keyspace of `client`.
     pub fn new(client: &Client, keys: &'a KeySelection, now_seconds: WallClock) -> Target<'a> {
         // A lock also names its primary key, so the largest values fit only into a one-phase commit.
         let options =
@@ -111,8 +115,8 @@ impl<'a> Target<'a> {
 
     /// Returns the region boundary at which a key is written.
     pub(crate) fn boundary(&self, space: Space, key: &[u8]) -> Bytes {
-        let form = key_form(space, self.client.keyspace());
-        form.to_boundary(&form.to_wire(&self.keys.rewrite_key(key))).into_owned().into()
+        let codec = key_form(space, self.client.keyspace());
+        codec.to_boundary(&codec.to_wire(&self.keys.rewrite_key(key))).into_owned().into()
     }
 
     /// Fails if the range to be written has raw or transactional pairs already.
@@ -124,8 +128,9 @@ impl<'a> Target<'a> {
             self.client.begin().await?.stream(&scan).try_next().await?
         };
         let Some((key, _)) = first else { return Ok(()) };
+
         Err(Error::Refused(format!(
-            "the cluster has {} keys there already, such as \"{}\"; choose another place with --into-prefix or \
+            "the target range already contains {} keys, such as \"{}\"; choose another range with --into-prefix or \
              --into-keyspace, or add --overwrite",
             if are_raw { "raw" } else { "transactional" },
             key.escape_ascii()
@@ -142,8 +147,10 @@ impl<'a> Target<'a> {
             } else {
                 self.client.begin().await?.stream(&scan).try_collect().await?
             };
-            let Some((last, _)) = page.last() else { return Ok(count) };
-            (scan.start, count) = ([last, &[0][..]].concat(), count + page.len() as u64);
+            let Some((last_key, _)) = page.last() else { return Ok(count) };
+
+            scan.start = key_after(last_key);
+            count += page.len() as u64;
         }
     }
 
@@ -158,7 +165,7 @@ impl<'a> Target<'a> {
         self.write_all(pairs, Op::Put, meter).await
     }
 
-    /// Puts and deletes distinct keys of the range. A pair that has expired deletes the value before it.
+    /// Applies puts and deletes to distinct keys of the range. An expired put deletes the key's previous value.
     pub(crate) async fn apply_changes(
         &self,
         space: Space,
@@ -169,12 +176,18 @@ impl<'a> Target<'a> {
         let mut puts = Vec::new();
         let mut deletes = Vec::new();
         for Record { key, value, expires_at, is_delete, .. } in records {
-            let is_gone = is_delete || (1..=now).contains(&expires_at);
-            let pairs = if is_gone { &mut deletes } else { &mut puts };
-            pairs.push(Pair { space, key: key.into(), value, expires_at });
+            let is_expired = expires_at != 0 && expires_at <= now;
+            let pair = Pair { space, key: key.into(), value, expires_at };
+            if is_delete || is_expired {
+                deletes.push(pair);
+            } else {
+                puts.push(pair);
+            }
         }
+
         self.write_all(deletes, Op::Delete, meter).await?;
-        self.write_all(puts, Op::Put, meter).await.map(drop)
+        self.write_all(puts, Op::Put, meter).await?;
+        Ok(())
     }
 
     /// Deletes a part of the range. Transactional keys keep their history, as with any client's delete.
@@ -184,19 +197,22 @@ impl<'a> Target<'a> {
             self.client.delete_range_in(column_family(space), &scan).await?;
             return Ok(());
         }
-        // The scan returns keys that are renamed already.
-        let all = KeySelection::default();
-        let plain = Target::new(&self.client, &all, self.now_seconds.clone());
-        let pair = |(key, _)| Pair { space, key, value: Bytes::new(), expires_at: 0 };
+
+        // The scanned keys already have the new prefix, so delete them through a target that does not rewrite keys.
+        let all_keys = KeySelection::default();
+        let verbatim_target = Target::new(&self.client, &all_keys, self.now_seconds.clone());
+        let to_pair = |(key, _)| Pair { space, key, value: Bytes::new(), expires_at: 0 };
         loop {
             let txn = self.client.begin().await?;
-            let page: Vec<Pair> = txn.stream(&scan).map_ok(pair).try_collect().await?;
+            let page: Vec<Pair> = txn.stream(&scan).map_ok(to_pair).try_collect().await?;
             let Some(last) = page.last() else { return Ok(()) };
-            scan.start = [&last.key, &[0][..]].concat();
-            plain.write_all(page, Op::Delete, &ProgressMeter::silent()).await?;
+            scan.start = key_after(&last.key);
+            verbatim_target.write_all(page, Op::Delete, &ProgressMeter::silent()).await?;
         }
     }
 
+    /// Sorts the pairs and writes them in batches, which shrink if the cluster rejects them. Returns the number of
+    /// pairs.
     async fn write_all(
         &self,
         mut pairs: Vec<Pair>,
@@ -204,12 +220,15 @@ impl<'a> Target<'a> {
         meter: &ProgressMeter<'_>,
     ) -> Result<u64> {
         pairs.sort_by(|one, other| (one.space, &one.key).cmp(&(other.space, &other.key)));
-        for mut rest in pairs.chunk_by(|one, other| one.space == other.space) {
+
+        for mut remaining in pairs.chunk_by(|one, other| one.space == other.space) {
             let mut pairs_max = usize::MAX;
-            while !rest.is_empty() {
+            while !remaining.is_empty() {
                 let bytes_max = self.batch_bytes_max.get().min(batch_bytes(meter));
-                let (batch, later) = rest.split_at(first_batch_len(rest, bytes_max).min(pairs_max));
+                let (batch, after_batch) =
+                    remaining.split_at(first_batch_len(remaining, bytes_max).min(pairs_max));
                 match self.write_batch(batch[0].space, op, batch).await {
+                    // The cluster may be configured with a lower entry size limit than the default.
                     Err(Error::Cluster(skerry_client::Error::Invalid(_)))
                         if bytes_max > SMALL_BATCH_BYTES =>
                     {
@@ -221,28 +240,36 @@ impl<'a> Target<'a> {
                         pairs_max = batch.len() / 2;
                         continue;
                     }
-                    written => written?,
+                    result => result?,
                 }
+
+                // Let the batches grow again after a success.
                 pairs_max = pairs_max.saturating_mul(2);
-                meter
-                    .consume(batch.iter().map(|it| (it.key.len() + it.value.len()) as u64).sum())
-                    .await;
-                rest = later;
+                let bytes =
+                    batch.iter().map(|pair| (pair.key.len() + pair.value.len()) as u64).sum();
+                meter.consume(bytes).await;
+                remaining = after_batch;
             }
         }
         Ok(pairs.len() as u64)
     }
 
+    /// Writes one batch, and retries after temporary errors.
     async fn write_batch(&self, space: Space, op: Op, pairs: &[Pair]) -> Result<()> {
-        let mut tries = 1;
+        let mut attempts = 1;
         loop {
-            let written = match is_raw(space) {
-                true if op == Op::Delete => self.delete(space, pairs).await,
-                true => self.put(space, pairs).await,
-                false => self.commit(op, pairs).await,
+            let result = if is_raw(space) {
+                match op {
+                    Op::Put => self.put_raw(space, pairs).await,
+                    Op::Delete => self.delete_raw(space, pairs).await,
+                }
+            } else {
+                self.commit(op, pairs).await
             };
-            match written {
-                Err(error) if error.is_temporary() && tries < WRITE_ATTEMPTS_MAX => tries += 1,
+            match result {
+                Err(error) if error.is_temporary() && attempts < WRITE_ATTEMPTS_MAX => {
+                    attempts += 1
+                }
                 result => return result,
             }
         }
@@ -259,32 +286,42 @@ impl<'a> Target<'a> {
         Ok(txn.commit().await?)
     }
 
-    async fn delete(&self, space: Space, pairs: &[Pair]) -> Result<()> {
+    async fn delete_raw(&self, space: Space, pairs: &[Pair]) -> Result<()> {
         let keys = pairs.iter().map(|pair| self.keys.rewrite_key(&pair.key));
         Ok(self.client.delete_many_in(column_family(space), keys).await?)
     }
 
-    async fn put(&self, space: Space, pairs: &[Pair]) -> Result<()> {
+    async fn put_raw(&self, space: Space, pairs: &[Pair]) -> Result<()> {
         let now = (self.now_seconds)();
         // A TTL of 0 would make a pair that has just expired stay for ever.
-        let ttl = |at: u64| if at == 0 { 0 } else { at.saturating_sub(now).max(1) };
-        let pairs = pairs
-            .iter()
-            .map(|it| (self.keys.rewrite_key(&it.key), it.value.to_vec(), ttl(it.expires_at)));
-        Ok(self
-            .client
+        let ttl = |expires_at: u64| {
+            if expires_at == 0 { 0 } else { expires_at.saturating_sub(now).max(1) }
+        };
+        let pairs = pairs.iter().map(|pair| {
+            (self.keys.rewrite_key(&pair.key), pair.value.to_vec(), ttl(pair.expires_at))
+        });
+
+        self.client
             .with_unlimited_batches()
             .put_many_with_ttls(column_family(space), pairs)
-            .await?)
+            .await?;
+        Ok(())
     }
 }
 
-#[derive(Clone, Copy, PartialEq)]
+/// What to do with the keys of a batch.
+#[derive(Clone, Copy)]
 enum Op {
     Put,
     Delete,
 }
 
+/// Returns the smallest key that is greater than `key`.
+fn key_after(key: &[u8]) -> Vec<u8> {
+    [key, &[0][..]].concat()
+}
+
+/// Returns the column family of a space as requests name it. The empty name is the default column family.
 fn column_family(space: Space) -> &'static str {
     match space {
         Space::RawLock => "lock",
@@ -293,15 +330,20 @@ fn column_family(space: Space) -> &'static str {
     }
 }
 
-/// Returns the number of pairs in the first of equal batches. A small last one would not be ingested.
+/// Divides `pairs` into batches of about equal size, and returns the length of the first, which is at least 1. Filling
+/// each batch to `bytes_max` could leave a last batch that is too small to be ingested.
 fn first_batch_len(pairs: &[Pair], bytes_max: usize) -> usize {
-    let all: usize = pairs.iter().map(Pair::entry_bytes).sum();
-    let share = all.div_ceil(all.div_ceil(bytes_max));
+    assert!(!pairs.is_empty(), "a batch needs at least one pair");
+    let total_bytes: usize = pairs.iter().map(Pair::entry_bytes).sum();
+    let batch_count = total_bytes.div_ceil(bytes_max);
+    let target_bytes = total_bytes.div_ceil(batch_count);
+
     let mut bytes = 0;
-    let fits = |pair: &&Pair| {
-        let is_short = bytes < share;
+    for (index, pair) in pairs.iter().enumerate() {
+        if bytes >= target_bytes || bytes + pair.entry_bytes() > bytes_max {
+            return index.max(1);
+        }
         bytes += pair.entry_bytes();
-        is_short && bytes <= bytes_max
-    };
-    pairs.iter().take_while(fits).count().max(1)
+    }
+    pairs.len()
 }

@@ -1,5 +1,5 @@
-//! Backups without a cluster: the example of the crate's header, corruption, expiry and plain files. The simulator and
-//! `tests/tests/processes/backup/mod.rs` make real ones.
+//! Tests that need no cluster: the example in the crate's header, corruption, expiry and JSON Lines. The simulator and
+//! `tests/tests/processes/backup/mod.rs` back up real clusters.
 
 use bytes::Bytes;
 use object_store::ObjectStoreExt as _;
@@ -44,8 +44,8 @@ fn piece(
 }
 
 /// Returns `piece` at `until`, with one more layer if there are files.
-fn raised(piece: &Piece, until: u64, files: Vec<DataFile>, pairs: u64) -> Piece {
-    let layers = piece.layers.iter().cloned().chain(Some(files).filter(|it| !it.is_empty()));
+fn updated(piece: &Piece, until: u64, files: Vec<DataFile>, pairs: u64) -> Piece {
+    let layers = piece.layers.iter().cloned().chain(Some(files).filter(|files| !files.is_empty()));
     Piece { until, pairs, layers: layers.collect(), ..piece.clone() }
 }
 
@@ -53,51 +53,56 @@ fn publish(
     repository: &Repository,
     mut draft: Draft,
     ts: u64,
-    all: Vec<(Piece, PieceHistory)>,
+    pieces: Vec<(Piece, PieceHistory)>,
 ) -> Manifest {
-    for (piece, history) in all {
+    for (piece, history) in pieces {
         draft.record(ExportOutput { pieces: vec![piece], history, gaps: Vec::new() })
     }
-    let about = ClusterMetadata {
+    let metadata = ClusterMetadata {
         keyspaces: [("DEFAULT".to_string(), 0)].into(),
         ..ClusterMetadata::default()
     };
-    let manifest = draft.finish(ts, about);
+    let manifest = draft.finish(ts, metadata);
     block_on(repository.publish(&manifest)).expect("the number is free");
     manifest
 }
 
 /// The three backups of the header. The raw pair `r` changes before the last.
 fn example() -> Repository {
-    let at = &Repository::in_memory();
+    let repository = &Repository::in_memory();
     let txn = Space::Transactional;
     let raw = Space::Raw;
-    let a = piece(txn, ("", "m"), 10, file(at, 10, "a@5=1 b@5=1"), 2);
-    let m = piece(txn, ("m", ""), 10, file(at, 10, "m@7=1"), 1);
-    let r = piece(raw, ("", ""), 10, file(at, 10, "r@0=1"), 1);
+    let a = piece(txn, ("", "m"), 10, file(repository, 10, "a@5=1 b@5=1"), 2);
+    let m = piece(txn, ("m", ""), 10, file(repository, 10, "m@7=1"), 1);
+    let r = piece(raw, ("", ""), 10, file(repository, 10, "r@0=1"), 1);
     let kept = |pieces: [&Piece; 3]| pieces.map(|piece| (piece.clone(), PieceHistory::Kept)).into();
-    let first = publish(at, Draft::empty(1, 7, false), 10, kept([&a, &m, &r]));
+    let first = publish(repository, Draft::empty(1, 7, false), 10, kept([&a, &m, &r]));
 
     // The versions of a key may be spread over the files of a layer.
-    let a = raised(&a, 20, vec![file(at, 20, "a@18=3"), file(at, 20, "a@15=2 b@16=")], 1);
-    let m = raised(&m, 20, Vec::new(), 1);
-    let r = raised(&r, 20, Vec::new(), 1);
-    let second = publish(at, Draft::from_previous(first), 20, kept([&a, &m, &r]));
+    let a = updated(
+        &a,
+        20,
+        vec![file(repository, 20, "a@18=3"), file(repository, 20, "a@15=2 b@16=")],
+        1,
+    );
+    let m = updated(&m, 20, Vec::new(), 1);
+    let r = updated(&r, 20, Vec::new(), 1);
+    let second = publish(repository, Draft::from_previous(first), 20, kept([&a, &m, &r]));
 
-    let old_a = raised(&a, 30, vec![file(at, 30, "a@27=4 b@24=5")], 2);
-    let all = vec![
+    let old_a = updated(&a, 30, vec![file(repository, 30, "a@27=4 b@24=5")], 2);
+    let pieces = vec![
         (
-            piece(txn, ("", "m"), 30, file(at, 30, "a@27=4 b@24=5 c@1=6"), 3),
+            piece(txn, ("", "m"), 30, file(repository, 30, "a@27=4 b@24=5 c@1=6"), 3),
             PieceHistory::Retired(vec![old_a]),
         ),
-        (raised(&m, 30, vec![file(at, 30, "n@26=1")], 2), PieceHistory::Kept),
+        (updated(&m, 30, vec![file(repository, 30, "n@26=1")], 2), PieceHistory::Kept),
         (
-            piece(raw, ("", ""), 30, file(at, 30, "r@0=2"), 1),
-            PieceHistory::Retired(vec![raised(&r, 30, vec![], 1)]),
+            piece(raw, ("", ""), 30, file(repository, 30, "r@0=2"), 1),
+            PieceHistory::Retired(vec![updated(&r, 30, vec![], 1)]),
         ),
     ];
-    publish(at, Draft::from_previous(second), 30, all);
-    at.clone()
+    publish(repository, Draft::from_previous(second), 30, pieces);
+    repository.clone()
 }
 
 /// Returns the pairs at `ts` as `a=1 b=2`, or the error.
@@ -109,8 +114,9 @@ fn pairs_at(repository: &Repository, ts: u64) -> String {
         let moment = Moment::new(repository, &manifest, ts)?;
         let mut pairs = Vec::new();
         for piece in &moment.pieces {
-            let text =
-                |it: Record| format!("{}={}", it.key.escape_ascii(), it.value.escape_ascii());
+            let text = |record: Record| {
+                format!("{}={}", record.key.escape_ascii(), record.value.escape_ascii())
+            };
             let take = async |records: Vec<Record>| {
                 pairs.extend(records.into_iter().map(text));
                 Ok(())
@@ -145,14 +151,14 @@ fn every_moment_since_the_first_backup_can_be_read() {
 fn any_flipped_byte_is_found_and_its_file_named() {
     let repository = example();
     let files =
-        block_on(repository.data_files()).unwrap().into_keys().map(|it| format!("data/{it}"));
+        block_on(repository.data_files()).unwrap().into_keys().map(|name| format!("data/{name}"));
     for name in files.chain((1..=3).map(|number| format!("backups/00000{number}"))) {
         let store = &repository.store;
         let path = name.as_str().into();
         let whole = block_on(async { store.get(&path).await?.bytes().await }).unwrap();
-        for place in (0..whole.len()).step_by(whole.len().div_ceil(40)).chain([whole.len() - 1]) {
+        for offset in (0..whole.len()).step_by(whole.len().div_ceil(40)).chain([whole.len() - 1]) {
             let mut flipped = whole.to_vec();
-            flipped[place] ^= 1;
+            flipped[offset] ^= 1;
             block_on(store.put(&path, flipped.into())).unwrap();
             let corrupted =
                 block_on(verify(&repository, None, &ProgressMeter::silent())).unwrap().corrupted;
@@ -195,7 +201,7 @@ fn a_slow_backup_cannot_take_a_number_that_has_expired() {
     let second = block_on(repository.require_manifest(Some(2))).unwrap();
     block_on(expire(&repository, 30, 1)).unwrap();
     let refused = block_on(repository.publish(&second)).unwrap_err();
-    assert_eq!(refused.to_string(), "another backup to memory was faster");
+    assert_eq!(refused.to_string(), "another backup to memory finished first");
 }
 
 #[test]
@@ -204,7 +210,7 @@ fn only_one_of_two_concurrent_backups_is_completed() {
     let third = block_on(repository.require_manifest(None)).unwrap();
     block_on(repository.publish(&third)).expect("the same write may arrive twice");
     let refused = block_on(repository.publish(&Manifest { ts: 31, ..third })).unwrap_err();
-    assert_eq!(refused.to_string(), "another backup to memory was faster");
+    assert_eq!(refused.to_string(), "another backup to memory finished first");
 }
 
 #[test]
@@ -218,7 +224,7 @@ fn a_draft_updates_its_pieces_and_reads_the_gaps_between_them() {
         }
         ExportTask::Update(_) => "update".to_string(),
     });
-    assert_eq!(Vec::from_iter(tasks), ["..b", "b..d", "update", "m..t", "t.."]);
+    assert_eq!(tasks.collect::<Vec<_>>(), ["..b", "b..d", "update", "m..t", "t.."]);
 }
 
 #[test]
@@ -272,16 +278,18 @@ fn a_location_with_a_secret_is_refused_without_showing_it() {
 
 #[test]
 fn a_missing_file_is_found_at_once_and_a_corrupt_one_in_its_turn() {
-    let at = &Repository::in_memory();
-    let mut files = ["a@1=1", "b@1=1", "c@1=1", "d@1=1"].map(|versions| file(at, 10, versions));
+    let repository = &Repository::in_memory();
+    let mut files =
+        ["a@1=1", "b@1=1", "c@1=1", "d@1=1"].map(|versions| file(repository, 10, versions));
     files.sort();
     let zeros = vec![0; files[2].stored_bytes as usize];
-    block_on(at.store.put(&format!("data/{}", files[2].name).into(), zeros.into())).unwrap();
-    block_on(at.delete_data_file(&files[3].name)).unwrap();
+    block_on(repository.store.put(&format!("data/{}", files[2].name).into(), zeros.into()))
+        .unwrap();
+    block_on(repository.delete_data_file(&files[3].name)).unwrap();
     let mut verified_to = String::new();
     let found = [(); 7].map(|()| {
         block_on(verify_incrementally(
-            at,
+            repository,
             files.iter().collect(),
             None,
             4,
@@ -302,7 +310,7 @@ fn expiry_keeps_a_number_of_backups_whatever_their_times() {
     );
 }
 
-/// Five bytes with a right checksum made a restore allocate 4 GiB.
+/// Regression test: a file of five bytes with a valid checksum made a restore allocate 4 GiB.
 #[test]
 fn a_data_file_cannot_claim_more_than_it_could_hold() {
     let repository = Repository::in_memory();
@@ -320,7 +328,7 @@ fn a_data_file_cannot_claim_more_than_it_could_hold() {
 
 #[test]
 fn progress_is_saved_in_increments_and_stale_ones_are_ignored() {
-    let at = &Repository::in_memory();
+    let repository = &Repository::in_memory();
     let mut draft = Draft::empty(1, 7, false);
     let save = |draft: &mut Draft, run, until| {
         let piece = Piece { until, ..Piece::default() };
@@ -329,8 +337,8 @@ fn progress_is_saved_in_increments_and_stale_ones_are_ignored() {
             history: PieceHistory::Retired(vec![piece]),
             gaps: Vec::new(),
         });
-        block_on(draft.save(at, run, Default::default())).unwrap();
-        let saved = block_on(at.load_unfinished()).unwrap().unwrap();
+        block_on(draft.save(repository, run, Default::default())).unwrap();
+        let saved = block_on(repository.load_unfinished()).unwrap().unwrap();
         assert_eq!(Draft::from_unfinished(saved.clone()).to_manifest(), draft.to_manifest());
         saved.saves
     };
@@ -342,7 +350,7 @@ fn progress_is_saved_in_increments_and_stale_ones_are_ignored() {
     save(&mut Draft::empty(1, 7, false), 2, 40);
 }
 
-/// A backup of more than a day made the next one give up its versions, and so on for ever.
+/// Regression test: a backup that took over a day counted as a stall, so no later backup could be incremental.
 #[test]
 fn the_time_that_a_backup_takes_is_no_stall() {
     let hour = |hours: u64| Ts::compose(hours * 3_600_000, 0);

@@ -1,4 +1,4 @@
-//! Times and lists in messages.
+//! Converts between timestamps and wall-clock times, and shortens lists for messages.
 
 use std::time::Duration;
 
@@ -8,18 +8,18 @@ use skerry_scheduler::api::format_rfc3339;
 /// How many items of a longer list are shown.
 const ITEMS_SHOWN: usize = 5;
 
-/// Returns the time of a timestamp, in UTC.
+/// Formats the physical time of a timestamp, in UTC.
 pub fn format_ts(ts: u64) -> String {
     format_rfc3339(Ts::from(ts).physical_ms())
 }
 
-/// Returns the first timestamp of the moment that lies `time` before `wall_ms`.
-pub fn ts_before(wall_ms: u64, time: Duration) -> u64 {
-    let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    Ts::compose(wall_ms.saturating_sub(time_ms).min(Ts::PHYSICAL_MS_MAX), 0).get()
+/// Returns the first timestamp of the millisecond that is `age` before the Unix time `wall_ms`.
+pub fn ts_before(wall_ms: u64, age: Duration) -> u64 {
+    let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+    Ts::compose(wall_ms.saturating_sub(age_ms).min(Ts::PHYSICAL_MS_MAX), 0).get()
 }
 
-/// Joins the first few texts, and counts the rest.
+/// Joins texts with semicolons, without consecutive duplicates. A long list is cut short with "and N more".
 pub fn join_truncated(texts: impl IntoIterator<Item = String>) -> String {
     let mut texts: Vec<String> = texts.into_iter().collect();
     texts.dedup();

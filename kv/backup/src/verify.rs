@@ -12,11 +12,12 @@ use crate::meter::ProgressMeter;
 use crate::moment::Moment;
 use crate::repository::Repository;
 
-/// Files that are read at once.
+/// How many files are read concurrently.
 const READ_CONCURRENCY: usize = 8;
 /// Every backup verifies at least this much of the old files.
 const VERIFY_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 16 << 20 };
 
+/// How much [`verify`] has checked, and the damage that it has found.
 #[derive(Debug, Default)]
 pub struct VerifyReport {
     pub backups: usize,
@@ -27,33 +28,37 @@ pub struct VerifyReport {
     pub corrupted: Vec<Error>,
 }
 
-/// Checks backup `number`, or all and the log. A file that several backups share is read once.
+/// Checks backup `number` or, if that is `None`, all backups and the log. A shared file is read only once.
 pub fn verify<'a>(
     repository: &'a Repository,
     number: Option<u64>,
     meter: &'a ProgressMeter<'_>,
 ) -> LocalBoxFuture<'a, Result<VerifyReport>> {
     Box::pin(async move {
-        let mut verified = VerifyReport::default();
+        let mut report = VerifyReport::default();
         let ManifestSummary { files, origins, oldest_ts } =
-            read_manifests(repository, number, &mut verified).await?;
-        if verified.backups == 0 && verified.corrupted.is_empty() {
-            // Nothing to check is no success. This has the words for it.
+            read_manifests(repository, number, &mut report).await?;
+        if report.backups == 0 && report.corrupted.is_empty() {
+            // Finding no backup is a failure. `require_manifest` returns the error for it.
             repository.require_manifest(number).await?;
         }
-        verified.files = files.len();
-        verified.stored_bytes = files.iter().map(|file| file.stored_bytes).sum();
+
+        report.files = files.len();
+        report.stored_bytes = files.iter().map(|file| file.stored_bytes).sum();
         let corrupted = find_corrupted(repository, files.iter().collect(), meter).await?;
-        verified.corrupted.extend(corrupted.into_iter().map(|(_, error)| error));
-        if let Some(ts) = oldest_ts.filter(|_| number.is_none()) {
-            verified.segments =
-                repository.verify_log(ts, &origins, &mut verified.corrupted, meter).await?;
+        report.corrupted.extend(corrupted.into_iter().map(|(_, error)| error));
+
+        if number.is_none()
+            && let Some(ts) = oldest_ts
+        {
+            report.segments =
+                repository.verify_log(ts, &origins, &mut report.corrupted, meter).await?;
         }
-        Ok(verified)
+        Ok(report)
     })
 }
 
-/// What the manifests name.
+/// The data that is collected from the manifests in order to check the files and the log.
 #[derive(Default)]
 struct ManifestSummary {
     files: BTreeSet<DataFile>,
@@ -62,7 +67,7 @@ struct ManifestSummary {
 }
 
 impl VerifyReport {
-    /// Keeps an error that is a finding, and returns any other.
+    /// Adds an error that indicates damage to the report, and returns `None` for it. Other errors are passed on.
     fn record_corruption<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
         match result {
             Err(error @ (Error::Corrupted { .. } | Error::MixedHistories { .. })) => {
@@ -74,83 +79,97 @@ impl VerifyReport {
     }
 }
 
+/// Reads and checks all manifests, or only the given one. Damage is recorded in `report`.
 async fn read_manifests(
     repository: &Repository,
-    only: Option<u64>,
-    verified: &mut VerifyReport,
+    only_number: Option<u64>,
+    report: &mut VerifyReport,
 ) -> Result<ManifestSummary> {
-    let mut numbers: Vec<u64> = only.into_iter().collect();
+    let mut numbers: Vec<u64> = only_number.into_iter().collect();
     let mut owner = None;
-    if only.is_none() {
-        owner = verified.record_corruption(repository.owner().await)?.flatten();
+    if only_number.is_none() {
+        owner = report.record_corruption(repository.owner().await)?.flatten();
         numbers = repository.backup_numbers().await?;
-        // The backup before the first must have expired.
+        // Also look at the number before the first, to tell whether that backup has expired or was lost.
         if let Some(&first) = numbers.first() {
             numbers.insert(0, first.saturating_sub(1));
         }
     }
 
-    let mut found = ManifestSummary::default();
+    let mut summary = ManifestSummary::default();
     for number in numbers {
-        let Some(read) = verified.record_corruption(repository.manifest(number).await)? else {
+        let Some(manifest) = report.record_corruption(repository.manifest(number).await)? else {
             continue;
         };
-        let Some(manifest) = read else {
+        let Some(manifest) = manifest else {
             // An expiry leaves its hint before it deletes, so the hint is read afterwards.
-            if only.is_none() && number >= repository.read_oldest_hint().await?.unwrap_or(1) {
-                verified.corrupted.push(repository.missing_manifest_error(number));
+            if only_number.is_none() && number >= repository.read_oldest_hint().await?.unwrap_or(1)
+            {
+                report.corrupted.push(repository.missing_manifest_error(number));
             }
             continue;
         };
 
+        // The backup must share its history with the owner and the previous backup, and must cover all keys at both
+        // ends of its time range.
         let origin = manifest.origin();
-        let checked = (owner.iter().chain(found.origins.last()))
+        let mut other_origins = owner.iter().chain(summary.origins.last());
+        let result = other_origins
             .try_for_each(|other| origin.check_same_history(other))
             .and_then(|()| Moment::new(repository, &manifest, manifest.earliest_ts()))
             .and_then(|_| Moment::new(repository, &manifest, manifest.ts));
-        verified.backups += usize::from(verified.record_corruption(checked)?.is_some());
+        if report.record_corruption(result)?.is_some() {
+            report.backups += 1;
+        }
 
-        found.oldest_ts.get_or_insert(manifest.ts);
-        found.files.extend(manifest.files().cloned());
-        found.origins.push(origin);
+        summary.oldest_ts.get_or_insert(manifest.ts);
+        summary.files.extend(manifest.files().cloned());
+        summary.origins.push(origin);
     }
-    Ok(found)
+    Ok(summary)
 }
 
-/// Checks the files that a backup is about to take over: that all are there, and the checksums of one in `parts`.
-/// Those take turns, in the order of their checksums after `verified_to`. Those that have changed since the
-/// `previous` backup do not wait for their turn. Returns the names of the corrupted ones.
+/// Checks the files that a backup is about to reuse, and returns the names of the missing and corrupted ones.
+///
+/// All files must exist, but only a share of them is read, so that each is read once in `cycle_backups` backups. They
+/// take turns in the order of their checksums, starting after `verified_to`, which is advanced. A file that was
+/// modified after the `previous` backup is read out of turn.
 pub(crate) async fn verify_incrementally(
     repository: &Repository,
     mut files: Vec<&DataFile>,
     previous: Option<&Manifest>,
-    parts: u64,
+    cycle_backups: u64,
     verified_to: &mut String,
     meter: &ProgressMeter<'_>,
 ) -> Result<BTreeSet<String>> {
+    // Start after `verified_to`, and wrap around.
     files.sort_by_key(|file| (file.checksum() <= verified_to.as_str(), file.checksum()));
-    let all: u64 = files.iter().map(|file| file.stored_bytes).sum();
-    let mut budget = VERIFY_BYTES_MIN.max(all.div_ceil(parts.max(1)));
+    let total_bytes: u64 = files.iter().map(|file| file.stored_bytes).sum();
+    let mut budget_bytes = VERIFY_BYTES_MIN.max(total_bytes.div_ceil(cycle_backups.max(1)));
+
     let listing = repository.data_files().await?;
-    let mut share = Vec::new();
-    let mut corrupted = BTreeSet::new();
     let changed: BTreeSet<&DataFile> = match previous {
         Some(previous) => repository.changed_files(previous, &listing).await?.into_iter().collect(),
         None => BTreeSet::new(),
     };
+
+    let mut files_to_read = Vec::new();
+    let mut corrupted = BTreeSet::new();
     for file in files {
-        if budget > 0 {
-            budget = budget.saturating_sub(file.stored_bytes);
+        if budget_bytes > 0 {
+            budget_bytes = budget_bytes.saturating_sub(file.stored_bytes);
             *verified_to = file.checksum().to_string();
-            share.push(file);
+            files_to_read.push(file);
         } else if changed.contains(file) {
-            share.push(file);
+            files_to_read.push(file);
         } else if !repository.has_data_file(file, &listing).await? {
             corrupted.insert(file.name.clone());
         }
     }
-    corrupted
-        .extend(find_corrupted(repository, share, meter).await?.into_iter().map(|(name, _)| name));
+
+    for (name, _) in find_corrupted(repository, files_to_read, meter).await? {
+        corrupted.insert(name);
+    }
     Ok(corrupted)
 }
 
@@ -164,9 +183,10 @@ async fn find_corrupted(
     let mut checks = stream::iter(files)
         .map(async |file| (file, repository.read_verified(file).await))
         .buffered(READ_CONCURRENCY);
+
     let mut corrupted = Vec::new();
-    while let Some((file, checked)) = checks.next().await {
-        match checked {
+    while let Some((file, result)) = checks.next().await {
+        match result {
             Ok(content) => meter.add_bytes(content.len() as u64),
             Err(error @ Error::Corrupted { .. }) => corrupted.push((file.name.clone(), error)),
             Err(error) => return Err(error),

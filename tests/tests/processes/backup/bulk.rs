@@ -98,7 +98,7 @@ async fn a_restore_resumes_with_its_backup_and_an_import_with_its_source() {
     ctl(to, &format!("{restore} --resume")).assert_failed(&["leave out --resume"]);
 
     interrupt(to, &format!("{restore} --overwrite"));
-    ctl(to, &format!("{restore} --restart")).assert_failed(&["keys there already"]);
+    ctl(to, &format!("{restore} --restart")).assert_failed(&["target range already contains"]);
     // After a restart, even a refused one, nothing that the first run has written is skipped.
     run(to, "raw delete key-00000");
     run(to, &format!("{restore} --resume"));

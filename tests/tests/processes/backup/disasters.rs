@@ -121,7 +121,8 @@ async fn an_interrupted_restore_is_an_alarm_until_it_is_resumed() {
         (!ctl(to, "health").status.success()).then_some(())
     });
     // A restart that is refused must not make the cluster forget.
-    ctl(to, &format!("backup restore {folder} --restart")).assert_failed(&["there already"]);
+    ctl(to, &format!("backup restore {folder} --restart"))
+        .assert_failed(&["target range already contains"]);
     assert!(ctl(to, "health").stdout.contains("was interrupted"));
 
     run(to, &format!("backup restore {folder} --resume"));

@@ -25,7 +25,7 @@ async fn the_empty_key_is_backed_up_restored_exported_and_imported() {
         run(to, &format!("export {file}"));
         run(last, &format!("import {file}"));
         assert_eq!(contents(&connect(last).await).await, "=new | =new");
-        ctl(last, &format!("import {file}")).assert_failed(&["keys there already"]);
+        ctl(last, &format!("import {file}")).assert_failed(&["target range already contains"]);
     }
 }
 

@@ -106,7 +106,7 @@ fn the_log_waits_for_its_folder_and_begins_anew_only_when_told() {
     let lose_folder = || {
         std::fs::rename(&folder, &away).unwrap();
         until("it is missed", || {
-            run(from, "backup status").contains("is it mounted?").then_some(())
+            run(from, "backup status").contains("check that it is mounted").then_some(())
         });
     };
     run(from, &every);

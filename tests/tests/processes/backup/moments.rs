@@ -24,7 +24,7 @@ async fn a_wrong_delete_is_undone_from_the_moment_before_it() {
     assert_eq!(json(at, &format!("backup create {folder}"))["earliest_ts"], first["ts"]);
 
     let restore = |words: &str| ctl(at, &format!("backup restore {folder} --prefix user/ {words}"));
-    restore(&format!("--at {before}")).assert_failed(&["raw keys there already", "--overwrite"]);
+    restore(&format!("--at {before}")).assert_failed(&["already contains raw keys", "--overwrite"]);
     let restored = restore(&format!("--at {before} --into-prefix then/"));
     assert!(restored.stdout.contains("Raw keys have no history"), "{restored:?}");
     let shown = first["time"].as_str().expect("a time");

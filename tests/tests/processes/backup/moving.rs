@@ -18,7 +18,8 @@ async fn pairs_move_between_clusters_and_through_a_file() {
 
     ctl(to, &format!("import tikv://{from}")).assert_failed(&["--raw, --txn or both"]);
     assert_eq!(json(to, &format!("import tikv://{from} --raw --txn"))["pairs"], 2_503);
-    ctl(to, &format!("import tikv://{from} --txn")).assert_failed(&["keys there already"]);
+    ctl(to, &format!("import tikv://{from} --txn"))
+        .assert_failed(&["target range already contains"]);
     let file = place(&ground, "pairs.jsonl");
     assert_eq!(json(to, &format!("export {file}"))["pairs"], 2_503);
     ctl(to, &format!("export {file}")).assert_failed(&["already exists"]);
