@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use parking_lot::RwLock;
 use skerry_base::runtime::Runtime;
@@ -21,6 +22,7 @@ use skerry_proto::types::{KeyspaceId, StoreId, Ts};
 use tokio::runtime::Handle;
 use tonic::Status;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
+use tonic::transport::Endpoint;
 
 use self::commands::BatchCommandsProtocol;
 use self::stream::SharedStream;
@@ -32,14 +34,30 @@ use crate::transport::{BoxFuture, Transport};
 use crate::wire::{forwarded_status_error, status_error};
 
 mod commands;
-mod endpoint;
 pub mod scheduler_client;
 mod stream;
 mod timestamps;
 
-pub use self::endpoint::endpoint;
 pub use self::scheduler_client::SchedulerClient;
 pub use crate::wire::describe_status;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A machine that loses power closes no connection, so a silent one is pinged. PD treats more frequent pings as abuse.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns the settings of a connection to `address`.
+pub fn endpoint(address: &str) -> Result<Endpoint> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| {
+        let message = format!("address {address:?} cannot be used: {error}");
+        Error::Open(ErrorDetails::from(message).with_source(error))
+    })?;
+    Ok(endpoint
+        .connect_timeout(CONNECT_TIMEOUT)
+        .tcp_nodelay(true)
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT))
+}
 
 /// How requests travel to a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
 use super::{RESPONSE_TIMEOUT, SchedulerClient, parse_addresses};
-use crate::grpc::endpoint::endpoint;
+use crate::grpc::endpoint;
 
 /// A member that is silent for this long may be frozen or cut off, which closes no connection.
 const STALL_TIMEOUT: Duration = Duration::from_millis(300);

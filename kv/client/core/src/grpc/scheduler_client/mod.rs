@@ -28,7 +28,7 @@ use skerry_proto::{etcdpb, gcpb, metapb, pdpb};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::endpoint::endpoint;
+use super::endpoint;
 use crate::error::{Error, ErrorDetails, ErrorKind, Result};
 use crate::wire::{describe_status, refusal_error};
 
