@@ -368,7 +368,7 @@ fn ctl_at_the_port_of_a_store_says_what_answers_there() {
     let addresses = process.addresses();
     for words in ["region list", "raw scan"] {
         let ended = ctl(addresses.store, words);
-        ended.assert_failed(&["a store answers there, not a scheduler"]);
+        ended.assert_failed(&["the server there is a store, not a scheduler"]);
     }
     ctl(addresses.store, "store list").assert_failed(&["no scheduler"]);
     ctl(addresses.status, "store list").assert_failed(&["try /metrics"]);

@@ -12,7 +12,12 @@ use tonic::metadata::MetadataMap;
 use super::stream::{OpenFuture, ResponseSender, StreamProtocol};
 use crate::message::{Response, with_headers};
 
-pub(super) struct BatchCommandsProtocol(pub(super) TikvClient, pub(super) MetadataMap);
+/// Packs requests to one store into `BatchCommands` messages.
+pub(super) struct BatchCommandsProtocol {
+    pub(super) client: TikvClient,
+    /// The headers with which each stream is opened.
+    pub(super) headers: MetadataMap,
+}
 
 impl StreamProtocol for BatchCommandsProtocol {
     type Request = request::Cmd;
@@ -26,8 +31,8 @@ impl StreamProtocol for BatchCommandsProtocol {
         &self,
         messages: ReceiverStream<BatchCommandsRequest>,
     ) -> OpenFuture<BatchCommandsResponse> {
-        let mut store = self.0.clone();
-        let messages = with_headers(messages, &self.1);
+        let mut store = self.client.clone();
+        let messages = with_headers(messages, &self.headers);
         Box::pin(async move { store.batch_commands(messages).await })
     }
 
@@ -48,8 +53,11 @@ impl StreamProtocol for BatchCommandsProtocol {
     ) {
         for (id, response) in message.request_ids.into_iter().zip(message.responses) {
             let Some(caller) = callers.remove(&id) else { continue };
-            let unknown = || Status::unimplemented("the store does not know this command");
-            let _ = caller.send(response.cmd.and_then(Response::from_streamed).ok_or_else(unknown));
+            let result = response
+                .cmd
+                .and_then(Response::from_streamed)
+                .ok_or_else(|| Status::unimplemented("the store does not know this command"));
+            let _ = caller.send(result);
         }
     }
 }

@@ -104,15 +104,17 @@ impl GrpcExt for Client {
         scheduler: Arc<SchedulerClient>,
         options: GrpcOptions,
     ) -> Result<Client> {
-        // With API V2 a region starts exactly where that keyspace does. With V1 a split may happen to be there, so
-        // the label of the stores overrules it. TiKV's stores have no such label.
+        // Detect the API version. With V2, a region starts exactly where the default keyspace does. With V1, a split
+        // may happen to be there too, so the version label of the stores takes precedence. TiKV's stores have no such
+        // label.
         let (start, _) = keyspace_bounds(KeyMode::Raw, KeyspaceId::DEFAULT);
-        let (found, stores) = tokio::try_join!(scheduler.region(&start), scheduler.stores())?;
+        let (lookup, stores) = tokio::try_join!(scheduler.region(&start), scheduler.stores())?;
         let region =
-            found.region.ok_or_else(|| Error::Busy("the cluster is not ready yet".into()))?;
+            lookup.region.ok_or_else(|| Error::Busy("the cluster is not ready yet".into()))?;
         let mut labels = stores.iter().flat_map(|store| &store.labels);
         let is_version_1 = labels.any(|label| label.key == VERSION_LABEL && label.value == "1");
         let keyspace = (region.start_key == start && !is_version_1).then_some(KeyspaceId::DEFAULT);
+
         let transport = GrpcTransport::new(scheduler, options);
         for store in stores {
             let id = StoreId::new(store.id);
@@ -127,9 +129,10 @@ impl GrpcExt for Client {
 /// The [`Transport`] over gRPC.
 pub struct GrpcTransport {
     scheduler: Arc<SchedulerClient>,
+    /// The timestamp stream. It is replaced when it stalls.
     timestamps: RwLock<Arc<SharedStream<TsoProtocol>>>,
     options: GrpcOptions,
-    /// Sent with every call to a store.
+    /// The headers that are sent with every call to a store.
     headers: MetadataMap,
     stores: ConnectionPool<StoreId, StoreConnections>,
     runtime: Handle,
@@ -137,24 +140,28 @@ pub struct GrpcTransport {
 
 /// The connections to one store.
 struct StoreConnections {
-    connections: Vec<(TikvClient, Option<SharedStream<BatchCommandsProtocol>>)>,
+    connections: Vec<Connection>,
+    /// Counts requests, to select the connections in turn.
     next: AtomicUsize,
+}
+
+/// One connection to a store.
+struct Connection {
+    client: TikvClient,
+    /// The `BatchCommands` stream, if [`GrpcOptions::is_streamed`] is set.
+    stream: Option<SharedStream<BatchCommandsProtocol>>,
 }
 
 impl GrpcTransport {
     /// Creates the transport on the current runtime, without connecting.
     pub fn new(scheduler: Arc<SchedulerClient>, options: GrpcOptions) -> GrpcTransport {
-        let timestamps =
-            RwLock::new(Arc::new(SharedStream::new(TsoProtocol(Arc::clone(&scheduler)))));
-        let stores = ConnectionPool::following_certificates(scheduler.dialer().clone());
-        let runtime = Handle::current();
         GrpcTransport {
+            timestamps: RwLock::new(timestamp_stream(&scheduler)),
+            stores: ConnectionPool::following_certificates(scheduler.dialer().clone()),
             scheduler,
-            timestamps,
             options,
             headers: MetadataMap::new(),
-            stores,
-            runtime,
+            runtime: Handle::current(),
         }
     }
 
@@ -174,6 +181,7 @@ impl GrpcTransport {
         self.stores.remove(&store);
     }
 
+    /// Returns the pooled connections to a store, looking up its address if necessary.
     async fn connections(&self, store: StoreId) -> Result<Arc<Pooled<StoreConnections>>> {
         let lookup = || self.lookup_address(store);
         self.stores.resolve(store, lookup, |address| self.connect(store, address)).await
@@ -183,21 +191,27 @@ impl GrpcTransport {
         Ok(self.scheduler.store(store).await?.address)
     }
 
+    /// Creates the connections to a store. They open on first use.
     fn connect(&self, store: StoreId, address: &str) -> Result<StoreConnections> {
         let id = store.get();
         let dialer = self.scheduler.dialer();
         let endpoint = endpoint(address)
             .map_err(|error| Error::Busy(format!("store {id}: {error}").into()))?;
+
         // The tasks of a connection must outlive the runtime of the caller that happens to need it first.
         let _entered = self.runtime.enter();
         let connect = |_| {
-            let calls = TikvClient::new(dialer.connect_lazy(&endpoint))
+            let client = TikvClient::new(dialer.connect_lazy(&endpoint))
                 .max_decoding_message_size(usize::MAX);
             let stream = self.options.is_streamed.then(|| {
-                SharedStream::new(BatchCommandsProtocol(calls.clone(), self.headers.clone()))
+                SharedStream::new(BatchCommandsProtocol {
+                    client: client.clone(),
+                    headers: self.headers.clone(),
+                })
             });
-            (calls, stream)
+            Connection { client, stream }
         };
+
         let connections = (0..self.options.connections.max(1)).map(connect).collect();
         Ok(StoreConnections { connections, next: AtomicUsize::new(0) })
     }
@@ -206,31 +220,37 @@ impl GrpcTransport {
 impl StoreConnections {
     /// Returns a client for single calls.
     fn client(&self) -> TikvClient {
-        self.connections[0].0.clone()
+        self.connections[0].client.clone()
     }
 
+    /// Sends a request on the next connection: over its stream if possible, and otherwise as a unary call.
     async fn send(&self, mut request: Request, headers: &MetadataMap) -> Result<Response, Status> {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        let (calls, stream) = &self.connections[turn % self.connections.len()];
+        let Connection { client, stream } = &self.connections[turn % self.connections.len()];
         if let Some(stream) = stream {
             match request.into_streamed() {
                 Ok(command) => return stream.send(command).await,
                 Err(unstreamed) => request = unstreamed,
             }
         }
-        Box::pin(request.call(calls.clone(), headers)).await
+        Box::pin(request.call(client.clone(), headers)).await
     }
+}
+
+/// Creates a timestamp stream on the current runtime.
+fn timestamp_stream(scheduler: &Arc<SchedulerClient>) -> Arc<SharedStream<TsoProtocol>> {
+    Arc::new(SharedStream::new(TsoProtocol { scheduler: Arc::clone(scheduler) }))
 }
 
 /// Invalidates the address of a store if `result` suggests that it has moved.
 fn record_result(store: &Pooled<StoreConnections>, result: &mut Result<Response, Status>) {
-    let has_failed = match result {
+    let may_have_moved = match result {
         Ok(response) => {
-            response.region_error().as_ref().is_some_and(|it| it.store_not_match.is_some())
+            response.region_error().as_ref().is_some_and(|error| error.store_not_match.is_some())
         }
         Err(_) => true,
     };
-    if has_failed {
+    if may_have_moved {
         store.invalidate_address();
     }
 }
@@ -257,9 +277,11 @@ impl Transport for GrpcTransport {
                 Error::Busy(ErrorDetails::from_source(ErrorKind::Unavailable, error))
             })?;
             let target = self.connections(store).await?;
+
             let mut headers = self.headers.clone();
             let address = target.address().parse().expect("a URL has no control characters");
             headers.insert(FORWARDED_HOST_HEADER, address);
+
             let mut result = request.call(proxy.connection().client(), &headers).await;
             record_result(&proxy, &mut result);
             record_result(&target, &mut result);
@@ -275,25 +297,30 @@ impl Transport for GrpcTransport {
 
     fn region<'a>(&'a self, boundary: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
         Box::pin(async move {
-            let found = self.scheduler.region(boundary).await?;
-            let unknown = || Error::Busy("the scheduler knows no region for the key".into());
-            Ok((found.region.ok_or_else(unknown)?, found.leader.filter(|leader| leader.id != 0)))
+            let response = self.scheduler.region(boundary).await?;
+            let Some(region) = response.region else {
+                return Err(Error::Busy("the scheduler has no region for the key".into()));
+            };
+            Ok((region, response.leader.filter(|leader| leader.id != 0)))
         })
     }
 
     fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
         Box::pin(async move {
             let stream = self.timestamps.read().clone();
-            let streamed = self.scheduler.with_stall_timeout(stream.send(())).await;
-            if let Some(Ok(ts)) = streamed {
+            let stream_result = self.scheduler.with_stall_timeout(stream.send(())).await;
+            if let Some(Ok(ts)) = stream_result {
                 return Ok(ts);
             }
+
             // A single call tries every scheduler, and the next stream opens at the one that responds.
             let ts = Box::pin(self.scheduler.timestamp()).await?;
+
+            // Replace a stalled stream, unless a concurrent caller has already done so.
             let mut current = self.timestamps.write();
-            if streamed.is_none() && Arc::ptr_eq(&current, &stream) {
+            if stream_result.is_none() && Arc::ptr_eq(&current, &stream) {
                 let _entered = self.runtime.enter();
-                *current = Arc::new(SharedStream::new(TsoProtocol(Arc::clone(&self.scheduler))));
+                *current = timestamp_stream(&self.scheduler);
             }
             Ok(ts)
         })

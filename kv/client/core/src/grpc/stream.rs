@@ -13,46 +13,57 @@ use tonic::{Code, Response, Status, Streaming};
 use crate::transport::BoxFuture;
 use crate::wire::describe_status;
 
-/// Requests that wait for the task. Further callers wait for capacity.
+/// How many requests may be queued for the task. Further callers wait for capacity.
 const QUEUED_MAX: usize = 16_384;
 /// A message takes no more requests once it has this many, or this many bytes.
 const BATCH_REQUESTS_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Messages that wait for the network.
+/// How many messages may be queued for the network.
 const MESSAGES_MAX: usize = 2;
 
 /// The messages of one kind of stream. Requests are numbered consecutively.
 pub(super) trait StreamProtocol: Send + Sync + 'static {
+    /// The request of one caller.
     type Request: Send;
+    /// The response to one caller.
     type Response: Send;
+    /// A message to the server, which carries several requests.
     type Outgoing: Send;
+    /// A message from the server, which carries several responses.
     type Incoming: Send;
 
     /// Whether a message may be sent before the previous one has its response.
     const IS_PIPELINED: bool;
 
+    /// Opens a stream that sends `messages`.
     fn open(&self, messages: ReceiverStream<Self::Outgoing>) -> OpenFuture<Self::Incoming>;
 
+    /// Returns the number of bytes that a request adds to a message.
     fn size(request: &Self::Request) -> usize;
 
+    /// Builds one message from requests whose ids count up from `first_id`.
     fn pack(&self, first_id: u64, requests: Vec<Self::Request>) -> Self::Outgoing;
 
     /// Hands each response to its caller.
     fn unpack(message: Self::Incoming, callers: &mut BTreeMap<u64, ResponseSender<Self::Response>>);
 }
 
+/// Resolves to the incoming half of a stream once the server has sent its headers.
 pub(super) type OpenFuture<T> = BoxFuture<'static, Result<Response<Streaming<T>>, Status>>;
 
-/// Receives one response. Sending fails if the caller has given up, which is no error.
+/// Delivers one response to its caller. Sending fails if the caller has given up, which is not an error.
 pub(super) type ResponseSender<T> = oneshot::Sender<Result<T, Status>>;
 
 type QueuedRequest<P> =
     (<P as StreamProtocol>::Request, ResponseSender<<P as StreamProtocol>::Response>);
 
-pub(super) struct SharedStream<P: StreamProtocol>(mpsc::Sender<QueuedRequest<P>>);
+/// The handle through which callers send requests over a stream.
+pub(super) struct SharedStream<P: StreamProtocol> {
+    queue: mpsc::Sender<QueuedRequest<P>>,
+}
 
 impl<P: StreamProtocol> SharedStream<P> {
-    /// Starts the task, which ends when this is dropped.
+    /// Starts the task that owns the stream. The task ends when the handle is dropped.
     pub(super) fn new(protocol: P) -> SharedStream<P> {
         let (sender, queue) = mpsc::channel(QUEUED_MAX);
         let task = StreamTask {
@@ -63,46 +74,52 @@ impl<P: StreamProtocol> SharedStream<P> {
             next_id: 1,
         };
         tokio::spawn(task.run());
-        SharedStream(sender)
+        SharedStream { queue: sender }
     }
 
+    /// Queues a request and waits for its response.
     pub(super) async fn send(&self, request: P::Request) -> Result<P::Response, Status> {
         let (caller, response) = oneshot::channel();
-        self.0.send((request, caller)).await.map_err(|_| closed_status())?;
+        self.queue.send((request, caller)).await.map_err(|_| closed_status())?;
         response.await.map_err(|_| closed_status())?
     }
 }
 
+/// The task that owns the stream.
 struct StreamTask<P: StreamProtocol> {
     protocol: P,
     queue: mpsc::Receiver<QueuedRequest<P>>,
-    /// Taken from the queue and not sent yet.
+    /// A request that was taken from the queue, but not sent yet.
     next_request: Option<QueuedRequest<P>>,
-    /// The callers of the requests in flight.
+    /// The callers of the requests in flight, by request id.
     callers: BTreeMap<u64, ResponseSender<P::Response>>,
     next_id: u64,
 }
 
 impl<P: StreamProtocol> StreamTask<P> {
+    /// Opens a stream whenever there is a request and no stream, until the handle is dropped.
     async fn run(mut self) {
-        while let Some(first) = self.queue.recv().await {
-            // Otherwise the requests for a dead machine would pile up: each would wait for a connection in turn.
-            if first.1.is_closed() {
+        while let Some((request, caller)) = self.queue.recv().await {
+            // Skip abandoned requests. Those for a dead machine would pile up if each waited for a connection in turn.
+            if caller.is_closed() {
                 continue;
             }
-            self.next_request = Some(first);
+
+            self.next_request = Some((request, caller));
             let Err(mut status) = self.serve_stream().await else { return };
-            // Such a status would promise that nothing was executed, but it is about one message among many.
+
+            // Other codes may promise that nothing was executed, but the status concerns only one message among many.
             if status.code() != Code::Unavailable {
                 status = Status::unknown(describe_status(&status));
             }
-            let held = self.next_request.take().map(|(_, caller)| caller);
-            for caller in std::mem::take(&mut self.callers).into_values().chain(held) {
+            let unsent_caller = self.next_request.take().map(|(_, caller)| caller);
+            for caller in std::mem::take(&mut self.callers).into_values().chain(unsent_caller) {
                 let _ = caller.send(Err(status.clone()));
             }
         }
     }
 
+    /// Opens a stream and serves it. Returns an error when it breaks, and `Ok` when the handle is dropped.
     async fn serve_stream(&mut self) -> Result<(), Status> {
         let (outgoing, messages) = mpsc::channel(MESSAGES_MAX);
         let mut opening = self.protocol.open(ReceiverStream::new(messages));
@@ -124,6 +141,7 @@ impl<P: StreamProtocol> StreamTask<P> {
         }
     }
 
+    /// Moves as many queued requests as fit into one message, and registers their callers.
     fn pack(&mut self) -> P::Outgoing {
         let first_id = self.next_id;
         let mut requests = Vec::new();
@@ -142,6 +160,7 @@ impl<P: StreamProtocol> StreamTask<P> {
     }
 }
 
+/// Waits for the server's next message. Never resolves if the stream is not open yet.
 async fn next_message<T>(incoming: &mut Option<Streaming<T>>) -> Result<T, Status> {
     let Some(incoming) = incoming else { return std::future::pending().await };
     incoming.message().await?.ok_or_else(closed_status)

@@ -11,7 +11,10 @@ use tonic::Status;
 use super::scheduler_client::{SchedulerClient, largest_timestamp};
 use super::stream::{OpenFuture, ResponseSender, StreamProtocol};
 
-pub(super) struct TsoProtocol(pub(super) Arc<SchedulerClient>);
+/// Combines the timestamp requests of concurrent callers.
+pub(super) struct TsoProtocol {
+    pub(super) scheduler: Arc<SchedulerClient>,
+}
 
 impl StreamProtocol for TsoProtocol {
     type Request = ();
@@ -22,7 +25,7 @@ impl StreamProtocol for TsoProtocol {
     const IS_PIPELINED: bool = false;
 
     fn open(&self, messages: ReceiverStream<TsoRequest>) -> OpenFuture<TsoResponse> {
-        let mut scheduler = self.0.connection();
+        let mut scheduler = self.scheduler.connection();
         Box::pin(async move { scheduler.tso(messages).await })
     }
 
@@ -31,14 +34,16 @@ impl StreamProtocol for TsoProtocol {
     }
 
     fn pack(&self, _: u64, requests: Vec<()>) -> TsoRequest {
-        TsoRequest { header: self.0.header(), count: requests.len() as u32 }
+        TsoRequest { header: self.scheduler.header(), count: requests.len() as u32 }
     }
 
     fn unpack(message: TsoResponse, callers: &mut BTreeMap<u64, ResponseSender<Ts>>) {
-        let largest =
-            largest_timestamp(&message).filter(|_| message.count as usize == callers.len());
-        for (caller, below) in std::mem::take(callers).into_values().rev().zip(0..) {
-            let ts = largest.map(|largest| Ts::from(largest.get() - below));
+        let has_expected_count = message.count as usize == callers.len();
+        let largest = if has_expected_count { largest_timestamp(&message) } else { None };
+
+        // The timestamps are consecutive, and the last caller gets the largest.
+        for (caller, offset) in std::mem::take(callers).into_values().rev().zip(0..) {
+            let ts = largest.map(|largest| Ts::from(largest.get() - offset));
             let _ = caller.send(ts.ok_or_else(|| Status::unavailable("no timestamp was issued")));
         }
     }
@@ -59,8 +64,9 @@ mod tests {
             let timestamp = Some(Timestamp { physical: 7, logical: 9, ..Default::default() });
             let message = TsoResponse { count, timestamp, ..Default::default() };
             TsoProtocol::unpack(message, &mut [(1, first), (2, second)].into());
-            let given = [earlier, later].map(|mut it| it.try_recv().unwrap().ok().map(Ts::logical));
-            assert_eq!(given, expected);
+            let timestamps = [earlier, later]
+                .map(|mut receiver| receiver.try_recv().unwrap().ok().map(Ts::logical));
+            assert_eq!(timestamps, expected);
         }
     }
 }

@@ -18,12 +18,12 @@ impl Fence {
         self.standby_writer.load(Ordering::Relaxed)
     }
 
-    /// Whether a promoted standby has taken the cluster's place.
+    /// Whether a promoted standby has replaced the cluster.
     pub fn is_replaced(&self) -> bool {
         self.is_replaced.load(Ordering::Relaxed)
     }
 
-    /// Takes effect for all requests that begin later.
+    /// Updates the restrictions. They apply to all requests that begin later.
     pub fn set(&self, standby_writer: u64, is_replaced: bool) {
         self.standby_writer.store(standby_writer, Ordering::Relaxed);
         self.is_replaced.store(is_replaced, Ordering::Relaxed);

@@ -20,11 +20,13 @@ impl SchedulerClient {
     /// Adds an address to fall back on. Returns its index, or `None` if it is invalid.
     pub fn add_endpoint(&self, address: &str) -> Option<usize> {
         let mut endpoints = self.endpoints.write();
-        endpoints.iter().position(|(known, _)| known == address).or_else(|| {
-            endpoints
-                .push((address.to_string(), self.dialer.connect_lazy(&endpoint(address).ok()?)));
-            Some(endpoints.len() - 1)
-        })
+        if let Some(index) = endpoints.iter().position(|(known, _)| known == address) {
+            return Some(index);
+        }
+
+        let channel = self.dialer.connect_lazy(&endpoint(address).ok()?);
+        endpoints.push((address.to_string(), channel));
+        Some(endpoints.len() - 1)
     }
 
     /// The index of the address that calls and streams go to first.
@@ -32,33 +34,40 @@ impl SchedulerClient {
         self.current.load(Ordering::Relaxed)
     }
 
-    /// Asks all addresses at once for the leader, and goes there first from now on. Returns the leader's index.
+    /// Queries all addresses at once for the leader, and sends later calls there first. Returns the leader's index.
     pub async fn update_leader(&self) -> Option<usize> {
-        let ask = |(address, channel): (String, Channel)| {
-            Box::pin(async move {
-                let request = GetMembersRequest { header: self.header() };
-                let response =
-                    PdClient::new(channel).get_members(request).await.map_err(drop)?.into_inner();
-                self.check_header(&address, response.header.unwrap_or_default()).map_err(drop)?;
-                self.add_members(&response.members);
-                match response.members.len() {
-                    0 | 1 => Ok(response
-                        .leader
-                        .and_then(|leader| self.member_index(&leader))
-                        .unwrap_or(self.current_index())),
-                    _ => response.leader.and_then(|leader| self.add_member(&leader)).ok_or(()),
-                }
-            })
+        let query = |(address, channel): (String, Channel)| {
+            Box::pin(async move { self.query_leader(&address, channel).await.ok_or(()) })
         };
-        let calls = select_ok(self.endpoints.read().clone().into_iter().map(ask));
+        let calls = select_ok(self.endpoints.read().clone().into_iter().map(query));
         let (leader, _) = timeout(RESPONSE_TIMEOUT, calls).await.ok()?.ok()?;
         self.current.store(leader, Ordering::Relaxed);
         Some(leader)
     }
 
-    /// A single scheduler is reached by the address that was given, which may differ from the one it advertises.
+    /// Fetches the members from one scheduler. Returns the index of the leader that it reports.
+    async fn query_leader(&self, address: &str, channel: Channel) -> Option<usize> {
+        let request = GetMembersRequest { header: self.header() };
+        let response = PdClient::new(channel).get_members(request).await.ok()?.into_inner();
+        self.check_header(address, response.header.unwrap_or_default()).ok()?;
+
+        self.add_members(&response.members);
+        if response.members.len() > 1 {
+            return self.add_member(&response.leader?);
+        }
+
+        // The address that a single scheduler advertises is used only if it is known already.
+        let known_index = response.leader.and_then(|leader| self.member_index(&leader));
+        Some(known_index.unwrap_or(self.current_index()))
+    }
+
+    /// Adds the addresses of a group's members as fallbacks.
     pub(super) fn add_members(&self, members: &[Member]) {
-        for member in members.iter().filter(|_| members.len() > 1) {
+        // A single scheduler is reached by the configured address, which may differ from the one it advertises.
+        if members.len() <= 1 {
+            return;
+        }
+        for member in members {
             self.add_member(member);
         }
     }
@@ -69,6 +78,7 @@ impl SchedulerClient {
         self.endpoints.read().iter().position(|(known, _)| *known == address)
     }
 
+    /// Adds a member's address. Returns its index, or `None` if the member has no valid address.
     fn add_member(&self, member: &Member) -> Option<usize> {
         self.add_endpoint(parse_addresses(member.client_urls.first()?).first()?)
     }
@@ -86,7 +96,7 @@ impl SchedulerClient {
         }
     }
 
-    /// Gives up on a request to a stream that is slow, if there are other members to ask.
+    /// Waits for a request on a stream. Returns `None` if it stalls and there are other members to try.
     pub(crate) async fn with_stall_timeout<T>(
         &self,
         request: impl Future<Output = T>,

@@ -1,10 +1,10 @@
 //! Calls to the scheduler, for clients and for stores.
 //!
 //! 1. A call goes to the address that responded last. If that fails, it tries each of the others once.
-//! 2. Any member of a group answers. If one is slow to, the client asks all of them for their leader and moves there.
+//! 2. Any member of a group serves calls. If one is slow, the client queries all members for the leader, and switches.
 //! 3. Once the cluster id is known, every request carries it and every response is checked against it.
 //!
-//! **Invariant.** Every call here is safe to repeat: lost ids are not missed, and the other calls set or read state.
+//! **Invariant.** Every call here is safe to repeat: skipped ids do no harm, and the other calls set or read state.
 //! Checked by `calls_to_the_scheduler_can_be_repeated`.
 
 use std::sync::Arc;
@@ -43,8 +43,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How a call to the scheduler has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallOutcome {
+    /// The scheduler served the call.
     Ok,
+    /// The scheduler returned an error, or belongs to another cluster.
     Refused,
+    /// No scheduler of this cluster responded.
     Unreachable,
 }
 
@@ -57,7 +60,7 @@ pub enum SchedulerError {
     /// The scheduler refused the call.
     #[error("the scheduler refuses: {}", .0.message)]
     Refused(pdpb::Error),
-    /// The thing that was asked for does not exist.
+    /// The requested item does not exist.
     #[error("{0}")]
     NotFound(String),
     /// The scheduler belongs to another cluster.
@@ -92,7 +95,8 @@ pub type SchedulerResult<T> = Result<T, SchedulerError>;
 type AnyResponse = Box<dyn std::any::Any + Send>;
 
 /// A call to one scheduler.
-type Attempt<'a> = BoxFuture<'a, tonic::Result<(Option<pdpb::ResponseHeader>, AnyResponse)>>;
+type Attempt<'a> = BoxFuture<'a, AttemptResult>;
+type AttemptResult = tonic::Result<(Option<pdpb::ResponseHeader>, AnyResponse)>;
 
 /// A client of the scheduler.
 pub struct SchedulerClient {
@@ -100,10 +104,11 @@ pub struct SchedulerClient {
     endpoints: RwLock<Vec<(String, Channel)>>,
     /// The index of the address that responded last.
     current: AtomicUsize,
-    /// 0 until [`SchedulerClient::expect_cluster`].
+    /// The expected cluster id, or 0 until [`SchedulerClient::expect_cluster`] is called.
     cluster_id: AtomicU64,
     fence: Arc<Fence>,
     dialer: Dialer,
+    /// Receives the name and the outcome of each call.
     observer: Box<dyn Fn(&'static str, CallOutcome) + Send + Sync>,
 }
 
@@ -120,12 +125,12 @@ macro_rules! call {
     }};
 }
 
-/// Calls a method of a service of Skerry's own. Yields `None` if the scheduler lacks it, as a PD does.
-macro_rules! call_own {
+/// Calls a method of a Skerry-specific service. Yields `None` if the scheduler lacks the method, as PD does.
+macro_rules! call_extension {
     ($client:ident, $prefix:literal, $self:ident.$method:ident($request:ident)) => {{
         let call = |channel| async move {
             let mut client = $client::new(channel).max_decoding_message_size(usize::MAX);
-            match client.$method($request.clone()).await.map(|it| it.into_inner()) {
+            match client.$method($request.clone()).await.map(tonic::Response::into_inner) {
                 Ok(response) => Ok((response.header.clone(), Some(response))),
                 Err(status) if status.code() == Code::Unimplemented => {
                     let cluster_id = $self.cluster_id.load(Ordering::SeqCst);
@@ -140,11 +145,11 @@ macro_rules! call_own {
 
 /// Splits a list of addresses at its commas, and drops `http://` and `https://`.
 pub fn parse_addresses(list: &str) -> Vec<String> {
-    let plain = |address: &str| {
+    let host_and_port = |address: &str| {
         let address = address.trim().trim_start_matches("http://").trim_start_matches("https://");
         address.trim_end_matches('/').to_string()
     };
-    list.split(',').map(plain).collect()
+    list.split(',').map(host_and_port).collect()
 }
 
 impl SchedulerClient {
@@ -156,8 +161,9 @@ impl SchedulerClient {
     /// Like [`SchedulerClient::new`], with TLS if `dialer` has certificates.
     pub fn with_dialer(addresses: &[String], dialer: Dialer) -> Result<SchedulerClient> {
         if addresses.is_empty() {
-            return Err(Error::Invalid("no address of a scheduler is given".into()));
+            return Err(Error::Invalid("no scheduler address was given".into()));
         }
+
         let connect =
             |address: &String| Ok((address.clone(), dialer.connect_lazy(&endpoint(address)?)));
         let endpoints = addresses.iter().map(connect).collect::<Result<_>>()?;
@@ -192,7 +198,7 @@ impl SchedulerClient {
         let scheduler = SchedulerClient::with_dialer(addresses, dialer)?;
         match scheduler.cluster_id().await {
             Err(SchedulerError::Unreachable(reason)) => {
-                let message = format!("no scheduler answers; is a cluster running? {reason}");
+                let message = format!("no scheduler is responding; is a cluster running? {reason}");
                 return Err(Error::Open(ErrorDetails::new(ErrorKind::Unavailable, message)));
             }
             cluster_id => scheduler.expect_cluster(cluster_id?),
@@ -210,12 +216,9 @@ impl SchedulerClient {
 
     /// Returns the addresses, for messages.
     pub fn addresses(&self) -> String {
-        self.endpoints
-            .read()
-            .iter()
-            .map(|(address, _)| address.as_str())
-            .collect::<Vec<_>>()
-            .join(",")
+        let endpoints = self.endpoints.read();
+        let addresses: Vec<_> = endpoints.iter().map(|(address, _)| address.as_str()).collect();
+        addresses.join(",")
     }
 
     /// From now on, accepts only responses from this cluster.
@@ -231,7 +234,9 @@ impl SchedulerClient {
 
     /// Returns the connection to the address that responded last, for streams.
     pub fn connection(&self) -> PdClient {
-        PdClient::new(self.endpoints.read()[self.current.load(Ordering::Relaxed)].1.clone())
+        let endpoints = self.endpoints.read();
+        let (_, channel) = &endpoints[self.current_index()];
+        PdClient::new(channel.clone())
     }
 
     /// Returns the id of the scheduler's cluster, and learns the addresses of its members.
@@ -239,6 +244,7 @@ impl SchedulerClient {
         let pdpb::GetMembersResponse { header, members, .. } =
             call!(self.get_members(GetMembersRequest {}))?;
         self.add_members(&members);
+
         let cluster_id = header.map(|header| header.cluster_id).filter(|id| *id != 0);
         cluster_id.ok_or_else(|| {
             SchedulerError::Unreachable("it does not know its cluster yet".to_string())
@@ -284,14 +290,18 @@ impl SchedulerClient {
         limit: i32,
     ) -> SchedulerResult<Vec<pdpb::Region>> {
         let start_key = Bytes::copy_from_slice(boundary);
-        Ok(call!(self.scan_regions(ScanRegionsRequest { start_key, limit, ..Default::default() }))?
-            .regions)
+        let response = call!(self.scan_regions(ScanRegionsRequest {
+            start_key,
+            limit,
+            ..Default::default()
+        }))?;
+        Ok(response.regions)
     }
 
     /// Returns a store's address and state.
     pub async fn store(&self, store_id: StoreId) -> SchedulerResult<metapb::Store> {
-        let found = self.store_and_stats(store_id).await?.store;
-        found.ok_or_else(|| {
+        let store = self.store_and_stats(store_id).await?.store;
+        store.ok_or_else(|| {
             SchedulerError::NotFound(format!("the scheduler does not know {store_id}"))
         })
     }
@@ -306,15 +316,16 @@ impl SchedulerClient {
 
     /// Returns all stores that have not been removed.
     pub async fn stores(&self) -> SchedulerResult<Vec<metapb::Store>> {
-        Ok(call!(self.get_all_stores(GetAllStoresRequest { exclude_tombstone_stores: true }))?
-            .stores)
+        let response =
+            call!(self.get_all_stores(GetAllStoresRequest { exclude_tombstone_stores: true }))?;
+        Ok(response.stores)
     }
 
     /// Splits regions at these boundaries, and waits for about a second. Returns whether all are done.
     pub async fn split_regions(&self, split_keys: Vec<Bytes>) -> SchedulerResult<bool> {
-        Ok(call!(self.split_regions(SplitRegionsRequest { split_keys, retry_limit: 0 }))?
-            .finished_percentage
-            == 100)
+        let response =
+            call!(self.split_regions(SplitRegionsRequest { split_keys, retry_limit: 0 }))?;
+        Ok(response.finished_percentage == 100)
     }
 
     /// Begins to spread regions over the stores, evenly within their group. Returns those that cannot move now.
@@ -323,19 +334,19 @@ impl SchedulerClient {
         group: String,
         regions_id: Vec<u64>,
     ) -> SchedulerResult<Vec<u64>> {
-        Ok(call!(self.scatter_region(ScatterRegionRequest {
+        let response = call!(self.scatter_region(ScatterRegionRequest {
             group,
             regions_id,
             skip_store_limit: true,
             ..Default::default()
-        }))?
-        .failed_regions_id)
+        }))?;
+        Ok(response.failed_regions_id)
     }
 
     /// Whether an operator is running on a region. Fails if it has had none.
     pub async fn has_operator(&self, region_id: u64) -> SchedulerResult<bool> {
-        Ok(call!(self.get_operator(GetOperatorRequest { region_id }))?.status()
-            == pdpb::OperatorStatus::Running)
+        let response = call!(self.get_operator(GetOperatorRequest { region_id }))?;
+        Ok(response.status() == pdpb::OperatorStatus::Running)
     }
 
     /// Returns the timestamp below which old versions may be gone.
@@ -343,27 +354,30 @@ impl SchedulerClient {
         Ok(call!(self.get_gc_safe_point(GetGcSafePointRequest {}))?.safe_point)
     }
 
-    /// See [`Transport::set_watch_barrier`](crate::Transport::set_watch_barrier).
+    /// Makes the scheduler keep the versions after a named watch's checkpoint. `None` removes the barrier.
     pub async fn set_watch_barrier(&self, name: &str, checkpoint: Option<Ts>) -> Result<()> {
-        let name = name.to_string();
-        let checkpoint = checkpoint.map(Ts::get);
-        let request = &gcpb::SetWatchBarrierRequest { header: self.header(), name, checkpoint };
-        match call_own!(GcClient, "gc_", self.set_watch_barrier(request)) {
+        let request = &gcpb::SetWatchBarrierRequest {
+            header: self.header(),
+            name: name.to_string(),
+            checkpoint: checkpoint.map(Ts::get),
+        };
+        match call_extension!(GcClient, "gc_", self.set_watch_barrier(request)) {
             Ok(Some(_)) => Ok(()),
-            Ok(None) => Err(Error::Invalid("this scheduler has no named watches".into())),
+            Ok(None) => Err(Error::Invalid("this scheduler does not support named watches".into())),
             Err(SchedulerError::Refused(error)) => Err(refusal_error(error.message)),
             Err(failure) => Err(failure.into()),
         }
     }
 
-    /// See [`Transport::check_timeline`](crate::Transport::check_timeline).
+    /// Checks whether the cluster's history contains `timeline` up to `ts`. Returns `None` if the scheduler does not
+    /// support timelines.
     pub async fn check_timeline(
         &self,
         timeline: u64,
         ts: Ts,
     ) -> Result<Option<gcpb::CheckTimelineResponse>> {
         let request = &gcpb::CheckTimelineRequest { header: self.header(), timeline, ts: ts.get() };
-        Ok(call_own!(GcClient, "gc_", self.check_timeline(request))?)
+        Ok(call_extension!(GcClient, "gc_", self.check_timeline(request))?)
     }
 
     /// Keeps all versions from `ts` on for `seconds`. Returns the lowest timestamp that is kept.
@@ -385,20 +399,20 @@ impl SchedulerClient {
         Ok(self.list_range_deletions(range, after_ts).await?.deletions)
     }
 
-    /// Like [`SchedulerClient::range_deletions`], with the safe point.
+    /// Like [`SchedulerClient::range_deletions`], but the response also has the GC safe point.
     pub async fn list_range_deletions(
         &self,
         range: KeyBounds<'_>,
         after_ts: u64,
     ) -> SchedulerResult<gcpb::ListRangeDeletionsResponse> {
-        let [start_key, end_key] = [range.start, range.end].map(Bytes::copy_from_slice);
         let request = &gcpb::ListRangeDeletionsRequest {
             header: self.header(),
-            start_key,
-            end_key,
+            start_key: Bytes::copy_from_slice(range.start),
+            end_key: Bytes::copy_from_slice(range.end),
             after_ts,
         };
-        Ok(call_own!(GcClient, "gc_", self.list_range_deletions(request))?.unwrap_or_default())
+        Ok(call_extension!(GcClient, "gc_", self.list_range_deletions(request))?
+            .unwrap_or_default())
     }
 
     /// Makes one call, at each address until one responds. `call` returns the response's header and its content.
@@ -417,82 +431,94 @@ impl SchedulerClient {
         Ok(*content.downcast().expect("`call` returns this type"))
     }
 
-    /// Not generic, so that the search for a scheduler is compiled once for all kinds of calls.
+    /// Tries `call` at each address until one responds. The response type is erased, so that this loop is compiled once
+    /// for all kinds of calls.
     async fn exchange_any<'a>(
         &self,
         name: &'static str,
         call: &(dyn Fn(Channel) -> Attempt<'a> + Sync),
     ) -> SchedulerResult<AnyResponse> {
         let first = self.current.load(Ordering::Relaxed);
-        let mut reasons = Vec::new();
-        // A former member's address may belong to another cluster by now, so that is no reason to stop.
         let count = self.endpoints.read().len();
-        let mut stranger = None;
         // A leader that is found meanwhile gets one more attempt: its first may have come before its election.
-        let found = std::iter::once_with(|| self.current_index())
+        let new_leader = std::iter::once_with(|| self.current_index())
             .filter(|leader| count > 1 && *leader != first);
+
+        // A former member's address may belong to another cluster by now, so that is no reason to stop. The call fails
+        // with `WrongCluster` only if all addresses do.
+        let mut wrong_cluster = None;
         let mut may_be_ours = false;
-        for index in (first..first + count).map(|index| index % count).chain(found) {
+        let mut reasons = Vec::new();
+        for index in (first..first + count).map(|index| index % count).chain(new_leader) {
             let (address, channel) = &self.endpoints.read()[index].clone();
-            let on_cancel = FailoverOnDrop(&self.current, (index + 1) % count);
-            let call = async {
-                tokio::select! {
-                    biased;
-                    result = call(channel.clone()) => result,
-                    () = self.wait_for_other_leader(index) => Err(Status::unavailable("no answer, and another member leads")),
-                }
-            };
-            let result = tokio::time::timeout(RESPONSE_TIMEOUT, call).await;
+            let on_cancel = FailoverOnDrop { current: &self.current, next: (index + 1) % count };
+            let attempt = self.unless_leader_moves(index, call(channel.clone()));
+            let result = tokio::time::timeout(RESPONSE_TIMEOUT, attempt).await;
             std::mem::forget(on_cancel);
+
             let reason = match result {
-                Ok(Ok((header, response))) => match self
-                    .check_header(address, header.unwrap_or_default())
-                {
-                    Err(SchedulerError::WrongCluster(reason)) => stranger.insert(reason).clone(),
-                    checked => {
-                        // Unless the leader was found meanwhile.
-                        let _ = self.current.compare_exchange(
-                            first,
-                            index,
-                            Ordering::Relaxed,
-                            Ordering::Relaxed,
-                        );
-                        (self.observer)(
-                            name,
-                            if checked.is_ok() { CallOutcome::Ok } else { CallOutcome::Refused },
-                        );
-                        return checked.map(|()| response);
+                Ok(Ok((header, response))) => {
+                    match self.check_header(address, header.unwrap_or_default()) {
+                        Err(SchedulerError::WrongCluster(reason)) => {
+                            wrong_cluster.insert(reason).clone()
+                        }
+                        result => {
+                            self.switch_endpoint(first, index);
+                            let outcome =
+                                if result.is_ok() { CallOutcome::Ok } else { CallOutcome::Refused };
+                            (self.observer)(name, outcome);
+                            return result.map(|()| response);
+                        }
                     }
-                },
-                Ok(Err(status)) if status.code() == Code::FailedPrecondition => stranger
-                    .insert(format!("the scheduler at {address} refuses: {}", status.message()))
-                    .clone(),
+                }
+                Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
+                    let reason =
+                        format!("the scheduler at {address} refuses: {}", status.message());
+                    wrong_cluster.insert(reason).clone()
+                }
                 Ok(Err(status)) if status.code() == Code::PermissionDenied => {
                     return Err(SchedulerError::PermissionDenied(describe_status(&status)));
                 }
-                // The message is too large, so repeating it would never end.
+                // The message is too large, so no retry can succeed.
                 Ok(Err(status)) if status.code() == Code::OutOfRange => {
-                    let r#type = pdpb::ErrorType::InvalidValue.into();
                     return Err(SchedulerError::Refused(pdpb::Error {
-                        r#type,
+                        r#type: pdpb::ErrorType::InvalidValue.into(),
                         message: describe_status(&status),
                     }));
                 }
                 Ok(Err(status)) => diagnose(status, channel.clone()).await,
-                Err(_) => format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()),
+                Err(_) => format!("no response within {} s", RESPONSE_TIMEOUT.as_secs()),
             };
-            may_be_ours |= stranger.as_ref() != Some(&reason);
+            may_be_ours |= wrong_cluster.as_ref() != Some(&reason);
             reasons.push(format!("{address}: {reason}"));
         }
-        let stranger = stranger.filter(|_| !may_be_ours);
-        (self.observer)(
-            name,
-            if stranger.is_some() { CallOutcome::Refused } else { CallOutcome::Unreachable },
-        );
-        Err(stranger
-            .map_or(SchedulerError::Unreachable(reasons.join("; ")), SchedulerError::WrongCluster))
+
+        if !may_be_ours && let Some(reason) = wrong_cluster {
+            (self.observer)(name, CallOutcome::Refused);
+            return Err(SchedulerError::WrongCluster(reason));
+        }
+        (self.observer)(name, CallOutcome::Unreachable);
+        Err(SchedulerError::Unreachable(reasons.join("; ")))
     }
 
+    /// Waits for an attempt at the address at `index`. Fails early if it stalls and another member is the leader.
+    async fn unless_leader_moves(&self, index: usize, attempt: Attempt<'_>) -> AttemptResult {
+        tokio::select! {
+            biased;
+            result = attempt => result,
+            () = self.wait_for_other_leader(index) => {
+                Err(Status::unavailable("no response, and another member is the leader"))
+            }
+        }
+    }
+
+    /// Sends later calls to the address at index `to` first. Does nothing if the current index is no longer `from`,
+    /// because the leader may have been found meanwhile.
+    fn switch_endpoint(&self, from: usize, to: usize) {
+        let _ = self.current.compare_exchange(from, to, Ordering::Relaxed, Ordering::Relaxed);
+    }
+
+    /// Fails if a response comes from another cluster or reports an error.
     fn check_header(&self, address: &str, header: pdpb::ResponseHeader) -> SchedulerResult<()> {
         let expected = self.cluster_id.load(Ordering::SeqCst);
         if expected != 0 && header.cluster_id != expected {
@@ -568,10 +594,11 @@ impl SchedulerClient {
 
     /// Reports the lowest resolved timestamp of a store's replicas.
     pub async fn report_min_resolved_ts(&self, store_id: StoreId, ts: Ts) -> SchedulerResult<()> {
-        let store_id = store_id.get();
-        let min_resolved_ts = ts.get();
-        call!(self.report_min_resolved_ts(ReportMinResolvedTsRequest { store_id, min_resolved_ts }))
-            .map(drop)
+        call!(self.report_min_resolved_ts(ReportMinResolvedTsRequest {
+            store_id: store_id.get(),
+            min_resolved_ts: ts.get()
+        }))?;
+        Ok(())
     }
 
     /// Returns the ids for splitting `region` at `split_count` keys.
@@ -580,18 +607,18 @@ impl SchedulerClient {
         region: metapb::Region,
         split_count: u32,
     ) -> SchedulerResult<Vec<pdpb::SplitId>> {
-        let region = Some(region);
-        Ok(call!(self.ask_batch_split(AskBatchSplitRequest {
-            region,
+        let response = call!(self.ask_batch_split(AskBatchSplitRequest {
+            region: Some(region),
             split_count,
             ..Default::default()
-        }))?
-        .ids)
+        }))?;
+        Ok(response.ids)
     }
 
     /// Reports that a region has split into `regions`, in key order.
     pub async fn report_split(&self, regions: Vec<metapb::Region>) -> SchedulerResult<()> {
-        call!(self.report_batch_split(ReportBatchSplitRequest { regions })).map(drop)
+        call!(self.report_batch_split(ReportBatchSplitRequest { regions }))?;
+        Ok(())
     }
 
     /// Reports a store's progress in garbage collection. Returns its next task, or `None` from a PD, which has none.
@@ -599,7 +626,7 @@ impl SchedulerClient {
         &self,
         request: &gcpb::ReportRequest,
     ) -> SchedulerResult<Option<gcpb::ReportResponse>> {
-        call_own!(GcClient, "gc_", self.report(request))
+        call_extension!(GcClient, "gc_", self.report(request))
     }
 
     /// Reports on etcd's tenants, and returns the records that have changed.
@@ -607,30 +634,35 @@ impl SchedulerClient {
         &self,
         request: &etcdpb::SyncRequest,
     ) -> SchedulerResult<Option<etcdpb::SyncResponse>> {
-        call_own!(TenantsClient, "etcd_", self.sync(request))
+        call_extension!(TenantsClient, "etcd_", self.sync(request))
     }
 
     /// Announces that `range` is about to lose all its versions. Returns the timestamp.
     pub async fn record_range_deletion(&self, range: KeyBounds<'_>) -> SchedulerResult<Ts> {
-        let [start_key, end_key] = [range.start, range.end].map(Bytes::copy_from_slice);
-        let request =
-            &gcpb::RecordRangeDeletionRequest { header: self.header(), start_key, end_key };
-        let response = call_own!(GcClient, "gc_", self.record_range_deletion(request))?;
+        let request = &gcpb::RecordRangeDeletionRequest {
+            header: self.header(),
+            start_key: Bytes::copy_from_slice(range.start),
+            end_key: Bytes::copy_from_slice(range.end),
+        };
+        let response = call_extension!(GcClient, "gc_", self.record_range_deletion(request))?;
         Ok(response.unwrap_or_default().ts.into())
     }
 }
 
 /// Selects the next address if a call is cancelled. Callers with a short timeout would otherwise never get past a
 /// silent one.
-struct FailoverOnDrop<'a>(&'a AtomicUsize, usize);
+struct FailoverOnDrop<'a> {
+    current: &'a AtomicUsize,
+    next: usize,
+}
 
 impl Drop for FailoverOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.store(self.1, Ordering::Relaxed);
+        self.current.store(self.next, Ordering::Relaxed);
     }
 }
 
-/// The scheduler issues consecutive timestamps, and names the largest.
+/// Returns the largest of the consecutive timestamps that a response issues, or `None` if it issues none.
 pub(super) fn largest_timestamp(response: &pdpb::TsoResponse) -> Option<Ts> {
     let timestamp = response.timestamp.filter(|timestamp| timestamp.physical > 0)?;
     Some(Ts::from(
@@ -638,7 +670,7 @@ pub(super) fn largest_timestamp(response: &pdpb::TsoResponse) -> Option<Ts> {
     ))
 }
 
-/// Describes a failed call. People mix up ports, so it says what else listens there.
+/// Describes a failed call. Ports are easy to mix up, so this checks whether another kind of server listens there.
 async fn diagnose(status: Status, channel: Channel) -> String {
     let is_store = async {
         let request = HealthCheckRequest { service: "tikvpb.Tikv".to_string() };
@@ -646,7 +678,7 @@ async fn diagnose(status: Status, channel: Channel) -> String {
         matches!(tokio::time::timeout(RESPONSE_TIMEOUT, client.check(request)).await, Ok(Ok(_)))
     };
     if status.code() == Code::Unimplemented && is_store.await {
-        "a store answers there, not a scheduler".to_string()
+        "the server there is a store, not a scheduler".to_string()
     } else if status.code() == Code::Internal && status.message().contains("compression flag") {
         "the server there is not a scheduler, perhaps a status page".to_string()
     } else {
