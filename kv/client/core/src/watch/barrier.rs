@@ -1,4 +1,4 @@
-//! The name of a watch, under which the scheduler keeps the versions after its checkpoint.
+//! The GC barrier of a named watch, which makes the scheduler keep the versions after the watch's checkpoint.
 
 use std::time::Duration;
 
@@ -8,18 +8,20 @@ use crate::backoff::Backoff;
 use crate::client::{Client, ClientExt as _};
 use crate::error::{Error, Result};
 
-/// Each report is a synced write of the scheduler.
+/// The minimum time between two reports of a checkpoint. Each report costs the scheduler a synced write.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Moves the barrier of one watch forward as its consumer handles checkpoints.
 pub(super) struct WatchBarrier {
     client: Client,
     name: String,
-    /// The last one that the consumer was given, until it is reported.
+    /// The last checkpoint that the consumer has received, or `None` if it was reported already.
     pub(super) checkpoint: Option<Ts>,
     reported_at: Duration,
 }
 
 impl WatchBarrier {
+    /// Sets the barrier at `start`, and waits for the scheduler to confirm it.
     pub(super) async fn register(client: &Client, name: String, start: Ts) -> Result<WatchBarrier> {
         client.set_watch_barrier(&name, Some(start)).await?;
         Ok(WatchBarrier {
@@ -30,14 +32,16 @@ impl WatchBarrier {
         })
     }
 
-    /// For when the consumer asks for an event, and so has handled all earlier ones.
+    /// Reports the checkpoint in the background, if a report is due. Call this when the consumer requests the next
+    /// event, which shows that it has handled all earlier ones.
     pub(super) fn report(&mut self) {
         let now = self.client.runtime().now();
-        let Some(ts) = self.checkpoint.take_if(|_| now >= self.reported_at + REPORT_INTERVAL)
-        else {
+        if now < self.reported_at + REPORT_INTERVAL {
             return;
-        };
+        }
+        let Some(ts) = self.checkpoint.take() else { return };
         self.reported_at = now;
+
         let client = self.client.clone();
         let name = self.name.clone();
         self.client.runtime().spawn(Box::pin(async move {
@@ -53,11 +57,12 @@ impl Client {
         self.set_watch_barrier(name, None).await
     }
 
+    /// Sets or removes a barrier, with retries.
     async fn set_watch_barrier(&self, name: &str, checkpoint: Option<Ts>) -> Result<()> {
         let mut backoff = Backoff::new(self);
         loop {
-            let set = self.transport().set_watch_barrier(name, checkpoint);
-            match self.run_with_timeout(backoff.attempt_timeout(), set).await {
+            let request = self.transport().set_watch_barrier(name, checkpoint);
+            match self.run_with_timeout(backoff.attempt_timeout(), request).await {
                 Err(Error::Busy(reason) | Error::Unknown(reason)) => {
                     backoff.delay(Error::Busy(reason)).await?
                 }

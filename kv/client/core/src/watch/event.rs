@@ -1,4 +1,4 @@
-//! What an application asks of a watch, and what it gets.
+//! The options with which an application opens a watch, and the events that it receives.
 
 use skerry_proto::backuppb::Space;
 use skerry_proto::types::Ts;
@@ -13,9 +13,9 @@ pub struct WatchOptions {
     pub start: Vec<u8>,
     /// The first key beyond the range; empty for the end of the keyspace.
     pub end: Vec<u8>,
-    /// Default: [`Start::Now`].
+    /// Where the watch begins. Default: [`Start::Now`].
     pub from: Start,
-    /// See [`WatchOptions::barrier`].
+    /// The name under which the cluster keeps old versions for this watch. See [`WatchOptions::named`].
     pub name: Option<String>,
     /// The memory for commits that wait for earlier ones. Beyond it, the newer half is dropped and read again later.
     /// A single transaction may exceed it. Default: 64 MiB.
@@ -26,7 +26,9 @@ pub struct WatchOptions {
     /// Each overflow of the buffer costs a scan of the whole range. After this many in a row, the watch skips the rest
     /// of its backlog, and reloads the range. Default: 16.
     pub rescans_max: usize,
+    /// Whether transactional or raw keys are watched.
     pub(super) space: Space,
+    /// Whether this is the watch of a backup. See [`WatchOptionsExt::bulk`].
     pub(super) is_bulk: bool,
 }
 
@@ -34,18 +36,18 @@ pub struct WatchOptions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Start {
-    /// With the writes that begin after the watch was opened.
+    /// Begin with the writes that start after the watch was opened.
     Now,
-    /// With all pairs, as [`Event::Reload`]s.
+    /// Begin with all existing pairs, which arrive as [`Event::Reload`]s.
     Snapshot,
-    /// With the commits above this timestamp. Raw keys have no timestamps.
+    /// Begin with the commits above this timestamp. This does not work for raw keys, which have no timestamps.
     /// Unlike a token, a timestamp does not reveal that it is from another cluster, or was undone by a rollback.
     After(Ts),
-    /// After the event for which [`Watch::token`](super::Watch::token) has returned this.
+    /// Resume after the event for which [`Watch::token`](super::Watch::token) returned this token.
     Token(String),
 }
 
-/// Reads `now`, `snapshot`, or a token.
+/// Parses `now` and `snapshot`. Any other text is taken as a token.
 impl From<&str> for Start {
     fn from(text: &str) -> Start {
         match text {
@@ -83,12 +85,12 @@ impl WatchOptions {
         WatchOptions::range(&key, [key.as_ref(), &[0]].concat())
     }
 
-    /// Watches raw keys instead.
+    /// Watches raw keys instead of transactional ones.
     pub fn raw(self) -> WatchOptions {
         WatchOptions { space: Space::Raw, ..self }
     }
 
-    /// Begins elsewhere.
+    /// Sets where the watch begins.
     pub fn from(self, from: Start) -> WatchOptions {
         WatchOptions { from, ..self }
     }
@@ -122,6 +124,8 @@ impl WatchOptionsExt for WatchOptions {
     }
 }
 
+/// An event of a watch.
+///
 /// A copy that applies all events in their order equals the transactional keys at each checkpoint, and the raw keys
 /// once writes have ended. In a range, an empty `end` is the end of the keyspace. Raw changes have the timestamp 0.
 ///

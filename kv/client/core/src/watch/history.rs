@@ -1,7 +1,8 @@
 //! Follows the history of the cluster, so that a watch notices another cluster, a clone or a rollback.
 //!
-//! A watch is at a [`TimelinePoint`], which its tokens name. The scheduler checks that point, and returns its current timeline
-//! with a limit. The watch goes on without asking until its timestamps reach that limit, or a store has restarted.
+//! A watch is at a [`TimelinePoint`], which is part of its tokens. The scheduler checks that point, and returns its
+//! current timeline with a timestamp limit. The watch needs no further check until its timestamps reach that limit, or
+//! a store has restarted.
 //!
 //! **Invariant.** The point stays below the limit of its timeline, so a failover never looks like a rollback.
 //! Checked by `the_point_passes_a_limit_only_on_the_timeline_of_the_next_check`.
@@ -12,9 +13,10 @@ use skerry_proto::types::Ts;
 /// A scheduler without timelines is asked again after this time, because it may have been upgraded.
 const RECHECK_INTERVAL_MS: u64 = 10_000;
 
+/// A point in the history of a cluster: a timestamp, and the timeline that it belongs to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct TimelinePoint {
-    /// 0 if it is unknown. Such a point passes every check.
+    /// The id of the timeline, or 0 if it is unknown. A point with an unknown timeline passes every check.
     pub(super) timeline: u64,
     pub(super) ts: Ts,
 }
@@ -26,6 +28,7 @@ impl TimelinePoint {
         Some(TimelinePoint { timeline: timeline.parse().ok()?, ts: ts.parse::<u64>().ok()?.into() })
     }
 
+    /// Formats the point as the token of a transactional watch.
     pub(super) fn to_token(self) -> String {
         match self.timeline {
             0 => self.ts.get().to_string(),
@@ -34,12 +37,14 @@ impl TimelinePoint {
     }
 }
 
+/// Tracks the point that a watch has reached, and decides when the scheduler must check it.
 #[derive(Default)]
 pub(super) struct TimelineTracker {
-    /// Moves only while the history is confirmed.
+    /// The point that the watch has reached. It moves only while the history is confirmed.
     pub(super) point: TimelinePoint,
     /// The newest timestamp that the watch has seen, on whichever timeline.
     pub(super) newest_ts: Ts,
+    /// The last check holds for the timestamps below this limit.
     ts_limit: Ts,
     /// Set if a store has restarted since the last check began, or that check has failed.
     needs_check: bool,
@@ -48,14 +53,16 @@ pub(super) struct TimelineTracker {
 }
 
 impl TimelineTracker {
-    /// Returns a history that is never checked, and adds nothing to tokens.
+    /// Returns a tracker that never requires a check, and adds nothing to tokens.
     pub(super) fn disabled() -> TimelineTracker {
         TimelineTracker { is_disabled: true, ..TimelineTracker::default() }
     }
 
     /// Whether all that the watch has seen is known to lie on one history.
     pub(super) fn is_confirmed(&self) -> bool {
-        self.is_disabled || !self.needs_check && !self.is_checking && self.newest_ts < self.ts_limit
+        let has_valid_check =
+            !self.needs_check && !self.is_checking && self.newest_ts < self.ts_limit;
+        self.is_disabled || has_valid_check
     }
 
     /// Requires a check even below the limit: a cluster that was rolled back may issue timestamps again.
@@ -63,6 +70,7 @@ impl TimelineTracker {
         self.needs_check = true;
     }
 
+    /// Records a timestamp that the watch has seen.
     pub(super) fn observe(&mut self, ts: Ts) {
         self.newest_ts = self.newest_ts.max(ts);
         if self.is_confirmed() && self.point.timeline != 0 {
@@ -80,12 +88,13 @@ impl TimelineTracker {
         Some(self.point)
     }
 
+    /// Records that the check in flight has failed, so that another one is due.
     pub(super) fn retry_check(&mut self) {
         self.is_checking = false;
         self.invalidate();
     }
 
-    /// Goes on along the scheduler's timeline. A scheduler of version 0.1.0 has none.
+    /// Adopts the scheduler's timeline after a successful check. `current` is `None` for a scheduler of version 0.1.0.
     pub(super) fn finish_check(&mut self, current: Option<CheckTimelineResponse>) {
         self.is_checking = false;
         if let Some(current) = current {

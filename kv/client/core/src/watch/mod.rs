@@ -2,12 +2,12 @@
 //!
 //! A watch is a set of cursors in raft logs. While its consumer waits for an event, it:
 //!
-//! 1. asks every store that has a replica of the range for the read states of its leaders. So it learns of writes,
+//! 1. polls every store that has a replica of the range for the read states of its leaders. So it learns of writes,
 //!    splits, merges and new leaders in the same way, and needs the scheduler only to find a first store;
 //! 2. reads the log of each [span](spans) that is behind its read state, or scans it if the log is gone;
 //! 3. resolves or pushes the locks that have held a span back for a second;
-//! 4. delivers, in [order], the commits up to the *frontier*: the lowest resolved timestamp of all spans;
-//! 5. has the scheduler confirm its [history], and begins again with a snapshot if the cluster has another.
+//! 4. delivers, [in order](sorter), the commits up to the *frontier*: the lowest resolved timestamp of all spans;
+//! 5. checks its [history] with the scheduler, and restarts from a snapshot if the cluster's history differs.
 //!
 //! **Invariant.** A checkpoint follows exactly the commits at or below it. Each lies in the view of a scan or in the
 //! log after that view's position, and a read state names an index that includes it. Checked by `watch_seeds_hold`.
@@ -27,14 +27,16 @@ use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::watchpb::log_request::Read;
-use skerry_proto::watchpb::{Cursor, PageRequest, PageResponse, RegionsResponse, Token};
+use skerry_proto::watchpb::{
+    Cursor, LogResponse, PageRequest, PageResponse, RegionState, RegionsResponse, Token,
+};
 
 use self::barrier::WatchBarrier;
 pub use self::event::{Change, Event, Start, WatchOptions, WatchOptionsExt};
 use self::history::{TimelinePoint, TimelineTracker};
 use self::requests::{InFlightRequests, Reply, RequestSlot};
 use self::sorter::EventSorter;
-use self::spans::{Span, Spans};
+use self::spans::{ResolvedPoint, Span, Spans};
 use self::subject::WatchSubject;
 use crate::backoff::Backoff;
 use crate::client::{Client, ClientExt as _};
@@ -55,14 +57,23 @@ mod tests;
 const LOCK_RESOLVE_DELAY_MS: u64 = 900;
 /// A backup's watch delays range deletions once they have kept it from a checkpoint for so long.
 const DELETION_TIMEOUT_MS: u64 = 15_000;
-/// No round is asked for a change that lies further in the future.
+/// Stores are not requested to advance their resolved timestamp for a change that lies further in the future than this.
 const AHEAD_MS_MAX: u64 = 2_000;
-/// The cursors of one request.
+/// The size limit for the cursors in one log request.
 const READS_BYTES_MAX: usize = 64 << 10;
 /// The memory of a span and of its region's read state, with short keys.
 const SPAN_BYTES: usize = 400;
 
+/// The callback of [`WatchExt::set_memory_callback`].
 type ReserveMemory = Box<dyn FnMut(usize, usize) -> Result<()> + Send + Sync>;
+
+/// A log read or a scan that awaits its response.
+#[derive(Default)]
+struct ReadInFlight {
+    ranges: Vec<Cursor>,
+    /// Cleared when spans are rewound, because the response would move them forward again.
+    is_wanted: bool,
+}
 
 /// An open watch; see [`Client::watch`].
 pub struct Watch {
@@ -71,15 +82,17 @@ pub struct Watch {
     sorter: EventSorter,
     history: TimelineTracker,
     requests: InFlightRequests,
-    /// The ranges that are being read, and whether the result is still wanted.
-    reads_in_flight: BTreeMap<RequestSlot, (Vec<Cursor>, bool)>,
+    reads_in_flight: BTreeMap<RequestSlot, ReadInFlight>,
+    /// The start of the span whose region was last looked up at the scheduler.
     last_lookup: Option<Bytes>,
-    /// 0 until it is known.
+    /// The id of the watched cluster, or 0 until it is known.
     cluster_id: u64,
+    /// A timestamp from when the watch was opened, or last restarted from a snapshot.
     opened_at: Ts,
-    /// Where a watch of transactional keys would go on.
+    /// The timestamp from which a transactional watch can resume after the last event, if there is one.
     resume_ts: Option<Ts>,
     scanned_pages: u64,
+    /// The error that ended the watch. It is returned once all queued events are consumed.
     failure: Option<Error>,
     barrier: Option<WatchBarrier>,
     reserve: ReserveMemory,
@@ -96,6 +109,7 @@ impl Client {
         } else {
             TimelineTracker::default()
         };
+
         let mut watch = Watch {
             spans: Spans::new(subject.range.bounds()),
             sorter: EventSorter::new(subject.clone(), now),
@@ -112,6 +126,7 @@ impl Client {
             barrier: None,
             reserve: Box::new(|_, _| Ok(())),
         };
+
         // Boxed, so that the caller's future needs no space for it.
         Box::pin(watch.open(self)).await?;
         Ok(watch)
@@ -122,30 +137,37 @@ impl Watch {
     /// Waits for the next event. It outlasts any outage, up to the client's deadline. Dropping the future loses
     /// nothing. After an error the watch is over; open another from the last [`Watch::token`].
     pub async fn next(&mut self) -> Result<Event> {
-        self.barrier.iter_mut().for_each(WatchBarrier::report);
+        if let Some(barrier) = &mut self.barrier {
+            barrier.report();
+        }
+
         loop {
-            if let Some((event, resume)) = self.sorter.events.pop_front() {
-                self.resume_ts = resume;
-                if let (Some(named), Event::Checkpoint(ts)) = (&mut self.barrier, &event) {
-                    named.checkpoint = Some(*ts);
+            if let Some((event, resume_ts)) = self.sorter.events.pop_front() {
+                self.resume_ts = resume_ts;
+                if let (Some(barrier), Event::Checkpoint(ts)) = (&mut self.barrier, &event) {
+                    barrier.checkpoint = Some(*ts);
                 }
                 return Ok(event);
             }
-            self.failure.clone().map_or(Ok(()), Err)?;
+
+            if let Some(error) = &self.failure {
+                return Err(error.clone());
+            }
+
             self.step();
             if self.sorter.events.is_empty() {
-                let received = self.receive().await;
-                self.failure = received.and_then(|()| self.reserve_memory()).err();
+                let result = self.receive().await;
+                self.failure = result.and_then(|()| self.reserve_memory()).err();
             }
         }
     }
 
-    /// Reserves the memory that the watch holds. Gives up waiting commits for as long as that fails.
+    /// Reserves the memory that the watch holds. Drops buffered commits until that succeeds or none are left.
     fn reserve_memory(&mut self) -> Result<()> {
         loop {
-            let reserved = (self.reserve)(self.sorter.bytes, SPAN_BYTES * self.spans.iter().len());
-            if reserved.is_ok() || !self.sorter.shrink() {
-                return reserved;
+            let result = (self.reserve)(self.sorter.bytes, SPAN_BYTES * self.spans.iter().len());
+            if result.is_ok() || !self.sorter.shrink() {
+                return result;
             }
         }
     }
@@ -158,53 +180,59 @@ impl Watch {
         }))
     }
 
-    /// Returns the text from which [`Start::Token`] goes on after the last event. There is one after every checkpoint,
+    /// Returns the token with which [`Start::Token`] resumes after the last event. There is one after every checkpoint,
     /// and after most other events. On another cluster, or after a rollback, it leads to a reload.
     pub fn token(&self) -> Option<String> {
         let point = self.history.point;
         if !self.subject.options.is_raw() {
             return self.resume_ts.map(|ts| TimelinePoint { ts, ..point }.to_token());
         }
-        self.sorter.events.is_empty().then(|| {
-            let cursor = |(start, span): (&Bytes, &Span)| {
-                Cursor::new(KeyBounds::new(start, b""), span.position)
-            };
-            let subject = Some(self.subject.wire.clone());
-            let cursors = self.spans.iter().map(cursor).collect();
-            let token = Token {
-                cluster_id: self.cluster_id,
-                subject,
-                ts: self.sorter.delivered_ts.get(),
-                cursors,
-                timeline: point.timeline,
-                timeline_ts: point.ts.get(),
-            };
-            URL_SAFE_NO_PAD.encode(token.encode_to_vec())
-        })
+
+        // A raw token holds the log positions, which are already past the events that are still queued.
+        if !self.sorter.events.is_empty() {
+            return None;
+        }
+
+        let cursors = self
+            .spans
+            .iter()
+            .map(|(start, span)| Cursor::new(KeyBounds::new(start, b""), span.position))
+            .collect();
+        let token = Token {
+            cluster_id: self.cluster_id,
+            subject: Some(self.subject.wire.clone()),
+            ts: self.sorter.delivered_ts.get(),
+            cursors,
+            timeline: point.timeline,
+            timeline_ts: point.ts.get(),
+        };
+        Some(URL_SAFE_NO_PAD.encode(token.encode_to_vec()))
     }
 
-    /// Returns the timestamp of its snapshot, or after which its commits begin.
+    /// Returns the timestamp of the watch's snapshot, or the timestamp after which its commits begin.
     pub fn start_ts(&self) -> Ts {
         self.sorter.start_ts
     }
 
-    /// Returns how many pages of stored data it has read in place of the log.
+    /// Returns how many pages of stored data the watch has read instead of the log.
     pub fn scanned_pages(&self) -> u64 {
         self.scanned_pages
     }
 
+    /// Validates the options, moves to the start of the watch, and checks that the cluster can serve it from there.
     async fn open(&mut self, client: &Client) -> Result<()> {
         let subject = self.subject.clone();
         let backoff = Backoff::new(client);
         let invalid = |reason: &str| Error::Invalid(reason.into());
         let is_raw = subject.options.is_raw();
+        if self.spans.iter().next().is_none() {
+            return Err(invalid("the range to watch has no keys"));
+        }
+        if is_raw && subject.options.name.is_some() {
+            return Err(invalid("a raw watch cannot be named: raw keys have no old versions"));
+        }
+
         let start_ts = match &subject.options.from {
-            _ if self.spans.iter().next().is_none() => {
-                return Err(invalid("the range to watch has no keys"));
-            }
-            _ if is_raw && subject.options.name.is_some() => {
-                return Err(invalid("a name keeps old versions, and raw keys have none"));
-            }
             Start::Snapshot if is_raw => self.opened_at,
             Start::Now | Start::Snapshot => self.seek_to_end(client, &backoff).await?,
             Start::After(_) if is_raw => {
@@ -215,17 +243,18 @@ impl Watch {
             Start::After(ts) => *ts,
             Start::Token(text) => self
                 .seek_to_token(text)
-                .ok_or_else(|| invalid("this is no token of a watch of these keys"))?,
+                .ok_or_else(|| invalid("invalid resume token for this key range"))?,
         };
 
         self.sorter = EventSorter::new(subject.clone(), start_ts);
         if subject.options.from == Start::Snapshot && !is_raw {
-            self.sorter.plan_reload(start_ts, subject.range.bounds())
+            self.sorter.plan_reload(start_ts, subject.range.bounds());
         } else {
             self.resume_ts = Some(start_ts);
         }
 
-        // First the history: the timestamp of a token from another one means nothing here, and is replaced.
+        // Check the history before the timestamp. A token from another history has a meaningless timestamp, which the
+        // check replaces.
         self.history.observe(self.opened_at);
         while !self.history.is_confirmed() {
             self.check_history();
@@ -239,7 +268,7 @@ impl Watch {
             ));
         }
 
-        // This call, and not a later one, fails if the start is too old or the keys are forbidden.
+        // Query the range deletions now, so that opening fails if the start is too old or the keys are forbidden.
         self.sorter.begin_verifying(Ts::ZERO);
         self.requests.list_deletions(start_ts);
         while !self.requests.is_free(RequestSlot::Deletions) {
@@ -251,40 +280,46 @@ impl Watch {
         Ok(())
     }
 
-    /// Takes the positions first and the timestamp afterwards, so that no region needs a scan.
+    /// Moves the spans to the ends of their logs, and returns the start timestamp. The positions are fetched before the
+    /// timestamp, so that no region needs a scan.
     async fn seek_to_end(&mut self, client: &Client, backoff: &Backoff<'_>) -> Result<Ts> {
         while self.spans.iter().any(|(_, span)| self.confirmed_ts(span) < self.opened_at) {
             self.poll_stores();
-            let late = || Error::Busy("a region of the range to watch is unavailable".into());
-            client
-                .run_with_timeout(backoff.time_left(), async { Ok(self.receive().await) })
-                .await
-                .map_err(|_| late())??;
+            let receive = async { Ok(self.receive().await) };
+            let Ok(result) = client.run_with_timeout(backoff.time_left(), receive).await else {
+                return Err(Error::Busy("a region of the range to watch is unavailable".into()));
+            };
+            result?;
         }
+
         self.opened_at = client.timestamp().await?;
         let now = self.opened_at.get();
         let is_raw = self.subject.options.is_raw();
         self.spans.update(KeyBounds::ALL, |span| {
-            let leader = span
-                .leader
-                .as_ref()
-                .filter(|(_, state)| is_raw || state.newest_commit <= Some(now));
-            span.position = leader.and_then(|(_, state)| state.position);
+            span.position = match &span.leader {
+                Some((_, state)) if is_raw || state.newest_commit <= Some(now) => state.position,
+                // The end of this log may be past a commit above the start, so the span must be scanned.
+                _ => None,
+            };
         });
         Ok(self.opened_at)
     }
 
+    /// Restores the state that a token holds, and returns its timestamp. Returns `None` if the token is invalid.
     fn seek_to_token(&mut self, text: &str) -> Option<Ts> {
         if !self.subject.options.is_raw() {
             self.history.point = TimelinePoint::from_token(text)?;
             return Some(self.history.point.ts);
         }
-        let token = Token::decode(&URL_SAFE_NO_PAD.decode(text).ok()?[..]).ok()?;
-        if token.subject? != self.subject.wire
-            || !token.cursors.is_sorted_by(|a, b| a.start < b.start)
-        {
+
+        let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
+        let token = Token::decode(&bytes[..]).ok()?;
+        let is_sorted = token.cursors.is_sorted_by(|one, next| one.start < next.start);
+        if token.subject? != self.subject.wire || !is_sorted {
             return None;
         }
+
+        // The cursors have no ends. Each applies to the rest of the range, until the next one overwrites it.
         for cursor in token.cursors {
             self.spans
                 .update(KeyBounds::new(&cursor.start, b""), |span| span.position = cursor.position);
@@ -295,14 +330,14 @@ impl Watch {
         Some(token.ts.into())
     }
 
-    /// Step 5.
+    /// Sends the watch's timeline point to the scheduler, if a check is due.
     fn check_history(&mut self) {
         if let Some(point) = self.history.begin_check() {
             self.requests.check_timeline(point, self.history.newest_ts);
         }
     }
 
-    /// Drops all that was learned from another history, and goes on with a snapshot at `now`.
+    /// Discards all state from a history that the cluster does not have, and continues with a snapshot at `now`.
     fn restart_from_snapshot(&mut self, current: CheckTimelineResponse, now: Ts) {
         self.requests = InFlightRequests::new(self.requests.client.clone(), self.subject.clone());
         self.requests.client.region_cache().clear();
@@ -323,8 +358,8 @@ impl Watch {
         }
 
         // This history may lack the barrier, which the snapshot needs.
-        if let Some(named) = &mut self.barrier {
-            named.checkpoint = Some(now);
+        if let Some(barrier) = &mut self.barrier {
+            barrier.checkpoint = Some(now);
         }
     }
 
@@ -335,26 +370,29 @@ impl Watch {
         ts.min(state.ts_max.map_or(Ts::MAX, Ts::from))
     }
 
-    /// Delivers what is resolved, and starts the requests that are due.
+    /// Turns the resolved changes into events, and starts the requests that are due.
     fn step(&mut self) {
         let frontier = self.spans.frontier();
         if self.history.is_confirmed() {
             for range in self.sorter.advance(frontier) {
                 self.spans.update(range.bounds(), Span::rewind);
-                for (_, is_wanted) in self.reads_in_flight.values_mut() {
-                    *is_wanted = false;
+                for read in self.reads_in_flight.values_mut() {
+                    read.is_wanted = false;
                 }
             }
         }
+
         self.check_history();
         if std::mem::take(&mut self.sorter.has_reread) && self.subject.options.is_bulk {
             self.delay_deletions_if_stalled();
         }
+
         self.read_spans();
         if self.sorter.needs_verification() {
             self.sorter.begin_verifying(self.spans.frontier());
             self.requests.list_deletions(self.sorter.delivered_ts);
         }
+
         if let Some(Cursor { start, end, .. }) = self.sorter.reload.clone() {
             let ts = self.sorter.delivered_ts.get();
             self.requests.read_page(
@@ -362,10 +400,12 @@ impl Watch {
                 PageRequest { start, end, ts, ..Default::default() },
             );
         }
+
         self.poll_stores();
     }
 
-    /// There is no checkpoint for as long as each reload of a range meets its next deletion.
+    /// Makes the stores delay range deletions if a checkpoint is overdue. Otherwise each reload of a range could run
+    /// into the next deletion, and no checkpoint would ever follow.
     fn delay_deletions_if_stalled(&mut self) {
         let due_ms = self.sorter.checkpoint.max(self.opened_at).physical_ms() + DELETION_TIMEOUT_MS;
         if self.spans.stores.values().any(|store| store.ts.physical_ms() > due_ms) {
@@ -373,106 +413,116 @@ impl Watch {
         }
     }
 
-    /// Step 1.
+    /// Polls every known store for its read states, and looks for the stores of spans that have no leader.
     fn poll_stores(&mut self) {
-        let newest = self.spans.stores.values().map(|store| store.ts).fold(self.opened_at, Ts::max);
-        let limit = newest.get().saturating_add(Ts::compose(AHEAD_MS_MAX, 0).get());
-        let wanted =
+        let newest_ts =
+            self.spans.stores.values().map(|store| store.ts).fold(self.opened_at, Ts::max);
+        let limit = newest_ts.get().saturating_add(Ts::compose(AHEAD_MS_MAX, 0).get());
+        let pending_ts =
             self.sorter.newest_pending_ts(limit.into()).unwrap_or_default().max(self.opened_at);
         for (id, store) in &self.spans.stores {
-            self.requests.poll_regions(
-                *id,
-                store,
-                if store.regions.is_empty() { self.opened_at } else { wanted },
-            );
+            // A store that leads no part of the range holds back no pending change.
+            let target_ts = if store.regions.is_empty() { self.opened_at } else { pending_ts };
+            self.requests.poll_regions(*id, store, target_ts);
         }
-        if self.requests.is_free(RequestSlot::Lookup) {
-            // The spans without a leader take turns, since one may have none for long.
-            let lost = || {
-                self.spans
-                    .unsettled()
-                    .filter(|(_, span)| span.is_leaderless())
-                    .map(|(start, _)| start)
-            };
-            let next = lost()
-                .find(|start| Some(*start) > self.last_lookup.as_ref())
-                .or_else(|| lost().next());
-            if let Some(start) = next.cloned() {
-                self.requests
-                    .look_up_region(start.clone(), self.last_lookup.replace(start).is_none());
-            }
+
+        if self.requests.is_free(RequestSlot::Lookup)
+            && let Some(start) = self.next_leaderless_span()
+        {
+            let is_first = self.last_lookup.is_none();
+            self.last_lookup = Some(start.clone());
+            self.requests.look_up_region(start, is_first);
         }
     }
 
-    /// Steps 2 and 3.
+    /// Returns the start of the next span to look up. Leaderless spans take turns, since one may stay leaderless for
+    /// long.
+    fn next_leaderless_span(&self) -> Option<Bytes> {
+        let mut first = None;
+        for (start, _) in self.spans.unsettled().filter(|(_, span)| span.is_leaderless()) {
+            if Some(start) > self.last_lookup.as_ref() {
+                return Some(start.clone());
+            }
+            first = first.or(Some(start));
+        }
+        first.cloned()
+    }
+
+    /// Starts the lock resolutions, log reads and scans that the unsettled spans need.
     fn read_spans(&mut self) {
-        let mut behind: BTreeMap<StoreId, Vec<(Ts, Read)>> = BTreeMap::new();
-        let unsettled =
-            self.spans.unsettled().map(|(start, span)| (start.clone(), self.confirmed_ts(span)));
-        for (start, confirmed) in unsettled.into_iter().collect::<Vec<_>>() {
-            let span = self.spans.get_mut(&start).expect("it was just listed");
+        let unsettled: Vec<_> = self
+            .spans
+            .unsettled()
+            .map(|(start, span)| (start.clone(), self.confirmed_ts(span)))
+            .collect();
+
+        let mut log_reads: BTreeMap<StoreId, Vec<(Ts, Read)>> = BTreeMap::new();
+        for (start, confirmed_ts) in unsettled {
+            let span = self.spans.get_mut(&start).expect("an unsettled span exists");
             let Some((store, state)) = span.leader.clone() else { continue };
             let cursor = Cursor { start, end: span.end.clone(), position: span.position };
-            let end = state.position.unwrap_or_default();
-            let after = span.resolved.0.max(self.sorter.delivered_ts).max(self.sorter.skipped_ts);
-            let is_old =
-                |ts: Ts| ts.physical_ms() + LOCK_RESOLVE_DELAY_MS <= confirmed.physical_ms();
+            let log_end = state.position.unwrap_or_default();
+
             let locks_slot = if self.subject.options.is_bulk {
-                RequestSlot::RegionLocks(end.region_id)
+                RequestSlot::RegionLocks(log_end.region_id)
             } else {
                 RequestSlot::Locks(store)
             };
-            if state
-                .lock_ts
-                .is_some_and(|ts| is_old(span.resolved.0.max(span.locks_checked_ts).max(ts.into())))
-                && self.requests.is_free(locks_slot)
-            {
-                span.locks_checked_ts = confirmed;
-                self.requests.resolve_locks(locks_slot, cursor.clone(), confirmed);
+            if has_overdue_lock(span, &state, confirmed_ts) && self.requests.is_free(locks_slot) {
+                span.locks_checked_ts = confirmed_ts;
+                self.requests.resolve_locks(locks_slot, cursor.clone(), confirmed_ts);
             }
+            if span.is_reading {
+                continue;
+            }
+
+            // The span needs only the changes above this timestamp.
+            let after_ts =
+                span.resolved.ts.max(self.sorter.delivered_ts).max(self.sorter.skipped_ts);
+            if let Some(position) = span.position {
+                // A deposed leader may lack the entries of a token, so only a confirmed leader checks the position.
+                let needs_check =
+                    span.has_new_leader && !span.is_leaderless() && confirmed_ts >= self.opened_at;
+                let needs_log = position < log_end || (position > log_end && needs_check);
+                if needs_log && self.requests.is_free(RequestSlot::Log(store)) {
+                    let read = Read { cursor: Some(cursor), region_id: log_end.region_id };
+                    log_reads.entry(store).or_default().push((after_ts, read));
+                }
+                continue;
+            }
+
+            // A span without a position must be scanned, unless its region has no newer commit.
             let is_unchanged = !self.subject.options.is_raw()
-                && state.newest_commit.is_some_and(|ts| ts <= after.get())
-                && end >= span.resolved.1;
-            // A deposed leader may lack the entries of a token, so only a confirmed one is asked for them.
-            let needs_check =
-                span.has_new_leader && !span.is_leaderless() && confirmed >= self.opened_at;
-            let needs_log = span
-                .position
-                .is_some_and(|position| position < end || position > end && needs_check);
-            match span.position {
-                _ if span.is_reading => {}
-                Some(_) if needs_log && self.requests.is_free(RequestSlot::Log(store)) => {
-                    behind
-                        .entry(store)
-                        .or_default()
-                        .push((after, Read { cursor: Some(cursor), region_id: end.region_id }));
-                }
-                None if is_unchanged => {
-                    (span.position, span.resume_ts) = (Some(end), 0);
-                    self.sorter.mark_unverified(None);
-                }
-                None if state.ts_max.is_none()
-                    && self.requests.is_free(RequestSlot::Scan(store)) =>
-                {
-                    let Cursor { start, end, .. } = cursor.clone();
-                    let resume_ts = span.resume_ts;
-                    let after_ts = Some(after.get());
-                    let ts = self.sorter.buffered_ts_max.get();
-                    planted!(ScanEndsAtReadState, let ts = ts.min(confirmed.get()));
-                    self.requests.read_page(
-                        RequestSlot::Scan(store),
-                        PageRequest { start, end, after_ts, ts, resume_ts, ..Default::default() },
-                    );
-                    self.mark_reading(RequestSlot::Scan(store), vec![cursor]);
-                }
-                _ => {}
+                && state.newest_commit.is_some_and(|ts| ts <= after_ts.get())
+                && log_end >= span.resolved.position;
+            if is_unchanged {
+                span.position = Some(log_end);
+                span.resume_ts = 0;
+                // The skipped part of the log may contain a range deletion.
+                self.sorter.mark_unverified(None);
+            } else if state.ts_max.is_none() && self.requests.is_free(RequestSlot::Scan(store)) {
+                let ts = self.sorter.buffered_ts_max.get();
+                planted!(ScanEndsAtReadState, let ts = ts.min(confirmed_ts.get()));
+                let request = PageRequest {
+                    start: cursor.start.clone(),
+                    end: cursor.end.clone(),
+                    after_ts: Some(after_ts.get()),
+                    ts,
+                    resume_ts: span.resume_ts,
+                    ..Default::default()
+                };
+                self.requests.read_page(RequestSlot::Scan(store), request);
+                self.mark_reading(RequestSlot::Scan(store), vec![cursor]);
             }
         }
-        for (store, reads) in behind {
+
+        for (store, reads) in log_reads {
             self.read_logs(store, reads);
         }
     }
 
+    /// Sends a store as many of `reads` as fit into one request. Each comes with the timestamp that its span has
+    /// reached.
     fn read_logs(&mut self, store: StoreId, mut reads: Vec<(Ts, Read)>) {
         // A response may end early, so the spans that hold the frontier back go first.
         reads.sort_by_key(|(resolved, _)| *resolved);
@@ -483,21 +533,21 @@ impl Watch {
             before < READS_BYTES_MAX
         };
         let reads: Vec<_> = reads.into_iter().map(|(_, read)| read).take_while(fits).collect();
-        self.mark_reading(
-            RequestSlot::Log(store),
-            reads.iter().filter_map(|it| it.cursor.clone()).collect(),
-        );
+
+        let ranges = reads.iter().filter_map(|read| read.cursor.clone()).collect();
+        self.mark_reading(RequestSlot::Log(store), ranges);
         self.requests.read_log(store, reads, self.sorter.delivered_ts);
     }
 
-    fn mark_reading(&mut self, slot: RequestSlot, spans: Vec<Cursor>) {
-        for cursor in &spans {
+    /// Records that the request in `slot` reads these spans, so that no second request reads them meanwhile.
+    fn mark_reading(&mut self, slot: RequestSlot, ranges: Vec<Cursor>) {
+        for cursor in &ranges {
             self.spans.get_mut(&cursor.start).expect("a span starts here").is_reading = true;
         }
-        self.reads_in_flight.insert(slot, (spans, true));
+        self.reads_in_flight.insert(slot, ReadInFlight { ranges, is_wanted: true });
     }
 
-    /// Waits for one response, and takes it in.
+    /// Waits for one response and applies it. Fails at the client's deadline, and on errors that a retry cannot fix.
     async fn receive(&mut self) -> Result<()> {
         let client = &self.requests.client;
         let time_left = client.deadline.saturating_sub(client.runtime().now());
@@ -510,7 +560,9 @@ impl Watch {
                 .await
                 .map_err(Error::unknown_to_busy)?
         };
-        let (ranges, is_wanted) = self.reads_in_flight.remove(&slot).unwrap_or_default();
+
+        let ReadInFlight { ranges, is_wanted } =
+            self.reads_in_flight.remove(&slot).unwrap_or_default();
         match (slot, reply) {
             (_, Ok(Reply::Regions(store, since, response))) => {
                 self.receive_regions(store, since, response)?;
@@ -522,20 +574,11 @@ impl Watch {
                 self.sorter.on_reload_page(page.cursor.unwrap_or_default(), page.changes);
             }
             (_, Ok(Reply::Log(_) | Reply::Page(_))) if !is_wanted => {}
-            (_, Ok(Reply::Log(response))) => {
-                for batch in response.batches {
-                    for change in batch.changes {
-                        self.sorter.add(change);
-                    }
-                    for cursor in batch.cursors.iter() {
-                        self.move_to(cursor);
-                    }
-                }
-            }
+            (_, Ok(Reply::Log(response))) => self.receive_log(response),
             (_, Ok(Reply::Page(page))) => self.receive_page(page),
             (_, Ok(Reply::Resolved(cursor, ts))) => {
                 self.spans.update(cursor.bounds(), |span| {
-                    span.pending = cursor.position.map(|at| (ts, at))
+                    span.pending = cursor.position.map(|position| ResolvedPoint { ts, position });
                 });
             }
             (_, Ok(Reply::Deletions(response))) => self.sorter.end_verifying(Some(response))?,
@@ -557,12 +600,14 @@ impl Watch {
             (RequestSlot::Timeline, Err(_)) => self.history.retry_check(),
             (_, Err(_)) => {}
         }
-        for range in ranges.iter() {
+
+        for range in &ranges {
             self.spans.update(range.bounds(), |span| span.is_reading = false);
         }
         Ok(())
     }
 
+    /// Applies a store's read states. `since` is the sequence number that the request carried.
     fn receive_regions(
         &mut self,
         store: StoreId,
@@ -577,7 +622,8 @@ impl Watch {
         self.cluster_id = response.cluster_id;
 
         let ts = Ts::from(response.ts);
-        if self.spans.receive(store, since, response) {
+        let may_have_lost_data = self.spans.receive(store, since, response);
+        if may_have_lost_data {
             self.sorter.mark_unverified(None);
             self.history.invalidate();
         }
@@ -585,6 +631,19 @@ impl Watch {
         Ok(())
     }
 
+    /// Passes the changes of a log read to the sorter, and moves the spans past them.
+    fn receive_log(&mut self, response: LogResponse) {
+        for batch in response.batches {
+            for change in batch.changes {
+                self.sorter.add(change);
+            }
+            for cursor in &batch.cursors {
+                self.move_to(cursor);
+            }
+        }
+    }
+
+    /// Sets the position of the spans in the cursor's range.
     fn move_to(&mut self, cursor: &Cursor) {
         self.spans.update(cursor.bounds(), |span| {
             span.position = cursor.position;
@@ -593,27 +652,42 @@ impl Watch {
         });
     }
 
+    /// Applies a page of a scan. Its range continues in the log, from the position at which the page was read.
     fn receive_page(&mut self, PageResponse { changes, cursor, resume_ts, .. }: PageResponse) {
         let mut cursor = cursor.unwrap_or_default();
         self.scanned_pages += 1;
         self.move_to(&cursor);
         if self.subject.options.is_raw() {
-            return self.sorter.push_reload(Ts::ZERO, cursor.bounds(), changes);
+            self.sorter.push_reload(Ts::ZERO, cursor.bounds(), changes);
+            return;
         }
+
         for change in changes {
             self.sorter.add(change);
         }
-        if let Some(rest) = self.spans.get_mut(&cursor.end).filter(|_| resume_ts != 0) {
-            (rest.resume_ts, cursor.end) = (resume_ts, rest.end.clone());
+
+        // The page may end among the versions of the next span's first key. That span then counts as scanned too.
+        if resume_ts != 0
+            && let Some(next_span) = self.spans.get_mut(&cursor.end)
+        {
+            next_span.resume_ts = resume_ts;
+            cursor.end = next_span.end.clone();
         }
         self.sorter.mark_unverified(Some(cursor));
     }
 }
 
+/// Whether a lock has held `span` back for [`LOCK_RESOLVE_DELAY_MS`] at `now`, without an attempt to resolve it.
+fn has_overdue_lock(span: &Span, state: &RegionState, now: Ts) -> bool {
+    let Some(lock_ts) = state.lock_ts else { return false };
+    let blocked_since = span.resolved.ts.max(span.locks_checked_ts).max(lock_ts.into());
+    blocked_since.physical_ms() + LOCK_RESOLVE_DELAY_MS <= now.physical_ms()
+}
+
 /// Accounts for the memory of a [`Watch`]. Only for Skerry's own crates.
 pub trait WatchExt {
-    /// Has `reserve` called after each response, with the bytes that the watch holds for changes and for regions.
-    /// After an error the watch tries to hold less, and ends if it cannot.
+    /// Sets a callback that runs after each response, with the bytes that the watch holds for changes and for regions.
+    /// If it fails, the watch tries to hold less memory, and ends if it cannot.
     fn set_memory_callback(
         &mut self,
         reserve: impl FnMut(usize, usize) -> Result<()> + Send + Sync + 'static,

@@ -1,5 +1,5 @@
-//! The requests of a watch. Each runs as a task of the transport: one that a busy consumer left unread would time out,
-//! and hold up the others on its connection. Dropping [`InFlightRequests`] ends them.
+//! The requests of a watch. Each runs as a background task, because a response that a busy consumer left unread would
+//! time out, and hold up the others on its connection. Dropping [`InFlightRequests`] cancels the tasks.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -13,7 +13,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::etcd::RESERVED_RANGE;
 use skerry_proto::gcpb::CheckTimelineResponse;
-use skerry_proto::kvrpcpb::{ApiVersion, Context, KeyError};
+use skerry_proto::kvrpcpb::{ApiVersion, Context};
 use skerry_proto::metapb::Region;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
@@ -27,6 +27,7 @@ use crate::backup::BackupExt as _;
 use crate::call::RegionTarget;
 use crate::client::{Client, ClientExt as _, Options};
 use crate::error::{Error, Result};
+use crate::locks::check_key_error;
 use crate::planted::planted;
 use crate::range_locks::OnBlocking;
 
@@ -36,46 +37,60 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const STALLED_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The longest that a store waits for a change.
 const WAIT_MAX: Duration = Duration::from_secs(2);
+/// The pause between two polls of a store by a backup's watch.
 const BULK_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// For how long a backup's watch delays range deletions, to reach a checkpoint.
 const DELETION_DELAY: Duration = Duration::from_secs(10);
 
-/// What a request is for. There is at most one of each.
+/// The purpose of a request. At most one request per slot is in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RequestSlot {
-    /// Waits for a change. It is never cancelled, so a round is asked for beside it.
+    /// A long poll for changed read states. It is never cancelled, so a `Round` may run at the same time.
     Changes(StoreId),
+    /// A poll that makes the store try to advance its resolved timestamp at once.
     Round(StoreId),
+    /// A read of raft logs.
     Log(StoreId),
+    /// A scan of a span that has no log position.
     Scan(StoreId),
+    /// The resolution of old locks.
     Locks(StoreId),
-    /// By region id. A backup's watch waits for transactions, and the waits of several regions must not add up.
+    /// The resolution of old locks for a backup, by region id. It waits for transactions, and the waits of several
+    /// regions must not add up.
     RegionLocks(u64),
+    /// A page of the range that is being reloaded.
     Reload,
+    /// A query for the recorded range deletions.
     Deletions,
+    /// A check of the cluster's history.
     Timeline,
+    /// A period in which the stores delay range deletions.
     DelayDeletions,
+    /// A region lookup at the scheduler.
     Lookup,
 }
 
+/// The result of a successful request.
 pub(super) enum Reply {
-    /// With the sequence of the request.
+    /// The read states of a store, with the sequence number that the request carried.
     Regions(StoreId, u64, RegionsResponse),
     Log(LogResponse),
     Page(PageResponse),
-    /// A read state that has passed old locks.
+    /// Old locks were resolved: the log up to the cursor's position has all commits of its range up to the timestamp.
     Resolved(Cursor, Ts),
     Deletions(DeletionsResponse),
     Timeline(Option<CheckTimelineResponse>),
-    /// The cluster has another history than the watch. With a new timestamp of that history.
+    /// The cluster's history differs from that of the watch. The timestamp is a new one from the cluster.
     Diverged(CheckTimelineResponse, Ts),
     Region(Region),
     DelayEnded,
 }
 
+/// Starts the requests of one watch, and collects their results.
 pub(super) struct InFlightRequests {
     pub(super) client: Client,
     subject: Arc<WatchSubject>,
+    /// The slots whose results have not been collected yet.
     slots: BTreeSet<RequestSlot>,
     running: FuturesUnordered<oneshot::Receiver<(RequestSlot, Result<Reply>)>>,
 }
@@ -94,16 +109,16 @@ impl InFlightRequests {
         !self.slots.contains(&slot)
     }
 
+    /// Waits for any request to finish, and frees its slot. At least one request must be in flight.
     pub(super) async fn next(&mut self) -> Result<(RequestSlot, Result<Reply>)> {
-        let ended =
-            self.running.next().await.expect("a watch always asks a store or the scheduler");
+        let result = self.running.next().await.expect("a watch always has a request in flight");
         let (slot, reply) =
-            ended.map_err(|_| Error::Open("the client's runtime has stopped".into()))?;
+            result.map_err(|_| Error::Open("the client's runtime has stopped".into()))?;
         self.slots.remove(&slot);
         Ok((slot, reply))
     }
 
-    /// Does nothing if the slot is taken.
+    /// Runs `work` as a background task in `slot`. Does nothing if the slot is taken.
     fn start<F>(&mut self, slot: RequestSlot, work: impl FnOnce(Client) -> F)
     where
         F: Future<Output = Result<Reply>> + Send + 'static,
@@ -111,14 +126,17 @@ impl InFlightRequests {
         if !self.slots.insert(slot) {
             return;
         }
+
         let (mut sender, receiver) = oneshot::channel();
         let client = self.client.clone();
         let work = Box::pin(work(client.clone()));
         self.running.push(receiver);
+
         self.client.runtime().spawn(Box::pin(async move {
             let Either::Left((reply, _)) = select(work, pin!(sender.cancellation())).await else {
                 return;
             };
+            // The slot stays taken during this pause, which limits the rate of retries.
             if reply.is_err() {
                 client.runtime().sleep(RETRY_DELAY).await;
             }
@@ -126,11 +144,13 @@ impl InFlightRequests {
         }));
     }
 
+    /// Returns the context and the subject that every watch request carries.
     fn header(&self) -> (Option<Context>, Option<skerry_proto::watchpb::Subject>) {
         let api_version = self.client.keyspace().map_or(ApiVersion::V1, |_| ApiVersion::V2).into();
         (Some(Context { api_version, ..Context::default() }), Some(self.subject.wire.clone()))
     }
 
+    /// Returns the size limit for a response: the client's own limit, or else a quarter of the buffer.
     fn response_bytes(&self) -> u64 {
         match self.client.response_bytes_max {
             0 => self.subject.options.buffer_bytes_max as u64 / 4,
@@ -138,70 +158,79 @@ impl InFlightRequests {
         }
     }
 
-    /// Asks for a round if the store is below `wanted`, and otherwise waits for a change.
-    pub(super) fn poll_regions(&mut self, id: StoreId, store: &StoreState, wanted: Ts) {
-        let (slot, wanted, pause) = match store.ts < wanted {
-            true => (RequestSlot::Round(id), wanted, None),
-            false if self.subject.options.is_bulk => {
-                (RequestSlot::Changes(id), store.ts.next(), Some(BULK_POLL_INTERVAL))
-            }
-            false => (RequestSlot::Changes(id), Ts::ZERO, None),
+    /// Polls a store for its read states. If the store is below `target_ts`, it tries to advance at once. Otherwise the
+    /// poll waits for a change.
+    pub(super) fn poll_regions(&mut self, id: StoreId, store: &StoreState, target_ts: Ts) {
+        let (slot, wanted_ts, pause) = if store.ts < target_ts {
+            (RequestSlot::Round(id), target_ts, None)
+        } else if self.subject.options.is_bulk {
+            (RequestSlot::Changes(id), store.ts.next(), Some(BULK_POLL_INTERVAL))
+        } else {
+            (RequestSlot::Changes(id), Ts::ZERO, None)
         };
         let (context, subject) = self.header();
-        let StoreState { session, sequence, .. } = store;
         let request = RegionsRequest {
             context,
             subject,
-            session: *session,
-            sequence: *sequence,
-            wanted_ts: wanted.get(),
+            session: store.session,
+            sequence: store.sequence,
+            wanted_ts: wanted_ts.get(),
         };
+
         self.start(slot, move |client| async move {
             if let Some(pause) = pause {
                 client.runtime().sleep(pause).await;
             }
+
             let attempt_timeout = client.options.attempt_timeout.saturating_add(WAIT_MAX);
             let client = client.with_options(Options { attempt_timeout, ..client.options });
             let since = request.sequence;
             let mut response = client.call_store(id, request).await?;
-            take_error(&mut response.error).map(|()| Reply::Regions(id, since, response))
+            check_key_error(response.error.take())?;
+            Ok(Reply::Regions(id, since, response))
         });
     }
 
+    /// Reads the logs of one or more spans at a store. The values of commits up to `after` are not needed.
     pub(super) fn read_log(&mut self, store: StoreId, reads: Vec<Read>, after: Ts) {
         let (context, subject) = self.header();
         let bytes_max = self.response_bytes();
-        let first = reads[0].cursor.clone();
+        let first_cursor = reads[0].cursor.clone();
         let request = LogRequest { context, subject, reads, after_ts: after.get(), bytes_max };
+
         self.start(RequestSlot::Log(store), move |client| async move {
             let mut response = client.call_store(store, request).await?;
-            if response
-                .batches
-                .first()
-                .is_none_or(|it| it.cursors.is_empty() || it.cursors == first.as_slice())
-            {
+            let is_stalled = response.batches.first().is_none_or(|batch| {
+                batch.cursors.is_empty() || batch.cursors == first_cursor.as_slice()
+            });
+            if is_stalled {
                 client.runtime().sleep(STALLED_RETRY_DELAY).await;
             }
-            take_error(&mut response.error).map(|()| Reply::Log(response))
+            check_key_error(response.error.take())?;
+            Ok(Reply::Log(response))
         });
     }
 
+    /// Reads a page of stored data, for a scan or a reload.
     pub(super) fn read_page(&mut self, slot: RequestSlot, request: PageRequest) {
         let (context, subject) = self.header();
         let bytes_max = self.response_bytes();
         let request = PageRequest { context, subject, bytes_max, ..request };
+
         self.start(slot, move |client| async move {
-            // The regions of etcd's tenants have no such keys, and need not wake.
+            // Skip the regions of etcd's tenants. They hold no watched keys, and need not wake from hibernation.
             let reserved = KeyBounds::new(&request.start, &request.end).clamp(&RESERVED_RANGE);
-            if let Some(skipped) = reserved.filter(|it| it.start == request.start) {
+            if let Some(skipped) = reserved.filter(|bounds| bounds.start == request.start) {
                 return Ok(Reply::Page(PageResponse {
                     cursor: Some(Cursor::new(skipped, None)),
                     ..Default::default()
                 }));
             }
+
             let mut response =
                 client.call(RegionTarget::At(&request.start), |_| request.clone()).await?.response;
-            take_error(&mut response.error).map(|()| Reply::Page(response))
+            check_key_error(response.error.take())?;
+            Ok(Reply::Page(response))
         });
     }
 
@@ -221,12 +250,14 @@ impl InFlightRequests {
         } else {
             OnBlocking::StayBelow
         };
+
         self.start(slot, move |client| async move {
             let (cursor, ts) = client.resolve_region_locks(request, on_blocking).await?;
             Ok(Reply::Resolved(cursor, ts))
         });
     }
 
+    /// Fetches the GC safe point and the range deletions above `after`. A store relays the query to the scheduler.
     pub(super) fn list_deletions(&mut self, after: Ts) {
         let (context, subject) = self.header();
         let start = self.subject.range.start.clone();
@@ -234,11 +265,12 @@ impl InFlightRequests {
         self.start(RequestSlot::Deletions, move |client| async move {
             let mut response =
                 client.call(RegionTarget::At(&start), |_| request.clone()).await?.response;
-            take_error(&mut response.error).map(|()| Reply::Deletions(response))
+            check_key_error(response.error.take())?;
+            Ok(Reply::Deletions(response))
         });
     }
 
-    /// Has the scheduler check `point`. The watch needs a limit above `newest` to go on.
+    /// Checks `point` with the scheduler. The watch can continue only with a limit above `newest`.
     pub(super) fn check_timeline(&mut self, point: TimelinePoint, newest: Ts) {
         self.start(RequestSlot::Timeline, move |client| async move {
             let response = client.transport().check_timeline(point.timeline, point.ts).await?;
@@ -255,6 +287,7 @@ impl InFlightRequests {
         });
     }
 
+    /// Makes `stores` delay all range deletions for [`DELETION_DELAY`].
     pub(super) fn delay_deletions(&mut self, stores: BTreeSet<StoreId>) {
         self.start(RequestSlot::DelayDeletions, move |client| async move {
             let id = client.timestamp().await?.get();
@@ -265,6 +298,7 @@ impl InFlightRequests {
         });
     }
 
+    /// Looks up the region at `boundary`. Every lookup but the first of a watch pauses beforehand.
     pub(super) fn look_up_region(&mut self, boundary: Bytes, is_first: bool) {
         self.start(RequestSlot::Lookup, move |client| async move {
             if !is_first {
@@ -273,8 +307,4 @@ impl InFlightRequests {
             client.look_up_region(&boundary).await.map(Reply::Region)
         });
     }
-}
-
-fn take_error(error: &mut Option<KeyError>) -> Result<()> {
-    error.take().map_or(Ok(()), |error| Err(error.into()))
 }

@@ -1,8 +1,8 @@
 //! The range of a watch, divided into *spans*. Each has a position in a raft log, and the latest read state of its
 //! region. Once the position reaches that of the read state, the span is resolved up to its timestamp.
 //!
-//! A span is *settled* if it has read everything and its region follows its store. It is not looked at again until the
-//! store names the region, so idle regions cost nothing here either.
+//! A span is *settled* if it has read the whole log and its region is resolved up to the timestamp of its store. It is
+//! not looked at again until the store reports a change of the region, so idle regions cost nothing.
 //!
 //! **Invariant.** The spans cover the range without a gap, whatever the regions do, but for etcd's tenants. Only a
 //! region's own read state resolves them. Checked by `the_frontier_waits_for_the_other_half_of_a_split`.
@@ -19,93 +19,124 @@ use skerry_proto::watchpb::{Cursor, Position, RegionState, RegionsResponse};
 
 use crate::planted::planted;
 
+/// All spans of a watch, and the stores that report on them.
 #[derive(Default)]
 pub(super) struct Spans {
-    /// By start.
+    /// The spans, by their start boundary.
     all: BTreeMap<Bytes, Span>,
+    /// The start boundaries of the spans that are not settled.
     unsettled: BTreeSet<Bytes>,
     pub(super) stores: BTreeMap<StoreId, StoreState>,
 }
 
+/// A timestamp with a log position. The log up to the position contains all changes up to the timestamp.
+#[derive(Clone, Copy, Default)]
+pub(super) struct ResolvedPoint {
+    pub(super) ts: Ts,
+    pub(super) position: Position,
+}
+
+/// A part of the watched range whose keys have the same leader and the same log position.
 #[derive(Clone, Default)]
 pub(super) struct Span {
     pub(super) end: Bytes,
-    /// `None` if it must be scanned.
+    /// How far the log was read, or `None` if the span must be scanned.
     pub(super) position: Option<Position>,
-    /// Its scan has delivered the versions of the first key up to here.
+    /// If not 0, a scan has already returned the versions of the span's first key up to this timestamp.
     pub(super) resume_ts: u64,
-    /// All changes up to this timestamp were received, and lie in the log up to this position.
-    pub(super) resolved: (Ts, Position),
+    /// The point up to which all changes of the span were received.
+    pub(super) resolved: ResolvedPoint,
     /// The oldest read state that is not reached yet. A watch that always lags would never reach the newest.
-    pub(super) pending: Option<(Ts, Position)>,
+    pub(super) pending: Option<ResolvedPoint>,
+    /// The store that leads the span's region, and the latest read state from that store.
     pub(super) leader: Option<(StoreId, Arc<RegionState>)>,
-    /// Whether its log or its data is being read.
+    /// Whether a log read or a scan of the span is in flight.
     pub(super) is_reading: bool,
+    /// The timestamp of the last attempt to resolve the span's locks.
     pub(super) locks_checked_ts: Ts,
     /// Set until a new leader is known to have the log up to `position`. A rollback may have removed those entries.
     pub(super) has_new_leader: bool,
 }
 
-/// The sum of one store's responses.
+/// The state of one store, accumulated from its incremental responses.
 #[derive(Default)]
 pub(super) struct StoreState {
+    /// Identifies a run of the store. It changes when the store restarts.
     pub(super) session: u64,
+    /// The sequence number of the last response that was applied.
     pub(super) sequence: u64,
+    /// The timestamp up to which the store's regions are resolved, unless their read states set a lower limit.
     pub(super) ts: Ts,
+    /// How often the store has served `UnsafeDestroyRange`.
     destructions: u64,
+    /// The read states of the regions that the store leads, by region id.
     pub(super) regions: BTreeMap<u64, Arc<RegionState>>,
-    /// The number of spans that follow it.
+    /// The number of settled spans that the store leads.
     settled_spans: usize,
 }
 
 impl Span {
-    /// Whether it has no leader that advances.
+    /// Whether the span has no known leader, or only one whose resolved timestamp no longer advances.
     pub(super) fn is_leaderless(&self) -> bool {
         self.leader.as_ref().is_none_or(|(_, state)| state.ts_max.is_some())
     }
 
-    /// Forgets what was read.
+    /// Forgets the span's progress, so that it is scanned again.
     pub(super) fn rewind(&mut self) {
-        (self.position, self.resume_ts, self.resolved.0, self.pending) = (None, 0, Ts::ZERO, None);
+        self.position = None;
+        self.resume_ts = 0;
+        self.resolved.ts = Ts::ZERO;
+        self.pending = None;
     }
 
-    /// Adopts what its position has reached. Returns whether it can settle.
+    /// Advances `resolved` to the newest read state that the span's position has reached. Returns whether the span can
+    /// settle.
     fn update_resolved(&mut self, store_ts: Ts) -> bool {
-        let Some(((_, state), position)) = self.leader.as_ref().zip(self.position.as_mut()) else {
+        let (Some((_, state)), Some(position)) = (&self.leader, &mut self.position) else {
             return false;
         };
-        let end = state.position.unwrap_or_default();
+        let log_end = state.position.unwrap_or_default();
+
         // A read often runs ahead of the read state, so only the store can tell whether the position is beyond its log.
-        if self.has_new_leader && *position > end {
+        if self.has_new_leader && *position > log_end {
             return false;
         }
         self.has_new_leader = false;
 
-        if (position.region_id, position.version) == (end.region_id, end.version)
-            && position.index >= state.written_index
-        {
-            *position = end.max(*position);
+        // No entry after `written_index` changes the watched keys, so those entries need not be read.
+        let is_same_region =
+            position.region_id == log_end.region_id && position.version == log_end.version;
+        if is_same_region && position.index >= state.written_index {
+            *position = log_end.max(*position);
         }
-        let limit = state.ts_max.into_iter().chain(state.lock_ts).min();
-        let newest = (store_ts.min(limit.map_or(Ts::MAX, Ts::from)), end);
-        for (ts, at) in self.pending.take().into_iter().chain([newest]) {
-            if at > *position {
-                self.pending.get_or_insert((ts, at));
-            } else if ts > self.resolved.0 {
-                self.resolved = (ts, at.max(self.resolved.1));
+
+        // A lock or an unconfirmed leader keeps the region below the timestamp of its store.
+        let ts_limit = state.ts_max.into_iter().chain(state.lock_ts).min();
+        let newest = ResolvedPoint {
+            ts: store_ts.min(ts_limit.map_or(Ts::MAX, Ts::from)),
+            position: log_end,
+        };
+        for point in self.pending.take().into_iter().chain([newest]) {
+            if point.position > *position {
+                self.pending.get_or_insert(point);
+            } else if point.ts > self.resolved.ts {
+                self.resolved.ts = point.ts;
+                self.resolved.position = point.position.max(self.resolved.position);
             }
         }
-        limit.is_none() && end <= *position
+
+        ts_limit.is_none() && log_end <= *position
     }
 }
 
 impl Spans {
+    /// Covers `range` with unread spans, leaving out the range that is reserved for etcd's tenants.
     pub(super) fn new(range: KeyBounds<'_>) -> Spans {
         let sides =
             [KeyBounds::new(b"", RESERVED_RANGE.start), KeyBounds::new(RESERVED_RANGE.end, b"")];
         let parts = sides.iter().filter_map(|side| Some(Cursor::new(side.clamp(&range)?, None)));
         let all: BTreeMap<_, _> =
-            parts.map(|it| (it.start, Span { end: it.end, ..Span::default() })).collect();
+            parts.map(|part| (part.start, Span { end: part.end, ..Span::default() })).collect();
         Spans { unsettled: all.keys().cloned().collect(), all, stores: BTreeMap::new() }
     }
 
@@ -121,34 +152,44 @@ impl Spans {
         self.all.get_mut(start)
     }
 
-    /// Changes exactly the keys of `range`.
+    /// Applies `change` to exactly the keys of `range`. Splits spans at its bounds first, and merges equal neighbours
+    /// afterwards.
     pub(super) fn update(&mut self, range: KeyBounds<'_>, mut change: impl FnMut(&mut Span)) {
         if range.is_empty() {
             return;
         }
+
         self.split_at(range.start);
         self.split_at(range.end);
-        let later =
-            self.all.range::<[u8], _>((Included(range.start), Unbounded)).map(|(start, _)| start);
-        let starts: Vec<_> =
-            later.take_while(|it| is_before_end(it, range.end)).cloned().into_iter().collect();
-        for start in starts.iter() {
+
+        let starts: Vec<_> = self
+            .all
+            .range::<[u8], _>((Included(range.start), Unbounded))
+            .map(|(start, _)| start)
+            .take_while(|start| is_before_end(start, range.end))
+            .cloned()
+            .collect();
+        for start in &starts {
             change(self.unsettle(start));
         }
-        for at in starts.iter().map(|start| &start[..]).chain([range.end]) {
-            self.merge_at(at);
+
+        for boundary in starts.iter().map(|start| &start[..]).chain([range.end]) {
+            self.merge_at(boundary);
         }
     }
 
+    /// Returns the last span that starts before `key`.
     fn before(&self, key: &[u8]) -> Option<(&Bytes, &Span)> {
         self.all.range::<[u8], _>((Unbounded, Excluded(key))).next_back()
     }
 
+    /// Splits the span that contains `key`, unless it starts there.
     fn split_at(&mut self, key: &[u8]) {
-        let Some((start, _)) = self.before(key).filter(|(_, it)| is_before_end(key, &it.end))
-        else {
+        let Some((start, span)) = self.before(key) else { return };
+        if !is_before_end(key, &span.end) {
             return;
-        };
+        }
+
         let left = self.unsettle(&start.clone());
         let key = Bytes::copy_from_slice(key);
         let right = Span { resume_ts: 0, ..left.clone() };
@@ -157,35 +198,45 @@ impl Spans {
         self.all.insert(key, right);
     }
 
+    /// Merges the two spans that meet at `key`, if they have the same position and leader, and neither is being read.
     fn merge_at(&mut self, key: &[u8]) {
-        let Some(((start, left), right)) = self.before(key).zip(self.all.get(key)) else { return };
+        let Some((start, left)) = self.before(key) else { return };
+        let Some(right) = self.all.get(key) else { return };
         let are_alike = left.position.is_some()
             && left.position == right.position
             && left.leader == right.leader;
-        if are_alike && left.end == key && !left.is_reading && !right.is_reading {
-            let start = start.clone();
-            let key = left.end.clone();
-            let Span { end, resolved: (ts, at), .. } = self.unsettle(&key).clone();
-            self.all.remove(&key);
-            self.unsettled.remove(&key);
-            let left = self.unsettle(&start);
-            (left.end, left.pending) = (end, None);
-            left.resolved = (ts.min(left.resolved.0), at.max(left.resolved.1));
+        if !are_alike || left.end != key || left.is_reading || right.is_reading {
+            return;
         }
+
+        let start = start.clone();
+        let key = left.end.clone();
+        let right = self.unsettle(&key).clone();
+        self.all.remove(&key);
+        self.unsettled.remove(&key);
+
+        // The merged span may claim only what holds for both halves.
+        let merged = self.unsettle(&start);
+        merged.end = right.end;
+        merged.pending = None;
+        merged.resolved.ts = right.resolved.ts.min(merged.resolved.ts);
+        merged.resolved.position = right.resolved.position.max(merged.resolved.position);
     }
 
+    /// Marks the span at `start` as unsettled, and returns it for modification.
     fn unsettle(&mut self, start: &Bytes) -> &mut Span {
         let span = self.all.get_mut(start).expect("a span starts here");
         if self.unsettled.insert(start.clone()) {
             let store = span.leader.as_ref().and_then(|(store, _)| self.stores.get_mut(store));
             let store = store.expect("a settled span follows a store");
             store.settled_spans -= 1;
+            // While the span was settled, only the timestamp of its store advanced.
             span.update_resolved(store.ts);
         }
         span
     }
 
-    /// Returns the timestamp up to which all spans are resolved.
+    /// Settles the spans that have caught up, and returns the timestamp up to which all spans are resolved.
     pub(super) fn frontier(&mut self) -> Ts {
         let mut lowest = Ts::MAX;
         self.unsettled.retain(|start| {
@@ -198,9 +249,11 @@ impl Spans {
                 return false;
             }
             planted!(FrontierIgnoresGap if lowest < Ts::MAX && span.is_leaderless(), return true);
-            lowest = lowest.min(span.resolved.0);
+            lowest = lowest.min(span.resolved.ts);
             true
         });
+
+        // Settled spans are resolved up to the timestamp of their store.
         self.stores
             .values()
             .filter(|store| store.settled_spans > 0)
@@ -208,66 +261,87 @@ impl Spans {
             .fold(lowest, Ts::min)
     }
 
-    /// Takes in a response to a request for the changes after `since`. Returns whether the store may have restarted
-    /// or destroyed a range meanwhile.
+    /// Applies a store's response to a poll for the changes after sequence number `since`. Returns whether the store
+    /// may have restarted or destroyed a range meanwhile.
     pub(super) fn receive(&mut self, id: StoreId, since: u64, response: RegionsResponse) -> bool {
         let RegionsResponse { session, sequence, destructions, is_complete, mut removed, .. } =
             response;
         let store = self.stores.entry(id).or_default();
-        // Two requests may be under way, and either may fail.
-        let fits = if store.session == session {
+
+        // Two polls may be in flight, and either may fail. Ignore a response that is outdated, or that builds on one
+        // that never arrived.
+        let is_applicable = if store.session == session {
             store.sequence <= sequence && (is_complete || since <= store.sequence)
         } else {
             is_complete
         };
-        if !fits {
+        if !is_applicable {
             return false;
         }
-        let has_destroyed = (store.session, store.destructions) != (session, destructions);
-        (store.session, store.sequence, store.destructions) = (session, sequence, destructions);
-        removed.extend(store.regions.keys().take_while(|_| is_complete));
+
+        let may_have_lost_data = store.session != session || store.destructions != destructions;
+        store.session = session;
+        store.sequence = sequence;
+        store.destructions = destructions;
+
+        // A complete response replaces all regions that the store has reported before.
+        if is_complete {
+            removed.extend(store.regions.keys());
+        }
         for region_id in removed {
             self.remove_region(id, region_id);
         }
-        for state in response.regions.into_iter().map(Arc::new) {
-            for other in &state.stores {
-                self.stores.entry(StoreId::new(*other)).or_default();
-            }
-            let rank = |it: &RegionState| (it.position.unwrap_or_default().version, it.term);
-            self.update(KeyBounds::new(&state.start, &state.end), |span| {
-                if span.leader.as_ref().is_none_or(|(_, known)| rank(known) <= rank(&state)) {
-                    span.has_new_leader |=
-                        span.leader.as_ref().is_none_or(|(_, known)| known.term != state.term);
-                    span.leader = Some((id, state.clone()));
-                }
-            });
-            self.stores
-                .entry(id)
-                .or_default()
-                .regions
-                .insert(state.position.unwrap_or_default().region_id, state);
+
+        for state in response.regions {
+            self.insert_region(id, Arc::new(state));
         }
-        // Last, because it holds only for the regions as they are now.
+
+        // Set the timestamp last, because it holds only for the regions as they are now.
         self.stores.entry(id).or_default().ts = response.ts.into();
-        has_destroyed
+        may_have_lost_data
     }
 
-    /// Keeps a region at the timestamp that its store has now.
+    /// Records that store `id` leads a region, and passes the read state to the region's spans.
+    fn insert_region(&mut self, id: StoreId, state: Arc<RegionState>) {
+        // Any replica may become the next leader, so all their stores are polled.
+        for store_id in &state.stores {
+            self.stores.entry(StoreId::new(*store_id)).or_default();
+        }
+
+        // A report with an older region version or term must not replace a newer one.
+        let recency =
+            |state: &RegionState| (state.position.unwrap_or_default().version, state.term);
+        self.update(KeyBounds::new(&state.start, &state.end), |span| {
+            if span.leader.as_ref().is_none_or(|(_, known)| recency(known) <= recency(&state)) {
+                span.has_new_leader |=
+                    span.leader.as_ref().is_none_or(|(_, known)| known.term != state.term);
+                span.leader = Some((id, state.clone()));
+            }
+        });
+
+        let region_id = state.position.unwrap_or_default().region_id;
+        self.stores.entry(id).or_default().regions.insert(region_id, state);
+    }
+
+    /// Records that store `id` no longer reports a region. Its spans stay at the store's current timestamp until a new
+    /// read state arrives.
     fn remove_region(&mut self, id: StoreId, region_id: u64) {
         let store = self.stores.entry(id).or_default();
         let Some(state) = store.regions.remove(&region_id) else { return };
+
         let ts_max = Some(state.ts_max.unwrap_or(u64::MAX).min(store.ts.get()));
-        let last = Arc::new(RegionState { ts_max, ..RegionState::clone(&state) });
+        let frozen_state = Arc::new(RegionState { ts_max, ..RegionState::clone(&state) });
         self.update(KeyBounds::new(&state.start, &state.end), |span| {
             if span.leader.as_ref().is_some_and(|(store, known)| *store == id && *known == state) {
-                span.leader = Some((id, last.clone()));
+                span.leader = Some((id, frozen_state.clone()));
             }
         });
     }
 
-    /// Forgets what a store has said, and the store itself once it has no replica of the range.
+    /// Forgets the read states of a store after a failed poll, and the store itself if it has no replica of the range.
     pub(super) fn on_store_failure(&mut self, id: StoreId) {
         self.receive(id, 0, RegionsResponse { is_complete: true, ..Default::default() });
+
         let mut states = self.all.values().filter_map(|span| span.leader.as_ref());
         if !states.any(|(_, state)| state.stores.contains(&id.get())) {
             self.stores.remove(&id);

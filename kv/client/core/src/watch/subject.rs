@@ -10,13 +10,16 @@ use skerry_proto::watchpb::{self, Cursor};
 use super::{Change, WatchOptions};
 use crate::keys::KeyCodec;
 
+/// The keys that a watch covers, and the conversions between their forms.
 pub(super) struct WatchSubject {
     pub(super) options: WatchOptions,
+    /// The watched range as wire keys, as requests carry it.
     pub(super) wire: watchpb::Subject,
-    /// As region boundaries.
+    /// The watched range as region boundaries.
     pub(super) range: Cursor,
-    /// Between wire keys and boundaries, and between wire keys and those of the application.
+    /// Converts between wire keys and boundaries.
     boundary_codec: KeyCodec,
+    /// Converts between wire keys and user keys.
     user_codec: KeyCodec,
 }
 
@@ -24,9 +27,11 @@ impl WatchSubject {
     pub(super) fn new(options: WatchOptions, keyspace: Option<KeyspaceId>) -> WatchSubject {
         let mode = if options.is_raw() { KeyMode::Raw } else { KeyMode::Transactional };
         let boundary_codec = KeyCodec::new(mode, keyspace);
-        let user_codec = KeyCodec::new(mode, keyspace.filter(|_| !options.is_bulk));
+        // A backup watches all keyspaces, so its keys keep their prefixes.
+        let user_codec = KeyCodec::new(mode, if options.is_bulk { None } else { keyspace });
         let start_key = user_codec.to_wire(&options.start);
         let end_key = user_codec.to_wire_end(&options.end);
+
         let [start, end] = [&start_key, &end_key].map(|key| {
             if key.is_empty() {
                 Bytes::new()
@@ -34,6 +39,7 @@ impl WatchSubject {
                 boundary_codec.to_boundary(key).into_owned().into()
             }
         });
+
         let wire = watchpb::Subject { space: options.space.into(), start_key, end_key };
         WatchSubject {
             options,
@@ -44,6 +50,7 @@ impl WatchSubject {
         }
     }
 
+    /// Converts a put or a delete from a store to the application's form.
     pub(super) fn to_user_change(&self, change: watchpb::Change) -> Change {
         Change {
             key: self.user_codec.to_user(&change.key),
@@ -54,14 +61,19 @@ impl WatchSubject {
 
     /// Returns the range of the application's keys between two boundaries, if any key can lie there.
     pub(super) fn user_range(&self, range: KeyBounds<'_>) -> Option<(Vec<u8>, Vec<u8>)> {
-        let [start, end] =
-            [range.start, range.end].map(|it| self.boundary_codec.first_key_from(it));
+        let start = self.boundary_codec.first_key_from(range.start);
+        let end = self.boundary_codec.first_key_from(range.end);
+        if !range.end.is_empty() && start >= end {
+            return None;
+        }
+
+        // The end of the watch may be the end of the keyspace, which is not a key inside it.
         let user_end = if end == self.wire.end_key {
             self.options.end.clone()
         } else {
             self.user_codec.to_user(&end)
         };
-        (range.end.is_empty() || start < end).then(|| (self.user_codec.to_user(&start), user_end))
+        Some((self.user_codec.to_user(&start), user_end))
     }
 
     /// Returns the boundaries around one key of the application.
@@ -71,13 +83,9 @@ impl WatchSubject {
 
     /// Returns the boundaries around one wire key.
     pub(super) fn wire_key_range(&self, key: &[u8]) -> Cursor {
-        let next = [key, &[0]].concat();
-        Cursor::new(
-            KeyBounds::new(
-                &self.boundary_codec.to_boundary(key),
-                &self.boundary_codec.to_boundary(&next),
-            ),
-            None,
-        )
+        let next_key = [key, &[0]].concat();
+        let start = self.boundary_codec.to_boundary(key);
+        let end = self.boundary_codec.to_boundary(&next_key);
+        Cursor::new(KeyBounds::new(&start, &end), None)
     }
 }

@@ -1,4 +1,4 @@
-//! The frontier and the order, without requests. The simulator runs whole watches.
+//! Tests of the spans and the sorter, without requests. The simulator runs whole watches.
 
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::gcpb::RangeDeletion;
@@ -20,7 +20,7 @@ fn state(region_id: u64, version: u64, start: &'static str, end: &'static str) -
     }
 }
 
-/// Its sequence is its timestamp.
+/// Returns an incremental response whose sequence number equals its timestamp.
 fn response(ts: u64, removed: &[u64], regions: &[RegionState]) -> RegionsResponse {
     let removed = removed.to_vec();
     let regions = regions.to_vec();
@@ -29,7 +29,7 @@ fn response(ts: u64, removed: &[u64], regions: &[RegionState]) -> RegionsRespons
 
 fn read_all(spans: &mut Spans) -> u64 {
     spans.update(KeyBounds::ALL, |span| {
-        span.position = span.leader.as_ref().and_then(|it| it.1.position)
+        span.position = span.leader.as_ref().and_then(|(_, state)| state.position);
     });
     spans.frontier().get()
 }
@@ -80,34 +80,34 @@ fn a_position_beyond_the_log_of_a_new_leader_is_not_caught_up() {
     assert_eq!(read_all(&mut spans), 30);
 }
 
-/// Begins after 10, and has memory for four changes.
-fn order() -> EventSorter {
-    order_with(|_| {})
+/// Returns a sorter that begins after timestamp 10, and has memory for four changes.
+fn sorter() -> EventSorter {
+    sorter_with(|_| {})
 }
 
 fn range() -> Cursor {
     Cursor::new(KeyBounds::new(&encode_bytes(b"b"), &encode_bytes(b"d")), None)
 }
 
-fn verify(order: &mut EventSorter, safe_point: u64, deleted_at: &[u64]) -> Result<()> {
+fn verify(sorter: &mut EventSorter, safe_point: u64, deleted_at: &[u64]) -> Result<()> {
     let deletions = deleted_at.iter().map(|ts| RangeDeletion::new(range().bounds(), *ts)).collect();
-    order.begin_verifying(Ts::ZERO);
-    order.end_verifying(Some(DeletionsResponse { deletions, safe_point, ..Default::default() }))
+    sorter.begin_verifying(Ts::ZERO);
+    sorter.end_verifying(Some(DeletionsResponse { deletions, safe_point, ..Default::default() }))
 }
 
-fn commit(order: &mut EventSorter, keys: &str, ts: u64) {
+fn commit(sorter: &mut EventSorter, keys: &str, ts: u64) {
     for key in keys.bytes() {
-        order.add(watchpb::Change { key: vec![key].into(), ts, ..Default::default() })
+        sorter.add(watchpb::Change { key: vec![key].into(), ts, ..Default::default() })
     }
 }
 
-/// An event from which no watch can resume has a question mark.
-fn events(order: &mut EventSorter, frontier: u64) -> String {
-    let rewound = order.advance(frontier.into()).into_iter().map(|_| "rewind".to_string());
+/// Advances the sorter and formats its events. An event after which no watch can resume has a question mark.
+fn events(sorter: &mut EventSorter, frontier: u64) -> String {
+    let rewound = sorter.advance(frontier.into()).into_iter().map(|_| "rewind".to_string());
     let show = |(event, resume): (Event, Option<Ts>)| {
         let (name, ts) = match event {
             Event::Commit { ts, changes } => {
-                (changes.iter().map(|it| it.key[0] as char).collect(), ts)
+                (changes.iter().map(|change| change.key[0] as char).collect(), ts)
             }
             Event::DeleteRange { ts, .. } => ("delete".to_string(), ts),
             Event::Reload { ts, .. } => ("reload".to_string(), ts),
@@ -115,14 +115,14 @@ fn events(order: &mut EventSorter, frontier: u64) -> String {
         };
         format!("{name}@{}{}", ts.get(), if resume.is_some() { "" } else { "?" })
     };
-    order.events.drain(..).map(show).chain(rewound).collect::<Vec<_>>().join(" ")
+    sorter.events.drain(..).map(show).chain(rewound).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
 fn commits_come_once_whole_and_before_a_deletion_with_their_timestamp() {
-    let mut order = order();
+    let mut sorter = sorter();
     let Cursor { start: key, end: value, .. } = range();
-    order.add(watchpb::Change {
+    sorter.add(watchpb::Change {
         kind: Kind::DeleteRange.into(),
         key,
         value,
@@ -130,102 +130,105 @@ fn commits_come_once_whole_and_before_a_deletion_with_their_timestamp() {
         ..Default::default()
     });
     for (keys, ts) in [("c", 30), ("c", 20), ("bc", 20), ("a", 10)] {
-        commit(&mut order, keys, ts);
+        commit(&mut sorter, keys, ts);
     }
-    assert_eq!([25, 40].map(|ts| events(&mut order, ts)), ["bc@20 @25", "c@30? delete@30? @40"]);
+    assert_eq!([25, 40].map(|ts| events(&mut sorter, ts)), ["bc@20 @25", "c@30? delete@30? @40"]);
 }
 
 #[test]
 fn without_memory_the_newer_commits_are_read_again_but_the_oldest_stays_whole() {
-    let mut order = order();
+    let mut sorter = sorter();
     for (keys, ts) in [("abc", 30), ("abcdef", 20), ("d", 30)] {
-        commit(&mut order, keys, ts);
+        commit(&mut sorter, keys, ts);
     }
-    assert_eq!((events(&mut order, 40).as_str(), order.bytes), ("abcdef@20 @29 rewind", 0));
+    assert_eq!((events(&mut sorter, 40).as_str(), sorter.bytes), ("abcdef@20 @29 rewind", 0));
 }
 
 #[test]
 fn after_a_scan_there_is_no_checkpoint_before_the_deletions_that_it_may_have_met() {
-    let mut order = order();
-    commit(&mut order, "a", 20);
-    order.mark_unverified(Some(range()));
-    assert_eq!(events(&mut order, 25), "");
-    verify(&mut order, 0, &[30]).unwrap();
-    assert_eq!([25, 40].map(|ts| events(&mut order, ts)), ["a@20?", ""]);
-    order.on_reload_page(range(), Vec::new());
-    assert_eq!(events(&mut order, 40), "reload@30?", "the reload is a scan too");
-    verify(&mut order, 30, &[]).unwrap();
-    assert_eq!(events(&mut order, 40), "@40");
-    assert!(matches!(verify(&mut order, 41, &[]), Err(Error::TooOld(_))));
+    let mut sorter = sorter();
+    commit(&mut sorter, "a", 20);
+    sorter.mark_unverified(Some(range()));
+    assert_eq!(events(&mut sorter, 25), "");
+    verify(&mut sorter, 0, &[30]).unwrap();
+    assert_eq!([25, 40].map(|ts| events(&mut sorter, ts)), ["a@20?", ""]);
+    sorter.on_reload_page(range(), Vec::new());
+    assert_eq!(events(&mut sorter, 40), "reload@30?", "the reload is a scan too");
+    verify(&mut sorter, 30, &[]).unwrap();
+    assert_eq!(events(&mut sorter, 40), "@40");
+    assert!(matches!(verify(&mut sorter, 41, &[]), Err(Error::TooOld(_))));
 }
 
 #[test]
 fn a_commit_below_a_checkpoint_reloads_its_key_unless_a_rollback_has_repeated_it() {
-    let mut order = order();
-    events(&mut order, 30);
-    order.add(watchpb::Change { key: "b".into(), ts: 20, may_repeat: true, ..Default::default() });
-    assert_eq!(events(&mut order, 40), "@40");
-    commit(&mut order, "b", 20);
-    assert_eq!((events(&mut order, 50).as_str(), order.reload.unwrap().start), ("", range().start));
+    let mut sorter = sorter();
+    events(&mut sorter, 30);
+    sorter.add(watchpb::Change { key: "b".into(), ts: 20, may_repeat: true, ..Default::default() });
+    assert_eq!(events(&mut sorter, 40), "@40");
+    commit(&mut sorter, "b", 20);
+    assert_eq!(
+        (events(&mut sorter, 50).as_str(), sorter.reload.unwrap().start),
+        ("", range().start)
+    );
 }
 
-fn order_with(change: impl FnOnce(&mut WatchOptions)) -> EventSorter {
+fn sorter_with(change: impl FnOnce(&mut WatchOptions)) -> EventSorter {
     let mut options = WatchOptions { buffer_bytes_max: 600, ..WatchOptions::range("a", "z") };
     change(&mut options);
-    let mut order = EventSorter::new(Arc::new(WatchSubject::new(options, None)), 10.into());
-    verify(&mut order, 10, &[]).expect("the start is at the safe point");
-    order
+    let mut sorter = EventSorter::new(Arc::new(WatchSubject::new(options, None)), 10.into());
+    verify(&mut sorter, 10, &[]).expect("the start is at the safe point");
+    sorter
 }
 
 /// Delivers the planned reload as one page, which must have these bounds.
-fn reload(order: &mut EventSorter, start: &[u8], end: &[u8]) {
-    let range = order.reload.clone().unwrap();
+fn reload(sorter: &mut EventSorter, start: &[u8], end: &[u8]) {
+    let range = sorter.reload.clone().unwrap();
     assert_eq!(range.bounds(), KeyBounds::new(&encode_bytes(start), &encode_bytes(end)));
-    order.on_reload_page(range, Vec::new());
-    verify(order, 0, &[]).unwrap();
+    sorter.on_reload_page(range, Vec::new());
+    verify(sorter, 0, &[]).unwrap();
 }
 
 #[test]
 fn a_huge_transaction_becomes_a_reload_of_its_keys_between_the_other_commits() {
-    let mut order = order_with(|options| options.commit_bytes_max = 700);
-    commit(&mut order, "cdefghibm", 30);
-    assert_eq!(order.bytes, 0);
-    commit(&mut order, "x", 20);
-    commit(&mut order, "y", 35);
+    let mut sorter = sorter_with(|options| options.commit_bytes_max = 700);
+    commit(&mut sorter, "cdefghibm", 30);
+    assert_eq!(sorter.bytes, 0);
+    commit(&mut sorter, "x", 20);
+    commit(&mut sorter, "y", 35);
 
-    assert_eq!(events(&mut order, 40), "x@20");
-    reload(&mut order, b"b", b"m\0");
-    assert_eq!(events(&mut order, 40), "reload@30? y@35 @40");
+    assert_eq!(events(&mut sorter, 40), "x@20");
+    reload(&mut sorter, b"b", b"m\0");
+    assert_eq!(events(&mut sorter, 40), "reload@30? y@35 @40");
 }
 
 #[test]
 fn a_backlog_that_needs_too_many_scans_becomes_a_reload() {
-    let mut order = order_with(|options| options.rescans_max = 1);
+    let mut sorter = sorter_with(|options| options.rescans_max = 1);
     for ts in 11..30 {
-        commit(&mut order, "a", ts);
+        commit(&mut sorter, "a", ts);
     }
-    assert_eq!(events(&mut order, 40), "a@11 a@12 @12 rewind");
+    assert_eq!(events(&mut sorter, 40), "a@11 a@12 @12 rewind");
     for ts in 13..30 {
-        commit(&mut order, "a", ts);
+        commit(&mut sorter, "a", ts);
     }
-    assert_eq!(events(&mut order, 40), "a@13 a@14 @14 rewind");
+    assert_eq!(events(&mut sorter, 40), "a@13 a@14 @14 rewind");
 
     for ts in 15..42 {
-        commit(&mut order, "a", ts);
+        commit(&mut sorter, "a", ts);
     }
-    assert_eq!([30, 50].map(|ts| events(&mut order, ts)), ["", ""]);
-    reload(&mut order, b"a", b"z");
-    assert_eq!(events(&mut order, 50), "reload@40? a@41 @50");
+    assert_eq!([30, 50].map(|ts| events(&mut sorter, ts)), ["", ""]);
+    reload(&mut sorter, b"a", b"z");
+    assert_eq!(events(&mut sorter, 50), "reload@40? a@41 @50");
 }
 
 #[test]
 fn without_any_memory_the_oldest_commit_is_reloaded_and_the_others_are_read_again() {
-    let mut order = order();
-    commit(&mut order, "bc", 20);
-    commit(&mut order, "d", 30);
-    assert_eq!([(); 3].map(|()| order.shrink()), [true, true, false]);
+    let mut sorter = sorter();
+    commit(&mut sorter, "bc", 20);
+    commit(&mut sorter, "d", 30);
+    assert_eq!([(); 3].map(|()| sorter.shrink()), [true, true, false]);
 
-    assert_eq!(events(&mut order, 40), "");
-    reload(&mut order, b"b", b"c\0");
-    assert_eq!(events(&mut order, 40), "reload@20? @29 rewind");
+    assert_eq!(events(&mut sorter, 40), "");
+    reload(&mut sorter, b"b", b"c\0");
+    assert_eq!(events(&mut sorter, 40), "reload@20? @29 rewind");
 }
