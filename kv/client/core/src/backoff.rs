@@ -8,7 +8,7 @@ use skerry_base::backoff;
 use crate::client::{Client, ClientExt as _};
 use crate::error::{Error, Result};
 
-/// The pause between attempts doubles from the first value to the second.
+/// The delay before the first retry. It doubles with each further retry, up to [`RETRY_DELAY_MAX`].
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(100);
 
@@ -29,12 +29,13 @@ impl<'a> Backoff<'a> {
         self.client.runtime().now().saturating_sub(self.started_at)
     }
 
+    /// Returns the time until this step times out or the client's deadline passes, whichever comes first.
     pub(crate) fn time_left(&self) -> Duration {
-        let end =
-            self.started_at.saturating_add(self.client.options.timeout).min(self.client.deadline);
-        end.saturating_sub(self.client.runtime().now())
+        let timeout_at = self.started_at.saturating_add(self.client.options.timeout);
+        timeout_at.min(self.client.deadline).saturating_sub(self.client.runtime().now())
     }
 
+    /// Returns how long the next attempt may wait for its response.
     pub(crate) fn attempt_timeout(&self) -> Duration {
         self.time_left().min(self.client.options.attempt_timeout)
     }
@@ -45,9 +46,11 @@ impl<'a> Backoff<'a> {
         if self.time_left() <= 2 * self.delays.peek() {
             return Err(error);
         }
+
         self.client.shared.retries.fetch_add(1, Ordering::Relaxed);
-        // Jitter keeps two clients from colliding again. The clock's low digits serve, and the simulator can replay
-        // them.
+
+        // Jitter keeps two clients from colliding again. It comes from the low digits of the clock, so that the
+        // simulator can replay it.
         let random = self.client.runtime().now().subsec_micros();
         self.client.runtime().sleep(self.delays.next_delay_with_jitter(random.into())).await;
         Ok(())

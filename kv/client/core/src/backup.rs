@@ -22,24 +22,28 @@ use crate::message::{Request, StoreRequest};
 use crate::raw::check_raw_error;
 use crate::wire::region_error_details;
 
-/// An export that locks have blocked for this long resolves those of the whole cluster. It outlasts the usual TTL.
+/// Once locks have blocked an export for this long, it resolves the locks of the whole cluster. This is longer than the
+/// usual TTL of a lock.
 const RESOLVE_ALL_AFTER: Duration = Duration::from_secs(5);
 
 /// A raw pair with the seconds until it expires.
-struct PairWithTtl(KvPair, u64);
+struct PairWithTtl {
+    pair: KvPair,
+    ttl_seconds: u64,
+}
 
 impl BatchItem for PairWithTtl {
     fn key(&self) -> &bytes::Bytes {
-        &self.0.key
+        &self.pair.key
     }
 
     fn value_bytes(&self) -> usize {
-        self.0.value.len()
+        self.pair.value.len()
     }
 }
 
 impl Client {
-    /// Sends a request that names no region, and changes no data.
+    /// Sends a request that is for a store as a whole and changes no data. Does not retry.
     pub(crate) async fn call_store<R: StoreRequest>(
         &self,
         store: StoreId,
@@ -48,8 +52,9 @@ impl Client {
         let mut request: Request = request.into();
         request.context().standby_writer = self.standby_writer;
         request.context().peer = Some(Peer { store_id: store.get(), ..Peer::default() });
-        let sent = self.send(store, request, self.options.attempt_timeout);
-        let mut response = sent.await.map_err(Error::unknown_to_busy)?;
+
+        let result = self.send(store, request, self.options.attempt_timeout).await;
+        let mut response = result.map_err(Error::unknown_to_busy)?;
         match response.region_error().take() {
             Some(error) => Err(Error::Busy(region_error_details(error))),
             None => response.try_into(),
@@ -67,24 +72,25 @@ pub trait BackupExt {
     /// Reads a page of raw pairs from the views that a store has pinned. Does not retry.
     async fn export_cut(&self, store: StoreId, request: ExportRequest) -> Result<ExportResponse>;
 
-    /// Takes a store through one step of a cut. Does not retry.
+    /// Sends a store one step of a *cut*, the protocol by which all stores pin consistent views of their raw pairs.
+    /// Does not retry.
     async fn send_cut_step(&self, store: StoreId, cut: u64, step: Step) -> Result<CutResponse>;
 
     /// Sends a step to all `stores` at once, and ignores failures.
     async fn broadcast_cut_step(&self, stores: &BTreeSet<StoreId>, id: u64, step: Step);
 
-    /// Has a store run a job of a backup or a restore. Does not retry. After [`Error::Unknown`] it may still run.
+    /// Runs a backup or restore job on a store. Does not retry. After [`Error::Unknown`], the job may still be running.
     async fn run_backup_job(
         &self,
         store: StoreId,
         request: JobRequest,
-        time: Duration,
+        timeout: Duration,
     ) -> Result<JobResponse>;
 
     /// Returns a clone that does not divide a region's keys among requests. The caller must limit their size.
     fn with_unlimited_batches(&self) -> Client;
 
-    /// Asks the scheduler, and not the cache, for the region that contains a boundary.
+    /// Fetches the region that contains `boundary` from the scheduler, bypassing the cache.
     async fn look_up_region(&self, boundary: &[u8]) -> Result<Region>;
 
     /// Sets raw keys in a column family, each with its value and its TTL in seconds. Not atomic.
@@ -101,11 +107,13 @@ impl BackupExt for Client {
         let resolved_ts = &self.shared.locks_resolved_ts;
         loop {
             if request.ts <= resolved_ts.load(Ordering::SeqCst) {
-                // This isolation level ignores locks. All that are left commit above the timestamp.
+                // This isolation level ignores locks. That is safe, because all remaining locks commit above the
+                // timestamp.
                 request.context.get_or_insert_default().isolation_level = IsolationLevel::Rc.into();
             }
             let page =
                 self.call(RegionTarget::At(&request.start), |_| request.clone()).await?.response;
+
             if let Some(error) = page.error {
                 return Err(error.into());
             }
@@ -113,23 +121,29 @@ impl BackupExt for Client {
                 return Ok(page);
             }
 
-            // All regions at once, or a client could make the backup wait again at every page.
+            // Resolve the locks of all regions at once. Otherwise a client could make the backup wait again at every
+            // page.
             if backoff.elapsed() >= RESOLVE_ALL_AFTER {
-                let reached = Box::pin(self.resolve_cluster_locks(request.ts.into())).await?.get();
-                resolved_ts.fetch_max(reached, Ordering::SeqCst);
-                if reached == request.ts {
+                let reached_ts =
+                    Box::pin(self.resolve_cluster_locks(request.ts.into())).await?.get();
+                resolved_ts.fetch_max(reached_ts, Ordering::SeqCst);
+                if reached_ts == request.ts {
                     continue;
                 }
             }
-            let pushed =
+
+            let pushed_txns =
                 self.resolve_or_back_off(&page.locks, request.ts.into(), &mut backoff).await?;
-            request.context.get_or_insert_default().resolved_locks.extend(pushed);
+            request.context.get_or_insert_default().resolved_locks.extend(pushed_txns);
         }
     }
 
     async fn export_cut(&self, store: StoreId, request: ExportRequest) -> Result<ExportResponse> {
         let mut page = self.call_store(store, request).await?;
-        page.error.take().map_or(Ok(page), |error| Err(Error::Busy(error.abort.into())))
+        match page.error.take() {
+            Some(error) => Err(Error::Busy(error.abort.into())),
+            None => Ok(page),
+        }
     }
 
     async fn send_cut_step(&self, store: StoreId, cut: u64, step: Step) -> Result<CutResponse> {
@@ -152,10 +166,12 @@ impl BackupExt for Client {
         &self,
         store: StoreId,
         mut request: JobRequest,
-        time: Duration,
+        timeout: Duration,
     ) -> Result<JobResponse> {
         request.context.get_or_insert_default().standby_writer = self.standby_writer;
-        self.run_with_timeout(time, self.transport().send(store, request.into())).await?.try_into()
+        self.run_with_timeout(timeout, self.transport().send(store, request.into()))
+            .await?
+            .try_into()
     }
 
     fn with_unlimited_batches(&self) -> Client {
@@ -165,9 +181,10 @@ impl BackupExt for Client {
     }
 
     async fn look_up_region(&self, boundary: &[u8]) -> Result<Region> {
-        let found =
-            self.run_with_timeout(self.options.attempt_timeout, self.transport().region(boundary));
-        Ok(found.await.map_err(Error::unknown_to_busy)?.0)
+        let lookup = self.transport().region(boundary);
+        let result = self.run_with_timeout(self.options.attempt_timeout, lookup).await;
+        let (region, _leader) = result.map_err(Error::unknown_to_busy)?;
+        Ok(region)
     }
 
     async fn put_many_with_ttls(
@@ -175,24 +192,30 @@ impl BackupExt for Client {
         family: &str,
         pairs: impl IntoIterator<Item = (Vec<u8>, Vec<u8>, u64)>,
     ) -> Result<()> {
-        let form = self.raw_codec();
-        let for_cas = self.options.atomic_raw_writes;
-        let expiring = |(key, value, ttl): (Vec<u8>, Vec<u8>, u64)| {
-            PairWithTtl(
-                KvPair { key: form.to_wire(&key), value: value.into(), ..Default::default() },
-                ttl,
-            )
-        };
-        let mut pairs: Vec<PairWithTtl> = pairs.into_iter().map(expiring).collect();
-        pairs.sort_by(|one, other| one.0.key.cmp(&other.0.key));
-        let build = |pairs: &[PairWithTtl]| RawBatchPutRequest {
-            pairs: pairs.iter().map(|pair| pair.0.clone()).collect(),
-            ttls: pairs.iter().map(|pair| pair.1).collect(),
+        let codec = self.raw_codec();
+        let mut items: Vec<PairWithTtl> = pairs
+            .into_iter()
+            .map(|(key, value, ttl_seconds)| PairWithTtl {
+                pair: KvPair {
+                    key: codec.to_wire(&key),
+                    value: value.into(),
+                    ..Default::default()
+                },
+                ttl_seconds,
+            })
+            .collect();
+        items.sort_by(|one, other| one.pair.key.cmp(&other.pair.key));
+
+        let build = |batch: &[PairWithTtl]| RawBatchPutRequest {
+            pairs: batch.iter().map(|item| item.pair.clone()).collect(),
+            ttls: batch.iter().map(|item| item.ttl_seconds).collect(),
             cf: family.to_string(),
-            for_cas,
+            for_cas: self.options.atomic_raw_writes,
             ..Default::default()
         };
-        let replies = self.call_batches(form, &pairs, build).await?;
-        replies.into_iter().try_for_each(|(_, reply)| check_raw_error(reply.response.error))
+        for (_, reply) in self.call_batches(codec, &items, build).await? {
+            check_raw_error(reply.response.error)?;
+        }
+        Ok(())
     }
 }

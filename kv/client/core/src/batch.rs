@@ -15,21 +15,22 @@ use crate::message::StoreRequest;
 /// Limits of one request. A larger one would hold up the other requests of its region.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCH_KEYS_MAX: usize = 4_096;
-/// Requests of one operation that are in flight together.
+/// How many requests of one operation may be in flight at the same time.
 const CONCURRENT_REQUESTS_MAX: usize = 64;
 
 impl Client {
-    /// Sends one request for as many of the sorted `items` as fit, starting with the first. Returns which these were.
+    /// Sends one request for as many of the sorted `items` as fit, starting with the first. Returns the items that were
+    /// sent, and the reply.
     pub(crate) async fn call_first_batch<'a, T: BatchItem, R: StoreRequest>(
         &self,
-        form: KeyCodec,
+        codec: KeyCodec,
         items: &'a [T],
         build: &(impl Fn(&[T]) -> R + Sync),
     ) -> Result<(&'a [T], Reply<R::Response>)> {
-        let boundary = form.to_boundary(items[0].key());
+        let boundary = codec.to_boundary(items[0].key());
         let mut batch = items;
         let build = |region: &Region| {
-            batch = first_batch(self, form, region, items);
+            batch = first_batch(self, codec, region, items);
             build(batch)
         };
         let reply = self.call(RegionTarget::At(&boundary), build).await?;
@@ -39,34 +40,41 @@ impl Client {
     /// Sends requests for all the sorted `items`, to their regions in parallel. Returns each batch with its reply.
     pub(crate) async fn call_batches<'a, T: BatchItem, R: StoreRequest>(
         &self,
-        form: KeyCodec,
+        codec: KeyCodec,
         items: &'a [T],
         build: impl Fn(&[T]) -> R + Sync,
     ) -> Result<Vec<(&'a [T], Reply<R::Response>)>> {
-        let mut waiting = self.split_into_batches(form, items).await?;
+        let mut waiting = self.split_into_batches(codec, items).await?;
         let mut replies = Vec::new();
+
         while !waiting.is_empty() {
             let wave: Vec<&[T]> =
                 waiting.drain(..waiting.len().min(CONCURRENT_REQUESTS_MAX)).collect();
             let calls: Vec<_> =
-                wave.iter().map(|batch| self.call_first_batch(form, batch, &build)).collect();
-            let mut failure = None;
-            // Wait for all of them even if one fails: the outcome of an abandoned request would be unknown.
+                wave.iter().map(|batch| self.call_first_batch(codec, batch, &build)).collect();
+
+            // Wait for all calls even if one fails: the outcome of an abandoned request would be unknown.
             let results = join_all(calls).await;
+
+            let mut failure = None;
             for (batch, result) in wave.into_iter().zip(results) {
                 match result {
                     Ok((sent, reply)) => {
                         // Items are left over if the region has split.
-                        waiting.extend(Some(&batch[sent.len()..]).filter(|rest| !rest.is_empty()));
+                        if sent.len() < batch.len() {
+                            waiting.push(&batch[sent.len()..]);
+                        }
                         replies.push((sent, reply));
                     }
+                    // No other error may hide an unknown outcome from the caller.
                     Err(_) if matches!(failure, Some(Error::Unknown(_))) => {}
                     Err(error) => failure = Some(error),
                 }
             }
+
             if let Some(error) = failure {
-                let after_loss = replies.iter().any(|(_, reply)| reply.has_lost_attempt);
-                return Err(if after_loss { error.into_unknown() } else { error });
+                let has_lost_attempt = replies.iter().any(|(_, reply)| reply.has_lost_attempt);
+                return Err(if has_lost_attempt { error.into_unknown() } else { error });
             }
         }
         Ok(replies)
@@ -75,14 +83,14 @@ impl Client {
     /// Cuts sorted items into batches that each fit one request, according to the cache.
     pub(crate) async fn split_into_batches<'a, T: BatchItem>(
         &self,
-        form: KeyCodec,
+        codec: KeyCodec,
         mut items: &'a [T],
     ) -> Result<Vec<&'a [T]>> {
         let mut batches = Vec::new();
         while let Some(first) = items.first() {
             let route =
-                self.route_at(&form.to_boundary(first.key()), &mut Backoff::new(self)).await?;
-            let batch = first_batch(self, form, &route.region, items);
+                self.route_at(&codec.to_boundary(first.key()), &mut Backoff::new(self)).await?;
+            let batch = first_batch(self, codec, &route.region, items);
             batches.push(batch);
             items = &items[batch.len()..];
         }
@@ -95,6 +103,7 @@ pub(crate) trait BatchItem: Sync {
     /// Returns the wire key.
     fn key(&self) -> &Bytes;
 
+    /// Returns the size of the value that a request carries along with the key.
     fn value_bytes(&self) -> usize {
         0
     }
@@ -116,19 +125,21 @@ impl BatchItem for KvPair {
     }
 }
 
-/// Returns the leading items that lie in `region` and fit one request; at least one.
+/// Returns the leading items that lie in `region` and fit into one request. The first item is always included.
 fn first_batch<'a, T: BatchItem>(
     client: &Client,
-    form: KeyCodec,
+    codec: KeyCodec,
     region: &Region,
     items: &'a [T],
 ) -> &'a [T] {
-    let inside = items.partition_point(|item| region.contains_key(&form.to_boundary(item.key())));
+    let count_in_region =
+        items.partition_point(|item| region.contains_key(&codec.to_boundary(item.key())));
     if client.has_unlimited_batches {
-        return &items[..inside.max(1)];
+        return &items[..count_in_region.max(1)];
     }
+
     let mut bytes = 0;
-    let fitting = items[..inside.min(BATCH_KEYS_MAX)].iter().take_while(|item| {
+    let fitting = items[..count_in_region.min(BATCH_KEYS_MAX)].iter().take_while(|item| {
         bytes += item.key().len() + item.value_bytes();
         bytes <= BATCH_BYTES_MAX
     });
@@ -137,10 +148,10 @@ fn first_batch<'a, T: BatchItem>(
 
 /// Converts user keys to sorted, distinct wire keys.
 pub(crate) fn sorted_keys(
-    form: KeyCodec,
+    codec: KeyCodec,
     keys: impl IntoIterator<Item: AsRef<[u8]>>,
 ) -> Vec<Bytes> {
-    let mut keys: Vec<Bytes> = keys.into_iter().map(|key| form.to_wire(key.as_ref())).collect();
+    let mut keys: Vec<Bytes> = keys.into_iter().map(|key| codec.to_wire(key.as_ref())).collect();
     keys.sort_unstable();
     keys.dedup();
     keys

@@ -17,12 +17,12 @@ use crate::watch::{Event, WatchOptions};
 /// Returns the runtime of the background thread, starting it on first use.
 pub fn runtime() -> &'static Handle {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
-        let built = Builder::new_multi_thread()
+        Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("skerry-client")
             .enable_all()
-            .build();
-        built.expect("the process can start a thread")
+            .build()
+            .expect("failed to start the client's background thread")
     });
     RUNTIME.handle()
 }
@@ -186,13 +186,17 @@ impl Transaction {
 /// A blocking [`crate::Watch`]: an iterator that ends only after an error.
 pub struct Watch {
     inner: crate::Watch,
+    /// Whether the iterator has returned an error, after which it ends.
     has_failed: bool,
 }
 
 impl Watch {
-    /// Returns the next event, or `None` if there is none within `time`. No event is lost by that.
-    pub fn next_timeout(&mut self, time: Duration) -> Result<Option<Event>> {
-        block_on(async { tokio::time::timeout(time, self.inner.next()).await }).ok().transpose()
+    /// Returns the next event, or `None` if none arrives within `timeout`. A timeout loses no event.
+    pub fn next_timeout(&mut self, timeout: Duration) -> Result<Option<Event>> {
+        match block_on(async { tokio::time::timeout(timeout, self.inner.next()).await }) {
+            Ok(event) => event.map(Some),
+            Err(_elapsed) => Ok(None),
+        }
     }
 
     /// See [`crate::Watch::token`].
@@ -205,12 +209,17 @@ impl Iterator for Watch {
     type Item = Result<Event>;
 
     fn next(&mut self) -> Option<Result<Event>> {
-        let event = (!self.has_failed).then(|| block_on(self.inner.next()))?;
+        if self.has_failed {
+            return None;
+        }
+
+        let event = block_on(self.inner.next());
         self.has_failed = event.is_err();
         Some(event)
     }
 }
 
+/// Turns a stream into an iterator that blocks until each pair is available.
 fn iterate(mut pairs: BoxStream<'_, Result<Pair>>) -> impl Iterator<Item = Result<Pair>> {
     std::iter::from_fn(move || block_on(pairs.next()))
 }

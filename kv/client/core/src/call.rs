@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use skerry_base::runtime::timeout;
+use skerry_base::runtime;
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::ApiVersion;
 use skerry_proto::metapb::Region;
@@ -37,12 +37,13 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 /// Selects a region by a boundary.
 #[derive(Clone, Copy)]
 pub(crate) enum RegionTarget<'a> {
-    /// The region that contains it.
+    /// The region that contains the boundary.
     At(&'a [u8]),
-    /// The region that contains the keys just below it.
+    /// The region that contains the keys just below the boundary.
     Below(&'a [u8]),
 }
 
+/// The response to a request, with the circumstances under which it was served.
 pub(crate) struct Reply<T> {
     pub(crate) response: T,
     /// The region that served the request.
@@ -53,11 +54,11 @@ pub(crate) struct Reply<T> {
 
 /// Why an attempt failed.
 enum AttemptError {
-    /// It was not executed, and another attempt may succeed.
+    /// The request was not executed, and another attempt may succeed.
     Refused(ErrorDetails),
-    /// It may have been executed.
+    /// The request may have been executed.
     Lost(ErrorDetails),
-    /// It was not executed, and another attempt would fail too.
+    /// The request was not executed, and another attempt would fail too.
     Fatal(Error),
 }
 
@@ -96,42 +97,47 @@ impl Client {
     ) -> Result<Reply<R::Response>> {
         let mut build = |region: &Region| build(region).into();
         let Reply { response, region, has_lost_attempt } =
-            self.call_with_retries(target, R::EFFECT, &mut build).await?;
+            self.call_with_retries(target, R::RETRY_SAFETY, &mut build).await?;
         Ok(Reply { response: response.try_into()?, region, has_lost_attempt })
     }
 
     /// Sends a request about one wire key.
     pub(crate) async fn call_for_key<R: StoreRequest + Clone + Sync>(
         &self,
-        form: KeyCodec,
+        codec: KeyCodec,
         key: &[u8],
         request: &R,
     ) -> Result<R::Response> {
-        Ok(self.call(RegionTarget::At(&form.to_boundary(key)), |_| request.clone()).await?.response)
+        Ok(self
+            .call(RegionTarget::At(&codec.to_boundary(key)), |_| request.clone())
+            .await?
+            .response)
     }
 
-    // Boxed, so that it is compiled once, and not in every crate that awaits it.
+    /// Runs the retry loop for any type of request. The future is boxed so that it is compiled once, and not in every
+    /// crate that awaits it.
     fn call_with_retries<'a>(
         &'a self,
         target: RegionTarget<'a>,
-        effect: RetrySafety,
+        retry_safety: RetrySafety,
         build: &'a mut (dyn FnMut(&Region) -> Request + Send),
     ) -> BoxFuture<'a, Result<Reply<Response>>> {
         Box::pin(async move {
-            let may_repeat = match effect {
+            let may_repeat = match retry_safety {
                 RetrySafety::Harmless | RetrySafety::Idempotent => true,
                 RetrySafety::Overwrites => self.options.repeat_raw_writes,
                 RetrySafety::Swaps => false,
             };
             let mut backoff = Backoff::new(self);
             let mut has_lost_attempt = false;
+
             let attempts = async {
                 loop {
                     let route = self.route(target, &mut backoff).await?;
                     // A request that cannot be sent twice gets all the time there is.
-                    let time =
+                    let timeout =
                         if may_repeat { backoff.attempt_timeout() } else { backoff.time_left() };
-                    let reason = match self.attempt(&route, build(&route.region), time).await {
+                    let reason = match self.attempt(&route, build(&route.region), timeout).await {
                         Ok(response) => {
                             return Ok(Reply { response, region: route.region, has_lost_attempt });
                         }
@@ -141,19 +147,23 @@ impl Client {
                             return Err(Error::Unknown(reason));
                         }
                         Err(AttemptError::Lost(reason)) => {
-                            has_lost_attempt |= effect != RetrySafety::Harmless;
+                            has_lost_attempt |= retry_safety != RetrySafety::Harmless;
                             reason
                         }
                     };
-                    let region = route.region.id;
+
+                    let region_id = route.region.id;
                     let reason =
-                        reason.with_context(format_args!("region {region} is unavailable"));
+                        reason.with_context(format_args!("region {region_id} is unavailable"));
                     backoff.delay(Error::Busy(reason)).await?;
                 }
             };
-            attempts
-                .await
-                .map_err(|error| if has_lost_attempt { error.into_unknown() } else { error })
+
+            match attempts.await {
+                // Whatever stopped the later attempts, the lost one may have been executed.
+                Err(error) if has_lost_attempt => Err(error.into_unknown()),
+                result => result,
+            }
         })
     }
 
@@ -162,11 +172,12 @@ impl Client {
         &self,
         route: &Route,
         mut request: Request,
-        time: Duration,
+        timeout: Duration,
     ) -> Result<Response, AttemptError> {
         if request.returns_values() {
             request.context().response_bytes_max = self.response_bytes_max;
         }
+
         let context = request.context();
         let peer = if context.replica_read {
             route.rotated(self.shared.replica_reads.fetch_add(1, Ordering::Relaxed)).peer
@@ -178,9 +189,11 @@ impl Client {
         context.region_id = route.region.id;
         context.region_epoch = route.region.region_epoch;
         context.api_version = self.keyspace().map_or(ApiVersion::V1, |_| ApiVersion::V2).into();
-        let failure = match self.send(peer.store(), request, time).await {
+
+        let failure = match self.send(peer.store(), request, timeout).await {
             Ok(mut response) => match response.region_error().take() {
                 None => return Ok(response),
+                // The route needs no lookup if the store is merely busy, or has named a better route.
                 Some(error)
                     if error.server_is_busy.is_some() || self.apply_redirect(route, &error) =>
                 {
@@ -190,49 +203,59 @@ impl Client {
             },
             Err(error) => AttemptError::from(error),
         };
-        if !matches!(failure, AttemptError::Fatal(_)) && !time.is_zero() {
+
+        if !matches!(failure, AttemptError::Fatal(_)) && !timeout.is_zero() {
             // Boxed, so that the futures of all operations need no space for this rare step.
             Box::pin(self.reroute(route, peer.id)).await;
         }
         Err(failure)
     }
 
-    /// Sends a request to a store once, and waits for `time` at most.
+    /// Sends a request to a store once, and waits for `timeout` at most.
     pub(crate) async fn send(
         &self,
         store: StoreId,
         request: Request,
-        time: Duration,
+        timeout: Duration,
     ) -> Result<Response> {
+        // A proxy may deliver a request late, so only requests for which that is safe are forwarded.
         let may_be_late = self.forwards_overwrites
-            || matches!(request.effect(), RetrySafety::Harmless | RetrySafety::Idempotent);
-        match self.proxies.as_deref().filter(|_| may_be_late && !time.is_zero()) {
+            || matches!(request.retry_safety(), RetrySafety::Harmless | RetrySafety::Idempotent);
+        let may_forward = may_be_late && !timeout.is_zero();
+        match self.proxies.as_deref() {
             // Boxed, so that the futures of other clients need no space for it.
-            Some(proxies) => Box::pin(self.send_or_forward(proxies, store, request, time)).await,
-            None => {
-                self.run_with_timeout(time, async { self.transport().send(store, request).await })
-                    .await
+            Some(proxies) if may_forward => {
+                Box::pin(self.send_or_forward(proxies, store, request, timeout)).await
+            }
+            _ => {
+                self.run_with_timeout(timeout, async {
+                    self.transport().send(store, request).await
+                })
+                .await
             }
         }
     }
 
+    /// Sends a request through the store's current proxy, or directly if it has none. After a failure, selects another
+    /// path for later requests.
     async fn send_or_forward(
         &self,
         proxies: &Mutex<Proxies>,
         store: StoreId,
         request: Request,
-        time: Duration,
+        timeout: Duration,
     ) -> Result<Response> {
         let transport = self.transport();
         let proxy = proxies.lock().proxy_for(store, self.runtime().now());
-        let sent = match proxy {
+        let response = match proxy {
             Some(proxy) => transport.forward(proxy, store, request),
             None => transport.send(store, request),
         };
-        let result = self.run_with_timeout(time, sent).await;
+        let result = self.run_with_timeout(timeout, response).await;
+
         if let Err(Error::Busy(_) | Error::Unknown(_)) = result {
-            let wants_list = proxies.lock().begin_refresh_if_due(self.runtime().now());
-            if wants_list
+            let is_refresh_due = proxies.lock().begin_refresh_if_due(self.runtime().now());
+            if is_refresh_due
                 && let Ok(stores) = self.run_with_timeout(REFRESH_TIMEOUT, transport.stores()).await
             {
                 proxies.lock().stores = stores;
@@ -242,19 +265,21 @@ impl Client {
         result
     }
 
-    /// Corrects the cache from a store's redirect. Returns whether the redirect said where to go.
+    /// Corrects the cache from a store's redirect. Returns `false` if the redirect did not replace the failed route.
     fn apply_redirect(&self, failed: &Route, error: &errorpb::Error) -> bool {
         if let Some(peer) = error.not_leader.as_ref().and_then(|hint| hint.leader) {
             self.region_cache().insert(Route { peer, ..failed.clone() });
             return true;
         }
-        let current = error.epoch_not_match.iter().flat_map(|hint| &hint.current_regions);
+
+        let current_regions = error.epoch_not_match.iter().flat_map(|hint| &hint.current_regions);
         let version = failed.region.epoch().version;
-        for region in current.filter(|region| region.epoch().version > version) {
+        for region in current_regions.filter(|region| region.epoch().version > version) {
             // After a split, the parts are usually led from the same store.
             let leader = region.peer_on_store(failed.peer.store()).copied();
             self.region_cache().insert(Route::new(region.clone(), leader));
         }
+
         // After a merge and a split, the region with this id may have none of its former keys.
         let cached = self.region_cache().find(&failed.region.start_key);
         error.epoch_not_match.is_some()
@@ -264,24 +289,29 @@ impl Client {
     /// Asks the scheduler for a better route. If it has none, or is down, moves on to the next replica.
     async fn reroute(&self, failed: &Route, failed_peer: u64) {
         // After a read at a follower, the route to the leader is as good as before.
-        let avoiding =
+        let avoid_failed_peer =
             |route: Route| if route.peer.id == failed_peer { route.rotated(1) } else { route };
-        // First the fallback: the cache ignores the scheduler's region if that is older than ours.
-        self.region_cache().insert(avoiding(failed.clone()));
-        let time = Backoff::new(self).time_left().min(REFRESH_TIMEOUT);
-        let found =
-            self.run_with_timeout(time, self.transport().region(&failed.region.start_key)).await;
-        if let Ok((region, leader)) = found {
+
+        // Insert the fallback first, because the cache ignores the scheduler's region if that is older than the cached
+        // one.
+        self.region_cache().insert(avoid_failed_peer(failed.clone()));
+
+        let timeout = Backoff::new(self).time_left().min(REFRESH_TIMEOUT);
+        let lookup =
+            self.run_with_timeout(timeout, self.transport().region(&failed.region.start_key)).await;
+        if let Ok((region, leader)) = lookup {
             let route = Route::new(region, leader.or(Some(failed.peer)));
-            self.region_cache().insert(avoiding(route));
+            self.region_cache().insert(avoid_failed_peer(route));
         }
     }
 
+    /// Returns the route to the region that `target` selects.
     async fn route(&self, target: RegionTarget<'_>, backoff: &mut Backoff<'_>) -> Result<Route> {
         let end = match target {
             RegionTarget::At(boundary) => return self.route_at(boundary, backoff).await,
             RegionTarget::Below(end) => end,
         };
+
         // Regions are looked up by a key inside them, so walk up from the nearest known one.
         let mut boundary = self.region_cache().last_start_before(end);
         loop {
@@ -293,6 +323,7 @@ impl Client {
         }
     }
 
+    /// Returns the route to the region that contains `boundary`, from the cache or else from the scheduler.
     pub(crate) async fn route_at(
         &self,
         boundary: &[u8],
@@ -302,10 +333,11 @@ impl Client {
             if let Some(route) = self.region_cache().find(boundary) {
                 return Ok(route);
             }
-            let found = self
+
+            let lookup = self
                 .run_with_timeout(backoff.attempt_timeout(), self.transport().region(boundary))
                 .await;
-            match found.map_err(Error::unknown_to_busy) {
+            match lookup.map_err(Error::unknown_to_busy) {
                 Ok((region, leader)) => {
                     let route = Route::new(region, leader);
                     self.region_cache().insert(route.clone());
@@ -317,19 +349,21 @@ impl Client {
         }
     }
 
-    /// Gives up on `work` after `time`. With no time at all, does not start it.
+    /// Gives up on `work` after `timeout`, with [`Error::Unknown`]. If the timeout is zero, `work` is not started and
+    /// the error is [`Error::Busy`].
     pub(crate) async fn run_with_timeout<T>(
         &self,
-        time: Duration,
+        timeout: Duration,
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        if time.is_zero() {
+        if timeout.is_zero() {
             return Err(Error::Busy(ErrorDetails::new(
                 ErrorKind::TimedOut,
                 "the deadline has passed",
             )));
         }
-        match timeout(self.runtime(), time, pin!(work)).await {
+
+        match runtime::timeout(self.runtime(), timeout, pin!(work)).await {
             Some(result) => result,
             None => {
                 Err(Error::Unknown(ErrorDetails::new(ErrorKind::TimedOut, "no response in time")))
@@ -338,6 +372,7 @@ impl Client {
     }
 }
 
+/// Classifies a region error by whether the request may have been executed, and whether a retry can help.
 fn region_failure(error: errorpb::Error) -> AttemptError {
     if error.raft_entry_too_large.is_some() {
         AttemptError::Fatal(Error::Invalid(region_error_details(error)))

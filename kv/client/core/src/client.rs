@@ -19,22 +19,26 @@ use crate::transport::{BoxFuture, Transport};
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
     pub(crate) options: Options,
-    /// On the transport's clock.
+    /// When all operations begin to fail, on the runtime's clock. `Duration::MAX` means no deadline.
     pub(crate) deadline: Duration,
+    /// Whether all keys of a region go into one request, regardless of their number and size.
     pub(crate) has_unlimited_batches: bool,
-    /// 0 for the limit of the stores.
+    /// The size limit for responses with values, or 0 to use the limit of the stores.
     pub(crate) response_bytes_max: u32,
+    /// The id by which a standby cluster recognizes its only writer, or 0 for an ordinary client.
     pub(crate) standby_writer: u64,
     /// Whether even requests that overwrite data are forwarded. Only for ranges that are being destroyed.
     pub(crate) forwards_overwrites: bool,
-    /// `None` unless requests may be forwarded.
+    /// The proxies for unreachable stores, or `None` if forwarding is off.
     pub(crate) proxies: Option<Arc<Mutex<Proxies>>>,
     keyspace: Option<KeyspaceId>,
 }
 
+/// The state that all clones of a client share.
 pub(crate) struct Shared {
     pub(crate) transport: Arc<dyn Transport>,
     runtime: Arc<dyn Runtime>,
+    /// The number of retries of requests and transactions so far.
     pub(crate) retries: AtomicU64,
     /// Counts replica reads, so that replicas take turns.
     pub(crate) replica_reads: AtomicUsize,
@@ -64,7 +68,7 @@ pub struct Options {
     pub atomic_raw_writes: bool,
     /// Spread raw gets over all replicas. They stay linearizable. Default: no.
     pub replica_reads: bool,
-    /// Default: [`CommitMode::OnePhase`].
+    /// The shortcuts that commits may take. Default: [`CommitMode::OnePhase`].
     pub commit: CommitMode,
     /// Save one timestamp per one-phase or async commit. Snapshots stay consistent, but one may then include a
     /// transaction that committed after it began. Default: no.
@@ -75,11 +79,12 @@ pub struct Options {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CommitMode {
-    /// None.
+    /// Always commit in two phases.
     TwoPhase,
     /// Commit with a single request if all writes fit into one.
     OnePhase,
-    /// As `OnePhase`; otherwise, with up to 256 keys, return after the first phase and finish in the background.
+    /// Commit with a single request if possible. Otherwise, if there are at most 256 keys, return after the first phase
+    /// and finish in the background.
     Async,
 }
 
@@ -172,7 +177,8 @@ impl Client {
         self.shared.retries.load(Ordering::Relaxed)
     }
 
-    /// Waits for a rollback, so that a retry does not meet its own locks. Under a deadline it runs in the background.
+    /// Runs a task that removes locks. It is awaited, so that a retry does not run into those locks, unless the client
+    /// has a deadline: then it runs in the background.
     pub(crate) async fn run_cleanup(&self, task: BoxFuture<'static, ()>) {
         if self.deadline == Duration::MAX { task.await } else { self.runtime().spawn(task) }
     }
@@ -186,16 +192,17 @@ pub trait ClientExt {
     /// Returns a clone for which a store refuses a get, a page of a scan or a swap that reads more than `bytes`.
     fn with_response_limit(&self, bytes: u32) -> Client;
 
-    /// Returns a clone that only the standby with this writer serves; with 0, only a cluster that is no standby.
+    /// Returns a clone that only the standby cluster with this writer id serves. With 0, only a cluster that is not a
+    /// standby serves it.
     fn as_standby_writer(&self, standby_writer: u64) -> Client;
 
-    /// Returns a clone that goes through other stores to one that it cannot reach.
+    /// Returns a clone that forwards requests through another store when it cannot reach their target.
     fn with_forwarding(&self) -> Client;
 
-    /// Returns the form of raw keys.
+    /// Returns the codec for raw keys.
     fn raw_codec(&self) -> KeyCodec;
 
-    /// Returns the form of transactional keys.
+    /// Returns the codec for transactional keys.
     fn txn_codec(&self) -> KeyCodec;
 
     /// Returns the region cache, to inspect it or to fill it in advance.
@@ -210,13 +217,12 @@ pub trait ClientExt {
 
 impl ClientExt for Client {
     fn new(transport: Arc<dyn Transport>, keyspace: Option<KeyspaceId>) -> Self {
-        let (regions, retries, replica_reads) = Default::default();
         let shared = Arc::new(Shared {
             runtime: Arc::clone(&transport).runtime(),
             transport,
-            regions,
-            retries,
-            replica_reads,
+            regions: RegionCache::default(),
+            retries: AtomicU64::new(0),
+            replica_reads: AtomicUsize::new(0),
             locks_resolved_ts: AtomicU64::new(0),
         });
         Client {

@@ -46,21 +46,29 @@ const ASYNC_KEY_BYTES_MAX: usize = 16 << 10;
 pub(crate) struct BufferEntry {
     /// The value that the transaction sees.
     pub(crate) value: Option<Bytes>,
+    /// Whether the transaction has put or deleted the key.
     pub(crate) is_written: bool,
+    /// Whether the transaction has requested a pessimistic lock on the key.
     pub(crate) is_locked: bool,
     /// The timestamp as of which the lock was granted.
     pub(crate) for_update_ts: Ts,
 }
 
+/// A wire key with its entry from the transaction's buffer.
 type BufferedChange = (Bytes, BufferEntry);
 
 impl BatchItem for BufferedChange {
     fn key(&self) -> &Bytes {
-        &self.0
+        let (key, _) = self;
+        key
     }
 
     fn value_bytes(&self) -> usize {
-        self.1.value.as_ref().filter(|_| self.1.is_written).map_or(0, Bytes::len)
+        let (_, entry) = self;
+        match &entry.value {
+            Some(value) if entry.is_written => value.len(),
+            _ => 0,
+        }
     }
 }
 
@@ -73,11 +81,12 @@ pub(crate) struct LockOwner {
     pub(crate) primary: Bytes,
     /// The timestamp of the latest pessimistic lock; 0 without one.
     pub(crate) for_update_ts: Ts,
-    /// The transport's clock just before `start_ts`.
+    /// The time on the runtime's clock just before `start_ts` was requested.
     started_at: Duration,
 }
 
 impl LockOwner {
+    /// Fetches the start timestamp of a new transaction.
     pub(crate) async fn begin(client: &Client) -> Result<LockOwner> {
         let started_at = client.runtime().now();
         let start_ts = client.timestamp().await?;
@@ -90,9 +99,11 @@ impl LockOwner {
         })
     }
 
-    /// Stores count a lock's time to live from `start_ts`, so it includes the age of the transaction.
+    /// Returns the TTL for a lock that is written now. Stores count it from `start_ts`, so it includes the age of the
+    /// transaction.
     fn ttl_ms(&self) -> u64 {
-        (self.client.runtime().now().saturating_sub(self.started_at) + LOCK_TTL).as_millis() as u64
+        let age = self.client.runtime().now().saturating_sub(self.started_at);
+        (age + LOCK_TTL).as_millis() as u64
     }
 
     /// Returns a client for removing locks. It has no deadline, and tries for as long as they would live anyway.
@@ -112,16 +123,14 @@ impl LockOwner {
                 advise_lock_ttl: self.ttl_ms(),
                 ..Default::default()
             };
-            // The lock may not be there yet. If it is gone, the commit finds out.
-            let _ = Box::pin(self.client.call_for_key(
-                self.client.txn_codec(),
-                &self.primary,
-                &request,
-            ))
-            .await;
+
+            // Failures are ignored: the lock may not be there yet, and if it is gone, the commit finds out.
+            let codec = self.client.txn_codec();
+            let _ = Box::pin(self.client.call_for_key(codec, &self.primary, &request)).await;
         }
     }
 
+    /// Builds the request for a pessimistic lock on `key`. The store waits at most `wait` for the current holder.
     pub(crate) fn lock_request(&self, key: &Bytes, wait: Duration) -> PessimisticLockRequest {
         let op = Op::PessimisticLock.into();
         PessimisticLockRequest {
@@ -143,7 +152,7 @@ impl LockOwner {
 /// One commit in progress.
 pub(crate) struct Committer {
     owner: LockOwner,
-    /// Sorted by key; not empty.
+    /// The changes to commit, sorted by key. There is at least one.
     changes: Vec<BufferedChange>,
     is_one_phase: bool,
     is_async: bool,
@@ -155,9 +164,9 @@ pub(crate) struct Committer {
 
 /// What is left to do once the transaction is committed.
 enum CommitProgress {
-    /// Nothing: one phase.
+    /// Nothing is left, because the transaction committed in one phase.
     Complete,
-    /// Step 3, for these changes.
+    /// The locks of these changes still have to be committed at this timestamp.
     Remaining(Vec<BufferedChange>, Ts),
 }
 
@@ -167,17 +176,17 @@ impl Committer {
         mut owner: LockOwner,
         buffer: BTreeMap<Bytes, BufferEntry>,
     ) -> Option<Committer> {
-        let first = buffer.keys().next()?;
+        let first_key = buffer.keys().next()?;
         if owner.for_update_ts == Ts::ZERO {
-            owner.primary = first.clone();
+            owner.primary = first_key.clone();
         }
+
         let is_async = owner.client.options.commit == CommitMode::Async
             && buffer.len() <= ASYNC_KEYS_MAX
             && buffer.keys().map(Bytes::len).sum::<usize>() <= ASYNC_KEY_BYTES_MAX;
-        let changes = buffer.into_iter().collect();
         Some(Committer {
             owner,
-            changes,
+            changes: buffer.into_iter().collect(),
             is_one_phase: false,
             is_async,
             may_have_committed: false,
@@ -185,15 +194,17 @@ impl Committer {
         })
     }
 
+    /// Commits the transaction. After a failure, rolls it back unless it may have committed.
     pub(crate) async fn run(mut self) -> Result<()> {
         // A large transaction takes longer than its locks would live without heartbeats.
         let heartbeat = self.owner.clone().keep_alive();
-        let decided = {
-            let Either::Left((decided, _)) =
+        let outcome = {
+            let Either::Left((outcome, _)) =
                 select(pin!(self.run_to_commit_point()), pin!(heartbeat)).await;
-            decided
+            outcome
         };
-        match decided {
+
+        match outcome {
             Ok(CommitProgress::Complete) => {}
             Ok(CommitProgress::Remaining(rest, commit_ts)) if self.is_async => {
                 let client = self.owner.client.with_deadline(Duration::MAX);
@@ -217,17 +228,19 @@ impl Committer {
         let client = &self.owner.client;
         self.is_one_phase = client.options.commit != CommitMode::TwoPhase
             && client.split_into_batches(client.txn_codec(), &self.changes).await?.len() == 1;
+
         // With a shortcut the stores choose the commit timestamp. It must be above the snapshots that exist by now.
-        let floor = if self.commits_on_prewrite() && !client.options.causal_consistency {
+        let floor_ts = if self.commits_on_prewrite() && !client.options.causal_consistency {
             client.timestamp().await?
         } else {
             self.owner.start_ts.max(self.owner.for_update_ts)
         };
-        let responses = self.prewrite(floor.next()).await?;
+        let responses = self.prewrite(floor_ts.next()).await?;
         if responses.iter().any(|response| response.one_pc_commit_ts != 0) {
             return Ok(CommitProgress::Complete);
         }
-        // A store declines async commit by naming no timestamp.
+
+        // A store declines async commit by returning no `min_commit_ts`.
         self.is_async &= responses.iter().all(|response| response.min_commit_ts != 0);
         if self.is_async {
             let commit_ts =
@@ -237,58 +250,69 @@ impl Committer {
                 commit_ts.into(),
             ));
         }
+
         self.commit_primary().await
     }
 
+    /// Whether a successful prewrite alone commits the transaction.
     fn commits_on_prewrite(&self) -> bool {
         self.is_one_phase || self.is_async
     }
 
-    /// Step 1. Returns the successful response for each batch.
+    /// Locks all keys and stores their values, retrying the batches that other locks block. Returns the successful
+    /// response for each batch.
     async fn prewrite(&mut self, min_commit_ts: Ts) -> Result<Vec<PrewriteResponse>> {
         let client = self.owner.client.clone();
         let mut pending = self.changes.clone();
-        let mut done = Vec::new();
+        let mut responses = Vec::new();
         let mut backoff = Backoff::new(&client);
-        let mut any_lost = false;
+        let mut has_lost_attempt = false;
         loop {
             let build = |batch: &[BufferedChange]| self.prewrite_request(batch, min_commit_ts);
             let replies = client.call_batches(client.txn_codec(), &pending, build).await;
-            any_lost |= match &replies {
+
+            // Record this before any error is returned, because it decides whether and where to roll back.
+            has_lost_attempt |= match &replies {
                 Ok(replies) => replies.iter().any(|(_, reply)| reply.has_lost_attempt),
                 Err(error) => matches!(error, Error::Unknown(_)),
             };
-            self.may_have_committed = any_lost && self.commits_on_prewrite();
+            self.may_have_committed = has_lost_attempt && self.commits_on_prewrite();
+
             self.refused_keys.clear();
             let mut blocked = Vec::new();
             let mut errors = Vec::new();
             for (batch, reply) in replies? {
                 if reply.response.errors.is_empty() {
-                    done.push(reply.response);
+                    responses.push(reply.response);
                 } else {
                     blocked.extend_from_slice(batch);
                     errors.extend(reply.response.errors);
                 }
             }
             if errors.is_empty() {
-                return Ok(done);
+                return Ok(responses);
             }
-            if !any_lost {
+
+            if !has_lost_attempt {
                 self.refused_keys.extend(keys(&blocked));
             }
             // A write conflict is permanent: a lost attempt has failed on it too, or will.
             self.may_have_committed &= errors.iter().all(|error| error.conflict.is_none());
+
             let mut locks = extract_locks(errors, client.txn_codec())?;
             // Stores hide the time to live from a pessimistic prewrite. Taken as 0, it would kill a live transaction.
-            for lock in locks.iter_mut() {
+            for lock in &mut locks {
                 lock.lock_ttl = lock.lock_ttl.max(LOCK_TTL.as_millis() as u64);
             }
             self.wait_or_give_up(&locks, &mut backoff).await?;
+
             pending = blocked;
-            pending.sort_by(|one, other| one.0.cmp(&other.0));
+            pending.sort_by(|one, other| one.key().cmp(other.key()));
         }
     }
 
+    /// Waits until a prewrite that `locks` have blocked can be retried, or fails with a conflict.
+    ///
     /// The deadlock detector does not see prewrites that wait. To rule out cycles, a prewrite waits only for the
     /// prewrites of older transactions, which in turn wait only for older ones.
     async fn wait_or_give_up(&self, locks: &[LockInfo], backoff: &mut Backoff<'_>) -> Result<()> {
@@ -298,11 +322,17 @@ impl Committer {
         {
             return Err(Error::Conflict(lock_details(younger, client.txn_codec())));
         }
+
         if !locks.iter().any(is_pessimistic) {
-            return client.resolve_or_back_off(locks, Ts::ZERO, backoff).await.map(drop);
+            client.resolve_or_back_off(locks, Ts::ZERO, backoff).await?;
+            return Ok(());
         }
+
         let resolutions = Box::pin(client.resolve_locks(locks, Ts::ZERO)).await?;
-        match resolutions.iter().find(|it| !matches!(it.status, TxnStatus::Ended(_))) {
+        match resolutions
+            .iter()
+            .find(|resolution| !matches!(resolution.status, TxnStatus::Ended(_)))
+        {
             Some(alive) => Err(Error::Conflict(alive.details(client.txn_codec()))),
             None => {
                 backoff.delay(Error::Conflict(lock_details(&locks[0], client.txn_codec()))).await
@@ -325,10 +355,12 @@ impl Committer {
             use_async_commit: self.is_async,
             ..Default::default()
         };
+
         if self.is_async && batch.iter().any(|(key, _)| key == primary) {
             request.secondaries = keys(&self.changes);
             request.secondaries.retain(|key| key != primary);
         }
+
         if *for_update_ts != Ts::ZERO {
             // The constraint check looks for conflicts since `start_ts`, as in an optimistic transaction.
             let action = |(_, entry): &BufferedChange| {
@@ -339,8 +371,12 @@ impl Committer {
                 }
             };
             request.pessimistic_actions = batch.iter().map(action).collect();
+
             // A delayed request may take a lost lock again, over versions that this transaction has not seen.
-            for (index, (_, entry)) in (0..).zip(batch).filter(|(_, it)| it.1.is_locked) {
+            for (index, (_, entry)) in (0..).zip(batch) {
+                if !entry.is_locked {
+                    continue;
+                }
                 request.for_update_ts_constraints.push(ForUpdateTsConstraint {
                     index,
                     expected_for_update_ts: entry.for_update_ts.get(),
@@ -350,22 +386,28 @@ impl Committer {
         request
     }
 
-    /// Step 2. The keys that follow the primary key in its region are committed with it.
+    /// Commits the primary key, and with it the transaction. The keys that follow it in its region are committed in the
+    /// same request.
     async fn commit_primary(&mut self) -> Result<CommitProgress> {
         let client = self.owner.client.clone();
-        let primary = self.changes.partition_point(|(key, _)| *key < self.owner.primary);
+        let primary_index = self.changes.partition_point(|(key, _)| *key < self.owner.primary);
         let backoff = Backoff::new(&client);
         loop {
             let commit_ts = client.timestamp().await?;
             let build = |batch: &[BufferedChange]| self.commit_request(batch, commit_ts);
-            let result =
-                client.call_first_batch(client.txn_codec(), &self.changes[primary..], &build).await;
+            let result = client
+                .call_first_batch(client.txn_codec(), &self.changes[primary_index..], &build)
+                .await;
             self.may_have_committed |= matches!(result, Err(Error::Unknown(_)));
+
             let (batch, reply) = result?;
             match reply.response.error {
                 None => {
-                    let rest =
-                        [&self.changes[..primary], &self.changes[primary + batch.len()..]].concat();
+                    let rest = [
+                        &self.changes[..primary_index],
+                        &self.changes[primary_index + batch.len()..],
+                    ]
+                    .concat();
                     return Ok(CommitProgress::Remaining(rest, commit_ts));
                 }
                 Some(error) if error.commit_ts_expired.is_none() => {
@@ -379,7 +421,8 @@ impl Committer {
         }
     }
 
-    /// Step 3.
+    /// Commits the remaining keys of a committed transaction. Failures are ignored, because readers resolve leftover
+    /// locks.
     async fn commit_remaining(self, rest: Vec<BufferedChange>, commit_ts: Ts) {
         let client = &self.owner.client;
         let build = |batch: &[BufferedChange]| self.commit_request(batch, commit_ts);
@@ -387,18 +430,23 @@ impl Committer {
     }
 
     fn commit_request(&self, batch: &[BufferedChange], commit_ts: Ts) -> CommitRequest {
-        let start_version = self.owner.start_ts.get();
-        let commit_version = commit_ts.get();
-        CommitRequest { keys: keys(batch), start_version, commit_version, ..Default::default() }
+        CommitRequest {
+            keys: keys(batch),
+            start_version: self.owner.start_ts.get(),
+            commit_version: commit_ts.get(),
+            ..Default::default()
+        }
     }
 
-    /// Removes the locks. Those that it cannot reach expire.
+    /// Removes the transaction's locks. Locks that cannot be reached expire later.
     async fn roll_back(mut self) {
         // A rollback leaves a record that older transactions conflict with, so keys without a lock are left alone.
         self.changes.retain(|(key, entry)| entry.is_locked || !self.refused_keys.contains(key));
+
         let client = self.owner.cleanup_client();
         let start_version = self.owner.start_ts.get();
-        // A store checks the rollbacks of other clients at the primary key, which may be out of reach.
+        // Identify this client. A store verifies the rollbacks of other clients at the primary key, which may be
+        // unreachable.
         let context = Context { request_source: REQUEST_SOURCE.into(), ..Default::default() };
         let build = |batch: &[BufferedChange]| BatchRollbackRequest {
             context: Some(context.clone()),

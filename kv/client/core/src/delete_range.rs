@@ -36,8 +36,8 @@ pub trait DeleteRangeExt {
 impl DeleteRangeExt for Client {
     async fn delete_transactional_range(&self, start: Bytes, end: Bytes) -> Result<()> {
         // Wire keys already have the prefix of their keyspace.
-        let form = KeyCodec::new(KeyMode::Transactional, None);
-        let mut cursor = ScanCursor::new(form, &Scan::range(start, end));
+        let codec = KeyCodec::new(KeyMode::Transactional, None);
+        let mut cursor = ScanCursor::new(codec, &Scan::range(start, end));
         while !cursor.is_done {
             let (start_key, end_key) = cursor.request_keys();
             let request = DeleteRangeRequest { start_key, end_key, ..Default::default() };
@@ -50,19 +50,19 @@ impl DeleteRangeExt for Client {
     }
 
     async fn delete_raw_wire_range(&self, start: Bytes, end: Bytes) -> Result<()> {
-        let mut form = KeyCodec::new(KeyMode::Raw, None);
+        let mut codec = KeyCodec::new(KeyMode::Raw, None);
         let mut families = &["default", "lock", "write"][..];
         if self.keyspace().is_some() {
             // With API V2, raw keys begin with `r`, have one family, and are routed like transactional keys.
             if end <= "r" || start >= "s" {
                 return Ok(());
             }
-            form = KeyCodec::new(KeyMode::Transactional, None);
+            codec = KeyCodec::new(KeyMode::Transactional, None);
             families = &["default"];
         }
 
         for family in families {
-            let mut cursor = ScanCursor::new(form, &Scan::range(start.clone(), end.clone()));
+            let mut cursor = ScanCursor::new(codec, &Scan::range(start.clone(), end.clone()));
             while !cursor.is_done {
                 let (start_key, end_key) = cursor.request_keys();
                 let request = RawDeleteRangeRequest {

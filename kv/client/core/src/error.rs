@@ -107,12 +107,13 @@ impl Error {
         matches!(self, Error::Invalid(_)) && self.kind() == ErrorKind::ResponseTooLarge
     }
 
-    /// For a failure that follows a lost write, which may have succeeded.
+    /// Converts any error to [`Error::Unknown`]. Used for a failure after a lost write, which may have succeeded.
     pub(crate) fn into_unknown(self) -> Error {
         Error::Unknown(self.details().clone())
     }
 
-    /// For a request that cannot change what readers see, such as a lookup: its fate does not matter.
+    /// Converts [`Error::Unknown`] to [`Error::Busy`]. Used where it does not matter whether the request was executed,
+    /// as for a lookup.
     pub(crate) fn unknown_to_busy(self) -> Error {
         match self {
             Error::Unknown(details) => Error::Busy(details),
@@ -161,7 +162,7 @@ impl From<skerry_net::Error> for Error {
 #[derive(Clone)]
 pub struct ErrorDetails(Box<DetailsInner>);
 
-/// Boxed, to keep every `Result` small.
+/// The fields of [`ErrorDetails`], which boxes them to keep every `Result` small.
 #[derive(Clone)]
 struct DetailsInner {
     kind: ErrorKind,
@@ -204,7 +205,7 @@ impl ErrorDetails {
         self
     }
 
-    /// Returns the message, which is complete without that of the source.
+    /// Returns the message. It is complete, so there is no need to append the message of the source.
     pub fn message(&self) -> &str {
         &self.0.message
     }

@@ -17,12 +17,14 @@ use skerry_proto::types::KeyspaceId;
 /// Converts raw or transactional keys between their forms.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyCodec {
+    /// The mode byte and keyspace id with which wire keys begin under API V2.
     prefix: Option<[u8; 4]>,
+    /// Whether boundaries are encoded wire keys, and not the wire keys themselves.
     is_encoded: bool,
 }
 
 impl KeyCodec {
-    /// Returns the form of keys in a keyspace, or with `None` in a cluster of API V1.
+    /// Returns the codec for a keyspace, or with `None` for a cluster of API V1.
     pub fn new(mode: KeyMode, keyspace: Option<KeyspaceId>) -> KeyCodec {
         let prefix = keyspace.map(|keyspace| keyspace_prefix(mode, keyspace));
         KeyCodec { prefix, is_encoded: prefix.is_some() || mode == KeyMode::Transactional }
@@ -41,7 +43,8 @@ impl KeyCodec {
     pub fn to_wire_end(&self, user: &[u8]) -> Bytes {
         match self.prefix {
             Some(prefix) if user.is_empty() => {
-                (u32::from_be_bytes(prefix) + 1).to_be_bytes().to_vec().into()
+                let next_prefix = u32::from_be_bytes(prefix) + 1;
+                next_prefix.to_be_bytes().to_vec().into()
             }
             _ => self.to_wire(user),
         }
@@ -78,19 +81,19 @@ mod tests {
 
     #[test]
     fn a_keyspace_ends_at_the_whole_prefix_of_the_next() {
-        let form = KeyCodec::new(KeyMode::Raw, KeyspaceId::try_from(255).ok());
-        assert_eq!(form.to_wire_end(b""), b"r\0\x01\0"[..]);
+        let codec = KeyCodec::new(KeyMode::Raw, KeyspaceId::try_from(255).ok());
+        assert_eq!(codec.to_wire_end(b""), b"r\0\x01\0"[..]);
     }
 
     proptest! {
         #[test]
         fn the_first_key_from_a_boundary_divides_keys_as_the_boundary_does(
             key in vec(select(&[0u8, 1, 0xFF][..]), 0..20),
-            kept in 0..30usize,
+            prefix_length in 0..30usize,
             tail in vec(select(&[0u8, 1, 0xF8, 0xFF][..]), 0..3),
         ) {
             let encoded = encode_bytes(&key);
-            let boundary = [&encoded[..kept.min(encoded.len())], &tail[..]].concat();
+            let boundary = [&encoded[..prefix_length.min(encoded.len())], &tail[..]].concat();
             let first = KeyCodec::new(KeyMode::Transactional, None).first_key_from(&boundary);
             for length in 0..=key.len() {
                 let key = &key[..length];

@@ -52,7 +52,8 @@ impl Resolution<'_> {
 }
 
 impl Client {
-    /// Resolves the locks of transactions that have ended. Returns one lock of each transaction.
+    /// Resolves the locks of transactions that have ended. Returns the status of each transaction, with one of its
+    /// locks. `read_ts` is the timestamp of the blocked reader, or 0 for a writer.
     pub(crate) fn resolve_locks<'a>(
         &'a self,
         locks: &'a [LockInfo],
@@ -61,28 +62,31 @@ impl Client {
         self.resolve_locks_with_expiry(locks, read_ts, self.transport().txns_expired_before())
     }
 
-    /// Like [`Client::resolve_locks`], and treats the transactions that began before `txns_expired_before` as expired.
+    /// Like [`Client::resolve_locks`], but treats the transactions that began before `expired_before` as expired.
     // Boxed, so that it is compiled once, and not in every crate that awaits it.
     pub(crate) fn resolve_locks_with_expiry<'a>(
         &'a self,
         locks: &'a [LockInfo],
         read_ts: Ts,
-        dead_before: Ts,
+        expired_before: Ts,
     ) -> BoxFuture<'a, Result<Vec<Resolution<'a>>>> {
         Box::pin(async move {
             // The status says less about a pessimistic lock than about a prewritten one, so they are not mixed.
             let mut groups: BTreeMap<_, (&LockInfo, Vec<Bytes>)> = BTreeMap::new();
             for lock in locks {
                 let group = (lock.lock_version, &lock.primary_lock, is_pessimistic(lock));
-                groups.entry(group).or_insert((lock, Vec::new())).1.push(lock.key.clone());
+                let (_, keys) = groups.entry(group).or_insert((lock, Vec::new()));
+                keys.push(lock.key.clone());
             }
+
             let now = self.timestamp().await?;
             let mut resolutions = Vec::new();
             for (lock, mut keys) in groups.into_values() {
-                let is_dead = lock.lock_version < dead_before.get();
-                let mut status =
-                    txn_status::<Error>(self, lock, read_ts, if is_dead { Ts::MAX } else { now })
-                        .await?;
+                // At `Ts::MAX`, every lock has expired.
+                let current_ts =
+                    if lock.lock_version < expired_before.get() { Ts::MAX } else { now };
+                let mut status = txn_status::<Error>(self, lock, read_ts, current_ts).await?;
+
                 keys.sort();
                 let mut refusal = None;
                 match status {
@@ -122,7 +126,9 @@ impl Client {
             // Boxed, so that the futures of all reads need no space for this rare step.
             Box::pin(self.resolve_locks(locks, read_ts)).await?
         };
-        let alive = resolutions.iter().find(|it| it.status == TxnStatus::Alive);
+
+        // Retry at once only if no lock blocks any longer. Once time is up, `delay` returns the error.
+        let alive = resolutions.iter().find(|resolution| resolution.status == TxnStatus::Alive);
         if alive.is_some() || resolutions.is_empty() || backoff.time_left().is_zero() {
             let reason = match alive {
                 Some(alive) => alive.details(self.txn_codec()),
@@ -130,8 +136,9 @@ impl Client {
             };
             backoff.delay(Error::Busy(reason)).await?;
         }
-        let pushed = resolutions.iter().filter(|it| it.status == TxnStatus::Pushed);
-        Ok(pushed.map(|it| it.lock.lock_version).collect())
+
+        let pushed = resolutions.iter().filter(|resolution| resolution.status == TxnStatus::Pushed);
+        Ok(pushed.map(|resolution| resolution.lock.lock_version).collect())
     }
 
     /// Releases the pessimistic locks that a transaction took at or before `for_update_ts`.
@@ -232,6 +239,10 @@ fn locked_message(lock: &LockInfo) -> String {
     format!("key \"{key}\" is locked by the transaction that began at {start_ts}")
 }
 
+/// Converts the error field of a transactional response to a result.
 pub(crate) fn check_key_error(error: Option<KeyError>) -> Result<()> {
-    error.map_or(Ok(()), |error| Err(error.into()))
+    match error {
+        Some(error) => Err(error.into()),
+        None => Ok(()),
+    }
 }

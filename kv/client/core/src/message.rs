@@ -20,7 +20,7 @@ use tonic::metadata::MetadataMap;
 use crate::error::{Error, Result};
 use crate::wire::local_status_error;
 
-/// Tells stores that a scan comes from this client, which needs none of their workarounds for other clients.
+/// Identifies this client to stores, which then skip their workarounds for other clients.
 pub const REQUEST_SOURCE: &str = "skerry-client";
 
 /// A larger request gets a call of its own: if the store refused it for its size, the whole stream would break.
@@ -42,22 +42,26 @@ pub(crate) enum RetrySafety {
 /// A request with the type of its response.
 pub(crate) trait StoreRequest: Into<Request> + Send {
     type Response: TryFrom<Response, Error = Error> + Send;
-    const EFFECT: RetrySafety;
+    /// What happens if the request is executed twice.
+    const RETRY_SAFETY: RetrySafety;
 }
 
+/// Wraps a message in a gRPC request with a copy of `headers`.
 pub(crate) fn with_headers<T>(message: T, headers: &MetadataMap) -> tonic::Request<T> {
     tonic::Request::from_parts(headers.clone(), Default::default(), message)
 }
 
 impl Request {
+    /// Whether the response carries values, so that the client's limit on its size applies.
     pub(crate) fn returns_values(&self) -> bool {
         use Request::*;
         matches!(self, RawGet(_) | RawBatchGet(_) | RawScan(_) | RawSwap(_) | BatchGet(_) | Scan(_))
     }
 }
 
+/// Generates [`Request`], [`Response`] and their conversions from a table with one row per kind of request.
 macro_rules! messages {
-    ($($name:ident $effect:ident $method:ident $request:ident $response:ident $($streamed:ident)?;)*) => {
+    ($($name:ident $safety:ident $method:ident $request:ident $response:ident $($streamed:ident)?;)*) => {
         /// Any request to a store.
         #[derive(Clone, Debug)]
         #[allow(missing_docs)]
@@ -80,9 +84,9 @@ macro_rules! messages {
                 }
             }
 
-            pub(crate) fn effect(&self) -> RetrySafety {
+            pub(crate) fn retry_safety(&self) -> RetrySafety {
                 match self {
-                    $(Request::$name(_) => RetrySafety::$effect,)*
+                    $(Request::$name(_) => RetrySafety::$safety,)*
                 }
             }
 
@@ -95,13 +99,13 @@ macro_rules! messages {
 
             /// Hands the request to a store in this process.
             pub async fn serve(self, store: &impl Tikv) -> Result<Response> {
-                let served = match self {
+                let result = match self {
                     $(Request::$name(request) => {
-                        let served = store.$method(tonic::Request::new(*request)).await;
-                        served.map(|response| Response::$name(response.into_inner().into()))
+                        let result = store.$method(tonic::Request::new(*request)).await;
+                        result.map(|response| Response::$name(response.into_inner().into()))
                     })*
                 };
-                served.map_err(local_status_error)
+                result.map_err(local_status_error)
             }
 
             /// Sends the request as a gRPC call of its own.
@@ -132,6 +136,8 @@ macro_rules! messages {
                 }
             }
 
+            /// Converts a response from a `BatchCommands` stream. Returns `None` if this client never requests its
+            /// kind.
             pub(crate) fn from_streamed(response: StreamedResponse) -> Option<Response> {
                 match response {
                     $($(StreamedResponse::$streamed(response) => Some(Response::$name(response.into())),)?)*
@@ -143,7 +149,7 @@ macro_rules! messages {
         $(
             impl StoreRequest for $request {
                 type Response = $response;
-                const EFFECT: RetrySafety = RetrySafety::$effect;
+                const RETRY_SAFETY: RetrySafety = RetrySafety::$safety;
             }
 
             impl From<$request> for Request {
@@ -166,7 +172,8 @@ macro_rules! messages {
     };
 }
 
-// The last column is the name in `BatchCommands`, where there is one.
+// The columns are: variant, `RetrySafety`, gRPC method, request type, response type, and the variant in `BatchCommands`
+// if there is one.
 messages! {
     RawGet Harmless raw_get RawGetRequest RawGetResponse RawGet;
     RawBatchGet Harmless raw_batch_get RawBatchGetRequest RawBatchGetResponse RawBatchGet;

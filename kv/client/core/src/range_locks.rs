@@ -28,36 +28,43 @@ use crate::client::{Client, ClientExt as _};
 use crate::error::{Error, Result};
 use crate::locks::{check_key_error, lock_details};
 use crate::planted::planted;
+use crate::scan::PAGE_SHRINK_FACTOR;
 
-/// A continuous backup lags by up to twice this time, which stays below the minute at which that is a fault.
+/// How long a backup waits for a transaction before aborting it. A continuous backup lags by up to twice this time,
+/// which is less than the minute of lag that counts as a fault.
 pub(crate) const ABORT_AFTER: Duration = Duration::from_secs(20);
 /// The pause between two status checks of a blocking transaction.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The memory of the transactions that are waited for together, and that of each besides its keys.
+/// The memory limit for the transactions that are waited for together.
 const BLOCKING_BYTES_MAX: usize = 16 << 20;
+/// The estimated memory of one blocking transaction, without its keys.
 const TRANSACTION_BYTES: usize = 256;
-/// The locks that one ScanLock asks for.
+/// The number of locks that one `ScanLock` request reads.
 const PAGE_LOCKS: u32 = 1_024;
 
 /// What to do about a live transaction that cannot be pushed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnBlocking {
+    /// Resolve the range only up to the transaction's start timestamp.
     StayBelow,
+    /// Wait for the transaction, and abort it after [`ABORT_AFTER`].
     WaitAndAbort,
-    /// For step 3, which can meet only those that have locked after step 1.
+    /// Skip the transaction. This is for the second scan, which can meet only transactions that locked after the first.
     Ignore,
 }
 
-/// The state of the three steps.
+/// Resolves the locks of one or more regions up to `target_ts`.
 struct RangeResolver<'a> {
     client: &'a Client,
     target_ts: Ts,
-    /// Lowered for each lock that may still commit at or below `target_ts`.
+    /// The result so far. It begins at `target_ts`, and is lowered for each lock that may still commit at or below
+    /// that.
     resolved_ts: Ts,
-    /// One lock of each transaction, by start timestamp and primary key. Any client can use another's start timestamp.
+    /// One lock of each blocking transaction, by start timestamp and primary key. The timestamp alone is not enough,
+    /// because any client can use another's.
     blocking: BTreeMap<(u64, Bytes), LockInfo>,
     blocking_bytes: usize,
-    /// The ranges of step 3.
+    /// The ranges that had blocking locks, and must be scanned again after the wait.
     blocked_ranges: Vec<LocksRequest>,
     /// Whether commits up to `resolved_ts` may lie beyond the position of the first page.
     needs_new_position: bool,
@@ -76,7 +83,8 @@ impl<'a> RangeResolver<'a> {
         }
     }
 
-    /// Step 1 for the first region of a range. Returns the cursor of the last page, which ends where the scan did.
+    /// Resolves or pushes the locks in the first region of `range`, page by page. Returns the cursor of the last page,
+    /// which ends where the scan did.
     async fn scan_region(
         &mut self,
         range: &LocksRequest,
@@ -86,11 +94,13 @@ impl<'a> RangeResolver<'a> {
         let mut is_blocked = false;
         loop {
             let page = self.client.fetch_locks_page(&request).await?;
+            let resolutions = if page.locks.is_empty() {
+                Vec::new()
+            } else {
+                self.client.resolve_locks(&page.locks, self.target_ts).await?
+            };
+
             let mut has_ended = false;
-            let mut resolutions = Vec::new();
-            if !page.locks.is_empty() {
-                resolutions = self.client.resolve_locks(&page.locks, self.target_ts).await?;
-            }
             for resolution in resolutions {
                 let lock = resolution.lock;
                 let must_stay_below =
@@ -107,6 +117,7 @@ impl<'a> RangeResolver<'a> {
                     TxnStatus::Alive | TxnStatus::Pushed => {}
                 }
             }
+
             planted!(LockDroppedOnAnswer, let has_ended = false);
             self.needs_new_position |= has_ended || is_blocked || !page.next.is_empty();
             if self.blocking_bytes > BLOCKING_BYTES_MAX {
@@ -132,6 +143,7 @@ impl<'a> RangeResolver<'a> {
         }
     }
 
+    /// Remembers the transaction that holds `lock`, to wait for it later.
     fn add_blocking(&mut self, lock: &LockInfo) {
         // A slice of the response would keep all of it in memory.
         let copy = LockInfo {
@@ -145,7 +157,7 @@ impl<'a> RangeResolver<'a> {
         }
     }
 
-    /// Step 2.
+    /// Waits for all blocking transactions together, and aborts those that still block after [`ABORT_AFTER`].
     async fn wait_and_abort(&mut self) -> Result<()> {
         let client = self.client;
         let deadline = client.runtime().now() + ABORT_AFTER;
@@ -153,28 +165,33 @@ impl<'a> RangeResolver<'a> {
             client.runtime().sleep(CHECK_INTERVAL).await;
             let now = client.timestamp().await?;
             for (transaction, lock) in std::mem::take(&mut self.blocking) {
-                // It may have ended, or its primary lock may have arrived and can be pushed.
-                if txn_status::<Error>(client, &lock, self.target_ts, now).await?
-                    != TxnStatus::Alive
-                {
+                // The transaction may have ended, or its primary lock may have arrived and can be pushed.
+                let status = txn_status::<Error>(client, &lock, self.target_ts, now).await?;
+                if status != TxnStatus::Alive {
                     continue;
                 }
+
                 if client.runtime().now() < deadline {
                     self.blocking.insert(transaction, lock);
-                } else if txn_status::<Error>(client, &lock, Ts::ZERO, Ts::MAX).await?
-                    == TxnStatus::Alive
-                {
+                    continue;
+                }
+
+                // At `Ts::MAX` every lock has expired, so this check ends the transaction.
+                let status = txn_status::<Error>(client, &lock, Ts::ZERO, Ts::MAX).await?;
+                if status == TxnStatus::Alive {
                     return Err(Error::Busy(lock_details(&lock, client.txn_codec())));
                 }
             }
         }
+
         self.blocking_bytes = 0;
         Ok(())
     }
 
-    /// Steps 2 and 3.
+    /// Waits for or aborts the blocking transactions, and then scans their ranges again to resolve their locks.
     async fn finish(&mut self) -> Result<()> {
         self.wait_and_abort().await?;
+
         for mut range in std::mem::take(&mut self.blocked_ranges) {
             // The region may have split meanwhile.
             loop {
@@ -201,6 +218,7 @@ impl Client {
         resolver.finish().await?;
 
         if resolver.needs_new_position {
+            // A request with timestamp 0 fetches only the position.
             let request = LocksRequest { end: cursor.end, ts: 0, ..request };
             cursor = self.fetch_locks_page(&request).await?.cursor.unwrap_or_default();
         }
@@ -213,12 +231,12 @@ impl Client {
         let subject = Some(Subject { space: Space::Transactional.into(), ..Default::default() });
         let mut rest = LocksRequest { subject, ts: ts.get(), is_paged: true, ..Default::default() };
         let mut resolver = RangeResolver::new(self, ts);
+
         loop {
             // This read raises the leader's `max_ts`. For a watch, the store's resolved timestamp has done that.
             let read = ScanLockRequest { max_version: ts.get(), limit: 1, ..Default::default() };
-            check_key_error(
-                self.call(RegionTarget::At(&rest.start), |_| read.clone()).await?.response.error,
-            )?;
+            let reply = self.call(RegionTarget::At(&rest.start), |_| read.clone()).await?;
+            check_key_error(reply.response.error)?;
 
             rest.start = resolver.scan_region(&rest, OnBlocking::WaitAndAbort).await?.end;
             if rest.start.is_empty() {
@@ -250,8 +268,8 @@ pub trait LocksExt {
 
 impl LocksExt for Client {
     async fn scan_locks(&self, start: Bytes, end: Bytes) -> Result<(Vec<LockInfo>, Option<Bytes>)> {
-        let form = self.txn_codec();
-        let boundary = form.to_boundary(&start).into_owned();
+        let codec = self.txn_codec();
+        let boundary = codec.to_boundary(&start).into_owned();
         let mut request = ScanLockRequest {
             max_version: Ts::MAX.get(),
             start_key: start,
@@ -259,34 +277,41 @@ impl LocksExt for Client {
             limit: PAGE_LOCKS,
             ..Default::default()
         };
+
         let reply = loop {
-            let reply = self.call(RegionTarget::At(&boundary), |_| request.clone()).await;
-            match reply
-                .and_then(|mut reply| check_key_error(reply.response.error.take()).map(|()| reply))
-            {
+            let result = match self.call(RegionTarget::At(&boundary), |_| request.clone()).await {
+                Ok(mut reply) => check_key_error(reply.response.error.take()).map(|()| reply),
+                Err(error) => Err(error),
+            };
+            match result {
                 // A store refuses a response that would be too large.
                 Err(Error::Invalid(_)) if request.limit > 1 => {
-                    request.limit = request.limit.div_ceil(8)
+                    request.limit = request.limit.div_ceil(PAGE_SHRINK_FACTOR as u32);
                 }
-                reply => break reply?,
+                result => break result?,
             }
         };
 
         let mut locks = reply.response.locks;
-        let mut next = form.first_key_from(&reply.region.end_key);
+        let mut next_key = codec.first_key_from(&reply.region.end_key);
         if locks.len() >= request.limit as usize {
             // The page may end among the holders of a shared lock, so its last key is read whole.
-            let last = locks[locks.len() - 1].key.clone();
-            next = [&last[..], &[0]].concat().into();
-            locks.retain(|lock| lock.key != last);
-            let request =
-                ScanLockRequest { start_key: last, end_key: next.clone(), limit: 0, ..request };
-            let holders = self.call_for_key(form, &request.start_key, &request).await?;
+            let last_key = locks[locks.len() - 1].key.clone();
+            next_key = [&last_key[..], &[0]].concat().into();
+            locks.retain(|lock| lock.key != last_key);
+            let request = ScanLockRequest {
+                start_key: last_key,
+                end_key: next_key.clone(),
+                limit: 0,
+                ..request
+            };
+            let holders = self.call_for_key(codec, &request.start_key, &request).await?;
             check_key_error(holders.error)?;
             locks.extend(holders.locks);
         }
-        let has_more = !next.is_empty() && is_before_end(&next, &end);
-        Ok((locks, has_more.then_some(next)))
+
+        let has_more = !next_key.is_empty() && is_before_end(&next_key, &end);
+        Ok((locks, has_more.then_some(next_key)))
     }
 
     async fn abort_locks(&self, locks: &[LockInfo]) -> Result<Option<Ts>> {

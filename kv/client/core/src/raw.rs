@@ -74,23 +74,26 @@ impl Client {
         &self,
         pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl Into<Vec<u8>>)>,
     ) -> Result<()> {
-        let form = self.raw_codec();
-        let for_cas = self.options.atomic_raw_writes;
+        let codec = self.raw_codec();
+        // The map sorts the keys, and keeps the last value of a key that is given twice.
         let sorted: BTreeMap<Bytes, Bytes> = pairs
             .into_iter()
-            .map(|(key, value)| (form.to_wire(key.as_ref()), value.into().into()))
+            .map(|(key, value)| (codec.to_wire(key.as_ref()), value.into().into()))
             .collect();
         let pairs: Vec<KvPair> = sorted
             .into_iter()
             .map(|(key, value)| KvPair { key, value, ..Default::default() })
             .collect();
+
         let build = |pairs: &[KvPair]| RawBatchPutRequest {
             pairs: pairs.to_vec(),
-            for_cas,
+            for_cas: self.options.atomic_raw_writes,
             ..Default::default()
         };
-        let replies = self.call_batches(form, &pairs, build).await?;
-        replies.into_iter().try_for_each(|(_, reply)| check_raw_error(reply.response.error))
+        for (_, reply) in self.call_batches(codec, &pairs, build).await? {
+            check_raw_error(reply.response.error)?;
+        }
+        Ok(())
     }
 
     /// Returns the seconds until a raw key expires: 0 if it never does, `None` if it does not exist.
@@ -108,7 +111,7 @@ impl Client {
     }
 
     /// Deletes the raw keys from `start` up to but not including `end`, one region after the other. An empty `end` is
-    /// no end. Returns the number of regions.
+    /// unbounded. Returns the number of regions.
     pub async fn delete_range(
         &self,
         start: impl AsRef<[u8]>,
@@ -167,8 +170,14 @@ impl Client {
     async fn swap(&self, request: RawCasRequest) -> Result<Swapped> {
         let response = self.call_for_key(self.raw_codec(), &request.key, &request).await?;
         check_raw_error(response.error)?;
-        let found = (!response.previous_not_exist).then(|| response.previous_value.into());
-        Ok(if response.succeed { Swapped::Yes } else { Swapped::No(found) })
+
+        if response.succeed {
+            Ok(Swapped::Yes)
+        } else if response.previous_not_exist {
+            Ok(Swapped::No(None))
+        } else {
+            Ok(Swapped::No(Some(response.previous_value.into())))
+        }
     }
 
     /// Sets the value of a raw key if it exists, and keeps its expiry. Returns whether it existed.
@@ -181,7 +190,7 @@ impl Client {
         self.replace_existing(key.as_ref(), None).await
     }
 
-    /// Returns at most `limit` raw pairs from `start` up to but not including `end`. An empty `end` is no end.
+    /// Returns at most `limit` raw pairs from `start` up to but not including `end`. An empty `end` is unbounded.
     pub async fn scan(
         &self,
         start: impl AsRef<[u8]>,
@@ -191,26 +200,29 @@ impl Client {
         self.stream(&Scan { limit: Some(limit), ..Scan::range(start, end) }).try_collect().await
     }
 
-    /// Streams raw pairs. This is no snapshot: it may or may not include concurrent writes.
+    /// Streams raw pairs. The result is not a snapshot: it may or may not include concurrent writes.
     pub fn stream(&self, scan: &Scan) -> BoxStream<'_, Result<Pair>> {
         scan::stream(self, self.raw_codec(), scan)
     }
 
+    /// Replaces or deletes a key if it exists, retrying while other clients change it. Returns whether it existed.
     async fn replace_existing(&self, key: &[u8], new: Option<&[u8]>) -> Result<bool> {
         let mut current = self.get(key).await?;
         while let Some(value) = current {
             match self.compare_and_swap_keeping_ttl(key, Some(&value), new).await? {
                 Swapped::Yes => return Ok(true),
-                Swapped::No(found) => current = found,
+                Swapped::No(actual) => current = actual,
             }
         }
         Ok(false)
     }
 
+    /// Returns the context of a raw get, which is needed only for replica reads.
     fn read_context(&self) -> Option<Context> {
         self.options.replica_reads.then(|| Context { replica_read: true, ..Default::default() })
     }
 
+    /// Converts a pair from a response to the application's form, or returns the error that it carries.
     fn raw_pair(&self, pair: KvPair) -> Result<Pair> {
         match pair.error {
             Some(error) => Err((*error).into()),
@@ -240,20 +252,21 @@ impl ColumnFamilyExt for Client {
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<()> {
         let keys = sorted_keys(self.raw_codec(), keys);
-        let for_cas = self.options.atomic_raw_writes;
         let build = |keys: &[Bytes]| RawBatchDeleteRequest {
             cf: family.to_string(),
             keys: keys.to_vec(),
-            for_cas,
+            for_cas: self.options.atomic_raw_writes,
             ..Default::default()
         };
-        let replies = self.call_batches(self.raw_codec(), &keys, build).await?;
-        replies.into_iter().try_for_each(|(_, reply)| check_raw_error(reply.response.error))
+        for (_, reply) in self.call_batches(self.raw_codec(), &keys, build).await? {
+            check_raw_error(reply.response.error)?;
+        }
+        Ok(())
     }
 
     async fn delete_range_in(&self, family: &str, range: &Scan) -> Result<usize> {
         let mut cursor = ScanCursor::new(self.raw_codec(), range);
-        let mut regions = 0;
+        let mut region_count = 0;
         while !cursor.is_done {
             let (start_key, end_key) = cursor.request_keys();
             let request = RawDeleteRangeRequest {
@@ -265,9 +278,9 @@ impl ColumnFamilyExt for Client {
             let reply = self.call(cursor.target(), |_| request.clone()).await?;
             check_raw_error(reply.response.error)?;
             cursor.advance(&reply.region, &[]);
-            regions += 1;
+            region_count += 1;
         }
-        Ok(regions)
+        Ok(region_count)
     }
 }
 
@@ -290,6 +303,7 @@ impl Client {
         Ok(false)
     }
 
+    /// Reads the next page of a column family, and advances the cursor.
     async fn next_raw_page(&self, family: &str, cursor: &mut ScanCursor) -> Result<Vec<Pair>> {
         let (start_key, end_key) = cursor.request_keys();
         let request = RawScanRequest {
@@ -302,16 +316,18 @@ impl Client {
             ..Default::default()
         };
         let reply = self.call(cursor.target(), |_| request.clone()).await?;
+
         let mut pairs = reply.response.kvs;
         if let Some(error) = pairs.iter_mut().find_map(|pair| pair.error.take()) {
             return Err((*error).into());
         }
+
         cursor.advance(&reply.region, &pairs);
         pairs.into_iter().map(|pair| self.raw_pair(pair)).collect()
     }
 }
 
-/// Raw responses carry their error as text, which is empty on success.
+/// Converts the error field of a raw response, which is empty on success, to a result.
 pub(crate) fn check_raw_error(error: String) -> Result<()> {
     if error.is_empty() { Ok(()) } else { Err(refusal_error(error)) }
 }

@@ -19,22 +19,22 @@ use skerry_proto::metapb::{Peer, Region};
 pub struct Route {
     /// The region as last seen.
     pub region: Arc<Region>,
-    /// Its leader, or a guess.
+    /// The region's leader, or a guess at it.
     pub peer: Peer,
 }
 
 impl Route {
-    /// Without a known leader, any replica will do: it redirects the client.
+    /// Creates a route to the leader. If that is unknown, any replica will do, because it redirects the client.
     pub fn new(region: Region, leader: Option<Peer>) -> Route {
         let peer = leader.filter(|leader| leader.id != 0).or(region.peers.first().copied());
         Route { region: Arc::new(region), peer: peer.unwrap_or_default() }
     }
 
-    /// Returns the route to the voter that is `steps` places after this replica, wrapping around.
+    /// Returns the route to the voter that is `steps` positions after this replica, wrapping around.
     pub(crate) fn rotated(&self, steps: usize) -> Route {
         let voters: Vec<_> = self.region.peers.iter().filter(|peer| !peer.is_learner()).collect();
-        let place = voters.iter().position(|peer| peer.id == self.peer.id).unwrap_or(0);
-        let next = voters.get(place.wrapping_add(steps) % voters.len().max(1));
+        let index = voters.iter().position(|peer| peer.id == self.peer.id).unwrap_or(0);
+        let next = voters.get(index.wrapping_add(steps) % voters.len().max(1));
         Route { region: Arc::clone(&self.region), peer: next.map_or(self.peer, |peer| **peer) }
     }
 }
@@ -61,14 +61,16 @@ impl RegionCache {
         let mut routes = self.0.write();
         let bounds = route.region.bounds();
         let version = route.region.epoch().version;
-        let overlapping =
-            starting_before(&routes, bounds.end).take_while(|old| old.bounds().overlaps(&bounds));
-        let overlapping: Vec<_> = overlapping.cloned().collect();
-        if overlapping.iter().any(|old| old.epoch().version > version) {
+        let overlapping: Vec<_> = starting_before(&routes, bounds.end)
+            .take_while(|cached| cached.bounds().overlaps(&bounds))
+            .cloned()
+            .collect();
+        if overlapping.iter().any(|cached| cached.epoch().version > version) {
             return;
         }
-        for old in overlapping {
-            routes.remove(&old.start_key);
+
+        for cached in overlapping {
+            routes.remove(&cached.start_key);
         }
         routes.insert(route.region.start_key.clone(), route);
     }

@@ -13,8 +13,10 @@ use crate::call::RegionTarget;
 use crate::error::{Error, Result};
 use crate::keys::KeyCodec;
 
-/// Pairs that one request asks for.
+/// The most pairs that one request reads.
 const PAGE_PAIRS_MAX: usize = 1_024;
+/// When a store refuses a page as too large, the page size is divided by this factor.
+pub(crate) const PAGE_SHRINK_FACTOR: usize = 8;
 
 /// A key and its value.
 pub type Pair = (Vec<u8>, Vec<u8>);
@@ -69,10 +71,10 @@ impl Scan {
 #[derive(Clone)]
 pub(crate) struct ScanCursor {
     codec: KeyCodec,
-    /// Wire keys.
+    /// The bounds of the remaining range, as wire keys.
     start: Bytes,
     end: Bytes,
-    /// Where the next page is, as a boundary.
+    /// The boundary that selects the region of the next page.
     position: Vec<u8>,
     pub(crate) page_size: usize,
     pub(crate) reverse: bool,
@@ -84,18 +86,27 @@ impl ScanCursor {
     pub(crate) fn new(codec: KeyCodec, scan: &Scan) -> ScanCursor {
         let start = codec.to_wire(&scan.start);
         let end = codec.to_wire_end(&scan.end);
-        let position = match scan.reverse {
-            true if end.is_empty() => Vec::new(),
-            true => codec.to_boundary(&end).into_owned(),
-            false => codec.to_boundary(&start).into_owned(),
+        let position = if !scan.reverse {
+            codec.to_boundary(&start).into_owned()
+        } else if end.is_empty() {
+            Vec::new()
+        } else {
+            codec.to_boundary(&end).into_owned()
         };
-        let page_size = scan.limit.unwrap_or(PAGE_PAIRS_MAX).min(PAGE_PAIRS_MAX);
-        let reverse = scan.reverse;
-        let keys_only = scan.keys_only;
-        let is_done = !is_before_end(&start, &end);
-        ScanCursor { codec, start, end, position, page_size, reverse, keys_only, is_done }
+
+        ScanCursor {
+            is_done: !is_before_end(&start, &end),
+            codec,
+            start,
+            end,
+            position,
+            page_size: scan.limit.unwrap_or(PAGE_PAIRS_MAX).min(PAGE_PAIRS_MAX),
+            reverse: scan.reverse,
+            keys_only: scan.keys_only,
+        }
     }
 
+    /// Selects the region that holds the next page.
     pub(crate) fn target(&self) -> RegionTarget<'_> {
         if self.reverse {
             RegionTarget::Below(&self.position)
@@ -117,18 +128,23 @@ impl ScanCursor {
         region: &Region,
         page: &[KvPair],
     ) -> (Bound<Bytes>, Bound<Bytes>) {
-        // After a full page the region may have more. After a short one, go on in its neighbour.
-        let last = page.last().filter(|_| page.len() >= self.page_size).map(|pair| &pair.key);
+        // After a full page, the region may have more pairs beyond the last key. After a short one, continue in the
+        // adjacent region.
+        let is_full = page.len() >= self.page_size;
+        let resume_after = if is_full { page.last().map(|pair| &pair.key) } else { None };
+
         let mut low = self.start.clone();
         let mut high = self.end.clone();
         if self.reverse {
-            self.position = last
-                .map_or(region.start_key.to_vec(), |key| self.codec.to_boundary(key).into_owned());
+            self.position = match resume_after {
+                Some(key) => self.codec.to_boundary(key).into_owned(),
+                None => region.start_key.to_vec(),
+            };
             low = self.codec.first_key_from(&self.position).max(low);
             self.is_done = low == self.start;
             self.end = low.clone();
         } else {
-            let next = match last {
+            let next = match resume_after {
                 Some(key) => [key, &[0][..]].concat().into(),
                 None => self.codec.first_key_from(&region.end_key),
             };
@@ -137,6 +153,7 @@ impl ScanCursor {
             self.position = self.codec.to_boundary(&high).into_owned();
             self.start = high.clone();
         }
+
         (Included(low), if high.is_empty() { Unbounded } else { Excluded(high) })
     }
 }
@@ -150,15 +167,16 @@ pub(crate) trait PageSource: Sync {
 /// Returns the pairs of a scan, fetching each page when it is needed.
 pub(crate) fn stream<'a>(
     source: &'a impl PageSource,
-    form: KeyCodec,
+    codec: KeyCodec,
     scan: &Scan,
 ) -> BoxStream<'a, Result<Pair>> {
-    let pages = stream::try_unfold(ScanCursor::new(form, scan), move |mut cursor| async move {
+    let pages = stream::try_unfold(ScanCursor::new(codec, scan), move |mut cursor| async move {
         while !cursor.is_done {
             match source.next_page(&mut cursor).await {
-                // A store refuses a response that would be too large. Any other refusal comes again with one pair.
+                // A store refuses a response that would be too large, so retry with a smaller page. Any other refusal
+                // recurs, and is returned once the page size is 1.
                 Err(Error::Invalid(_)) if cursor.page_size > 1 => {
-                    cursor.page_size = cursor.page_size.div_ceil(8)
+                    cursor.page_size = cursor.page_size.div_ceil(PAGE_SHRINK_FACTOR);
                 }
                 page => return Ok(Some((stream::iter(page?).map(Ok), cursor))),
             }

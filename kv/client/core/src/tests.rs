@@ -1,6 +1,7 @@
 //! What the client repeats and what it reports, against a scripted cluster with a manual clock.
 //!
-//! Against real stores it is tested in `kv/src/embedded/tests/mod.rs`, and under faults by the simulator's transactions.
+//! Against real stores it is tested in `kv/src/embedded/tests/mod.rs`, and under faults by the simulator's
+//! transactions.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -82,7 +83,9 @@ impl Transport for Script {
     }
 
     fn region<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
-        Box::pin(async { self.state().region.clone().map_or_else(refused, |it| Ok((it, None))) })
+        Box::pin(async {
+            self.state().region.clone().map_or_else(refused, |region| Ok((region, None)))
+        })
     }
 
     fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
@@ -188,7 +191,11 @@ fn proxies_take_turns_and_one_that_works_stays_for_a_minute() {
     let (client, script) =
         scripted([lost(), refused(), lost(), invalid(), lost(), put(None), invalid(), put(None)]);
     let client = client.with_forwarding();
-    let check = |times| (0..times).for_each(|_| send(&client, CheckTxnStatusRequest::default()));
+    let check = |times| {
+        for _ in 0..times {
+            send(&client, CheckTxnStatusRequest::default());
+        }
+    };
     check(8);
     // The scheduler is down by then, so its last list serves.
     script.state().now += Duration::from_secs(60);
@@ -227,7 +234,8 @@ fn the_scheduler_is_asked_if_a_region_has_none_of_its_former_keys() {
         scripted([put(Some(errorpb::Error { epoch_not_match, ..Default::default() })), put(None)]);
     script.state().region = Some(Region { id: 2, ..region(3, "", "m") });
     block_on(client.put("c", "v")).unwrap();
-    let ids: Vec<_> = script.state().sent.iter_mut().map(|it| it.1.context().region_id).collect();
+    let ids: Vec<_> =
+        script.state().sent.iter_mut().map(|(_, request)| request.context().region_id).collect();
     assert_eq!(ids, [1, 2]);
 }
 
@@ -289,7 +297,7 @@ fn a_transaction_is_rolled_back_only_if_it_cannot_have_committed() {
         let error = write(&client, mode, keys).unwrap_err();
         assert_eq!(matches!(error, Error::Unknown(_)), is_unknown, "case {case}: {error}");
         assert_eq!(script.steps().contains(&"kv_batch_rollback"), !is_unknown, "case {case}");
-        // That is why the stores believe it.
+        // Stores trust the rollbacks of this client, so each must identify it.
         for (_, request) in &mut script.state().sent {
             if matches!(request, Request::Rollback(_)) {
                 assert_eq!(request.context().request_source, REQUEST_SOURCE, "case {case}");
@@ -302,8 +310,8 @@ fn a_transaction_is_rolled_back_only_if_it_cannot_have_committed() {
 fn a_split_turns_one_phase_into_two_and_a_pushed_commit_takes_a_new_timestamp() {
     let epoch_not_match =
         Some(EpochNotMatch { current_regions: vec![region(2, "", "b"), region(2, "b", "m")] });
-    let split = prewritten(|it| {
-        it.region_error = Some(errorpb::Error { epoch_not_match, ..Default::default() })
+    let split = prewritten(|response| {
+        response.region_error = Some(errorpb::Error { epoch_not_match, ..Default::default() })
     });
     let pushed = committed(Some(KeyError {
         commit_ts_expired: Some(Default::default()),
@@ -319,9 +327,11 @@ fn a_split_turns_one_phase_into_two_and_a_pushed_commit_takes_a_new_timestamp() 
     ]);
     write(&client, CommitMode::OnePhase, &["a", "c"]).unwrap();
     let describe = |(_, request): &(u64, Request)| match request {
-        Request::Prewrite(it) => format!("{} {}", it.mutations.len(), it.try_one_pc),
-        Request::Commit(it) => {
-            format!("{} at {}", it.keys.concat().escape_ascii(), it.commit_version)
+        Request::Prewrite(prewrite) => {
+            format!("{} {}", prewrite.mutations.len(), prewrite.try_one_pc)
+        }
+        Request::Commit(commit) => {
+            format!("{} at {}", commit.keys.concat().escape_ascii(), commit.commit_version)
         }
         other => other.name().to_string(),
     };

@@ -26,11 +26,11 @@ use crate::wire::key_error;
 /// A transaction with snapshot isolation. Dropping it rolls it back.
 pub struct Transaction {
     owner: LockOwner,
-    /// The keys that it has written, locked or watched, by wire key.
+    /// The keys that the transaction has written, locked or watched, by wire key.
     buffer: BTreeMap<Bytes, BufferEntry>,
     /// Transactions that can commit only above this snapshot, so that reads ignore their locks.
     pushed_txns: Mutex<Vec<u64>>,
-    /// Stops the task that keeps its locks alive. Set by the first lock.
+    /// Stops the task that keeps the transaction's locks alive. It is set when the first key is locked.
     heartbeat: Option<AbortHandle>,
     /// Why a lock request failed. That lock may or may not be held, so the transaction can only roll back.
     failure: Option<Error>,
@@ -90,17 +90,18 @@ impl Transaction {
     pub async fn get_for_update(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
         let key = self.owner.client.txn_codec().to_wire(key.as_ref());
         self.check_usable()?;
+
         if !self.buffer.contains_key(&key) {
             // Set in advance, in case the caller drops this future.
             self.failure = Some(Error::Busy("a lock request was cancelled".into()));
-            let locked = self.lock(&key).await;
-            self.failure = locked.clone().err();
-            locked?;
+            let result = self.lock(&key).await;
+            self.failure = result.clone().err();
+            result?;
         }
         Ok(self.buffer[&key].value.clone().map(Vec::from))
     }
 
-    /// Returns at most `limit` pairs from `start` up to but not including `end`. An empty `end` is no end.
+    /// Returns at most `limit` pairs from `start` up to but not including `end`. An empty `end` is unbounded.
     pub async fn scan(
         &self,
         start: impl AsRef<[u8]>,
@@ -125,7 +126,10 @@ impl Transaction {
         &mut self,
         pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl Into<Vec<u8>>)>,
     ) -> Result<()> {
-        pairs.into_iter().try_for_each(|(key, value)| self.put(key, value))
+        for (key, value) in pairs {
+            self.put(key, value)?;
+        }
+        Ok(())
     }
 
     /// Deletes a key, whether or not it exists.
@@ -139,10 +143,12 @@ impl Transaction {
             self.rollback().await;
             return Err(error);
         }
+
         // The snapshot of a transaction that has only read is consistent without a check.
         if !self.buffer.values().any(|entry| entry.is_written || entry.is_locked) {
             return Ok(());
         }
+
         match Committer::new(self.owner.clone(), std::mem::take(&mut self.buffer)) {
             Some(committer) => Box::pin(committer.run()).await,
             None => Ok(()),
@@ -168,31 +174,37 @@ impl Transaction {
             self.rollback().await;
             return Ok(true);
         }
+
         match self.commit().await {
-            // The timeout counts from the first failure, however long the work takes.
-            Err(error) if error.is_retryable() => backoff
-                .get_or_insert_with(|| Backoff::new(client))
-                .delay(error)
-                .await
-                .map(|()| false),
-            result => result.map(|()| true),
+            Ok(()) => Ok(true),
+            Err(error) if error.is_retryable() => {
+                // The timeout counts from the first failure, however long the work takes.
+                let backoff = backoff.get_or_insert_with(|| Backoff::new(client));
+                backoff.delay(error).await?;
+                Ok(false)
+            }
+            Err(error) => Err(error),
         }
     }
 
+    /// Fails if an earlier lock request has failed.
     fn check_usable(&self) -> Result<()> {
-        self.failure.clone().map_or(Ok(()), Err)
+        match &self.failure {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
+    /// Returns the context of a read, which lists the transactions whose locks the store may ignore.
     fn read_context(&self) -> Option<Context> {
-        let resolved_locks = self.pushed_txns.lock().clone();
         Some(Context {
-            resolved_locks,
+            resolved_locks: self.pushed_txns.lock().clone(),
             request_source: REQUEST_SOURCE.into(),
             ..Default::default()
         })
     }
 
-    /// Deals with the locks that blocked a read, so that it can be tried again.
+    /// Resolves or waits for the locks that blocked a read, so that the read can be retried.
     async fn resolve_read_locks(
         &self,
         locks: &[LockInfo],
@@ -203,23 +215,28 @@ impl Transaction {
         Ok(())
     }
 
+    /// Buffers a put, or a delete if `value` is `None`.
     fn write(&mut self, key: &[u8], value: Option<Bytes>) -> Result<()> {
         self.check_usable()?;
         let entry = self.buffer.entry(self.owner.client.txn_codec().to_wire(key)).or_default();
-        (entry.value, entry.is_written) = (value, true);
+        entry.value = value;
+        entry.is_written = true;
         Ok(())
     }
 
+    /// Reads sorted wire keys from the buffer, or else from the snapshot. Retries the batches that locks block.
     async fn read(&self, keys: Vec<Bytes>) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
         self.check_usable()?;
         let client = &self.owner.client;
-        let form = self.owner.client.txn_codec();
-        let (own, mut keys): (Vec<_>, Vec<_>) =
+        let codec = self.owner.client.txn_codec();
+
+        let (buffered_keys, mut keys): (Vec<_>, Vec<_>) =
             keys.into_iter().partition(|key| self.buffer.contains_key(key));
-        let mut found = BTreeMap::new();
-        for key in own.iter() {
-            self.overlay(&mut found, key);
+        let mut values = BTreeMap::new();
+        for key in &buffered_keys {
+            self.overlay(&mut values, key);
         }
+
         let mut backoff = Backoff::new(client);
         loop {
             let build = |keys: &[Bytes]| BatchGetRequest {
@@ -228,21 +245,24 @@ impl Transaction {
                 version: self.start_ts().get(),
                 ..Default::default()
             };
+
             let mut blocked = Vec::new();
             let mut locks = Vec::new();
-            for (batch, reply) in client.call_batches(form, &keys, build).await? {
+            for (batch, reply) in client.call_batches(codec, &keys, build).await? {
                 let BatchGetResponse { mut pairs, error, .. } = reply.response;
-                let met = take_locks(error, &mut pairs, client.txn_codec())?;
-                if met.is_empty() {
-                    found.extend(pairs.into_iter().map(|pair| self.user_pair(pair)))
+                let batch_locks = take_locks(error, &mut pairs, client.txn_codec())?;
+                if batch_locks.is_empty() {
+                    values.extend(pairs.into_iter().map(|pair| self.user_pair(pair)))
                 } else {
                     blocked.extend_from_slice(batch)
                 }
-                locks.extend(met);
+                locks.extend(batch_locks);
             }
+
             if locks.is_empty() {
-                return Ok(found);
+                return Ok(values);
             }
+
             self.resolve_read_locks(&locks, &mut backoff).await?;
             keys = blocked;
             keys.sort();
@@ -255,15 +275,17 @@ impl Transaction {
 
     /// Applies the buffered entry of `key` to pairs from the snapshot.
     fn overlay(&self, pairs: &mut BTreeMap<Vec<u8>, Vec<u8>>, key: &Bytes) {
-        let user = self.owner.client.txn_codec().to_user(key);
+        let user_key = self.owner.client.txn_codec().to_user(key);
         match &self.buffer[key].value {
-            Some(value) => pairs.insert(user, value.to_vec()),
-            None => pairs.remove(&user),
+            Some(value) => pairs.insert(user_key, value.to_vec()),
+            None => pairs.remove(&user_key),
         };
     }
 
+    /// Acquires a pessimistic lock on a wire key, and buffers the key's latest value.
     async fn lock(&mut self, key: &Bytes) -> Result<()> {
         let client = self.owner.client.clone();
+        // The first locked key becomes the primary key, whose lock the heartbeats keep alive.
         if self.heartbeat.is_none() {
             self.owner.primary = key.clone();
             self.owner.for_update_ts = self.owner.start_ts;
@@ -271,11 +293,13 @@ impl Transaction {
             client.runtime().spawn(task.map(drop).boxed());
             self.heartbeat = Some(handle);
         }
+
         // Buffered first, so that a rollback also releases a lock whose response was lost.
         let entry = self
             .buffer
             .entry(key.clone())
             .or_insert(BufferEntry { is_locked: true, ..BufferEntry::default() });
+
         let mut backoff = Backoff::new(&client);
         loop {
             // The store must stop waiting, and name the holder, before this attempt times out.
@@ -283,9 +307,9 @@ impl Transaction {
             let mut response = client.call_for_key(client.txn_codec(), key, &request).await?;
             match response.errors.pop() {
                 None => {
-                    let no_result =
-                        || Error::Invalid("the store does not support fair locks".into());
-                    let result = response.results.pop().ok_or_else(no_result)?;
+                    let Some(result) = response.results.pop() else {
+                        return Err(Error::Invalid("the store does not support fair locks".into()));
+                    };
                     entry.value = result.existence.then_some(result.value);
                     entry.for_update_ts =
                         self.owner.for_update_ts.max(result.locked_with_conflict_ts.into());
@@ -313,10 +337,12 @@ impl Transaction {
         let locked =
             std::mem::take(&mut self.buffer).into_iter().filter(|(_, entry)| entry.is_locked);
         let keys: Vec<Bytes> = locked.map(|(key, _)| key).collect();
-        // A lock whose response was lost may have any timestamp.
+
         let start_ts = self.owner.start_ts.get();
-        let for_update_ts = Ts::MAX.get();
-        async move { drop(client.pessimistic_rollback(&keys, start_ts, for_update_ts).await) }
+        async move {
+            // A lock whose response was lost may have any `for_update_ts`. After a failure, the locks expire.
+            let _ = client.pessimistic_rollback(&keys, start_ts, Ts::MAX.get()).await;
+        }
     }
 }
 
@@ -331,9 +357,12 @@ pub trait TransactionExt {
 impl TransactionExt for Transaction {
     async fn get_and_watch(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let value = self.get(key).await?;
-        let read =
-            || BufferEntry { value: value.clone().map(Bytes::from), ..BufferEntry::default() };
-        self.buffer.entry(self.owner.client.txn_codec().to_wire(key)).or_insert_with(read);
+        let wire_key = self.owner.client.txn_codec().to_wire(key);
+        // The commit prewrites every buffered key, and so checks this one for conflicts too.
+        self.buffer.entry(wire_key).or_insert_with(|| BufferEntry {
+            value: value.clone().map(Bytes::from),
+            ..BufferEntry::default()
+        });
         Ok(value)
     }
 }
@@ -342,20 +371,17 @@ impl PageSource for Transaction {
     async fn next_page(&self, cursor: &mut ScanCursor) -> Result<Vec<Pair>> {
         self.check_usable()?;
         let client = &self.owner.client;
-        let version = self.start_ts().get();
         let (start_key, end_key) = cursor.request_keys();
-        let limit = cursor.page_size as u32;
-        let reverse = cursor.reverse;
-        let key_only = cursor.keys_only;
         let mut request = ScanRequest {
             start_key,
             end_key,
-            limit,
-            reverse,
-            key_only,
-            version,
+            limit: cursor.page_size as u32,
+            reverse: cursor.reverse,
+            key_only: cursor.keys_only,
+            version: self.start_ts().get(),
             ..Default::default()
         };
+
         let mut backoff = Backoff::new(client);
         let (region, pairs) = loop {
             request.context = self.read_context();
@@ -367,20 +393,30 @@ impl PageSource for Transaction {
             }
             self.resolve_read_locks(&locks, &mut backoff).await?;
         };
-        let covered = cursor.advance(&region, &pairs);
+
+        // Apply the transaction's own writes in the whole range of the page, since they may add keys to it.
+        let page_range = cursor.advance(&region, &pairs);
         let mut pairs = pairs.into_iter().map(|pair| self.user_pair(pair)).collect();
-        for (key, _) in self.buffer.range(covered) {
+        for (key, _) in self.buffer.range(page_range) {
             self.overlay(&mut pairs, key);
         }
-        if key_only {
-            pairs.values_mut().for_each(Vec::clear);
+
+        if cursor.keys_only {
+            for value in pairs.values_mut() {
+                value.clear();
+            }
         }
-        Ok(if reverse { pairs.into_iter().rev().collect() } else { pairs.into_iter().collect() })
+        Ok(if cursor.reverse {
+            pairs.into_iter().rev().collect()
+        } else {
+            pairs.into_iter().collect()
+        })
     }
 }
 
 impl Drop for Transaction {
     fn drop(&mut self) {
+        // A transaction without a heartbeat has never requested a pessimistic lock.
         let Some(heartbeat) = self.heartbeat.take() else { return };
         heartbeat.abort();
         if !self.buffer.is_empty() {

@@ -20,7 +20,8 @@ pub trait Transport: Send + Sync {
     /// Delivers a request to a store, at most once.
     fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>>;
 
-    /// Has `proxy` pass a request on to `store`. A transport without a network delivers it itself.
+    /// Sends a request to `store` through `proxy`. By default, as for a transport without a network, it is sent
+    /// directly.
     fn forward(
         &self,
         _proxy: StoreId,
@@ -41,16 +42,17 @@ pub trait Transport: Send + Sync {
     /// Returns a timestamp above all that were issued before this call.
     fn timestamp(&self) -> BoxFuture<'_, Result<Ts>>;
 
-    /// Has the scheduler keep the versions after a named watch's checkpoint, or with `None` remove the name.
+    /// Makes the scheduler keep the versions after a named watch's checkpoint. `None` removes the barrier.
     fn set_watch_barrier<'a>(
         &'a self,
         _name: &'a str,
         _checkpoint: Option<Ts>,
     ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async { Err(Error::Invalid("this client has no named watches".into())) })
+        Box::pin(async { Err(Error::Invalid("this client does not support named watches".into())) })
     }
 
-    /// Asks the scheduler whether its history contains `timeline` up to `ts`. Returns `None` if it has no timelines.
+    /// Checks whether the cluster's history contains `timeline` up to `ts`. Returns `None` if the scheduler does not
+    /// support timelines.
     fn check_timeline(
         &self,
         _timeline: u64,

@@ -68,7 +68,7 @@ pub(crate) fn refusal_error(message: String) -> Error {
     Error::Invalid(ErrorDetails::new(kind, message))
 }
 
-/// Looks only at the ends of the message, because its middle may quote a user's key.
+/// Recognizes a refusal by its message. Looks only at the ends, because the middle may quote a user's key.
 fn refusal_kind(message: &str) -> Option<ErrorKind> {
     if let Some(subject) = message.strip_suffix(error_text::QUOTA_EXCEEDED) {
         let is_keyspace = subject.ends_with(error_text::KEYSPACE_QUOTA);
@@ -154,12 +154,18 @@ pub fn describe_status(status: &Status) -> String {
     if causes(status).any(|cause| cause.to_string().contains(TLS_REQUIRED)) {
         return TLS_REQUIRED.to_string();
     }
-    let reasons = causes(status).map(ToString::to_string);
-    reasons.fold(status.message().to_string(), |text, reason| {
-        if text.contains(&reason) { text } else { format!("{text}: {reason}") }
-    })
+
+    let mut description = status.message().to_string();
+    for cause in causes(status) {
+        let reason = cause.to_string();
+        if !description.contains(&reason) {
+            description = format!("{description}: {reason}");
+        }
+    }
+    description
 }
 
+/// Iterates over the chain of errors that led to `status`.
 fn causes(status: &Status) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
     std::iter::successors(std::error::Error::source(status), |error| error.source())
 }
