@@ -49,13 +49,31 @@ impl From<KeyError> for StatusError {
     }
 }
 
-fn describe_key_error(error: &KeyError) -> String {
+/// Returns the store's message for `error`, or the kind of the error if there is no message. The other fields are left
+/// out, because they hold user keys that must not reach a log unredacted.
+pub fn describe_key_error(error: &KeyError) -> String {
     if !error.retryable.is_empty() {
         error.retryable.clone()
     } else if !error.abort.is_empty() {
         error.abort.clone()
     } else {
-        format!("unexpected response: {error:?}")
+        format!("unexpected response: {}", key_error_kind(error))
+    }
+}
+
+fn key_error_kind(error: &KeyError) -> &'static str {
+    match error {
+        KeyError { locked: Some(_), .. } => "KeyIsLocked",
+        KeyError { conflict: Some(_), .. } => "WriteConflict",
+        KeyError { already_exist: Some(_), .. } => "AlreadyExist",
+        KeyError { deadlock: Some(_), .. } => "Deadlock",
+        KeyError { commit_ts_expired: Some(_), .. } => "CommitTsExpired",
+        KeyError { txn_not_found: Some(_), .. } => "TxnNotFound",
+        KeyError { commit_ts_too_large: Some(_), .. } => "CommitTsTooLarge",
+        KeyError { assertion_failed: Some(_), .. } => "AssertionFailed",
+        KeyError { primary_mismatch: Some(_), .. } => "PrimaryMismatch",
+        KeyError { txn_lock_not_found: Some(_), .. } => "TxnLockNotFound",
+        _ => "unknown key error",
     }
 }
 

@@ -8,6 +8,7 @@ use skerry_proto::grpc::{FORWARDED_HOST_HEADER, RETRY_HEADER};
 use skerry_proto::kvrpcpb::KeyError;
 use skerry_proto::kvrpcpb::write_conflict::Reason;
 use skerry_proto::redaction::Redacted;
+use skerry_proto::txn_status::describe_key_error;
 use skerry_proto::{REPLACED_REFUSAL, error_text, errorpb};
 use tonic::{Code, Status};
 
@@ -46,7 +47,7 @@ impl From<KeyError> for Error {
         }
 
         if error.abort.is_empty() {
-            return Error::Invalid(format!("unexpected response: {error:?}").into());
+            return Error::Invalid(describe_key_error(&error).into());
         }
 
         let message = error.abort;
@@ -173,7 +174,8 @@ fn causes(status: &Status) -> impl Iterator<Item = &(dyn std::error::Error + 'st
 #[cfg(test)]
 mod tests {
     use skerry_proto::codec::KeyMode;
-    use skerry_proto::kvrpcpb::{Deadlock, WriteConflict};
+    use skerry_proto::kvrpcpb::{Deadlock, LockInfo, WriteConflict};
+    use skerry_proto::txn_status::StatusError;
     use skerry_proto::types::KeyspaceId;
 
     use super::*;
@@ -234,6 +236,17 @@ mod tests {
             assert_eq!(error.kind(), kind);
             assert_eq!(error.key(), Some(&b"apple"[..]));
         }
+    }
+
+    #[test]
+    fn an_unexpected_key_error_is_described_without_its_keys() {
+        let lock =
+            LockInfo { key: "secret".into(), primary_lock: "secret".into(), ..Default::default() };
+        let error = KeyError { locked: Some(lock), ..Default::default() };
+
+        let expected = "unexpected response: KeyIsLocked";
+        assert_eq!(Error::from(error.clone()), Error::Invalid(expected.into()));
+        assert_eq!(StatusError::from(error).to_string(), expected);
     }
 
     #[test]
