@@ -141,10 +141,13 @@ impl EventSorter {
         if options.is_raw() || options.is_bulk {
             self.push(ts, change, None);
         } else if self.skipped_ts < ts && ts <= self.buffered_ts_max {
-            let bytes = change_bytes(&change.key, &change.value);
-            if self.commits.insert((ts, change.key), change.value).is_none() {
-                self.bytes += bytes;
-                self.enforce_memory_limit();
+            let bytes_without_value = change_bytes(&change.key, &None);
+            self.bytes += change_bytes(&change.key, &change.value);
+            match self.commits.insert((ts, change.key), change.value) {
+                Some(old_value) => {
+                    self.bytes -= bytes_without_value + old_value.map_or(0, |value| value.len())
+                }
+                None => self.enforce_memory_limit(),
             }
         }
     }
@@ -462,6 +465,7 @@ impl EventSorter {
         assert!(self.start_ts <= self.delivered_ts, "delivery is behind the start of the watch");
         assert!(self.checkpoint <= self.delivered_ts, "a checkpoint is ahead of delivery");
         assert!(self.delivered_ts <= self.buffered_ts_max, "delivery has passed a dropped commit");
+        assert_eq!(self.bytes == 0, self.commits.is_empty(), "the buffer size is miscounted");
 
         if let Some((oldest_ts, _)) = self.commits.keys().next() {
             assert!(*oldest_ts > self.delivered_ts, "delivery has passed a buffered commit");

@@ -232,3 +232,19 @@ fn without_any_memory_the_oldest_commit_is_reloaded_and_the_others_are_read_agai
     reload(&mut sorter, b"b", b"c\0");
     assert_eq!(events(&mut sorter, 40), "reload@20? @29 rewind");
 }
+
+#[test]
+fn a_change_that_repeats_with_another_value_is_counted_at_its_new_size() {
+    let mut sorter = sorter();
+    for value in ["short", "much longer"] {
+        sorter.add(watchpb::Change {
+            key: "b".into(),
+            value: value.into(),
+            ts: 20,
+            ..Default::default()
+        });
+    }
+
+    assert_eq!(events(&mut sorter, 30), "b@20 @30");
+    assert_eq!(sorter.bytes, 0);
+}
