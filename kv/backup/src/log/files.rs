@@ -1,6 +1,7 @@
-//! The segments in a repository: `log/000012/345` is segment 12,345. It is compressed, and sealed like a manifest.
+//! Stores, finds, verifies and deletes the segments of the log in a repository.
 //!
-//! A year has ten million. So they are found by binary search, and no listing covers more than one folder.
+//! `log/000012/345` is segment 12,345. Each file is compressed, and sealed like a manifest. A year of log has ten
+//! million segments, so they are found by binary search, and no listing covers more than one directory.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -18,40 +19,43 @@ use crate::meter::ProgressMeter;
 use crate::repository::{FileMeta, Repository, decompress};
 
 const LOG_DIRECTORY: &str = "log";
-/// Has the number of the last segment at the time when the cluster was given a schedule without this log.
+/// The file that records the number of the last segment when the cluster switches to a schedule without this log.
 const ABANDONED_FILE: &str = "abandoned";
-/// An object store lists this many in one response.
+/// An object store lists this many files in one response.
 const SEGMENTS_PER_DIRECTORY: u64 = 1_000;
-/// Segments that are read, and deleted, at once.
+/// The number of segments that are read at once.
 const READ_CONCURRENCY: usize = 4;
+/// The number of segments that are deleted at once.
 const DELETE_CONCURRENCY: usize = 16;
-/// A check names no further corrupted segments.
+/// Verification of the log stops once it has this many errors.
 const CORRUPTED_MAX: usize = 100;
 
+/// A decoded segment file.
 pub(crate) type Segment = (SegmentHeader, Vec<SegmentEntry>);
 
-/// An hour, as a difference of timestamps. Segments stay for that long before the oldest backup, for a standby.
+/// Returns how much log is kept from before the oldest backup, for a standby: one hour, as a difference of timestamps.
 pub(super) fn retention_margin() -> u64 {
     Ts::compose(3_600_000, 0).get()
 }
 
 impl Repository {
-    /// Fails if another segment has taken its number.
+    /// Writes a new segment. Fails if a segment with its number exists already.
     pub(super) async fn append_segment(
         &self,
-        head: &SegmentHeader,
+        header: &SegmentHeader,
         entries: Vec<SegmentEntry>,
     ) -> Result<()> {
         let stored =
-            StoredSegment { format: FORMAT, head: serde_json::json!(head).to_string(), entries };
-        let encode = move |it: &Repository| {
-            it.seal(lz4_flex::block::compress_prepend_size(&stored.encode_to_vec()))
+            StoredSegment { format: FORMAT, head: serde_json::json!(header).to_string(), entries };
+        let encode = move |repository: &Repository| {
+            repository.seal(lz4_flex::block::compress_prepend_size(&stored.encode_to_vec()))
         };
-        if self.create(&segment_path(head.number), self.run_blocking(encode).await?).await? {
-            Ok(())
-        } else {
-            Err(self.segment_taken_error(head.number))
+        let content = self.run_blocking(encode).await?;
+
+        if !self.create(&segment_path(header.number), content).await? {
+            return Err(self.segment_taken_error(header.number));
         }
+        Ok(())
     }
 
     fn segment_taken_error(&self, number: u64) -> Error {
@@ -61,27 +65,35 @@ impl Repository {
         ))
     }
 
-    /// Fails unless the segment before `head` is in its place. If its file is as `known`, it need not be read.
+    /// Checks, before a segment is written, that the previous segment still exists and has not been replaced.
+    ///
+    /// The previous segment is not read if the metadata of its file still equals `previous_file`.
     pub(super) async fn check_predecessor(
         &self,
-        head: &SegmentHeader,
-        known: Option<FileMeta>,
+        header: &SegmentHeader,
+        previous_file: Option<FileMeta>,
     ) -> Result<()> {
-        let begins_run = head.opened_ts == head.since;
-        let before = head.number - 1;
+        let begins_run = header.opened_ts == header.since;
+        let previous = header.number - 1;
 
-        // If a failing gateway has hidden the log, the run would take the numbers of expired segments.
-        if begins_run && self.last_segment().await? > head.number {
-            return Err(self.segment_taken_error(head.number));
-        }
-        if begins_run || known.is_some() && self.stat(&segment_path(before)).await? == known {
+        if begins_run {
+            // If a failing gateway has hidden the log, the run would reuse the numbers of expired segments.
+            if self.last_segment().await? > header.number {
+                return Err(self.segment_taken_error(header.number));
+            }
             return Ok(());
         }
-        self.check_follows(head, Some(self.segment_header(before).await?.closed_ts))
+
+        if previous_file.is_some() && self.stat(&segment_path(previous)).await? == previous_file {
+            return Ok(());
+        }
+        self.check_follows(header, Some(self.segment_header(previous).await?.closed_ts))
     }
 
-    /// Takes a new segment back, and fails, if it has landed in an empty location. A folder that was unmounted a moment
-    /// ago takes new files without an error, and the log would have a gap once it is back. Otherwise returns its file.
+    /// Returns the file metadata of a segment that was just written.
+    ///
+    /// If all earlier files have vanished, deletes the segment and fails. A directory that has just been unmounted
+    /// accepts new files without an error, and the log would have a gap once it is mounted again.
     pub(super) async fn check_appended(&self, number: u64) -> Result<Option<FileMeta>> {
         let path = segment_path(number);
         let file = self.stat(&path).await?;
@@ -102,33 +114,43 @@ impl Repository {
         Ok(self.get(&segment_path(number)).await?.is_some())
     }
 
+    /// Reads, verifies and decodes a segment. Returns `None` if its file does not exist.
     pub(super) async fn segment(&self, number: u64) -> Result<Option<Segment>> {
         let path = segment_path(number);
         let Some(content) = self.get(&path).await? else { return Ok(None) };
-        let decode = move |it: &Repository| {
-            let corrupted = |reason: &dyn ToString| it.corruption_error(&path, &reason.to_string());
-            let plain = decompress(&it.unseal(&path, &content)?).map_err(|it| corrupted(&it))?;
-            let stored = StoredSegment::decode(Bytes::from(plain)).map_err(|it| corrupted(&it))?;
-            it.check_format(&path, stored.format, FORMAT)?;
-            let head: SegmentHeader =
-                serde_json::from_str(&stored.head).map_err(|it| corrupted(&it))?;
-            if head.number == number {
-                Ok(Some((head, stored.entries)))
-            } else {
-                Err(corrupted(&format!("it is segment {}", head.number)))
+
+        let decode = move |repository: &Repository| {
+            let corrupted =
+                |reason: &dyn ToString| repository.corruption_error(&path, &reason.to_string());
+
+            let encoded = decompress(&repository.unseal(&path, &content)?)
+                .map_err(|error| corrupted(&error))?;
+            let stored =
+                StoredSegment::decode(Bytes::from(encoded)).map_err(|error| corrupted(&error))?;
+            repository.check_format(&path, stored.format, FORMAT)?;
+
+            let header: SegmentHeader =
+                serde_json::from_str(&stored.head).map_err(|error| corrupted(&error))?;
+            if header.number != number {
+                return Err(corrupted(&format!("it is segment {}", header.number)));
             }
+            Ok(Some((header, stored.entries)))
         };
         self.run_blocking(decode).await
     }
 
+    /// Reads a segment, and reports a missing file as corruption.
     pub(crate) async fn require_segment(&self, number: u64) -> Result<Segment> {
         self.segment(number).await?.ok_or_else(|| self.missing_segment_error(number))
     }
 
+    /// Returns the header of a segment that must exist. This reads the whole file.
     pub async fn segment_header(&self, number: u64) -> Result<SegmentHeader> {
-        Ok(self.require_segment(number).await?.0)
+        let (header, _entries) = self.require_segment(number).await?;
+        Ok(header)
     }
 
+    /// Reads a range of segments in order, with read-ahead. A missing segment yields an error.
     pub(crate) fn segments(
         &self,
         numbers: RangeInclusive<u64>,
@@ -140,37 +162,44 @@ impl Repository {
         self.corruption_error(&segment_path(number), "it is missing")
     }
 
-    /// Fails unless `head` is the successor of the segment with this `closed_ts`, if one is given.
-    pub(crate) fn check_follows(&self, head: &SegmentHeader, closed_ts: Option<u64>) -> Result<()> {
+    /// Checks that `header` directly follows the segment that was closed at `closed_ts`. With `None`, checks nothing.
+    pub(crate) fn check_follows(
+        &self,
+        header: &SegmentHeader,
+        closed_ts: Option<u64>,
+    ) -> Result<()> {
         match closed_ts {
-            Some(ts) if ts < head.since => Err(Error::Refused(format!(
+            Some(ts) if ts < header.since => Err(Error::Refused(format!(
                 "the log in {} lacks the changes before segment {}",
                 self.location(),
-                head.number
+                header.number
             ))),
-            Some(ts) if ts != head.opened_ts => Err(self.corruption_error(
-                &segment_path(head.number),
-                "it does not follow the segment before",
+            Some(ts) if ts != header.opened_ts => Err(self.corruption_error(
+                &segment_path(header.number),
+                "it does not continue the previous segment",
             )),
             _ => Ok(()),
         }
     }
 
-    /// Returns the number of the newest segment, or 0.
+    /// Returns the number of the newest segment, or 0 if there is none.
     pub async fn last_segment(&self) -> Result<u64> {
-        let mut folders = self.log_directories().await?;
+        let mut directories = self.log_directories().await?;
         let mut last = 0;
-        while let Some(folder) = folders.pop().filter(|_| last == 0) {
-            last = self.segment_numbers_in(folder).await?.pop().unwrap_or(0);
+        while last == 0
+            && let Some(directory) = directories.pop()
+        {
+            last = self.segment_numbers_in(directory).await?.pop().unwrap_or(0);
         }
-        // A listing may be late.
+
+        // A listing may not show the newest files yet.
         while self.get(&segment_path(last + 1)).await?.is_some() {
             last += 1;
         }
         Ok(last)
     }
 
-    /// Notes that the log ends here although its cluster lives on.
+    /// Records that the log ends at its current segment, although its cluster keeps running.
     pub(crate) async fn abandon_log(&self) -> Result<()> {
         match self.last_segment().await? {
             0 => Ok(()),
@@ -178,17 +207,24 @@ impl Repository {
         }
     }
 
+    /// Whether the cluster has abandoned the log, and has not resumed it since.
     pub(crate) async fn is_log_abandoned(&self) -> Result<bool> {
-        let Some(noted) = self.read_marker::<u64>(ABANDONED_FILE).await? else { return Ok(false) };
-        // One more segment may have been on its way. Any further ones show that the log was taken up again.
-        Ok(self.last_segment().await? <= noted + 1)
+        let Some(abandoned_at) = self.read_marker::<u64>(ABANDONED_FILE).await? else {
+            return Ok(false);
+        };
+
+        // One more segment may have been in flight. Any further ones show that the log was resumed.
+        Ok(self.last_segment().await? <= abandoned_at + 1)
     }
 
-    /// Returns the head of the newest segment that is not corrupted.
+    /// Returns the header of the newest segment that is not corrupted.
     pub(crate) async fn last_intact_header(&self) -> Result<Option<SegmentHeader>> {
         match self.segment_header(self.last_segment().await?).await {
-            Err(Error::Corrupted { .. }) => Ok(self.search_log(|_| false).await?[0].take()),
-            head => head.map(Some),
+            Err(Error::Corrupted { .. }) => {
+                let [last_intact, _] = self.search_log(|_| false).await?;
+                Ok(last_intact)
+            }
+            header => header.map(Some),
         }
     }
 
@@ -209,10 +245,12 @@ impl Repository {
         Ok(periods)
     }
 
+    /// Returns the last transactional checkpoint that the log reaches from a backup without a missing segment.
     async fn end_of_log_after(&self, backup_ts: u64) -> Result<Option<u64>> {
         let Some(replay) = super::Replay::find(self, backup_ts, None).await? else {
             return Ok(None);
         };
+
         let listing = self.list_segments(replay.from.first..=replay.last).await?;
         let mut last = replay.from.first;
         while last < replay.last
@@ -223,25 +261,36 @@ impl Repository {
         Ok(Some(self.segment_header(last).await?.ts))
     }
 
-    /// Returns the last whole segment for which `is_late` is false, and the first for which it is true.
+    /// Binary search. Returns the last intact segment for which `is_late` is false, and the first for which it is true.
+    ///
+    /// Once `is_late` is true for a segment, it must be true for all later ones.
     pub async fn search_log(
         &self,
         is_late: impl Fn(&SegmentHeader) -> bool,
     ) -> Result<[Option<SegmentHeader>; 2]> {
         let mut low = 1;
         let mut high = self.last_segment().await?;
-        let mut found = [None, None];
+        let mut last_early = None;
+        let mut first_late = None;
+
         while low <= high {
             let middle = low.midpoint(high);
             match self.first_intact_header(middle, high).await? {
                 None => high = middle - 1,
-                Some(head) if is_late(&head) => (high, found[1]) = (middle - 1, Some(head)),
-                Some(head) => (low, found[0]) = (head.number + 1, Some(head)),
+                Some(header) if is_late(&header) => {
+                    high = middle - 1;
+                    first_late = Some(header);
+                }
+                Some(header) => {
+                    low = header.number + 1;
+                    last_early = Some(header);
+                }
             }
         }
-        Ok(found)
+        Ok([last_early, first_late])
     }
 
+    /// Returns the header of the first segment in `number..=last` that is neither missing nor corrupted.
     async fn first_intact_header(
         &self,
         mut number: u64,
@@ -249,7 +298,7 @@ impl Repository {
     ) -> Result<Option<SegmentHeader>> {
         while number <= last {
             number = match self.segment(number).await {
-                Ok(Some((head, _))) => return Ok(Some(head)),
+                Ok(Some((header, _))) => return Ok(Some(header)),
                 Ok(None) => self.next_listed_segment(number).await?.unwrap_or(u64::MAX),
                 Err(Error::Corrupted { .. }) => number + 1,
                 Err(error) => return Err(error),
@@ -258,38 +307,45 @@ impl Repository {
         Ok(None)
     }
 
+    /// Returns the lowest segment number above `number` that appears in a listing.
     async fn next_listed_segment(&self, number: u64) -> Result<Option<u64>> {
-        let folders = self.log_directories().await?;
-        for folder in folders.into_iter().filter(|it| *it >= number / SEGMENTS_PER_DIRECTORY) {
-            if let Some(next) =
-                self.segment_numbers_in(folder).await?.into_iter().find(|it| *it > number)
-            {
+        let mut directories = self.log_directories().await?;
+        directories.retain(|directory| *directory >= number / SEGMENTS_PER_DIRECTORY);
+
+        for directory in directories {
+            let numbers = self.segment_numbers_in(directory).await?;
+            if let Some(next) = numbers.into_iter().find(|candidate| *candidate > number) {
                 return Ok(Some(next));
             }
         }
         Ok(None)
     }
 
-    /// Deletes the segments that no backup from `ts` on needs, but never the newest. Returns their number.
+    /// Deletes the segments that no backup from `ts` on needs, but never the newest. Returns how many it has deleted.
     pub(crate) async fn expire_log(&self, ts: u64) -> Result<usize> {
         let is_needed =
-            |head: &SegmentHeader| head.closed_ts.saturating_add(retention_margin()) > ts;
-        let [Some(kept), _] = self.search_log(is_needed).await? else { return Ok(0) };
-        let folders = self.log_directories().await?;
+            |header: &SegmentHeader| header.closed_ts.saturating_add(retention_margin()) > ts;
+        let [Some(oldest_kept), _] = self.search_log(is_needed).await? else { return Ok(0) };
+
+        let mut directories = self.log_directories().await?;
+        directories.retain(|directory| *directory <= oldest_kept.number / SEGMENTS_PER_DIRECTORY);
+
         let mut count = 0;
-        for folder in folders.into_iter().filter(|it| *it <= kept.number / SEGMENTS_PER_DIRECTORY) {
-            let mut numbers = self.segment_numbers_in(folder).await?;
-            numbers.retain(|number| *number < kept.number);
+        for directory in directories {
+            let mut numbers = self.segment_numbers_in(directory).await?;
+            numbers.retain(|number| *number < oldest_kept.number);
             count += numbers.len();
+
             let deletions =
-                stream::iter(numbers).map(async |it| self.delete(&segment_path(it)).await);
+                stream::iter(numbers).map(async |number| self.delete(&segment_path(number)).await);
             deletions.buffered(DELETE_CONCURRENCY).try_collect::<()>().await?;
         }
         Ok(count)
     }
 
-    /// Reads the segments after the timestamp of the oldest backup, and the files that they name. Returns their number.
-    /// `backups` are in order.
+    /// Verifies the segments after `ts`, the timestamp of the oldest backup, and the data files that they refer to.
+    ///
+    /// `backups` must be in order. Adds any damage to `corrupted`, and returns the number of segments after `ts`.
     pub(crate) async fn verify_log(
         &self,
         ts: u64,
@@ -297,88 +353,104 @@ impl Repository {
         corrupted: &mut Vec<Error>,
         meter: &ProgressMeter<'_>,
     ) -> Result<usize> {
-        let first = match self.search_log(|head| head.closed_ts > ts).await? {
+        let first = match self.search_log(|header| header.closed_ts > ts).await? {
             [Some(before), _] => before.number + 1,
-            [None, Some(head)] if (head.since..head.opened_ts).contains(&ts) => head.number - 1,
+            // The run covers `ts`, but the segment that was open at that time is damaged and must be reported.
+            [None, Some(header)] if (header.since..header.opened_ts).contains(&ts) => {
+                header.number - 1
+            }
             [None, _] => self.next_listed_segment(0).await?.unwrap_or(1),
         };
         let last = self.last_segment().await?;
         let mut closed_ts = None;
         let count = (last + 1).saturating_sub(first) as usize;
         meter.begin_stage("checking the log", count);
+
         let mut segments = self.segments(first..=last);
         while corrupted.len() < CORRUPTED_MAX
             && let Some(segment) = segments.next().await
         {
-            let before = closed_ts.take();
+            let previous_closed_ts = closed_ts.take();
             let check = async {
-                let (head, entries) = segment?;
-                closed_ts = Some(head.closed_ts);
+                let (header, entries) = segment?;
+                closed_ts = Some(header.closed_ts);
                 for file in referenced_files(&entries)? {
                     self.read_verified(&file).await?;
                 }
+
                 // Stamps know only the recent timelines, so compare with the backups just before and after.
-                let next = backups.partition_point(|backup| backup.ts < head.closed_ts);
+                let next = backups.partition_point(|backup| backup.ts < header.closed_ts);
                 for backup in backups.iter().skip(next.saturating_sub(1)).take(2) {
-                    head.origin().check_same_history(backup)?;
+                    header.origin().check_same_history(backup)?;
                 }
-                self.check_follows(&head, before.filter(|_| head.opened_ts != head.since))
+
+                let continues_run = header.opened_ts != header.since;
+                self.check_follows(&header, previous_closed_ts.filter(|_| continues_run))
             };
+
             match check.await {
                 Err(error @ (Error::Corrupted { .. } | Error::MixedHistories { .. })) => {
                     corrupted.push(error)
                 }
-                checked => checked?,
+                result => result?,
             }
             meter.step();
         }
         Ok(count)
     }
 
+    /// Returns the numbers of the log's directories, in ascending order.
     async fn log_directories(&self) -> Result<Vec<u64>> {
         let path = Path::from(LOG_DIRECTORY);
-        let listed = self.store.list_with_delimiter(Some(&path)).await;
-        let listed =
-            listed.map_err(|error| self.storage_error("list", &path, error))?.common_prefixes;
-        let numbers = listed.iter().filter_map(|it| it.filename()?.parse::<u32>().ok());
-        let mut folders: Vec<_> = numbers.map(u64::from).into_iter().collect();
-        folders.sort_unstable();
-        Ok(folders)
+        let listing = self
+            .store
+            .list_with_delimiter(Some(&path))
+            .await
+            .map_err(|error| self.storage_error("list", &path, error))?;
+
+        let mut directories: Vec<u64> = listing
+            .common_prefixes
+            .iter()
+            .filter_map(|prefix| prefix.filename()?.parse::<u32>().ok())
+            .map(u64::from)
+            .collect();
+        directories.sort_unstable();
+        Ok(directories)
     }
 
-    async fn segment_numbers_in(&self, folder: u64) -> Result<Vec<u64>> {
-        let first = folder * SEGMENTS_PER_DIRECTORY;
-        Ok(self
-            .list_segments(first..=first + SEGMENTS_PER_DIRECTORY - 1)
-            .await?
-            .into_keys()
-            .collect())
+    /// Returns the numbers of the segments in one directory, in ascending order.
+    async fn segment_numbers_in(&self, directory: u64) -> Result<Vec<u64>> {
+        let first = directory * SEGMENTS_PER_DIRECTORY;
+        let last = first + SEGMENTS_PER_DIRECTORY - 1;
+        Ok(self.list_segments(first..=last).await?.into_keys().collect())
     }
 
+    /// Lists the files of a range of segments, by segment number. Files with other names are ignored.
     pub(crate) async fn list_segments(
         &self,
         numbers: RangeInclusive<u64>,
     ) -> Result<BTreeMap<u64, FileMeta>> {
+        let first_directory = numbers.start() / SEGMENTS_PER_DIRECTORY;
+        let last_directory = numbers.end() / SEGMENTS_PER_DIRECTORY;
+
         let mut segments = BTreeMap::new();
-        for folder in
-            numbers.start() / SEGMENTS_PER_DIRECTORY..=numbers.end() / SEGMENTS_PER_DIRECTORY
-        {
-            for (name, listed) in self.list(&format!("{LOG_DIRECTORY}/{folder:06}")).await? {
-                let place = name.parse::<u64>().ok().filter(|_| name.len() == 3);
-                segments
-                    .extend(place.map(|place| (folder * SEGMENTS_PER_DIRECTORY + place, listed)));
+        for directory in first_directory..=last_directory {
+            for (name, file) in self.list(&format!("{LOG_DIRECTORY}/{directory:06}")).await? {
+                if name.len() == 3
+                    && let Ok(index) = name.parse::<u64>()
+                {
+                    segments.insert(directory * SEGMENTS_PER_DIRECTORY + index, file);
+                }
             }
         }
+
         segments.retain(|number, _| numbers.contains(number));
         Ok(segments)
     }
 }
 
 pub(super) fn segment_path(number: u64) -> Path {
-    format!(
-        "{LOG_DIRECTORY}/{:06}/{:03}",
-        number / SEGMENTS_PER_DIRECTORY,
-        number % SEGMENTS_PER_DIRECTORY
-    )
-    .into()
+    let directory = number / SEGMENTS_PER_DIRECTORY;
+    let index = number % SEGMENTS_PER_DIRECTORY;
+    format!("{LOG_DIRECTORY}/{directory:06}/{index:03}").into()
 }

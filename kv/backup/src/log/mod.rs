@@ -1,17 +1,19 @@
-//! Continuous backup: a *log* of all changes, beside the backups of a repository.
+//! Continuous backup for point-in-time recovery: a *log* of all changes, stored beside the backups of a repository.
 //!
 //! 1. [`record`] watches each space, and reads the logs of etcd's tenants. Every three seconds it stores the changes as
 //!    a numbered *segment*, with the checkpoints that they reach and all that it needs to resume.
-//! 2. It then moves a GC barrier to the checkpoint. If that has lapsed, it begins a new *run* of segments.
+//! 2. It then moves a GC barrier to the checkpoint. If the barrier has expired and changes are lost, it begins a new
+//!    *run*: a sequence of segments with no changes missing between them.
 //! 3. A [`Replay`] brings a restored backup to a later moment of the run in which that backup was made.
-//! 4. A standby does so again and again, from its [`LogPosition`].
+//! 4. A standby replays the log repeatedly, each time from the [`LogPosition`] that it has reached.
 //!
 //! | module | purpose |
 //! | --- | --- |
 //! | `segment` | the contents of a segment |
 //! | `files` | stores, finds, verifies and deletes segments |
-//! | `tenants` | the design for etcd's tenants |
-//! | `recorder`, `replay` | steps 1 and 2; steps 3 and 4 |
+//! | `tenants` | records and selects the changes of etcd tenants |
+//! | `recorder` | writes the log |
+//! | `replay` | turns a part of the log into writes |
 //!
 //! # Invariants
 //!
@@ -19,7 +21,7 @@
 //! 2. The barrier never passes the checkpoint of the last stored segment.
 //! 3. A number is written once, and a segment names the one before it. So a deposed scheduler cannot fork the log, and
 //!    no replay passes a segment that is lost or replaced.
-//! 4. A segment is written only while the one before it is in its place, and only by the [owner](crate::owner).
+//! 4. A segment is written only while the previous one is unchanged, and only by the [owner](crate::owner).
 //! 5. A replay that was interrupted may be repeated, to the same moment or a later one.
 //!
 //! Checked by `backup_seeds_hold`, `no_replay_passes_a_lost_or_foreign_segment`,

@@ -1,4 +1,7 @@
-//! Writes the log. It keeps nothing that the last segment lacks, so after any error its caller starts it again.
+//! Writes the log: buffers the changes from watches and from etcd tenants, and flushes them as segments.
+//!
+//! The last stored segment has all the state that is needed to resume. After any error, the caller therefore simply
+//! starts a new recorder.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -22,18 +25,24 @@ use crate::owner::Ownership;
 use crate::planted::planted;
 use crate::repository::{FileMeta, Repository};
 
+/// The name of the GC barrier that protects the versions which the log has not stored yet.
 pub const LOG_BARRIER: &str = "scheduled-backup-log";
-/// A log whose checkpoint stands for this long gives up its versions, or their garbage would fill the stores.
+/// The barrier expires if the checkpoint stalls for this long. Otherwise old versions would fill the stores.
 const BARRIER_TTL: Duration = Duration::from_secs(24 * 3_600);
+/// How often the scheduler is queried for the revisions of etcd tenants.
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
-/// A head grows with the regions and tenants. Without changes it waits an interval for each such size, up to a limit.
+/// A header grows with the number of regions and tenants, so an idle log writes a large one less often. It waits one
+/// flush interval for each multiple of this size.
 const IDLE_HEADER_BYTES: usize = 16 << 10;
+/// The most flush intervals that an idle log waits between two segments.
 const IDLE_INTERVALS_MAX: usize = 8;
 
-/// A segment ends after this time, or at this size.
+/// Decides when the buffered changes are written as a segment.
 #[derive(Clone, Copy, Debug)]
 pub struct FlushPolicy {
+    /// The time between periodic flushes.
     pub interval: Duration,
+    /// The size of the buffer that triggers an early flush.
     pub segment_bytes: usize,
 }
 
@@ -45,19 +54,26 @@ impl Default for FlushPolicy {
 
 impl FlushPolicy {
     /// Returns the longest time for which a working recorder waits after this segment.
-    pub(crate) fn max_delay_after(&self, head: &SegmentHeader) -> Duration {
-        self.interval * idle_intervals(head).max(1) as u32
+    pub(crate) fn max_delay_after(&self, header: &SegmentHeader) -> Duration {
+        self.interval * idle_intervals(header).max(1) as u32
     }
 }
 
-fn idle_intervals(head: &SegmentHeader) -> usize {
-    (serde_json::json!(head).to_string().len() / IDLE_HEADER_BYTES).min(IDLE_INTERVALS_MAX)
+/// Returns how many flush intervals an idle log waits after a segment with this header.
+fn idle_intervals(header: &SegmentHeader) -> usize {
+    let header_bytes = serde_json::json!(header).to_string().len();
+    (header_bytes / IDLE_HEADER_BYTES).min(IDLE_INTERVALS_MAX)
 }
 
+/// The result of one of the operations that the recorder has in flight.
 enum Input {
+    /// A watch has produced an event. The watch is handed back so that it can be polled again.
     Event(Space, Box<Watch>, skerry_client::Result<Event>),
+    /// The revisions of all tenants, with a timestamp from just before they were listed.
     TenantsListed(Result<(u64, Vec<ReportedTenant>)>),
+    /// A read of the changes of the tenant with this id has ended.
     TenantRead(u32, Result<TenantRead>),
+    /// A flush interval has passed.
     Tick,
 }
 
@@ -65,34 +81,45 @@ struct Recorder<'a> {
     cluster: &'a dyn Cluster,
     repository: &'a Repository,
     owner: Ownership<'a>,
+    /// The operations in flight: one tick, one tenant listing, the next event of each watch, and any tenant reads.
     inputs: FuturesUnordered<LocalBoxFuture<'a, Input>>,
-    /// That of the last segment, but with the checkpoints, tokens and tenants after `entries`.
+    /// The header for the next segment. Its transactional checkpoint, tokens and tenants already include the buffered
+    /// `entries`. Its number and its opening and closing timestamps are those of the last segment until the flush.
     header: SegmentHeader,
     /// The file of the last segment, if this recorder has written it.
     last_file: Option<FileMeta>,
+    /// The changes received since the last segment.
     entries: Vec<SegmentEntry>,
+    /// The estimated memory use of `entries`.
     buffered_bytes: usize,
+    /// The latest checkpoint of the watch of each raw space, or 0 before its first.
     raw_checkpoints: BTreeMap<Space, u64>,
     backlog: TenantBacklog,
+    /// The timestamp to which the GC barrier was last moved, or 0 at the start of a run.
     barrier_ts: u64,
+    /// The number of ticks until a segment is written even without changes.
     idle_ticks_left: usize,
-    /// A tenant that cannot be read does not stop the rest.
+    /// The last failure to list or read tenants. It is reported with the next segment, and does not stop the log.
     tenant_error: Option<Error>,
 }
 
-/// Continues the log of `cluster`, or begins a run. Calls `report` after each segment, with any error of a tenant.
+/// Continues the log of `cluster`, or begins a new run. Returns only on an error.
+///
+/// Calls `report` after each segment, with the last failure to read an etcd tenant, if there was one.
 pub async fn record(
     cluster: &dyn Cluster,
     repository: &Repository,
-    pace: FlushPolicy,
+    policy: FlushPolicy,
     mut report: impl AsyncFnMut(&SegmentHeader, Option<Error>),
 ) -> Result<Infallible> {
     let mut recorder = Recorder::open(cluster, repository).await?;
     recorder.schedule_tick(Duration::ZERO);
     recorder.schedule_tenant_listing(Duration::ZERO);
+
     loop {
         let input = recorder.inputs.next().await.expect("a tick is always pending");
-        if recorder.handle(input, pace)? {
+        let should_flush = recorder.handle(input, policy)?;
+        if should_flush {
             recorder.flush_segment().await?;
             report(&recorder.header, recorder.tenant_error.take()).await;
         }
@@ -100,44 +127,62 @@ pub async fn record(
 }
 
 impl<'a> Recorder<'a> {
+    /// Claims the location and resumes after its last segment. Begins a new run if that is impossible.
     async fn open(cluster: &'a dyn Cluster, repository: &'a Repository) -> Result<Recorder<'a>> {
         let owner = Ownership::claim(cluster, repository).await?;
         let number = repository.last_segment().await?;
-        let last = match repository.segment(number).await {
+        let last_header = match repository.segment(number).await {
             Err(Error::Corrupted { .. }) => None,
-            // It was there a moment ago, so a gateway may be failing. A new run would leave every standby behind.
+            // The file existed a moment ago, so a gateway may be failing. A new run would leave every standby behind.
             Ok(None) if number > 0 => return Err(repository.missing_segment_error(number)),
-            segment => segment?.map(|(head, _)| head),
+            segment => segment?.map(|(header, _)| header),
         };
-        if let Some(mut head) = last {
+
+        if let Some(mut header) = last_header {
             // The stores may lack the last raw changes of that segment, so their keys are copied anew. The scheduler
             // makes the watch of transactional keys reload.
-            if Ts::from(head.closed_ts).physical_ms() < owner.uncertain_until_ms {
-                head.tokens.clear();
+            if Ts::from(header.closed_ts).physical_ms() < owner.uncertain_until_ms {
+                header.tokens.clear();
             }
-            match watch_all(cluster, Some(&head)).await {
-                Ok(watches) => return Ok(Recorder::new(cluster, repository, owner, head, watches)),
-                // The barrier has lapsed, or a token is of no use.
+
+            match watch_all(cluster, Some(&header)).await {
+                Ok(watches) => {
+                    return Ok(Recorder::new(cluster, repository, owner, header, watches));
+                }
+                // The barrier has expired, or a resume token is no longer valid.
                 Err(TooOld(_) | Invalid(_)) => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        // Before the run's timestamp, so that each of its backups has these revisions.
-        let tenants = reported_revisions(cluster).await?.into_iter().map(|(it, revision)| {
-            let revision = revision.unwrap_or(0);
-            (
-                it.id,
-                TenantProgress { name: it.name, settings: it.settings, revision, fingerprint: 0 },
-            )
-        });
+
+        // Listed before the run's timestamp is taken, so that every backup of the run has at least these revisions.
+        let mut tenants = BTreeMap::new();
+        for (tenant, revision) in reported_revisions(cluster).await? {
+            let progress = TenantProgress {
+                name: tenant.name,
+                settings: tenant.settings,
+                revision: revision.unwrap_or(0),
+                fingerprint: 0,
+            };
+            tenants.insert(tenant.id, progress);
+        }
+
+        // The watches are opened first too, so that they deliver every change after `since`.
         let watches = watch_all(cluster, None).await?;
         let since = cluster.client().timestamp().await?.get();
-        let cluster_id = cluster.id();
-        let tenants = tenants.collect();
-        let mut head =
-            SegmentHeader { number, cluster_id, since, tenants, ..SegmentHeader::default() };
-        [head.closed_ts, head.ts, head.raw_ts, head.etcd_ts] = [since; 4];
-        Ok(Recorder { barrier_ts: 0, ..Recorder::new(cluster, repository, owner, head, watches) })
+
+        let header = SegmentHeader {
+            number,
+            cluster_id: cluster.id(),
+            since,
+            closed_ts: since,
+            ts: since,
+            raw_ts: since,
+            etcd_ts: since,
+            tenants,
+            ..SegmentHeader::default()
+        };
+        Ok(Recorder { barrier_ts: 0, ..Recorder::new(cluster, repository, owner, header, watches) })
     }
 
     fn new(
@@ -162,18 +207,20 @@ impl<'a> Recorder<'a> {
             idle_ticks_left: 0,
             tenant_error: None,
         };
+
         for (space, watch) in watches {
+            // A raw space must hold the log's checkpoint back until its watch has reported one.
             recorder.on_checkpoint(space, &watch, 0);
             recorder.schedule_next_event(space, Box::new(watch));
         }
         recorder
     }
 
-    /// Returns whether the segment ends.
-    fn handle(&mut self, input: Input, pace: FlushPolicy) -> Result<bool> {
+    /// Processes one input, and schedules the next of its kind. Returns whether a segment should be flushed now.
+    fn handle(&mut self, input: Input, policy: FlushPolicy) -> Result<bool> {
         match input {
             Input::Tick => {
-                self.schedule_tick(pace.interval);
+                self.schedule_tick(policy.interval);
                 self.idle_ticks_left = self.idle_ticks_left.saturating_sub(1);
                 return Ok(self.idle_ticks_left == 0 || !self.entries.is_empty());
             }
@@ -181,10 +228,10 @@ impl<'a> Recorder<'a> {
                 self.on_event(space, &watch, event?);
                 self.schedule_next_event(space, watch);
             }
-            Input::TenantsListed(listed) => {
+            Input::TenantsListed(listing) => {
                 self.schedule_tenant_listing(LIST_INTERVAL);
-                if let Some((ts, listed)) = self.ok_or_record_error(listed) {
-                    let entries = self.backlog.on_list(&mut self.header, ts, listed);
+                if let Some((ts, tenants)) = self.ok_or_record_error(listing) {
+                    let entries = self.backlog.on_list(&mut self.header, ts, tenants);
                     self.on_tenants(entries);
                 }
             }
@@ -194,21 +241,27 @@ impl<'a> Recorder<'a> {
                 self.on_tenants(entry);
             }
         }
-        Ok(self.buffered_bytes >= pace.segment_bytes)
+
+        Ok(self.buffered_bytes >= policy.segment_bytes)
     }
 
+    /// Buffers the changes of a watch event, or records its checkpoint.
     fn on_event(&mut self, space: Space, watch: &Watch, event: Event) {
-        let (ts, erased, changes) = match event {
+        let (ts, deleted_range, changes) = match event {
             Event::Checkpoint(ts) => return self.on_checkpoint(space, watch, ts.get()),
             Event::Commit { ts, changes } => (ts.get(), None, changes),
             Event::DeleteRange { ts, start, end } => {
-                (ts.get(), Some((start, end, ts.get())), Vec::new())
+                let range = DeletedRange { start, end, ts: ts.get(), known_ts: ts.get() };
+                (ts.get(), Some(range), Vec::new())
             }
             Event::Reload { ts, start, end, pairs } => {
-                (ts.get(), Some((start, end, self.header.ts)), pairs)
+                // A reload replaces the range, and does not say what happened to it since the last checkpoint.
+                let range = DeletedRange { start, end, ts: ts.get(), known_ts: self.header.ts };
+                (ts.get(), Some(range), pairs)
             }
         };
-        let record = |Change { key, value, expires_at, .. }| Record {
+
+        let to_record = |Change { key, value, expires_at, .. }| Record {
             key: key.into(),
             is_delete: value.is_none(),
             value: value.unwrap_or_default().into(),
@@ -217,26 +270,30 @@ impl<'a> Recorder<'a> {
         };
         self.push(SegmentEntry {
             space: space.into(),
-            erased: erased
-                .map(|(start, end, known_ts)| DeletedRange { start, end, ts, known_ts }.into()),
-            records: changes.into_iter().map(record).collect(),
+            erased: deleted_range.map(Box::new),
+            records: changes.into_iter().map(to_record).collect(),
             tenant: None,
         });
     }
 
+    /// Records where a watch would resume: at a token for raw keys, and at a timestamp for transactional keys.
     fn on_checkpoint(&mut self, space: Space, watch: &Watch, ts: u64) {
         if is_raw(space) {
             self.raw_checkpoints.insert(space, ts);
-            self.header.tokens.extend(watch.token().map(|token| (space.into(), token)));
+            if let Some(token) = watch.token() {
+                self.header.tokens.insert(space.into(), token);
+            }
         } else {
             self.header.ts = self.header.ts.max(ts);
         }
     }
 
+    /// Buffers changes of tenants, and starts as many further reads as the backlog allows.
     fn on_tenants(&mut self, entries: impl IntoIterator<Item = TenantEntry>) {
         for entry in entries {
             self.push(SegmentEntry { tenant: Some(entry.into()), ..SegmentEntry::default() });
         }
+
         while let Some(request) = self.backlog.next_request(&self.header) {
             let read = tenants::read_changes(self.cluster, self.repository, request);
             self.inputs
@@ -244,8 +301,15 @@ impl<'a> Recorder<'a> {
         }
     }
 
+    /// Returns the value of a tenant operation, or saves its error for the next report.
     fn ok_or_record_error<T>(&mut self, result: Result<T>) -> Option<T> {
-        result.map_err(|error| self.tenant_error = Some(error)).ok()
+        match result {
+            Ok(value) => Some(value),
+            Err(error) => {
+                self.tenant_error = Some(error);
+                None
+            }
+        }
     }
 
     fn push(&mut self, entry: SegmentEntry) {
@@ -254,34 +318,67 @@ impl<'a> Recorder<'a> {
         self.entries.push(entry);
     }
 
-    /// No input is read meanwhile, so a slow repository costs no memory.
+    /// Stores the buffered entries as the next segment, and then advances the GC barrier.
+    ///
+    /// No input is polled meanwhile, so a slow repository does not make the buffer grow.
     async fn flush_segment(&mut self) -> Result<()> {
-        let cluster = self.cluster;
-        let head = &mut self.header;
-        // Asked last, so that it lists every keyspace that has changes in the segment.
-        head.cluster =
-            ClusterMetadata { settings: serde_json::Value::Null, ..cluster.metadata().await? };
-        let now = cluster.client().timestamp().await?.get();
-        // After all else was read, so that a cluster which knows the stamp has the whole segment.
-        head.stamp = Some(self.owner.stamp_segment(head.number, head.origin()).await?);
-        (head.number, head.opened_ts, head.closed_ts) = (head.number + 1, head.closed_ts, now);
-        head.newest_ts = head.newest_ts.max(now);
-        head.raw_ts = head.raw_ts.max(self.raw_checkpoints.values().copied().fold(now, u64::min));
-        head.etcd_ts = head.etcd_ts.max(self.backlog.checkpoint());
-        let ts = head.ts.min(head.raw_ts);
+        let is_idle = self.buffered_bytes == 0;
+        assert_eq!(is_idle, self.entries.is_empty(), "the buffer and its size disagree");
+
+        self.complete_header().await?;
+        // Tenants keep their own history, so their checkpoint does not hold the barrier back.
+        let checkpoint = self.header.ts.min(self.header.raw_ts);
         planted!(
             BarrierBeforeSegment,
-            cluster.set_barrier(LOG_BARRIER.into(), ts, BARRIER_TTL).await?
+            self.cluster.set_barrier(LOG_BARRIER.into(), checkpoint, BARRIER_TTL).await?
         );
-        self.repository.check_predecessor(head, self.last_file).await?;
-        self.repository.append_segment(head, std::mem::take(&mut self.entries)).await?;
-        self.last_file = self.repository.check_appended(head.number).await?;
-        // The checkpoint of the last changes comes with the next segment, which therefore must not wait.
-        let was_idle = std::mem::take(&mut self.buffered_bytes) == 0;
-        self.idle_ticks_left = if was_idle { idle_intervals(head) } else { 0 };
-        if std::mem::replace(&mut self.barrier_ts, ts) < ts {
-            // If collection has passed it, a watch fails as soon as it needs old versions.
-            cluster.set_barrier(LOG_BARRIER.into(), ts, BARRIER_TTL).await?;
+
+        self.repository.check_predecessor(&self.header, self.last_file).await?;
+        self.repository.append_segment(&self.header, std::mem::take(&mut self.entries)).await?;
+        self.last_file = self.repository.check_appended(self.header.number).await?;
+        self.buffered_bytes = 0;
+
+        // The checkpoint that covers the last changes comes with the next segment, which therefore must not be delayed.
+        self.idle_ticks_left = if is_idle { idle_intervals(&self.header) } else { 0 };
+
+        // Last, because a recorder that restarts needs all versions after the checkpoint of the last stored segment.
+        self.advance_barrier(checkpoint).await
+    }
+
+    /// Fills in the fields of the header that are only known when its segment ends.
+    async fn complete_header(&mut self) -> Result<()> {
+        let header = &mut self.header;
+
+        // Fetched after the last entry was received, so that it lists every keyspace that has changes in the segment.
+        header.cluster =
+            ClusterMetadata { settings: serde_json::Value::Null, ..self.cluster.metadata().await? };
+        let now = self.cluster.client().timestamp().await?.get();
+
+        // Stamped after all other reads, so that a cluster which knows the stamp has all the data of the segment.
+        header.stamp = Some(self.owner.stamp_segment(header.number, header.origin()).await?);
+
+        header.number += 1;
+        header.opened_ts = header.closed_ts;
+        header.closed_ts = now;
+        header.newest_ts = header.newest_ts.max(now);
+
+        // After a restart, both sources report 0 at first. The stored checkpoints remain valid meanwhile.
+        let raw_checkpoint = self.raw_checkpoints.values().copied().fold(now, u64::min);
+        header.raw_ts = header.raw_ts.max(raw_checkpoint);
+        header.etcd_ts = header.etcd_ts.max(self.backlog.checkpoint());
+        Ok(())
+    }
+
+    /// Moves the GC barrier to the checkpoint of the segment that was just stored.
+    async fn advance_barrier(&mut self, checkpoint: u64) -> Result<()> {
+        assert!(self.entries.is_empty(), "the barrier would pass changes that are not stored");
+        assert!(checkpoint >= self.barrier_ts, "the checkpoint of the log has moved backwards");
+
+        // A barrier that does not move is not renewed, so that it expires if the log stalls.
+        if checkpoint > self.barrier_ts {
+            self.barrier_ts = checkpoint;
+            // The response is not checked: if GC has passed the checkpoint, a watch fails once it needs old versions.
+            self.cluster.set_barrier(LOG_BARRIER.into(), checkpoint, BARRIER_TTL).await?;
         }
         Ok(())
     }
@@ -293,27 +390,29 @@ impl<'a> Recorder<'a> {
         }));
     }
 
-    fn schedule_tick(&self, time: Duration) {
-        let clock = self.cluster.client().runtime();
-        let due = clock.now() + time;
+    fn schedule_tick(&self, delay: Duration) {
+        let runtime = self.cluster.client().runtime();
+        // Computed here, because a flush may come before the first poll of the future.
+        let deadline = runtime.now() + delay;
         self.inputs.push(Box::pin(async move {
-            clock.sleep(due.saturating_sub(clock.now())).await;
+            runtime.sleep(deadline.saturating_sub(runtime.now())).await;
             Input::Tick
         }));
     }
 
-    fn schedule_tenant_listing(&self, time: Duration) {
+    fn schedule_tenant_listing(&self, delay: Duration) {
         let cluster = self.cluster;
         let client = self.cluster.client();
         let list = async move {
-            client.runtime().sleep(time).await;
-            Ok((client.timestamp().await?.get(), reported_revisions(cluster).await?))
+            client.runtime().sleep(delay).await;
+            let ts = client.timestamp().await?.get();
+            Ok((ts, reported_revisions(cluster).await?))
         };
         self.inputs.push(Box::pin(async { Input::TenantsListed(list.await) }));
     }
 }
 
-/// Opens a watch of each space: after a segment, or from now.
+/// Opens a watch of each space. The watches resume after the segment `after`, or start now if there is none.
 async fn watch_all(
     cluster: &dyn Cluster,
     after: Option<&SegmentHeader>,
@@ -323,10 +422,10 @@ async fn watch_all(
     for &space in spaces(client.keyspace().is_some()) {
         let start = match after {
             None => Start::Now,
-            Some(head) if is_raw(space) => {
-                head.tokens.get(&space.into()).cloned().map_or(Start::Snapshot, Start::Token)
+            Some(header) if is_raw(space) => {
+                header.tokens.get(&space.into()).cloned().map_or(Start::Snapshot, Start::Token)
             }
-            Some(head) => Start::After(head.ts.into()),
+            Some(header) => Start::After(header.ts.into()),
         };
         let options = WatchOptions::range("", "").bulk(space).from(start);
         watches.push((space, client.watch(options).await?));

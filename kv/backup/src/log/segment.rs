@@ -17,44 +17,49 @@ use crate::etcd::parse_parts;
 use crate::history::Origin;
 use crate::manifest::{ClusterMetadata, DataFile, Gap};
 
-/// A segment with a higher number is refused.
+/// The version of the segment format. Segments of a later version are refused.
 pub(super) const FORMAT: u32 = 1;
 
-/// It repeats what has not changed, so that any segment can be the oldest.
+/// The state of the log at the end of a segment.
+///
+/// Every header has the full state, even the unchanged parts, so that all earlier segments can expire.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SegmentHeader {
     /// Segments are numbered from 1, without gaps.
     pub number: u64,
     pub cluster_id: u64,
-    /// Its place in the history of that cluster. Version 0.1.0 writes none.
+    /// The segment's position in the history of the cluster. Version 0.1.0 writes none.
     pub stamp: Option<HistoryStamp>,
-    /// The timestamp at which its run began.
+    /// The timestamp at which the segment's run began.
     pub since: u64,
-    /// The `closed_ts` of the segment before, or `since`.
+    /// The `closed_ts` of the previous segment, or `since` for the first segment of a run.
     pub opened_ts: u64,
-    /// Fetched after its last entry was received.
+    /// A timestamp that was fetched after the segment's last entry was received.
     pub closed_ts: u64,
-    /// The highest timestamp in the run so far. That of a commit may be ahead of the scheduler.
+    /// The highest timestamp in the run so far. A commit timestamp may be ahead of the scheduler's, and of `closed_ts`.
     pub newest_ts: u64,
-    /// The checkpoints of transactional keys, of raw keys, and of etcd's tenants.
+    /// The checkpoint of transactional keys: the run has all commits up to this timestamp.
     pub ts: u64,
+    /// The checkpoint of raw keys.
     pub raw_ts: u64,
+    /// The checkpoint of etcd tenants.
     pub etcd_ts: u64,
-    /// Where the watch of each raw space resumes.
+    /// The resume token for the watch of each raw space, by the number of its [`Space`].
     pub tokens: BTreeMap<i32, String>,
-    /// By id.
+    /// The etcd tenants, by id.
     pub tenants: BTreeMap<u32, TenantProgress>,
-    /// Without the settings.
+    /// The metadata of the cluster, with its `settings` field left empty.
     pub cluster: ClusterMetadata,
 }
 
-/// A tenant of etcd's API, and how far the log has it.
+/// An etcd tenant, and how far the log has recorded it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TenantProgress {
     pub name: String,
     pub settings: serde_json::Value,
-    /// 0 until it has been read.
+    /// The last recorded revision, or 0 until the tenant has been read.
     pub revision: i64,
+    /// Sent with the next read, so that the tenant can detect that its history differs from the log's. 0 if unknown.
     pub fingerprint: u64,
 }
 
@@ -74,6 +79,7 @@ impl SegmentHeader {
         self.etcd_ts > ts && !self.tenants.contains_key(&id)
     }
 
+    /// Returns the identity by which the segment's history is compared with that of a backup or another segment.
     pub(crate) fn origin(&self) -> Origin {
         Origin {
             name: format!("segment {} of the log", self.number),
@@ -83,7 +89,7 @@ impl SegmentHeader {
         }
     }
 
-    /// Notes that a log, or a standby, has reached this segment.
+    /// Records in `status` that a log, or a standby, has reached this segment.
     pub(crate) fn update_status(&self, status: &mut LogStatus) {
         // While timestamps are ahead of the clock, the time of a checkpoint that has stopped would seem to move.
         if status.ts != self.checkpoint() {
@@ -96,6 +102,7 @@ impl SegmentHeader {
     }
 }
 
+/// The contents of a segment file, before it is compressed and sealed.
 #[derive(Message)]
 pub(super) struct StoredSegment {
     #[prost(uint32, tag = 1)]
@@ -103,7 +110,7 @@ pub(super) struct StoredSegment {
     /// A [`SegmentHeader`], as JSON.
     #[prost(string, tag = 2)]
     pub(super) head: String,
-    /// In the order in which they were received.
+    /// The changes, in the order in which they were received.
     #[prost(message, repeated, tag = 3)]
     pub(super) entries: Vec<SegmentEntry>,
 }
@@ -113,6 +120,7 @@ pub(super) struct StoredSegment {
 pub(crate) struct SegmentEntry {
     #[prost(enumeration = "Space", tag = 1)]
     pub(crate) space: i32,
+    /// A range that is deleted before `records` are applied.
     #[prost(message, optional, boxed, tag = 2)]
     pub(crate) erased: Option<Box<DeletedRange>>,
     #[prost(message, repeated, tag = 3)]
@@ -122,18 +130,19 @@ pub(crate) struct SegmentEntry {
 }
 
 impl SegmentEntry {
+    /// Returns the highest timestamp in the entry, or 0 if it has none.
     pub(super) fn newest_ts(&self) -> u64 {
         let commits = self.records.iter().map(|record| record.commit_ts);
-        commits.chain(self.erased.as_ref().map(|it| it.ts)).fold(0, u64::max)
+        commits.chain(self.erased.as_ref().map(|range| range.ts)).fold(0, u64::max)
     }
 
-    /// Estimates its memory.
+    /// Estimates how much memory the entry uses.
     pub(super) fn memory_bytes(&self) -> usize {
         size_of::<SegmentEntry>() + size_of_val(&self.records[..]) + self.encoded_len()
     }
 }
 
-/// Returns the data files that the entries of a segment name.
+/// Returns the data files of the tenant exports among `entries`.
 pub(crate) fn referenced_files(entries: &[SegmentEntry]) -> Result<Vec<DataFile>> {
     let mut files = Vec::new();
     for tenant in entries.iter().filter_map(|entry| entry.tenant.as_ref()) {
@@ -144,14 +153,15 @@ pub(crate) fn referenced_files(entries: &[SegmentEntry]) -> Result<Vec<DataFile>
     Ok(files)
 }
 
-/// A range that has lost all its keys.
+/// A range in which all keys were deleted, or replaced by a reload.
 #[derive(Clone, PartialEq, Message)]
 pub struct DeletedRange {
     #[prost(bytes = "vec", tag = 1)]
     pub start: Vec<u8>,
-    /// Empty for no end.
+    /// The exclusive end, or empty if the range is unbounded.
     #[prost(bytes = "vec", tag = 2)]
     pub end: Vec<u8>,
+    /// The timestamp of the deletion or reload.
     #[prost(uint64, tag = 3)]
     pub ts: u64,
     /// The range is unknown between this timestamp and `ts`, though not at either.
@@ -160,24 +170,29 @@ pub struct DeletedRange {
 }
 
 impl DeletedRange {
-    /// Returns the time in which these transactional keys are unknown.
+    /// Returns this range of transactional keys as a gap, with the period in which its contents are unknown.
     pub fn gap(&self) -> Gap {
         let boundary = |key: &[u8]| if key.is_empty() { Vec::new() } else { encode_bytes(key) };
-        let start = boundary(&self.start).into();
-        let end = boundary(&self.end).into();
-        Gap { after: self.known_ts, before: self.ts, start, end }
+        Gap {
+            after: self.known_ts,
+            before: self.ts,
+            start: boundary(&self.start).into(),
+            end: boundary(&self.end).into(),
+        }
     }
 }
 
+/// The creation, change or deletion of an etcd tenant.
 #[derive(Clone, Message)]
 pub struct TenantEntry {
     #[prost(uint32, tag = 1)]
     pub id: u32,
     #[prost(string, tag = 2)]
     pub name: String,
-    /// The tenant's revision before and after the change.
+    /// The tenant's revision before the change.
     #[prost(int64, tag = 3)]
     pub previous: i64,
+    /// The tenant's revision after the change.
     #[prost(int64, tag = 4)]
     pub revision: i64,
     /// `None` announces a new tenant.
@@ -187,9 +202,10 @@ pub struct TenantEntry {
 
 #[derive(Clone, Oneof)]
 pub enum TenantChange {
+    /// The puts and deletes of consecutive, complete revisions.
     #[prost(message, tag = 5)]
     Revisions(Load),
-    /// All its keys and leases: a list of [`EtcdPart`](crate::manifest::EtcdPart)s, as JSON.
+    /// A full copy of the tenant's keys and leases: a list of [`EtcdPart`](crate::manifest::EtcdPart)s, as JSON.
     #[prost(bytes = "bytes", tag = 6)]
     Export(Bytes),
     #[prost(message, tag = 7)]

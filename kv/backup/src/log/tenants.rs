@@ -1,8 +1,10 @@
-//! etcd's tenants in the log. A tenant has no timestamps, but it keeps a log of its own, with dense revisions. So one
-//! number resumes its copy, for as long as the tenant keeps its history, and no watch of its region is needed.
+//! Records the changes of etcd tenants in the log, and selects those that a restore applies.
+//!
+//! A tenant has no timestamps, but it keeps its own log with consecutive revisions. A revision number is therefore
+//! enough to resume copying it, for as long as it keeps that history, and its region need not be watched.
 //!
 //! 1. Leaders report their tenants' revisions to the scheduler, within a second of a write. The recorder lists them
-//!    every second, and reads only the tenants that differ from its copy. So it wakes no idle one.
+//!    every second, and reads only the tenants that differ from its copy. So it wakes no hibernating tenant.
 //! 2. It reads whole revisions from the tenant's log rows (`kv/etcd/src/changes.rs`), and adds them to the segment.
 //! 3. The next revision may be compacted, be larger than a response, or belong to another history after a forced
 //!    recovery. The tenant is then exported to data files, as for a backup, and one entry names them. The revisions in
@@ -31,7 +33,7 @@ use crate::manifest::EtcdTenant;
 use crate::meter::ProgressMeter;
 use crate::repository::Repository;
 
-/// The tenants that are read at once. Each holds a few megabytes.
+/// The most tenants that are read at once. Each read holds a few megabytes.
 const CONCURRENT_READS_MAX: usize = 16;
 
 /// Decides which tenants the recorder reads.
@@ -39,32 +41,35 @@ const CONCURRENT_READS_MAX: usize = 16;
 pub(super) struct TenantBacklog {
     /// The timestamp of the last listing.
     listed_ts: u64,
-    /// The tenants that may have changes, each with the timestamp up to which it has none.
+    /// The tenants that may have unrecorded changes, each with the timestamp up to which the log is complete for it.
     lagging: BTreeMap<u32, u64>,
+    /// The tenants that are waiting to be read.
     queue: VecDeque<u32>,
-    /// Those that are queued, or being read.
+    /// The tenants that are in `queue` or are being read.
     scheduled: BTreeSet<u32>,
 }
 
-/// The result of steps 2 and 3.
+/// The changes that one read of a tenant has returned, and the revision that they reach.
 pub(super) struct TenantRead {
     change: TenantChange,
     revision: i64,
     fingerprint: u64,
+    /// Whether the tenant must be read again to catch up.
     has_more: bool,
 }
 
 impl TenantBacklog {
-    /// Takes a listing that began after `ts`. Returns the entries for deleted and new tenants.
+    /// Compares `header` with a listing of all tenants that began after `ts`, and queues the tenants that have changed.
+    /// Returns the log entries for deleted and new tenants.
     pub(super) fn on_list(
         &mut self,
-        head: &mut SegmentHeader,
+        header: &mut SegmentHeader,
         ts: u64,
-        listed: Vec<ReportedTenant>,
+        listing: Vec<ReportedTenant>,
     ) -> Vec<TenantEntry> {
-        let ids: BTreeSet<_> = listed.iter().map(|(tenant, _)| tenant.id).collect();
-        let gone = head.tenants.extract_if(.., |id, _| !ids.contains(id));
-        let mut entries: Vec<_> = gone
+        let ids: BTreeSet<_> = listing.iter().map(|(tenant, _)| tenant.id).collect();
+        let deleted = header.tenants.extract_if(.., |id, _| !ids.contains(id));
+        let mut entries: Vec<_> = deleted
             .map(|(id, TenantProgress { name, .. })| TenantEntry {
                 id,
                 name,
@@ -73,69 +78,85 @@ impl TenantBacklog {
             })
             .collect();
         self.lagging.retain(|id, _| ids.contains(id));
-        for (EtcdTenant { id, name, settings, .. }, reported) in listed {
-            let tenant = head.tenants.entry(id).or_insert_with(|| {
-                // In the order of the ids, so that a standby can give the same ones.
+
+        for (EtcdTenant { id, name, settings, .. }, reported_revision) in listing {
+            let tenant = header.tenants.entry(id).or_insert_with(|| {
+                // New tenants are announced in the order of their ids, so that a standby can assign the same ids.
                 entries.push(TenantEntry { id, name: name.clone(), ..TenantEntry::default() });
                 TenantProgress { name, ..TenantProgress::default() }
             });
             tenant.settings = settings;
-            if reported == Some(tenant.revision) {
+
+            if reported_revision == Some(tenant.revision) {
                 self.lagging.remove(&id);
                 continue;
             }
-            self.lagging.entry(id).or_insert(self.listed_ts.max(head.etcd_ts));
+
+            self.lagging.entry(id).or_insert(self.listed_ts.max(header.etcd_ts));
             // A new leader of the schedulers has no reports yet, which is no reason to wake all tenants.
-            if reported.is_some() && self.scheduled.insert(id) {
+            if reported_revision.is_some() && self.scheduled.insert(id) {
                 self.queue.push_back(id);
             }
         }
+
         self.listed_ts = ts;
         entries
     }
 
-    pub(super) fn next_request(&mut self, head: &SegmentHeader) -> Option<ChangesRequest> {
+    /// Returns the next read to start, unless the queue is empty or too many reads are in flight.
+    pub(super) fn next_request(&mut self, header: &SegmentHeader) -> Option<ChangesRequest> {
+        assert!(self.queue.len() <= self.scheduled.len(), "a tenant is queued twice");
+
         while self.scheduled.len() - self.queue.len() < CONCURRENT_READS_MAX {
             let tenant_id = self.queue.pop_front()?;
             if let Some(&TenantProgress { revision, fingerprint, .. }) =
-                head.tenants.get(&tenant_id)
+                header.tenants.get(&tenant_id)
             {
                 return Some(ChangesRequest { tenant_id, revision: revision.max(1), fingerprint });
             }
+            // The tenant was deleted while it was queued.
             self.scheduled.remove(&tenant_id);
         }
         None
     }
 
-    /// After a failure, the next listing queues the tenant again.
+    /// Records the end of a read, and returns its log entry if the tenant has changed.
+    ///
+    /// `read` is `None` after a failure. The next listing then queues the tenant again.
     pub(super) fn on_read(
         &mut self,
-        head: &mut SegmentHeader,
+        header: &mut SegmentHeader,
         id: u32,
         read: Option<TenantRead>,
     ) -> Option<TenantEntry> {
-        self.scheduled.remove(&id);
+        let was_scheduled = self.scheduled.remove(&id);
+        assert!(was_scheduled, "etcd tenant {id} was read without being scheduled");
+
         let TenantRead { change, revision, fingerprint, has_more } = read?;
-        let tenant = head.tenants.get_mut(&id)?;
+        let tenant = header.tenants.get_mut(&id)?;
         if has_more {
             self.scheduled.insert(id);
             self.queue.push_back(id);
         } else {
             self.lagging.remove(&id);
         }
+
         let name = tenant.name.clone();
         let previous = tenant.revision;
-        (tenant.revision, tenant.fingerprint) = (revision, fingerprint);
+        tenant.revision = revision;
+        tenant.fingerprint = fingerprint;
+
         let has_changed = previous != revision || matches!(change, TenantChange::Export(_));
         has_changed.then_some(TenantEntry { id, name, previous, revision, change: Some(change) })
     }
 
+    /// Returns the timestamp up to which the changes of all tenants are recorded.
     pub(super) fn checkpoint(&self) -> u64 {
         self.lagging.values().copied().fold(self.listed_ts, u64::min)
     }
 }
 
-/// Steps 2 and 3.
+/// Reads the next revisions of a tenant. If the tenant cannot supply them, exports it to data files instead.
 pub(super) async fn read_changes(
     cluster: &dyn Cluster,
     repository: &Repository,
@@ -150,52 +171,65 @@ pub(super) async fn read_changes(
             has_more: response.has_more,
         });
     }
+
     // Expiry goes by the timestamp in a file's name. These files must stay for as long as the segment after the export.
     let ts = cluster.client().timestamp().await?.get().saturating_add(3 * retention_margin());
     let exporter = EtcdExporter { cluster, repository, meter: &ProgressMeter::silent(), ts };
     let id = request.tenant_id;
     let tenant = exporter.run(&EtcdTenant { id, ..EtcdTenant::default() }).await?;
-    let tenant = tenant.ok_or_else(|| Error::Refused(format!("etcd tenant {id} is gone")))?;
+    let tenant =
+        tenant.ok_or_else(|| Error::Refused(format!("etcd tenant {id} no longer exists")))?;
+
     let change = TenantChange::Export(serde_json::json!(tenant.parts).to_string().into());
     Ok(TenantRead { change, revision: tenant.revision, fingerprint: 0, has_more: true })
 }
 
-/// Selects the entries that continue the tenants of a backup, each of which was read at a moment of its own.
+/// Selects the log entries that continue the tenants of a backup. The backup read each tenant at a different moment.
 #[derive(Clone, Default)]
 pub struct TenantFilter {
-    /// The id and the revision that each name has reached.
+    /// The id of each tenant and the revision that it has reached, by name.
     pub tenants: BTreeMap<String, (u32, i64)>,
+    /// Changes after this revision are dropped.
     revision_max: Option<i64>,
 }
 
 impl TenantFilter {
     pub fn new(tenants: &[EtcdTenant], revision_max: Option<i64>) -> TenantFilter {
-        let tenants = tenants.iter().map(|it| (it.name.clone(), (it.id, it.revision))).collect();
+        let tenants = tenants
+            .iter()
+            .map(|tenant| (tenant.name.clone(), (tenant.id, tenant.revision)))
+            .collect();
         TenantFilter { tenants, revision_max }
     }
 
     /// Returns the part of `entry` that is to be applied.
     pub fn admit(&mut self, mut entry: TenantEntry) -> Option<TenantEntry> {
-        // Ids only rise. The log may never have listed the earlier tenant, and then lacks its deletion.
+        // A higher id is a later tenant of the same name. The log lacks the deletion of the earlier tenant if it has
+        // never listed it.
         if self.tenants.get(&entry.name).is_some_and(|(id, _)| *id < entry.id) {
             self.tenants.remove(&entry.name);
         }
 
-        let (id, reached) = self.tenants.get(&entry.name).copied().unwrap_or((entry.id, 0));
-        let last = self.revision_max.unwrap_or(i64::MAX);
+        let (id, current_revision) =
+            self.tenants.get(&entry.name).copied().unwrap_or((entry.id, 0));
+        let revision_max = self.revision_max.unwrap_or(i64::MAX);
         let revision = match &mut entry.change {
             // The backup has a later tenant of this name.
             _ if id != entry.id => return None,
             Some(TenantChange::Deleted(())) => {
-                return self.tenants.remove(&entry.name).map(|_| entry);
+                self.tenants.remove(&entry.name)?;
+                return Some(entry);
             }
-            Some(TenantChange::Export(_)) if entry.revision <= last => entry.revision,
-            Some(TenantChange::Revisions(load)) if entry.previous <= reached => {
-                load.changes.retain(|kv| reached < kv.mod_revision && kv.mod_revision <= last);
-                entry.revision.min(last).max(reached)
+            Some(TenantChange::Export(_)) if entry.revision <= revision_max => entry.revision,
+            Some(TenantChange::Revisions(load)) if entry.previous <= current_revision => {
+                load.changes.retain(|kv| {
+                    current_revision < kv.mod_revision && kv.mod_revision <= revision_max
+                });
+                entry.revision.min(revision_max).max(current_revision)
             }
             _ => return None,
         };
+
         self.tenants.insert(entry.name.clone(), (id, revision));
         Some(entry)
     }

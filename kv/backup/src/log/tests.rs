@@ -16,8 +16,8 @@ use super::*;
 use crate::manifest::EtcdTenant;
 use crate::{ProgressMeter, Repository, Result};
 
-/// Segment 2 is open from 20 to 30, and has the checkpoint 28.
-fn head(number: u64) -> SegmentHeader {
+/// Returns a header with regular timestamps. For example, segment 2 is open from 20 to 30 and has the checkpoint 28.
+fn header(number: u64) -> SegmentHeader {
     let opened_ts = 10 * number;
     let closed_ts = 10 * number + 10;
     let ts = 10 * number + 8;
@@ -33,8 +33,13 @@ fn head(number: u64) -> SegmentHeader {
 
 /// An empty value is a delete, and the timestamp 0 makes the key raw.
 fn put(key: &'static str, commit_ts: u64, value: &'static str) -> SegmentEntry {
-    let (key, value, is_delete) = (key.into(), value.into(), value.is_empty());
-    let records = vec![Record { key, value, commit_ts, is_delete, expires_at: 0 }];
+    let records = vec![Record {
+        key: key.into(),
+        value: value.into(),
+        commit_ts,
+        is_delete: value.is_empty(),
+        expires_at: 0,
+    }];
     let space = if commit_ts == 0 { Space::Raw } else { Space::Transactional };
     SegmentEntry { space: space.into(), records, ..SegmentEntry::default() }
 }
@@ -55,7 +60,7 @@ fn example() -> Repository {
     ];
     let repository = Repository::in_memory();
     for (number, entries) in (1..).zip(segments) {
-        block_on(repository.append_segment(&head(number), entries)).unwrap();
+        block_on(repository.append_segment(&header(number), entries)).unwrap();
     }
     repository
 }
@@ -64,12 +69,19 @@ fn example() -> Repository {
 struct Mirror(BTreeMap<(Space, Bytes), Bytes>);
 
 impl Mirror {
-    fn apply(&mut self, at: &Repository, replay: Replay, memory: usize) -> Result<ReplayOutput> {
-        block_on(replay.run(at, memory, &ProgressMeter::silent(), async |write| {
+    fn apply(
+        &mut self,
+        repository: &Repository,
+        replay: Replay,
+        memory: usize,
+    ) -> Result<ReplayOutput> {
+        block_on(replay.run(repository, memory, &ProgressMeter::silent(), async |write| {
             match write {
                 ReplayWrite::Records(space, records) => {
                     assert!(memory > 0 || space == Space::Raw || records.len() <= 1);
-                    self.0.extend(records.into_iter().map(|it| ((space, it.key), it.value)));
+                    self.0.extend(
+                        records.into_iter().map(|record| ((space, record.key), record.value)),
+                    );
                     self.0.retain(|_, value| !value.is_empty());
                 }
                 ReplayWrite::DeleteRange(space, DeletedRange { start, end, .. }) => {
@@ -84,7 +96,7 @@ impl Mirror {
 
     fn text(&self) -> String {
         let pairs = self.0.iter().map(|(key, value)| [&key.1[..], value].concat());
-        String::from_utf8(pairs.into_iter().collect::<Vec<_>>().join(&b' ')).unwrap()
+        String::from_utf8(pairs.collect::<Vec<_>>().join(&b' ')).unwrap()
     }
 }
 
@@ -111,8 +123,8 @@ fn every_moment_is_replayed_in_any_memory_and_twice() {
             let replay = find(&repository, 12, at).unwrap();
             let mut mirror = Mirror::default();
             for _ in 0..2 {
-                let found = mirror.apply(&repository, replay, memory).unwrap().gaps.len();
-                assert_eq!((&*mirror.text(), found), (expected, gaps), "{at:?} in {memory}");
+                let gap_count = mirror.apply(&repository, replay, memory).unwrap().gaps.len();
+                assert_eq!((&*mirror.text(), gap_count), (expected, gaps), "{at:?} in {memory}");
             }
         }
     }
@@ -124,24 +136,29 @@ fn every_moment_is_replayed_in_any_memory_and_twice() {
 fn no_replay_passes_a_lost_or_foreign_segment() {
     let cases = [
         (None, 1),
-        (Some(SegmentHeader { opened_ts: 29, ..head(3) }), 1),
-        (Some(SegmentHeader { opened_ts: 33, since: 33, ..head(3) }), 0),
+        (Some(SegmentHeader { opened_ts: 29, ..header(3) }), 1),
+        (Some(SegmentHeader { opened_ts: 33, since: 33, ..header(3) }), 0),
     ];
     for (third, corrupted) in cases {
-        let at = &example();
+        let repository = &example();
         let mut mirror = Mirror::default();
-        let whole = find(at, 12, None).unwrap();
-        assert!(block_on(at.append_segment(&head(3), vec![])).is_err(), "its number is taken");
-        block_on(at.delete(&segment_path(3))).unwrap();
-        for head in third.iter() {
-            block_on(at.append_segment(head, vec![])).unwrap();
+        let whole = find(repository, 12, None).unwrap();
+        assert!(
+            block_on(repository.append_segment(&header(3), vec![])).is_err(),
+            "its number is taken"
+        );
+        block_on(repository.delete(&segment_path(3))).unwrap();
+        if let Some(header) = &third {
+            block_on(repository.append_segment(header, vec![])).unwrap();
         }
 
-        let step = block_on(whole.from.next_replay(at, REPLAY_MEMORY_BYTES)).unwrap().unwrap();
-        let position = mirror.apply(at, step, 0).unwrap().position;
+        let step =
+            block_on(whole.from.next_replay(repository, REPLAY_MEMORY_BYTES)).unwrap().unwrap();
+        let position = mirror.apply(repository, step, 0).unwrap().position;
         assert_eq!(mirror.text(), "a2 c2 r1 s1");
-        let end = block_on(position.next_replay(at, 0)).and(block_on(position.check_end(at)));
-        for error in [end.unwrap_err(), mirror.apply(at, whole, 0).unwrap_err()] {
+        let end = block_on(position.next_replay(repository, 0))
+            .and(block_on(position.check_end(repository)));
+        for error in [end.unwrap_err(), mirror.apply(repository, whole, 0).unwrap_err()] {
             let is_expected = match error.cause() {
                 crate::Error::Corrupted { file, .. } => corrupted == 1 && file.ends_with("003"),
                 other => corrupted == 0 && other.to_string().contains("lacks the changes before"),
@@ -149,22 +166,22 @@ fn no_replay_passes_a_lost_or_foreign_segment() {
             assert!(is_expected, "{error}");
         }
         let mut errors = Vec::new();
-        block_on(at.verify_log(12, &[], &mut errors, &ProgressMeter::silent())).unwrap();
+        block_on(repository.verify_log(12, &[], &mut errors, &ProgressMeter::silent())).unwrap();
         assert_eq!(errors.len(), corrupted);
     }
 }
 
 #[test]
 fn no_segment_follows_one_that_is_gone_or_replaced() {
-    let foreign = SegmentHeader { closed_ts: 49, ..head(4) };
-    for (fourth, may_follow) in [(Some(head(4)), true), (Some(foreign), false), (None, false)] {
+    let foreign = SegmentHeader { closed_ts: 49, ..header(4) };
+    for (fourth, may_follow) in [(Some(header(4)), true), (Some(foreign), false), (None, false)] {
         let repository = example();
         let file = block_on(repository.check_appended(4)).unwrap();
         block_on(repository.delete(&segment_path(4))).unwrap();
         if let Some(fourth) = fourth {
             block_on(repository.append_segment(&fourth, vec![])).unwrap();
         }
-        assert_eq!(block_on(repository.check_predecessor(&head(5), file)).is_ok(), may_follow);
+        assert_eq!(block_on(repository.check_predecessor(&header(5), file)).is_ok(), may_follow);
     }
 }
 
@@ -185,7 +202,7 @@ fn no_run_begins_among_expired_segments() {
 #[test]
 fn a_segment_is_taken_back_only_from_an_empty_location() {
     for (repository, stays) in [(example(), true), (Repository::in_memory(), false)] {
-        block_on(repository.append_segment(&head(6), vec![])).unwrap();
+        block_on(repository.append_segment(&header(6), vec![])).unwrap();
         assert_eq!(block_on(repository.check_appended(6)).is_ok(), stays);
         assert_eq!(block_on(repository.has_segment(6)).unwrap(), stays);
     }
@@ -201,32 +218,32 @@ fn a_lost_segment_ends_the_period_that_the_log_restores() {
 
 #[test]
 fn the_segments_of_a_year_are_found_and_expire() {
-    let at = Repository::in_memory();
+    let repository = Repository::in_memory();
     let year = 10_512_000;
-    // A scheduler that was frozen for long has written the first.
+    // Segment 7 stands for a late write by a scheduler that was frozen for a long time.
     for number in [7].into_iter().chain(year - 5..year + 5) {
-        block_on(at.append_segment(&head(number), vec![])).unwrap();
+        block_on(repository.append_segment(&header(number), vec![])).unwrap();
     }
-    let replay = find(&at, 10 * year - 15, None).unwrap();
+    let replay = find(&repository, 10 * year - 15, None).unwrap();
     assert_eq!((replay.from.first, replay.last), (year - 2, year + 4));
-    assert!(block_on(Replay::find(&at, 5 * year, None)).is_err());
-    let expired =
-        [10 * year, 10 * year + retention_margin(), u64::MAX].map(|ts| block_on(at.expire_log(ts)));
+    assert!(block_on(Replay::find(&repository, 5 * year, None)).is_err());
+    let expired = [10 * year, 10 * year + retention_margin(), u64::MAX]
+        .map(|ts| block_on(repository.expire_log(ts)));
     assert_eq!(expired.map(Result::unwrap), [0, 5, 5]);
-    assert_eq!(block_on(at.last_segment()).unwrap(), year + 4);
+    assert_eq!(block_on(repository.last_segment()).unwrap(), year + 4);
 }
 
 #[test]
 fn only_tenants_that_report_a_change_are_read() {
     let mut backlog = TenantBacklog::default();
-    let mut head = SegmentHeader::default();
-    head.tenants.extend(
+    let mut header = SegmentHeader::default();
+    header.tenants.extend(
         (0..40).map(|id| (id, TenantProgress { revision: 5, ..TenantProgress::default() })),
     );
     let mut list = |ts, reported| {
         let all = (0..40).map(|id| (EtcdTenant { id, ..EtcdTenant::default() }, reported));
-        backlog.on_list(&mut head, ts, all.collect());
-        (std::iter::from_fn(|| backlog.next_request(&head)).count(), backlog.checkpoint())
+        backlog.on_list(&mut header, ts, all.collect());
+        (std::iter::from_fn(|| backlog.next_request(&header)).count(), backlog.checkpoint())
     };
     let rounds = [list(1, Some(5)), list(2, None), list(3, Some(5)), list(4, Some(6))];
     assert_eq!(rounds, [(0, 1), (0, 1), (0, 3), (16, 3)]);
