@@ -17,18 +17,22 @@ use crate::repository::Repository;
 use crate::restore::prepare::is_cluster_empty;
 use crate::service::OpenRepository;
 
-/// How often it asks for the next segment, and after how many times in vain it looks whether that is lost.
+/// How often an idle standby looks for the next segment.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// After this many polls without a new segment, the standby checks whether the segment is lost or the log has ended.
 const POLLS_PER_CHECK: u32 = 30;
-/// How long a command tries its key on the location before it takes over.
+/// How long a command may spend testing its encryption key on the location before it takes over.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Added to an error that keeps a standby with a complete copy from following the log.
 const ADVICE: &str = "The standby keeps its data. If the other cluster is lost, `skerry ctl backup promote --as-is` \
-                      opens it. Otherwise --follow --restart goes on from the newest backup";
+                      opens it. Otherwise --follow --restart continues from the newest backup";
 
 #[derive(Clone, Debug, Default)]
 pub struct FollowOptions {
+    /// The location of the other cluster's backups and log.
     pub url: String,
+    /// The file with the key, if the backups are encrypted.
     pub key_file: Option<PathBuf>,
     /// Replaces the data of a standby by the newest backup and the log after it.
     pub restart: bool,
@@ -36,14 +40,17 @@ pub struct FollowOptions {
     pub force: bool,
 }
 
-/// What the operator should hear while the command runs.
+/// An event to show to the operator while the command runs.
 pub enum FollowEvent<'a> {
+    /// The command has become the standby's writer.
     Following,
-    /// A new error, after which it tries again.
+    /// An error that differs from the previous one has occurred. The command will retry.
     Retrying(&'a Error),
 }
 
-/// Runs until another command takes over. It waits out every failure that may pass, and returns any other.
+/// Makes `cluster` a standby if it is not one yet, and applies the log until another command takes over.
+///
+/// Retries after every error that may be temporary, and returns any other.
 pub fn follow<'a>(
     cluster: &'a dyn Admin,
     open: OpenRepository<'a>,
@@ -67,7 +74,7 @@ pub fn follow<'a>(
         let mut idle_polls = 0;
         loop {
             let round = async {
-                // First, because it does not need the location, which may be gone.
+                // A pending step is finished first, because that does not need the location, which may be unavailable.
                 writer.finish_step(&meter.without_reports()).await?;
                 let repository = match &repository {
                     Some(repository) => repository,
@@ -75,11 +82,12 @@ pub fn follow<'a>(
                 };
                 poll(&mut writer, repository, idle_polls, meter).await
             };
-            let outcome = match round.await {
+            let has_advanced = match round.await {
                 Err(error) => record_error(&mut writer, error, notify).await.map(|()| false),
-                outcome => outcome,
+                has_advanced => has_advanced,
             };
-            match outcome {
+
+            match has_advanced {
                 Ok(true) => idle_polls = 0,
                 Ok(false) => {
                     idle_polls += 1;
@@ -92,7 +100,7 @@ pub fn follow<'a>(
     })
 }
 
-/// Makes every check before the cluster refuses its clients.
+/// Turns an ordinary cluster into a standby. All checks come before the takeover, which locks out its clients.
 async fn begin(
     cluster: &dyn Admin,
     repository: &Repository,
@@ -122,28 +130,30 @@ async fn begin(
         marker: None,
         has_closed_location: false,
     };
-    let choose = |found: Option<&StandbyRecord>| match found {
+
+    let initial_state = |record: Option<&StandbyRecord>| match record {
         None => Ok((log.clone(), progress.clone())),
         Some(_) => Err(Error::refused("another command has begun to follow")),
     };
-    StandbyWriter::take_over(cluster, &choose).await
+    StandbyWriter::take_over(cluster, &initial_state).await
 }
 
+/// Takes over an existing standby of the same location, to continue from its saved progress.
 async fn resume(
     cluster: &dyn Admin,
-    opened: Result<Repository>,
+    repository: Result<Repository>,
     options: &FollowOptions,
 ) -> Result<StandbyWriter> {
-    // A command with the wrong key must not take over from one that works. An outage is waited out later.
-    let probe = async { opened?.last_intact_header().await };
+    // A command with the wrong key must not take over from one that works. An outage is left to the later retries.
+    let probe = async { repository?.last_intact_header().await };
     if let Some(Err(error @ Error::Refused(_))) =
         timeout(cluster.client().runtime(), PROBE_TIMEOUT, probe).await
     {
         return Err(error);
     }
 
-    let choose = |found: Option<&StandbyRecord>| {
-        let (log, progress) = check_not_promoted(found)?;
+    let initial_state = |record: Option<&StandbyRecord>| {
+        let (log, progress) = check_not_promoted(record)?;
         if !is_same_location(&log.url, &options.url) {
             return Err(Error::Refused(format!(
                 "this cluster is a standby of {}; --restart moves it to another location",
@@ -152,9 +162,10 @@ async fn resume(
         }
         Ok((log, StandbyProgress { key_file: options.key_file.clone(), ..progress }))
     };
-    StandbyWriter::take_over(cluster, &choose).await
+    StandbyWriter::take_over(cluster, &initial_state).await
 }
 
+/// Takes over an existing standby, and replaces its data with the newest backup and the log after it.
 async fn restart(
     cluster: &dyn Admin,
     repository: &Repository,
@@ -162,8 +173,8 @@ async fn restart(
     meter: &ProgressMeter<'_>,
 ) -> Result<StandbyWriter> {
     let start = StartPoint::find(cluster, repository).await?;
-    let choose = |found: Option<&StandbyRecord>| {
-        let (log, progress) = check_not_promoted(found)?;
+    let initial_state = |record: Option<&StandbyRecord>| {
+        let (log, progress) = check_not_promoted(record)?;
         if !options.force {
             check_no_data_loss(&log, &progress, &start, &options.url).map_err(|error| {
                 error.with_advice(
@@ -174,16 +185,19 @@ async fn restart(
         }
         Ok((log, progress))
     };
-    let mut writer = StandbyWriter::take_over(cluster, &choose).await?;
+    let mut writer = StandbyWriter::take_over(cluster, &initial_state).await?;
 
     match writer.finish_step(meter).await {
         // Data that the standby has lost is about to be replaced anyway.
         Err(Error::Corrupted { .. }) => {}
-        finished => finished?,
+        result => result?,
     }
+
+    // The cluster has not yet been confirmed empty, and the restart must not erase what a client has written.
     if writer.progress.stage == Stage::Claimed {
         writer.advance(repository, meter).await?;
     }
+
     writer.progress.key_file = options.key_file.clone();
     match writer.restart(repository, &start, options.url.clone(), meter).await {
         // Once the journal is committed, the usual retries finish the step.
@@ -194,9 +208,10 @@ async fn restart(
     }
 }
 
-fn check_not_promoted(found: Option<&StandbyRecord>) -> Result<(LogStatus, StandbyProgress)> {
+/// Returns the saved state of the standby. Fails if a promotion has finished or can no longer be undone.
+fn check_not_promoted(record: Option<&StandbyRecord>) -> Result<(LogStatus, StandbyProgress)> {
     let standby =
-        found.ok_or_else(|| Error::refused("another command has promoted this cluster"))?;
+        record.ok_or_else(|| Error::refused("another command has promoted this cluster"))?;
     let progress = StandbyProgress::from_record(standby)?;
     if progress.stage == Stage::Opening {
         return Err(Error::refused(
@@ -206,7 +221,7 @@ fn check_not_promoted(found: Option<&StandbyRecord>) -> Result<(LogStatus, Stand
     Ok((standby.log.clone(), progress))
 }
 
-/// Returns whether there was anything to do.
+/// Advances the standby once. Returns whether there was anything to do.
 async fn poll(
     writer: &mut StandbyWriter,
     repository: &Repository,
@@ -216,21 +231,23 @@ async fn poll(
     if writer.advance(repository, meter).await? {
         return Ok(true);
     }
+
+    // An idle writer saves nothing, so it would not otherwise notice that it has been replaced.
     writer.check_is_writer().await?;
 
     if idle_polls % POLLS_PER_CHECK == POLLS_PER_CHECK - 1 {
         writer.progress.reached.position.check_end(repository).await?;
         if let Some(promotion) = repository.promotion().await? {
-            let by = promotion.new_cluster_id;
+            let successor_id = promotion.new_cluster_id;
             return Err(Error::Storage(format!(
-                "the log has ended, because cluster {by} was promoted"
+                "the log has ended, because cluster {successor_id} was promoted"
             )));
         }
     }
     Ok(false)
 }
 
-/// Saves an error for `health`. Fails if trying again would not help.
+/// Saves an error in the standby's record, where `health` shows it. Fails if a retry would not help.
 async fn record_error(
     writer: &mut StandbyWriter,
     error: Error,
@@ -243,19 +260,20 @@ async fn record_error(
         Stage::Claimed if is_final => return Err(error),
         _ if needs_advice && writer.progress.is_complete() => error.with_advice(ADVICE),
         _ if needs_advice => {
-            error.with_advice("If this lasts, --follow --restart begins with the newest backup")
+            error.with_advice("If this persists, --follow --restart begins with the newest backup")
         }
         _ => error,
     };
 
-    let previous = writer.log.error.replace(error.to_string());
+    let previous_error = writer.log.error.replace(error.to_string());
     if let Err(Error::WriterReplaced) = writer.save(writer.progress.stage).await {
         return Err(Error::WriterReplaced);
     }
+
     if is_final {
         return Err(error);
     }
-    if previous != writer.log.error {
+    if previous_error != writer.log.error {
         notify(FollowEvent::Retrying(&error));
     }
     Ok(())

@@ -17,24 +17,26 @@ use crate::error::{Error, Result};
 use crate::range::KeySelection;
 use crate::repository::decompress;
 
-/// The size of a chunk, unless the stores take less.
+/// The size of a chunk, unless the entry size limit of a store requires smaller ones.
 const CHUNK_BYTES_MAX: u64 = 512 << 10;
-/// Chunks that are written or read at once.
+/// The number of chunks that are written or read at once.
 const CHUNK_CONCURRENCY: usize = 8;
-/// A longer journal is deleted as a range. One range deletion for each step would slow the stores' reads.
+/// A journal with more chunks is deleted as a range. A range deletion for every step would slow the stores' reads.
 const CHUNKS_DELETED_BY_KEY_MAX: u64 = 1_000;
 
-/// Names a journal that is completely stored.
+/// Identifies a stored journal. The key of each chunk consists of `version`, `nonce` and the chunk's index.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Journal {
-    /// The version of the standby's record when it was begun. A delayed deletion of older journals spares it.
+    /// The version of the standby's record when the journal was begun. It keeps a delayed deletion of older journals
+    /// from deleting this one.
     version: u64,
-    /// A delayed write of an earlier attempt does not reach it.
+    /// A random number that keeps a delayed write of an earlier attempt from overwriting a chunk.
     nonce: u64,
+    /// The number of chunks.
     chunks: u64,
 }
 
-/// The keys in which one cluster keeps its journals.
+/// Access to the key range in which a standby keeps its journals and markers.
 pub(super) struct JournalStore {
     client: Client,
     cluster_id: u64,
@@ -67,15 +69,16 @@ impl JournalStore {
         if journal.chunks > CHUNKS_DELETED_BY_KEY_MAX {
             return self.delete_before(journal.version + 1).await;
         }
-        Ok(self
-            .client
-            .delete_many((0..journal.chunks).map(|chunk| self.chunk_key(journal, chunk)))
-            .await?)
+
+        let keys = (0..journal.chunks).map(|chunk| self.chunk_key(journal, chunk));
+        Ok(self.client.delete_many(keys).await?)
     }
 
-    /// Deletes all journals, whole or not, that were begun before this version of the standby's record.
+    /// Deletes all journals, complete or not, that were begun before this version of the standby's record.
     pub(super) async fn delete_before(&self, version: u64) -> Result<()> {
         let range = Scan::range(self.key([0; 3]), self.key([version, 0, 0]));
+
+        // Range deletions slow down reads, so none is issued for an empty range.
         let first = range.clone().with_limit(1).with_keys_only(true);
         if self.client.stream(&first).try_next().await?.is_some() {
             self.client.delete_range_in("", &range).await?;
@@ -95,7 +98,7 @@ impl JournalStore {
         Ok(self.client.delete_many([self.marker_key(id)]).await?)
     }
 
-    /// After all journals, so that only a promotion deletes it with them.
+    /// Returns the key of a marker. Markers sort after all journals, so only a promotion's range deletion covers them.
     fn marker_key(&self, id: u64) -> Vec<u8> {
         self.key([u64::MAX - 1, id, 0])
     }
@@ -104,30 +107,37 @@ impl JournalStore {
         self.key([journal.version, journal.nonce, chunk])
     }
 
-    /// The cluster id keeps it apart from all keys of the other cluster. It is encoded like a transactional key, so
-    /// that a region which is split at it has a boundary that all clients can decode.
+    /// Builds a key in the journal range. Keys sort by `numbers`.
+    ///
+    /// The standby's cluster id sets the key apart from all keys of the other cluster. It is encoded like a
+    /// transactional key, so that all clients can decode the boundary if a region is split at it.
     fn key(&self, numbers: [u64; 3]) -> Vec<u8> {
         let mut key = b"\0standby".to_vec();
-        for number in [self.cluster_id].into_iter().chain(numbers) {
+        key.put_u64(self.cluster_id);
+        for number in numbers {
             key.put_u64(number);
         }
         encode_bytes(&key)
     }
 }
 
+/// Writes a new journal, frame by frame.
 pub(super) struct JournalWriter {
-    space: JournalStore,
+    store: JournalStore,
     journal: Journal,
     chunk_bytes: usize,
+    /// The frames that are not stored yet. Each is compressed, and prefixed with its length.
     buffer: BytesMut,
 }
 
 impl JournalWriter {
+    /// Begins a journal. `version` is the current version of the standby's record.
     pub(super) async fn begin(cluster: &dyn Admin, version: u64) -> Result<JournalWriter> {
+        // A store that has not reported yet has a limit of 0.
         let limits = cluster.stores().await?.into_iter().map(|store| store.entry_size_max / 2);
         let chunk_bytes = limits.filter(|limit| *limit > 0).fold(CHUNK_BYTES_MAX, u64::min);
         Ok(JournalWriter {
-            space: JournalStore::new(cluster),
+            store: JournalStore::new(cluster),
             journal: Journal { version, nonce: cluster.random(), chunks: 0 },
             chunk_bytes: chunk_bytes as usize,
             buffer: BytesMut::new(),
@@ -138,14 +148,17 @@ impl JournalWriter {
         let compressed = lz4_flex::block::compress_prepend_size(frame);
         self.buffer.put_u64(compressed.len() as u64);
         self.buffer.put_slice(&compressed);
+
         if self.buffer.len() >= CHUNK_CONCURRENCY * self.chunk_bytes {
             self.flush().await?;
         }
         Ok(())
     }
 
+    /// Stores the remaining frames. The journal may be committed once this has succeeded.
     pub(super) async fn finish(mut self) -> Result<Journal> {
         self.flush().await?;
+        assert!(self.journal.chunks > 0, "a journal must contain at least the header of its step");
         Ok(self.journal)
     }
 
@@ -153,56 +166,62 @@ impl JournalWriter {
         let buffer = self.buffer.split();
         let numbered = (self.journal.chunks..).zip(buffer.chunks(self.chunk_bytes));
         let puts = numbered.map(|(number, chunk)| {
-            self.space.client.put(self.space.chunk_key(self.journal, number), chunk)
+            self.store.client.put(self.store.chunk_key(self.journal, number), chunk)
         });
         stream::iter(puts).buffer_unordered(CHUNK_CONCURRENCY).try_collect::<()>().await?;
+
         self.journal.chunks += buffer.len().div_ceil(self.chunk_bytes) as u64;
         Ok(())
     }
 }
 
+/// Reads the frames of a stored journal in order.
 pub(super) struct JournalReader {
-    space: JournalStore,
+    store: JournalStore,
     journal: Journal,
     next_chunk: u64,
+    /// The bytes that have been fetched but not yet returned.
     buffer: BytesMut,
 }
 
 impl JournalReader {
     pub(super) fn new(cluster: &dyn Admin, journal: Journal) -> JournalReader {
         JournalReader {
-            space: JournalStore::new(cluster),
+            store: JournalStore::new(cluster),
             journal,
             next_chunk: 0,
             buffer: BytesMut::new(),
         }
     }
 
+    /// Returns the next frame, decompressed, or `None` at the end of the journal.
     pub(super) async fn next_frame(&mut self) -> Result<Option<Bytes>> {
         if self.buffer.is_empty() && self.next_chunk == self.journal.chunks {
             return Ok(None);
         }
+
         let length = self.take(size_of::<u64>()).await?.get_u64();
         let compressed = self.take(length as usize).await?;
         Ok(Some(decompress(&compressed).map_err(corruption_error)?.into()))
     }
 
+    /// Returns the next `bytes` bytes of the journal, and fetches chunks as needed.
     async fn take(&mut self, bytes: usize) -> Result<BytesMut> {
         while self.buffer.len() < bytes {
-            let numbers = self.next_chunk
-                ..self.journal.chunks.min(self.next_chunk + CHUNK_CONCURRENCY as u64);
+            let end = self.journal.chunks.min(self.next_chunk + CHUNK_CONCURRENCY as u64);
+            let numbers = self.next_chunk..end;
             if numbers.is_empty() {
                 return Err(corruption_error("it ends within a frame"));
             }
             self.next_chunk = numbers.end;
 
             let gets = numbers
-                .map(|number| self.space.client.get(self.space.chunk_key(self.journal, number)));
+                .map(|number| self.store.client.get(self.store.chunk_key(self.journal, number)));
             let chunks: Vec<_> =
                 stream::iter(gets).buffered(CHUNK_CONCURRENCY).try_collect().await?;
             for chunk in chunks {
-                self.buffer
-                    .put_slice(&chunk.ok_or_else(|| corruption_error("a chunk is missing"))?);
+                let chunk = chunk.ok_or_else(|| corruption_error("a chunk is missing"))?;
+                self.buffer.put_slice(&chunk);
             }
         }
         Ok(self.buffer.split_to(bytes))

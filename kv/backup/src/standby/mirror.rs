@@ -1,4 +1,6 @@
 //! Writes the data of a standby: its keyspaces, keys and tenants. Every method may be interrupted and repeated.
+//!
+//! The *original* is the cluster that the standby follows. A *local* id is the standby's id for one of its keyspaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,33 +35,37 @@ static ALL_KEYS: KeySelection = KeySelection {
     new_prefix: Vec::new(),
 };
 
-/// The first frame of a journal. Each further one is an [`SegmentEntry`], in which all changes of tenants are loads.
+/// The first frame of a journal. Each further frame is a [`SegmentEntry`], with tenant exports expanded into loads.
 #[derive(Serialize, Deserialize)]
 pub(super) struct StepHeader {
     /// For a restart: all data is erased first, and only the tenants of these names keep their ids and certificates.
     pub(super) erases_all_but: Option<Vec<String>>,
-    /// New names of the standby's keyspaces, by their own ids. Renames by name would not be safe to repeat.
+    /// The new names of the standby's keyspaces, by local id. Renames by name would not be safe to repeat.
     pub(super) renamed: BTreeMap<u32, String>,
+    /// The settings of each keyspace after the step, by name.
     pub(super) keyspaces: BTreeMap<String, KeyspaceSettings>,
+    /// The settings of each tenant after the step, by name.
     pub(super) tenants: BTreeMap<String, EtcdSettings>,
 }
 
-/// Returns a name for a keyspace of the standby that is in the way. Keyspaces cannot be deleted.
+/// Returns a replacement name for a keyspace whose name is needed for another. Keyspaces cannot be deleted.
 pub(super) fn unused_name(id: u32) -> String {
     format!("unused-{id}")
 }
 
+/// Applies the original's data to the standby, and translates the ids of keyspaces and tenants, which may differ.
 pub(super) struct Mirror<'a> {
     cluster: &'a dyn Admin,
-    /// The standby's keyspaces, and its tenants by name. Their ids may differ from those of the originals.
+    /// The standby's keyspaces.
     metadata: ClusterMetadata,
+    /// The standby's tenants, by name.
     tenants: BTreeMap<String, EtcdTenantInfo>,
 }
 
 impl<'a> Mirror<'a> {
     pub(super) async fn open(cluster: &'a dyn Admin) -> Result<Mirror<'a>> {
-        let listed = live_tenants(cluster).await?;
-        let tenants = listed.into_iter().map(|tenant| (tenant.name.clone(), tenant)).collect();
+        let tenants = live_tenants(cluster).await?;
+        let tenants = tenants.into_iter().map(|tenant| (tenant.name.clone(), tenant)).collect();
         Ok(Mirror { cluster, metadata: cluster.metadata().await?, tenants })
     }
 
@@ -72,25 +78,27 @@ impl<'a> Mirror<'a> {
         meter: &ProgressMeter<'_>,
     ) -> Result<()> {
         let cluster = self.cluster;
-        let run = RestoreTracker::for_standby(cluster, repository.location()).await?;
+        let tracker = RestoreTracker::for_standby(cluster, repository.location()).await?;
         let workers = cluster.workers(repository).await?;
         let moment = Moment::new(repository, manifest, manifest.ts)?;
         let mut pieces = PieceRestore::new(&moment, None, &ALL_KEYS);
 
-        let mut checked = pieces.check(run.checkpoint(), &workers, meter).await?;
-        if let Some((_, error)) = checked.corrupted.pop() {
+        let mut report = pieces.check(tracker.checkpoint(), &workers, meter).await?;
+        if let Some((_, error)) = report.corrupted.pop() {
             return Err(error);
         }
-        check_size_limits(cluster, &checked.contents).await?;
+        check_size_limits(cluster, &report.contents).await?;
 
         let ClusterMetadata { keyspaces, keyspace_settings, .. } = &manifest.cluster;
         self.update_keyspaces(keyspace_settings, keyspaces).await?;
 
         // A record of version 0.1.0 lists no keyspaces.
         reached.keyspaces.clone_from(keyspaces);
-        reached.record_written_keyspaces(checked.contents.into_keys());
+        reached.record_written_keyspaces(report.contents.into_keys());
         let targets = self.targets(&reached.keyspace_id_map(&self.metadata));
-        run.track(pieces.run(&targets, &run, run.checkpoint(), &workers, meter)).await?;
+        tracker
+            .track(pieces.run(&targets, &tracker, tracker.checkpoint(), &workers, meter))
+            .await?;
 
         meter.begin_stage("writing etcd tenants", 0);
         for tenant in &manifest.etcd_tenants {
@@ -98,10 +106,10 @@ impl<'a> Mirror<'a> {
             self.configure_tenant(&tenant.name, parse_settings(&tenant.settings)?).await?;
             load_parts(cluster, repository, id, &tenant.parts, meter).await?;
         }
-        run.finish().await
+        tracker.finish().await
     }
 
-    /// Applies the journal of a step. This needs only the standby itself.
+    /// Applies the journal of `step` to the state `before`. This does not access the location.
     pub(super) async fn apply(
         &mut self,
         before: &AppliedState,
@@ -112,6 +120,7 @@ impl<'a> Mirror<'a> {
         let header = journal.next_frame().await?.unwrap_or_default();
         let header: StepHeader = serde_json::from_slice(&header).map_err(corruption_error)?;
 
+        // The keyspaces must have their final names before any key is written, because ids are translated by name.
         if let Some(kept_tenants) = &header.erases_all_but {
             let unnamed_ids = &before.unnamed_ids | &step.reached.unnamed_ids;
             self.erase_all(kept_tenants, &unnamed_ids).await?;
@@ -127,20 +136,22 @@ impl<'a> Mirror<'a> {
             let space = entry.space();
             if let Some(tenant) = entry.tenant {
                 self.change_tenant(*tenant).await?;
-            } else if let Some(erased) = entry.erased {
-                self.delete_range(&targets, space, KeyBounds::new(&erased.start, &erased.end))
+            } else if let Some(range) = entry.erased {
+                self.delete_range(&targets, space, KeyBounds::new(&range.start, &range.end))
                     .await?;
             } else {
                 apply_write(ReplayWrite::Records(space, entry.records), &targets, meter).await?;
             }
         }
 
+        // Tenants are configured last, because the entries may have created them.
         for (name, settings) in header.tenants {
             self.configure_tenant(&name, settings).await?;
         }
         Ok(())
     }
 
+    /// Deletes all keys except for the journals. Empties the tenants in `kept_tenants`, and deletes the others.
     pub(super) async fn erase_all(
         &mut self,
         kept_tenants: &[String],
@@ -188,14 +199,19 @@ impl<'a> Mirror<'a> {
         Ok(())
     }
 
+    /// Renames the keyspace with the local id `id`, unless an earlier attempt has done so.
     async fn rename_keyspace(&mut self, id: u32, new_name: &str) -> Result<()> {
-        let old_name =
-            self.metadata.keyspaces.iter().find(|(_, own_id)| **own_id == id).map(|(name, _)| name);
+        let old_name = self
+            .metadata
+            .keyspaces
+            .iter()
+            .find(|(_, local_id)| **local_id == id)
+            .map(|(name, _)| name);
         let Some(old_name) = old_name.filter(|old_name| *old_name != new_name) else {
             return Ok(());
         };
 
-        // If the original still has the keyspace that holds the name, it gets its own new one in this step too.
+        // Free the name first. If the original still has the keyspace that holds it, this step renames that one too.
         if let Some(holder) = self.metadata.keyspaces.get(new_name) {
             self.cluster
                 .change_keyspace(new_name, KeyspaceChange::Rename(unused_name(*holder)))
@@ -211,15 +227,16 @@ impl<'a> Mirror<'a> {
     /// Makes the keyspaces equal to those of the original. New ones are created in the order of their `ids`.
     async fn update_keyspaces(
         &mut self,
-        wanted: &BTreeMap<String, KeyspaceSettings>,
+        desired: &BTreeMap<String, KeyspaceSettings>,
         ids: &BTreeMap<String, u32>,
     ) -> Result<()> {
-        let mut changed: Vec<_> = wanted.iter().collect();
-        changed.retain(|(name, wanted)| self.metadata.keyspace_settings.get(*name) != Some(wanted));
+        let mut changed: Vec<_> = desired.iter().collect();
+        changed
+            .retain(|(name, desired)| self.metadata.keyspace_settings.get(*name) != Some(desired));
         changed.sort_by_key(|(name, _)| ids.get(*name));
 
-        for (name, wanted) in &changed {
-            self.update_keyspace(name, wanted).await?;
+        for (name, desired) in &changed {
+            self.update_keyspace(name, desired).await?;
         }
         if !changed.is_empty() {
             self.metadata = self.cluster.keyspaces().await?;
@@ -227,58 +244,62 @@ impl<'a> Mirror<'a> {
         Ok(())
     }
 
-    async fn update_keyspace(&self, name: &str, wanted: &KeyspaceSettings) -> Result<()> {
-        let Some(found) = self.metadata.keyspace_settings.get(name) else {
-            return restore_keyspace(self.cluster, name, wanted, None, true).await.map(drop);
+    /// Creates a keyspace, or changes its configuration and state to `desired`.
+    async fn update_keyspace(&self, name: &str, desired: &KeyspaceSettings) -> Result<()> {
+        let Some(current) = self.metadata.keyspace_settings.get(name) else {
+            restore_keyspace(self.cluster, name, desired, None, true).await?;
+            return Ok(());
         };
 
-        // An archived keyspace cannot come back. The backup may be newer than the first segments after it.
-        if found.is_archived() && wanted.state != KeyspaceSettings::STATES[3] {
+        // An archived keyspace can only move on to the final state. An earlier state may still be requested, because
+        // the backup may be newer than the first segments after it.
+        let [.., final_state] = KeyspaceSettings::STATES;
+        if current.is_archived() && desired.state != final_state {
             return Ok(());
         }
-        if found.config != wanted.config && !found.is_archived() {
-            let keys = found.config.keys().chain(wanted.config.keys());
-            let config = keys.map(|key| (key.clone(), wanted.config.get(key).cloned())).collect();
+
+        if current.config != desired.config && !current.is_archived() {
+            let keys = current.config.keys().chain(desired.config.keys());
+            let config = keys.map(|key| (key.clone(), desired.config.get(key).cloned())).collect();
             self.cluster.change_keyspace(name, KeyspaceChange::Configure(config)).await?;
         }
-        change_keyspace_state(self.cluster, name, &found.state, &wanted.state).await
+        change_keyspace_state(self.cluster, name, &current.state, &desired.state).await
     }
 
     /// Returns a target for each of the original's keyspaces, given the standby's id for each.
-    fn targets(&self, own_ids: &BTreeMap<u32, u32>) -> Targets<'static> {
+    fn targets(&self, local_ids: &BTreeMap<u32, u32>) -> Targets<'static> {
         let target = |keyspace| {
-            Target::new(
-                &self.cluster.client().in_keyspace(keyspace),
-                &ALL_KEYS,
-                wall_clock(self.cluster),
-            )
+            let client = self.cluster.client().in_keyspace(keyspace);
+            Target::new(&client, &ALL_KEYS, wall_clock(self.cluster))
         };
         if self.metadata.keyspaces.is_empty() {
             return Targets::from([(None, target(None))]);
         }
 
         let mut targets = Targets::new();
-        for (id, own_id) in own_ids {
-            targets.insert(keyspace_from_id(Some(*id)), target(keyspace_from_id(Some(*own_id))));
+        for (id, local_id) in local_ids {
+            targets.insert(keyspace_from_id(Some(*id)), target(keyspace_from_id(Some(*local_id))));
         }
         targets
     }
 
-    /// Returns the id of a tenant, which is created if need be.
+    /// Returns the standby's id for a tenant. Creates the tenant, closed to clients, if it does not exist.
     async fn ensure_tenant(&mut self, name: &str, preferred_id: u32) -> Result<u32> {
         if !self.tenants.contains_key(name) {
-            let settings = EtcdSettings::default();
-            let new =
-                NewEtcdTenant { name: name.to_string(), preferred_id, needs_load: true, settings };
-            self.tenants.insert(name.to_string(), self.cluster.create_tenant(new).await?);
+            let request = NewEtcdTenant {
+                name: name.to_string(),
+                preferred_id,
+                needs_load: true,
+                settings: EtcdSettings::default(),
+            };
+            self.tenants.insert(name.to_string(), self.cluster.create_tenant(request).await?);
         }
         Ok(self.tenants[name].id)
     }
 
-    async fn change_tenant(
-        &mut self,
-        TenantEntry { id, name, previous, change, .. }: TenantEntry,
-    ) -> Result<()> {
+    /// Applies a journal entry that creates, loads or deletes a tenant.
+    async fn change_tenant(&mut self, entry: TenantEntry) -> Result<()> {
+        let TenantEntry { id, name, previous, change, .. } = entry;
         if let Some(TenantChange::Deleted(())) = change {
             if self.tenants.remove(&name).is_some() {
                 self.cluster.delete_tenant(&name).await?;
@@ -298,9 +319,9 @@ impl<'a> Mirror<'a> {
         Ok(())
     }
 
-    async fn configure_tenant(&self, name: &str, wanted: EtcdSettings) -> Result<()> {
-        if self.tenants.get(name).is_some_and(|own| own.settings != wanted) {
-            self.cluster.configure_tenant(name, wanted).await?;
+    async fn configure_tenant(&self, name: &str, desired: EtcdSettings) -> Result<()> {
+        if self.tenants.get(name).is_some_and(|tenant| tenant.settings != desired) {
+            self.cluster.configure_tenant(name, desired).await?;
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! A standby: a cluster that restores a continuous backup as it grows. `docs/operate/standby.md` is the guide.
 //!
-//! 1. A command becomes the cluster's *writer*: it puts a random id into the scheduler's record. Stores hear of it with
+//! 1. A command becomes the cluster's *writer*: it puts a random id into the scheduler's record. Stores learn it from
 //!    their next heartbeat, and then refuse every request without that id.
 //! 2. It restores the newest backup, and leaves etcd's tenants closed.
 //! 3. It advances in *steps*, each to the checkpoint of a segment. A step is first read, verified and stored in a
@@ -16,7 +16,7 @@
 //! | `journal` | stores the changes of a step, and reads them back |
 //! | `mirror` | writes keyspaces, keys and tenants |
 //! | `step` | reads a step from the location |
-//! | `writer` | steps 1 to 4 |
+//! | `writer` | takes over the standby, and commits and applies its steps |
 //! | `follow`, `promote` | the two commands |
 //!
 //! **Invariant.** Once it has restored its first backup, a standby can be promoted without the location, to a state of

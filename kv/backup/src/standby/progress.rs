@@ -1,4 +1,4 @@
-//! How far a standby has come. It is kept in the scheduler, with all that a promotion needs if the location is gone.
+//! The progress of a standby. The scheduler stores it, with all that a promotion needs if the location is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -14,46 +14,51 @@ use crate::manifest::{ClusterMetadata, Manifest};
 use crate::range::Keyspace;
 use crate::text::join_truncated;
 
-/// Keeps a client that makes up keyspace ids from inflating the scheduler's record.
+/// The most keyspace ids without a keyspace that are tracked. A client that invents ids must not inflate the record.
 const UNNAMED_IDS_MAX: usize = 1_000;
 
+/// What a standby is doing, and so what a new writer must do first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Stage {
-    /// The stores refuse other clients, which may have written until a moment ago.
+    /// The stores refuse other clients. These may have written until a moment ago, so the cluster may not be empty.
     Claimed,
     /// The first backup is being written.
     Restoring,
-    /// The data is a state of the other cluster.
+    /// The data is a consistent state of the other cluster.
     AtCheckpoint,
     /// A step is being applied. Version 0.1.0 keeps no journal of it, so the step is then read again.
     Replaying,
-    /// Likewise for a restart. A standby that has lost data of its own restarts too.
+    /// A restart is being applied or, without a journal, must be read again. A standby that has lost data also enters
+    /// this stage.
     Erasing,
     /// A promotion has passed the point of no return.
     Opening,
 }
 
+/// The state from which a command resumes. It is stored as JSON in the [`StandbyRecord`].
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct StandbyProgress {
     pub(super) stage: Stage,
+    /// The key file that the `--follow` command was given. A promotion uses it by default.
     pub(super) key_file: Option<PathBuf>,
+    /// The state after the last finished step.
     #[serde(flatten)]
     pub(super) reached: AppliedState,
     /// The step that is being applied.
     pub(super) pending: Option<PendingStep>,
-    /// Missing until a step is finished, and after a loss of data.
+    /// `None` before the first backup is written, and after a loss of data.
     pub(super) marker: Option<Marker>,
     /// Whether a promotion has closed the location.
     #[serde(default)]
     pub(super) has_closed_location: bool,
 }
 
-/// What the standby's own cluster must still have, or it has lost a part of what was applied.
+/// Detects that the standby's own cluster was rolled back or recovered, and so may have lost applied changes.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Marker {
-    /// Of a key beside the journals.
+    /// Identifies a key beside the journals that must still exist.
     pub(super) id: u64,
-    /// A standby serves no client, so only a recovery records a later one.
+    /// The cluster's last recorded range deletion. A standby serves no client, so only a recovery records a later one.
     pub(super) last_range_deletion_ts: u64,
 }
 
@@ -65,17 +70,18 @@ pub(super) struct PendingStep {
     pub(super) log: LogStatus,
 }
 
-/// A state of the other cluster.
+/// Describes the state of the other cluster that the standby has copied.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct AppliedState {
     /// The number and the timestamp of the backup that the standby began with.
     pub(super) backup: (u64, u64),
-    /// When that backup had read its last tenant.
+    /// The timestamp by which the initial backup had read its last tenant.
     #[serde(default)]
     pub(super) backup_end_ts: u64,
     pub(super) position: LogPosition,
-    /// Of the last backup or segment. Version 0.1.0 records none.
+    /// The origin of the last applied backup or segment. Version 0.1.0 records none.
     pub(super) origin: Option<Origin>,
+    /// How far the other cluster's timestamps were ahead of its clock.
     pub(super) clock_lead_ms: u64,
     /// The highest revision of any tenant.
     pub(super) revision: i64,
@@ -87,16 +93,17 @@ pub(super) struct AppliedState {
     /// The ids of the keyspaces in the other cluster, by name.
     #[serde(default)]
     pub(super) keyspaces: BTreeMap<String, u32>,
-    /// The ids that got keys while they had no keyspace. Stores accept any id that a client makes up.
+    /// The keyspace ids that were written to while no keyspace had them. Stores accept any id that a client sends.
     #[serde(default)]
     pub(super) unnamed_ids: BTreeSet<u32>,
+    /// The other cluster's quotas and online settings, for the promotion.
     #[serde(default)]
     pub(super) settings: OnlineSettings,
 }
 
 impl StandbyProgress {
     pub(super) fn from_record(standby: &StandbyRecord) -> Result<StandbyProgress> {
-        // Without a record the data may be in the middle of a step, so only a restart makes it whole.
+        // Without saved progress, the data may be in the middle of a step, so only a restart makes it consistent.
         if !standby.has_progress() {
             return Ok(StandbyProgress {
                 stage: Stage::Erasing,
@@ -124,7 +131,7 @@ impl AppliedState {
     /// Returns the state of a backup, which the log continues at `position`.
     pub(super) fn from_backup(manifest: &Manifest, position: LogPosition) -> AppliedState {
         let tenants = &manifest.etcd_tenants;
-        let mut reached = AppliedState {
+        let mut state = AppliedState {
             backup: (manifest.number, manifest.ts),
             backup_end_ts: manifest.origin().ts,
             position,
@@ -135,29 +142,30 @@ impl AppliedState {
                 .collect(),
             ..AppliedState::default()
         };
-        reached.update_metadata(manifest.origin(), &manifest.cluster);
-        reached
+        state.update_metadata(manifest.origin(), &manifest.cluster);
+        state
     }
 
-    /// Advances to the end of the segment `head`.
-    pub(super) fn advance(&mut self, position: LogPosition, head: &SegmentHeader) {
-        assert!(position.ts >= self.position.ts, "a step goes back in time");
+    /// Advances to the end of the segment `header`.
+    pub(super) fn advance(&mut self, position: LogPosition, header: &SegmentHeader) {
+        assert!(position.ts >= self.position.ts, "a step would move the standby back in time");
         self.position = position;
-        self.update_metadata(head.origin(), &head.cluster);
+        self.update_metadata(header.origin(), &header.cluster);
 
-        // The log may not have heard yet of a tenant that the backup has.
+        // A tenant of the backup that the log has not listed yet is still ahead of the log.
         self.tenants_ahead.retain(|_, (id, revision)| {
-            head.tenants.get(id).is_none_or(|tenant| tenant.revision < *revision)
+            header.tenants.get(id).is_none_or(|tenant| tenant.revision < *revision)
         });
         self.revision =
-            head.tenants.values().map(|tenant| tenant.revision).fold(self.revision, i64::max);
-        let unread = head.tenants.values().filter(|tenant| {
+            header.tenants.values().map(|tenant| tenant.revision).fold(self.revision, i64::max);
+
+        let unread = header.tenants.values().filter(|tenant| {
             tenant.revision == 0 && !self.tenants_ahead.contains_key(&tenant.name)
         });
         self.unread = unread.map(|tenant| tenant.name.clone()).collect();
     }
 
-    /// Notes the keyspaces to which keys are about to be written.
+    /// Takes the keyspace ids that are about to be written to, and records those that belong to no keyspace.
     pub(super) fn record_written_keyspaces(&mut self, keyspaces: impl Iterator<Item = Keyspace>) {
         let named: BTreeSet<u32> = self.keyspaces.values().copied().collect();
         for id in keyspaces.flatten().map(|id| id.get()) {
@@ -169,42 +177,46 @@ impl AppliedState {
 
     /// Returns the standby's keyspace id for each id of the other cluster. As in a restore, keys without a keyspace
     /// keep their id if it is still free.
-    pub(super) fn keyspace_id_map(&self, own: &ClusterMetadata) -> BTreeMap<u32, u32> {
-        let last_taken = own.keyspaces.values().copied().max().unwrap_or(0);
+    pub(super) fn keyspace_id_map(&self, local: &ClusterMetadata) -> BTreeMap<u32, u32> {
+        let last_taken = local.keyspaces.values().copied().max().unwrap_or(0);
         let unnamed = self.unnamed_ids.range(last_taken + 1..);
-        let mut own_ids: BTreeMap<u32, u32> = unnamed.map(|id| (*id, *id)).collect();
+        let mut local_ids: BTreeMap<u32, u32> = unnamed.map(|id| (*id, *id)).collect();
 
         for (name, id) in &self.keyspaces {
-            own_ids.extend(own.keyspaces.get(name).map(|own_id| (*id, *own_id)));
+            if let Some(local_id) = local.keyspaces.get(name) {
+                local_ids.insert(*id, *local_id);
+            }
         }
-        own_ids
+        local_ids
     }
 
     /// Returns a note for the operator if the standby lacks keys that had no keyspace.
-    pub(super) fn unnamed_ids_warning(&self, own: &ClusterMetadata) -> Option<String> {
-        let own_ids = self.keyspace_id_map(own);
-        let displaced = self.unnamed_ids.iter().filter(|id| own_ids.get(id) != Some(id));
+    pub(super) fn unnamed_ids_warning(&self, local: &ClusterMetadata) -> Option<String> {
+        let local_ids = self.keyspace_id_map(local);
+        let displaced = self.unnamed_ids.iter().filter(|id| local_ids.get(id) != Some(id));
         let mut missing: Vec<String> = displaced.map(u32::to_string).collect();
         if self.unnamed_ids.len() == UNNAMED_IDS_MAX {
             missing.push(format!("any beyond the first {UNNAMED_IDS_MAX}"));
         }
 
-        (!missing.is_empty()).then(|| {
-            format!(
-                "Clients wrote to keyspace ids that the other cluster had not created. Such keys are missing here \
-                 for these ids: {}.",
-                join_truncated(missing)
-            )
-        })
+        if missing.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "Clients wrote to keyspace ids that the other cluster had not created. Such keys are missing here for \
+             these ids: {}.",
+            join_truncated(missing)
+        ))
     }
 
-    fn update_metadata(&mut self, origin: Origin, about: &ClusterMetadata) {
+    /// Adopts the origin and the cluster metadata of a backup or a segment.
+    fn update_metadata(&mut self, origin: Origin, metadata: &ClusterMetadata) {
         self.origin = Some(Origin { name: "the data of this standby".to_string(), ..origin });
-        self.clock_lead_ms = about.clock_lead_ms;
-        self.settings = about.online_settings.clone();
+        self.clock_lead_ms = metadata.clock_lead_ms;
+        self.settings = metadata.online_settings.clone();
 
         // A keyspace that is no longer listed stays: a scheduler from an old copy forgets some for a while.
-        self.keyspaces.retain(|_, id| !about.keyspaces.values().any(|listed| listed == id));
-        self.keyspaces.extend(about.keyspaces.clone());
+        self.keyspaces.retain(|_, id| !metadata.keyspaces.values().any(|listed| listed == id));
+        self.keyspaces.extend(metadata.keyspaces.clone());
     }
 }

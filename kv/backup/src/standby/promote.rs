@@ -28,21 +28,21 @@ use crate::restore::prepare::{become_successor, restore_settings};
 use crate::service::OpenRepository;
 use crate::text::format_ts;
 
-/// A location that needs longer for a few small requests counts as gone. Its own client would retry for minutes.
+/// A location that needs longer for a few small requests counts as unavailable. Its client would retry for minutes.
 const LOCATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a live cluster may take to write a segment that is due.
 const SEGMENT_WRITE_TIME: Duration = Duration::from_secs(5);
-/// A backup that is so much newer than the end of the log shows that the log had stopped.
+/// If a backup is newer than the end of the log by more than this, the log had stopped before the cluster did.
 const BACKUP_LEAD_MS_MAX: u64 = 60_000;
 
 #[derive(Clone, Debug, Default)]
 pub struct PromoteOptions {
-    /// By default, the file that the command which follows has named.
+    /// The file with the backups' key. By default, the one that the `--follow` command was given.
     pub key_file: Option<PathBuf>,
-    /// Does without the rest of the log, and without the location if that is gone.
+    /// Skips the rest of the log, and proceeds even if the location is unavailable.
     pub as_is: bool,
-    /// Even if the other cluster is alive, or another standby was promoted. With `as_is`, even before the first backup
-    /// is restored.
+    /// Promotes even if the other cluster is alive, or another standby was promoted. With `as_is`, promotes even an
+    /// incomplete copy.
     pub force: bool,
     /// Opens the standby as an independent copy, and leaves the other cluster and the location alone.
     pub detach: bool,
@@ -52,18 +52,21 @@ pub struct PromoteOptions {
 
 #[derive(Debug)]
 pub struct PromoteReport {
-    /// The moment of the transactional keys.
+    /// The transactional keys are as of this timestamp.
     pub ts: u64,
     /// The cluster has all changes up to this timestamp. `None` if it was forced open with a part of its data.
     pub checkpoint: Option<u64>,
+    /// The number of the last applied segment.
     pub segment: u64,
-    /// The etcd tenants that were not yet copied.
+    /// The etcd tenants that stay closed, because they had not been copied yet.
     pub closed_tenants: Vec<String>,
     /// Whether the other cluster can learn that it is replaced.
     pub has_closed_location: bool,
+    /// Messages for the operator.
     pub notes: Vec<String>,
 }
 
+/// Turns the standby `cluster` into an ordinary cluster that serves clients. `open` opens its backup location.
 pub fn promote<'a>(
     cluster: &'a dyn Admin,
     open: OpenRepository<'a>,
@@ -71,8 +74,8 @@ pub fn promote<'a>(
     meter: &'a ProgressMeter<'_>,
 ) -> CallFuture<'a, PromoteReport> {
     Box::pin(async move {
-        let choose = |found: Option<&StandbyRecord>| {
-            let standby = found.ok_or_else(|| Error::refused("this cluster is no standby"))?;
+        let initial_state = |record: Option<&StandbyRecord>| {
+            let standby = record.ok_or_else(|| Error::refused("this cluster is not a standby"))?;
             let progress = StandbyProgress::from_record(standby)?;
             if options.as_is && !options.force && !progress.is_complete() {
                 return Err(Error::refused(
@@ -83,8 +86,8 @@ pub fn promote<'a>(
             Ok((standby.log.clone(), progress))
         };
 
-        // Before the takeover, so that a refusal leaves the command that follows running.
-        let (log, progress) = choose(cluster.backup_state().await?.standby.as_ref())?;
+        // The checks come before the takeover, so that a refusal leaves the `--follow` command running.
+        let (log, progress) = initial_state(cluster.backup_state().await?.standby.as_ref())?;
         let mut repository = None;
         if progress.stage != Stage::Opening {
             let key_file = options.key_file.as_ref().or(progress.key_file.as_ref());
@@ -92,63 +95,88 @@ pub fn promote<'a>(
             repository = check_location(cluster, opened, options, meter).await?;
         }
 
-        let mut writer = StandbyWriter::take_over(cluster, &choose).await?;
+        let mut writer = StandbyWriter::take_over(cluster, &initial_state).await?;
         if writer.progress.stage != Stage::Opening {
-            let caught_up =
-                Box::pin(catch_up(&mut writer, repository.as_ref(), options, meter)).await;
-            caught_up.map_err(|error| {
+            let result = Box::pin(catch_up(&mut writer, repository.as_ref(), options, meter)).await;
+            result.map_err(|error| {
                 error.with_advice(
                     "The cluster is still a standby, and no command follows the log any more",
                 )
             })?;
         }
+
         open_to_clients(&writer, options).await
     })
 }
 
-/// Step 1. Returns `None` if the location is gone, and the promotion may do without it.
+/// Checks in the location that neither the other cluster nor another promoted standby may be serving clients.
+///
+/// Returns `None` if the location is unavailable and the options allow a promotion without it.
 async fn check_location(
     cluster: &dyn Admin,
     opened: Result<Repository>,
     options: &PromoteOptions,
     meter: &ProgressMeter<'_>,
 ) -> Result<Option<Repository>> {
-    let observed = async {
+    let check = async {
         let repository = opened?;
-        let promotion = with_timeout(cluster, &repository, repository.promotion()).await?;
-        let rival = match promotion {
-            _ if options.force || options.detach => None,
-            Some(promotion) => (promotion.new_cluster_id != cluster.id())
-                .then(|| already_promoted_error(&repository)),
-            None if with_timeout(cluster, &repository, repository.is_log_abandoned()).await? => {
-                Some(abandoned_log_error(&repository))
-            }
-            None => is_log_growing(cluster, &repository, meter)
-                .await?
-                .then(|| still_writing_error(&repository)),
-        };
-        Ok::<_, Error>((repository, rival))
+        let refusal = find_refusal(cluster, &repository, options, meter).await?;
+        Ok::<_, Error>((repository, refusal))
     };
-    match observed.await {
-        Ok((_, Some(rival))) => Err(rival),
+
+    // `as_is` overrides a failure to read the location, but not a refusal.
+    match check.await {
+        Ok((_, Some(refusal))) => Err(refusal),
         Ok((repository, None)) => Ok(Some(repository)),
         Err(_) if options.as_is => Ok(None),
         Err(error) => Err(with_as_is_advice(error)),
     }
 }
 
-/// Compares no clocks, because those of two sites may differ by any time.
+/// Returns the reason to refuse the promotion, if the location shows one. Fails if the location cannot be read.
+async fn find_refusal(
+    cluster: &dyn Admin,
+    repository: &Repository,
+    options: &PromoteOptions,
+    meter: &ProgressMeter<'_>,
+) -> Result<Option<Error>> {
+    // This is read even for a forced promotion, because it shows whether the location is available.
+    let promotion = with_timeout(cluster, repository, repository.promotion()).await?;
+    if options.force || options.detach {
+        return Ok(None);
+    }
+
+    if let Some(promotion) = promotion {
+        // An interrupted promotion of this same cluster may be repeated.
+        if promotion.new_cluster_id == cluster.id() {
+            return Ok(None);
+        }
+        return Ok(Some(already_promoted_error(repository)));
+    }
+
+    if with_timeout(cluster, repository, repository.is_log_abandoned()).await? {
+        return Ok(Some(abandoned_log_error(repository)));
+    }
+    if is_log_growing(cluster, repository, meter).await? {
+        return Ok(Some(still_writing_error(repository)));
+    }
+    Ok(None)
+}
+
+/// Waits for as long as a live cluster could take to write its next segment, and returns whether one appears.
+///
+/// The age of the last segment is no evidence, because the clocks of two sites may differ by any amount.
 async fn is_log_growing(
     cluster: &dyn Admin,
     repository: &Repository,
     meter: &ProgressMeter<'_>,
 ) -> Result<bool> {
     let last = with_timeout(cluster, repository, repository.last_segment()).await?;
-    // A head that cannot be read, as without the key, must not hide a live cluster.
-    let head = with_timeout(cluster, repository, repository.segment_header(last))
+    // A header that cannot be read, for example without the key, must not hide a live cluster.
+    let header = with_timeout(cluster, repository, repository.segment_header(last))
         .await
         .unwrap_or_default();
-    let seconds = (FlushPolicy::default().max_delay_after(&head) + SEGMENT_WRITE_TIME).as_secs();
+    let seconds = (FlushPolicy::default().max_delay_after(&header) + SEGMENT_WRITE_TIME).as_secs();
 
     meter.begin_stage("checking that the other cluster has stopped", seconds as usize);
     for _ in 0..seconds {
@@ -161,7 +189,8 @@ async fn is_log_growing(
     Ok(false)
 }
 
-/// Steps 2 and 3.
+/// Finishes the pending step, applies the rest of the log and closes the location, as far as the options require.
+/// Then saves [`Stage::Opening`], after which the standby can no longer follow.
 async fn catch_up(
     writer: &mut StandbyWriter,
     repository: Option<&Repository>,
@@ -175,16 +204,16 @@ async fn catch_up(
         }
     );
     match writer.finish_step(&meter.without_reports()).await {
-        // The stores will never take this step, or its journal is lost.
+        // The stores will never accept this step, or its journal is lost.
         Err(Error::Corrupted { .. } | Error::Cluster(skerry_client::Error::Invalid(_)))
             if options.as_is && options.force => {}
-        // The standby has lost data, which the location replaces.
+        // The standby has lost data, which is copied from the location again below.
         Err(Error::Corrupted { .. }) if !options.as_is => {}
-        finished => finished?,
+        result => result?,
     }
 
     if let Some(repository) = repository {
-        // First, because the other cluster must not be stopped for a promotion that then fails.
+        // The log is applied first, because the other cluster must not be stopped for a promotion that then fails.
         if !options.as_is {
             apply_remaining_log(writer, repository, meter).await.map_err(with_as_is_advice)?;
         }
@@ -195,12 +224,14 @@ async fn catch_up(
 
     if writer.progress.stage != Stage::AtCheckpoint {
         assert!(options.as_is && options.force, "an incomplete standby would be opened");
+        // Incomplete data has no checkpoint to report.
         writer.log.ts = 0;
     }
     writer.progress.pending = None;
     writer.save(Stage::Opening).await
 }
 
+/// Applies the log to its end. Fails if segments are missing, or if a backup is much newer than the log.
 async fn apply_remaining_log(
     writer: &mut StandbyWriter,
     repository: &Repository,
@@ -208,10 +239,11 @@ async fn apply_remaining_log(
 ) -> Result<()> {
     // A failing gateway makes the next segment look as if it were not written yet, so the end is found first.
     let last = repository.last_segment().await?;
-    let applied = writer.progress.reached.position.last;
-    if last < applied.max(1) {
-        return Err(repository.missing_segment_error(applied.max(1)));
+    let last_required = writer.progress.reached.position.last.max(1);
+    if last < last_required {
+        return Err(repository.missing_segment_error(last_required));
     }
+
     while writer.advance(repository, meter).await? {}
 
     let position = writer.progress.reached.position;
@@ -233,6 +265,7 @@ async fn apply_remaining_log(
     Ok(())
 }
 
+/// Records the promotion in the location, which stops the other cluster's writes and the promotion of other standbys.
 async fn close_location(
     writer: &mut StandbyWriter,
     repository: &Repository,
@@ -242,6 +275,7 @@ async fn close_location(
         writer.progress.has_closed_location = true;
         return Ok(());
     });
+
     let cluster = &*writer.cluster;
     let record = async {
         // The location may have been emptied, or given to a cluster that this one does not replace.
@@ -252,12 +286,10 @@ async fn close_location(
         if let Some(origin) = &writer.progress.reached.origin {
             owner.check_same_history(origin)?;
         }
-        repository
-            .record_promotion(Promotion {
-                old_cluster_id: owner.cluster_id,
-                new_cluster_id: cluster.id(),
-            })
-            .await
+
+        let promotion =
+            Promotion { old_cluster_id: owner.cluster_id, new_cluster_id: cluster.id() };
+        repository.record_promotion(promotion).await
     };
 
     writer.progress.has_closed_location = match with_timeout(cluster, repository, record).await {
@@ -271,11 +303,13 @@ async fn close_location(
     Ok(())
 }
 
-/// Step 4.
+/// Deletes the journals, raises the timestamps, opens the tenants, and finally admits clients.
 async fn open_to_clients(
     writer: &StandbyWriter,
     options: &PromoteOptions,
 ) -> Result<PromoteReport> {
+    assert_eq!(writer.progress.stage, Stage::Opening, "the standby could still follow the log");
+
     let cluster = &*writer.cluster;
     let reached = &writer.progress.reached;
     let position = reached.position;
@@ -287,12 +321,15 @@ async fn open_to_clients(
             finish_tenant_load(cluster, tenant.id, reached.revision).await?;
         }
     }
+
     let settings_note = restore_settings(cluster, &reached.settings, options.with_settings).await?;
     let keyspaces_note = if reached.unnamed_ids.is_empty() {
         None
     } else {
         reached.unnamed_ids_warning(&cluster.keyspaces().await?)
     };
+
+    // Last, because this admits clients, and deletes the record from which an interrupted promotion is repeated.
     writer.end_standby().await?;
 
     Ok(PromoteReport {
@@ -305,6 +342,7 @@ async fn open_to_clients(
     })
 }
 
+/// Runs a request to the location, and fails if it takes longer than [`LOCATION_TIMEOUT`].
 async fn with_timeout<T>(
     cluster: &dyn Admin,
     repository: &Repository,

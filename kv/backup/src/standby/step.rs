@@ -30,20 +30,21 @@ use crate::restore::prepare::check_size_limits;
 
 /// A frame of records ends at this size. It is written as a few large batches.
 const FRAME_BYTES: u64 = 24 << 20;
-/// How long the log has to pass the newest backup, and to write its first segment.
+/// How long to wait for the log to pass the newest backup.
 const LOG_WAIT_SECONDS: u32 = 60;
+/// How long to wait for a log that has no segment at all.
 const FIRST_SEGMENT_WAIT_SECONDS: u32 = 15;
 
-/// A backup, and the log from there to its end.
+/// The data with which a standby starts or restarts: a backup, and the log from that backup to its current end.
 pub(super) struct StartPoint {
     pub(super) manifest: Manifest,
     pub(super) replay: Replay,
-    /// Of the replay's last segment.
+    /// The header of the replay's last segment.
     pub(super) header: SegmentHeader,
 }
 
 impl StartPoint {
-    /// Waits until the log has passed the newest backup, which may have ended a moment ago.
+    /// Finds the newest usable backup, and waits until the log has passed it. It may have ended only a moment ago.
     pub(super) async fn find(cluster: &dyn Admin, repository: &Repository) -> Result<StartPoint> {
         let mut manifest = newest_with_all_tenants(repository).await?;
         if cluster.id() == manifest.cluster_id {
@@ -59,7 +60,7 @@ impl StartPoint {
             match repository.last_intact_header().await? {
                 None if second >= FIRST_SEGMENT_WAIT_SECONDS => break,
                 None => {}
-                // The log has begun anew, and a backup follows.
+                // The log has begun a new run since this backup, so a new backup will follow.
                 Some(last) if manifest.ts < last.since => {
                     manifest = newest_with_all_tenants(repository).await?
                 }
@@ -73,6 +74,7 @@ impl StartPoint {
             }
             sleep(cluster, Duration::from_secs(1)).await;
         }
+
         Err(Error::Refused(format!(
             "{} has no log after backup {}; `backup every` needs --log",
             repository.location(),
@@ -81,6 +83,7 @@ impl StartPoint {
     }
 }
 
+/// Returns the newest backup that could read all etcd tenants. Fails if it is not of the location owner's history.
 async fn newest_with_all_tenants(repository: &Repository) -> Result<Manifest> {
     let mut manifest = repository.require_manifest(None).await?;
     if let Some(number) = manifest.last_with_all_tenants {
@@ -91,7 +94,8 @@ async fn newest_with_all_tenants(repository: &Repository) -> Result<Manifest> {
     Ok(manifest)
 }
 
-/// Returns the next segments after `reached` with the head of the last, unless there are none yet.
+/// Returns the replay for the step after `reached`, with the header of its last segment. Returns `None` if the log has
+/// no new segment.
 pub(super) async fn next_segments(
     repository: &Repository,
     reached: &AppliedState,
@@ -100,23 +104,30 @@ pub(super) async fn next_segments(
     else {
         return Ok(None);
     };
-    let mut head = repository.segment_header(replay.last).await?;
+    let mut header = repository.segment_header(replay.last).await?;
 
-    // The first raw changes may be older than the backup. Only the later ones make up for that.
+    // The first raw changes may be older than the backup, and undo some of its writes. The step must therefore extend
+    // until the raw checkpoint has passed the backup.
     let (_, backup_ts) = reached.backup;
-    while head.raw_ts < backup_ts {
-        head = repository.segment_header(head.number + 1).await?;
-        let last = head.number;
-        replay =
-            Replay { ts: replay.ts.max(head.ts), last, raw_last: last, etcd_last: last, ..replay };
+    while header.raw_ts < backup_ts {
+        header = repository.segment_header(header.number + 1).await?;
+        let last = header.number;
+        replay = Replay {
+            ts: replay.ts.max(header.ts),
+            last,
+            raw_last: last,
+            etcd_last: last,
+            ..replay
+        };
     }
 
     if let Some(origin) = &reached.origin {
-        head.origin().check_same_history(origin)?;
+        header.origin().check_same_history(origin)?;
     }
-    Ok(Some((replay, head)))
+    Ok(Some((replay, header)))
 }
 
+/// Copies the changes of one step from the location into a new journal.
 pub(super) struct StepReader<'a> {
     cluster: &'a dyn Admin,
     repository: &'a Repository,
@@ -124,11 +135,12 @@ pub(super) struct StepReader<'a> {
     journal: JournalWriter,
     /// The state that the journal leads to so far.
     applied: AppliedState,
+    /// A summary of the keys in the journal, by their keyspace in the other cluster.
     contents: BTreeMap<Keyspace, KeyspaceSummary>,
 }
 
 impl<'a> StepReader<'a> {
-    /// `version` is that of the standby's record, and `reached` the standby's present state.
+    /// Begins a journal. `version` is the version of the standby's record, and `applied` its current state.
     pub(super) async fn new(
         cluster: &'a dyn Admin,
         repository: &'a Repository,
@@ -140,14 +152,15 @@ impl<'a> StepReader<'a> {
         Ok(StepReader { cluster, repository, meter, journal, applied, contents: BTreeMap::new() })
     }
 
+    /// Reads an ordinary step. `header` belongs to the last segment of `replay`.
     pub(super) async fn read_segments(
         mut self,
         replay: Replay,
-        head: &SegmentHeader,
+        header: &SegmentHeader,
         log: LogStatus,
     ) -> Result<PendingStep> {
-        self.add_header(head, None).await?;
-        self.finish(replay, head, log).await
+        self.add_header(header, None).await?;
+        self.finish(replay, header, log).await
     }
 
     /// Reads the step that replaces all data of the standby.
@@ -158,6 +171,7 @@ impl<'a> StepReader<'a> {
     ) -> Result<PendingStep> {
         let manifest = &start.manifest;
         let kept_tenants = manifest.etcd_tenants.iter().map(|tenant| tenant.name.clone()).collect();
+        // The header is built before the state is reset, because renames are found through the old keyspace ids.
         self.add_header(&start.header, Some(kept_tenants)).await?;
         self.applied = AppliedState::from_backup(manifest, start.replay.from);
 
@@ -169,6 +183,7 @@ impl<'a> StepReader<'a> {
                 .await?;
             self.meter.step();
         }
+
         for tenant in &manifest.etcd_tenants {
             let entry =
                 TenantEntry { id: tenant.id, name: tenant.name.clone(), ..TenantEntry::default() };
@@ -179,51 +194,54 @@ impl<'a> StepReader<'a> {
         self.finish(start.replay, &start.header, log).await
     }
 
+    /// Writes the [`StepHeader`], with the keyspaces and tenants as of the segment `header`.
     async fn add_header(
         &mut self,
-        head: &SegmentHeader,
+        header: &SegmentHeader,
         erases_all_but: Option<Vec<String>>,
     ) -> Result<()> {
-        let renamed = self.renamed_keyspaces(&head.cluster, erases_all_but.is_some()).await?;
+        let renamed = self.renamed_keyspaces(&header.cluster, erases_all_but.is_some()).await?;
         let mut tenants = BTreeMap::new();
-        for tenant in head.tenants.values() {
+        for tenant in header.tenants.values() {
             tenants.insert(tenant.name.clone(), parse_settings(&tenant.settings)?);
         }
-        let header = StepHeader {
+
+        let step_header = StepHeader {
             erases_all_but,
             renamed,
-            keyspaces: head.cluster.keyspace_settings.clone(),
+            keyspaces: header.cluster.keyspace_settings.clone(),
             tenants,
         };
-        self.journal.append(serde_json::json!(header).to_string().as_bytes()).await
+        self.journal.append(serde_json::json!(step_header).to_string().as_bytes()).await
     }
 
-    /// Returns the new names of the standby's keyspaces, by their own ids.
+    /// Returns the new names of the keyspaces that must be renamed, by their ids in the standby.
     async fn renamed_keyspaces(
         &self,
         original: &ClusterMetadata,
         is_restart: bool,
     ) -> Result<BTreeMap<u32, String>> {
-        let own = self.cluster.keyspaces().await?;
+        let local = self.cluster.keyspaces().await?;
         let new_names: BTreeMap<&u32, &String> =
             original.keyspaces.iter().map(|(name, id)| (id, name)).collect();
-        let is_archived = |about: &ClusterMetadata, name| {
-            about.keyspace_settings.get(name).map(KeyspaceSettings::is_archived)
+        let is_archived = |metadata: &ClusterMetadata, name| {
+            metadata.keyspace_settings.get(name).map(KeyspaceSettings::is_archived)
         };
 
         let mut renamed = BTreeMap::new();
-        for (name, own_id) in &own.keyspaces {
+        for (name, local_id) in &local.keyspaces {
             let original_id = self.applied.keyspaces.get(name);
             let new_name = original_id.and_then(|id| new_names.get(id).copied()).unwrap_or(name);
 
-            // After a restart from another history, a keyspace may be in use again. This one can never be enabled.
+            // After a restart from another history, an archived keyspace may be in use again. The standby's copy can
+            // never be enabled, so it must give up its name.
             if is_restart
-                && is_archived(&own, name) == Some(true)
+                && is_archived(&local, name) == Some(true)
                 && is_archived(original, new_name) == Some(false)
             {
-                renamed.insert(*own_id, unused_name(*own_id));
+                renamed.insert(*local_id, unused_name(*local_id));
             } else if new_name != name {
-                renamed.insert(*own_id, new_name.clone());
+                renamed.insert(*local_id, new_name.clone());
             }
         }
         Ok(renamed)
@@ -233,45 +251,52 @@ impl<'a> StepReader<'a> {
     async fn finish(
         mut self,
         replay: Replay,
-        head: &SegmentHeader,
+        header: &SegmentHeader,
         mut log: LogStatus,
     ) -> Result<PendingStep> {
+        assert_eq!(
+            replay.from, self.applied.position,
+            "a step must start where the last one ended"
+        );
+
         let StepReader { repository, meter, .. } = self;
         let add = async |write| match write {
             ReplayWrite::Records(space, records) => self.add_records(space, records).await,
-            ReplayWrite::DeleteRange(space, erased) => {
-                self.add(SegmentEntry {
+            ReplayWrite::DeleteRange(space, range) => {
+                let entry = SegmentEntry {
                     space: space.into(),
-                    erased: Some(erased.into()),
+                    erased: Some(range.into()),
                     ..SegmentEntry::default()
-                })
-                .await
+                };
+                self.add(entry).await
             }
             ReplayWrite::Tenant(entry) => self.add_tenant_change(entry).await,
         };
         let position = replay.run(repository, REPLAY_MEMORY_BYTES, meter, add).await?.position;
-        self.delete_unlisted_tenants(head).await?;
+        self.delete_unlisted_tenants(header).await?;
 
-        // The segments are read several times, and the recorder writes a lost one anew.
-        if position.closed_ts != head.closed_ts
-            || repository.segment_header(head.number).await? != *head
+        // The segments are read several times, and the recorder may have replaced a lost one in between.
+        if position.closed_ts != header.closed_ts
+            || repository.segment_header(header.number).await? != *header
         {
             return Err(Error::Storage(format!(
                 "segment {} has changed while it was read",
-                head.number
+                header.number
             )));
         }
+
         // A step that the stores refuse could never be finished.
         if !self.contents.is_empty() {
             check_size_limits(self.cluster, &self.contents).await?;
         }
 
-        self.applied.advance(position, head);
+        self.applied.advance(position, header);
         self.applied.record_written_keyspaces(self.contents.into_keys());
-        head.update_status(&mut log);
+        header.update_status(&mut log);
         Ok(PendingStep { journal: self.journal.finish().await?, reached: self.applied, log })
     }
 
+    /// Adds puts and deletes, in frames of about [`FRAME_BYTES`].
     async fn add_records(&mut self, space: Space, records: Vec<Record>) -> Result<()> {
         let has_keyspaces = self.cluster.client().keyspace().is_some();
         let mut records = records.into_iter().peekable();
@@ -280,22 +305,21 @@ impl<'a> StepReader<'a> {
             let mut bytes = 0;
             while let Some(record) = records.next_if(|_| bytes < FRAME_BYTES) {
                 let (keyspace, key) = split_keyspace_prefix(&record.key, has_keyspaces);
-                self.contents.entry(keyspace).or_default().add(
-                    space,
-                    key.len(),
-                    key.len() + record.value.len(),
-                );
+                let summary = self.contents.entry(keyspace).or_default();
+                summary.add(space, key.len(), key.len() + record.value.len());
                 bytes += size_of_record(&record);
                 frame.records.push(record);
             }
+
             self.add(frame).await?;
             self.meter.add_bytes(bytes);
         }
         Ok(())
     }
 
+    /// Adds a tenant's entry from the log, without the changes that the backup already contains.
     async fn add_tenant_change(&mut self, mut entry: TenantEntry) -> Result<()> {
-        // The backup may have another tenant of this name. Ids only rise.
+        // The backup may have another tenant of this name. The one with the higher id was created later.
         match self.applied.tenants_ahead.get(&entry.name) {
             Some((id, _)) if entry.id < *id => {
                 planted!(TenantIdIgnored, self.add_tenant(&entry, entry.change.clone()).await?);
@@ -317,9 +341,9 @@ impl<'a> StepReader<'a> {
             }
             Some(TenantChange::Revisions(mut load)) => {
                 // An older change would mix two revisions, until the log has caught up with the backup.
-                let (_, known) =
+                let (_, backup_revision) =
                     self.applied.tenants_ahead.get(&entry.name).copied().unwrap_or_default();
-                load.changes.retain(|change| change.mod_revision > known);
+                load.changes.retain(|change| change.mod_revision > backup_revision);
                 let change = (!load.changes.is_empty()).then_some(TenantChange::Revisions(load));
                 self.add_tenant(&entry, change).await
             }
@@ -327,10 +351,12 @@ impl<'a> StepReader<'a> {
         }
     }
 
+    /// Deletes the tenants of the backup that no longer exist as of `header`.
+    ///
     /// The log has no deletion for a tenant that lived only between two of its listings, but a backup may have read it.
-    async fn delete_unlisted_tenants(&mut self, head: &SegmentHeader) -> Result<()> {
+    async fn delete_unlisted_tenants(&mut self, header: &SegmentHeader) -> Result<()> {
         for (name, (id, _)) in self.applied.tenants_ahead.clone() {
-            if head.is_tenant_deleted(id, self.applied.backup_end_ts) {
+            if header.is_tenant_deleted(id, self.applied.backup_end_ts) {
                 self.delete_tenant_of_backup(&name).await?;
             }
         }
@@ -343,6 +369,7 @@ impl<'a> StepReader<'a> {
         self.add_tenant(&tenant, Some(TenantChange::Deleted(()))).await
     }
 
+    /// Adds the loads that replace a tenant's contents. The parts are copied, so that the step needs no data file.
     async fn add_tenant_export(&mut self, tenant: &TenantEntry, parts: &[EtcdPart]) -> Result<()> {
         let clear = Load { clear: true, ..Load::default() };
         self.add_tenant(tenant, Some(TenantChange::Revisions(clear))).await?;
@@ -353,6 +380,7 @@ impl<'a> StepReader<'a> {
         Ok(())
     }
 
+    /// Adds an entry with the id, name and revisions of `tenant`, and with `change` as its change.
     async fn add_tenant(
         &mut self,
         tenant: &TenantEntry,

@@ -25,23 +25,26 @@ use crate::repository::Repository;
 use crate::restore::prepare::is_cluster_empty;
 use crate::text::format_ts;
 
-/// How long a store has to hear of the writer, and how often it is asked.
+/// How long to wait for the stores to learn of a new writer.
 const STORE_TIMEOUT: Duration = Duration::from_secs(15);
 const STORE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// For the estimate of a restart's disk space.
+/// The number of replicas that is assumed when the disk space for a restart is estimated.
 const DEFAULT_REPLICAS: usize = 3;
 
 pub(super) const NOT_EMPTY_MESSAGE: &str =
     "a cluster cannot become a standby while it has keys or etcd tenants";
 
-/// Returns the state for a new writer to go on from, given the standby's record if the cluster is one.
+/// Returns the state from which a new writer continues, given the standby's record if the cluster has one.
 type InitialStateFn<'a> =
     &'a dyn Fn(Option<&StandbyRecord>) -> Result<(LogStatus, StandbyProgress)>;
 
+/// A command's exclusive right to change a standby, with its copy of the scheduler's record.
 pub(super) struct StandbyWriter {
-    /// Its requests name this writer.
+    /// A connection whose requests carry this writer's id.
     pub(super) cluster: Box<dyn Admin>,
+    /// A random id. It is never 0, which stands for an ordinary client.
     id: u64,
+    /// The version of the record, which increases with every attempt to save it.
     version: u64,
     pub(super) log: LogStatus,
     pub(super) progress: StandbyProgress,
@@ -52,15 +55,16 @@ pub(super) struct StandbyWriter {
 }
 
 impl StandbyWriter {
+    /// Becomes the standby's writer in place of any other, and waits until the stores accept its requests.
     pub(super) async fn take_over(
         cluster: &dyn Admin,
-        choose: InitialStateFn<'_>,
+        initial_state: InitialStateFn<'_>,
     ) -> Result<StandbyWriter> {
         loop {
-            let found = cluster.backup_state().await?.standby;
-            let (log, progress) = choose(found.as_ref())?;
+            let record = cluster.backup_state().await?.standby;
+            let (log, progress) = initial_state(record.as_ref())?;
             let id = cluster.random().max(1);
-            let version = found.as_ref().map_or(0, |standby| standby.version) + 1;
+            let version = record.as_ref().map_or(0, |standby| standby.version) + 1;
             let cluster = cluster.as_standby_writer(id);
             let writer = StandbyWriter {
                 cluster,
@@ -72,7 +76,8 @@ impl StandbyWriter {
                 has_stale_journals: true,
             };
 
-            let previous = found.map(|standby| (standby.writer, standby.version));
+            // This is a compare-and-swap. If the old writer has saved meanwhile, start again from its new record.
+            let previous = record.map(|standby| (standby.writer, standby.version));
             let change = BackupChange::TakeOverStandby { previous, standby: writer.to_record() };
             if writer.cluster.change_backups(change).await? {
                 wait_for_stores(&*writer.cluster).await?;
@@ -81,7 +86,7 @@ impl StandbyWriter {
         }
     }
 
-    /// Makes the cluster an ordinary one.
+    /// Deletes the standby's record, which makes the cluster serve ordinary clients.
     pub(super) async fn end_standby(&self) -> Result<()> {
         self.cluster
             .change_backups(BackupChange::EndRestore { name: STANDBY_RESTORE.into() })
@@ -89,11 +94,13 @@ impl StandbyWriter {
         if !self.cluster.change_backups(BackupChange::EndStandby { writer: self.id }).await? {
             return Err(Error::WriterReplaced);
         }
+
         // The cluster is open even if this fails.
         let _ = wait_for_stores(&*self.cluster.as_standby_writer(0)).await;
         Ok(())
     }
 
+    /// Fails if another command has taken over or promoted the standby.
     pub(super) async fn check_is_writer(&self) -> Result<()> {
         match self.cluster.backup_state().await?.standby {
             Some(standby) if standby.writer == self.id => Ok(()),
@@ -101,9 +108,17 @@ impl StandbyWriter {
         }
     }
 
+    /// Enters `stage`, and saves the record in the scheduler.
     pub(super) async fn save(&mut self, stage: Stage) -> Result<()> {
+        assert!(
+            self.progress.stage != Stage::Opening || stage == Stage::Opening,
+            "a promotion cannot be undone"
+        );
+
         self.progress.stage = stage;
         self.version += 1;
+
+        // If the request fails, its outcome is unknown, and `finish_step` saves again before it acts.
         self.is_saved = false;
         if !self.cluster.change_backups(BackupChange::SaveStandby(self.to_record())).await? {
             return Err(Error::WriterReplaced);
@@ -112,13 +127,14 @@ impl StandbyWriter {
         Ok(())
     }
 
-    /// Does the next piece of work that needs the location. Returns `false` if there is none.
+    /// Does the work of the current stage, for which it may read the location. Returns `false` if there is none.
     pub(super) async fn advance(
         &mut self,
         repository: &Repository,
         meter: &ProgressMeter<'_>,
     ) -> Result<bool> {
         self.finish_step(meter).await?;
+
         match self.progress.stage {
             Stage::Claimed => self.confirm_empty().await?,
             Stage::Restoring => Box::pin(self.restore_first_backup(repository, meter)).await?,
@@ -138,6 +154,7 @@ impl StandbyWriter {
 
     /// Applies the step whose journal is committed, if there is one. Fails if the standby has lost data.
     pub(super) async fn finish_step(&mut self, meter: &ProgressMeter<'_>) -> Result<()> {
+        // A journal may be applied only once the scheduler has it, or no later command could finish the step.
         if !self.is_saved {
             self.save(self.progress.stage).await?;
         }
@@ -147,7 +164,7 @@ impl StandbyWriter {
         let mut mirror = Mirror::open(&*self.cluster).await?;
         match Box::pin(mirror.apply(&self.progress.reached, &step, meter)).await {
             Err(Error::Corrupted { .. }) => return self.record_data_loss().await,
-            applied => applied?,
+            result => result?,
         }
 
         let old_marker = self.renew_marker().await?;
@@ -156,24 +173,26 @@ impl StandbyWriter {
         self.log = step.log;
         self.save(Stage::AtCheckpoint).await?;
 
-        let space = JournalStore::new(&*self.cluster);
+        // Until that save, the record referred to the old marker and the journal, so they are deleted only now.
+        let journals = JournalStore::new(&*self.cluster);
         if let Some(marker) = old_marker {
-            space.delete_marker(marker.id).await?;
+            journals.delete_marker(marker.id).await?;
         }
-        space.delete(step.journal).await
+        journals.delete(step.journal).await
     }
 
-    /// Returns the old marker, which may be deleted once the record is saved.
+    /// Writes a new marker. Returns the old one, which may be deleted once the record is saved.
     async fn renew_marker(&mut self) -> Result<Option<Marker>> {
         let last_range_deletion_ts = self.cluster.backup_state().await?.last_range_deletion_ts;
         let id = self.cluster.random();
         JournalStore::new(&*self.cluster).put_marker(id).await?;
 
-        // After the new one is written, so that no moment is covered by neither.
+        // The old marker is checked after the new one is written, so that no rollback can slip in between them.
         self.check_marker().await?;
         Ok(self.progress.marker.replace(Marker { id, last_range_deletion_ts }))
     }
 
+    /// Records a loss of data and fails if the cluster was rolled back or recovered since the marker was written.
     async fn check_marker(&mut self) -> Result<()> {
         let Some(marker) = self.progress.marker else { return Ok(()) };
         let has_marker = JournalStore::new(&*self.cluster).has_marker(marker.id).await?;
@@ -184,7 +203,7 @@ impl StandbyWriter {
         Ok(())
     }
 
-    /// Makes the next step a restart, and fails.
+    /// Makes the next step a restart. Always returns an error.
     async fn record_data_loss(&mut self) -> Result<()> {
         self.progress.pending = None;
         self.progress.marker = None;
@@ -212,24 +231,27 @@ impl StandbyWriter {
 
         let reader = self.step_reader(repository, meter).await?;
         let step = reader.read_restart(start, LogStatus { url, ..LogStatus::default() }).await?;
+
         meter.begin_stage("replacing the old data", 0);
         self.commit_step(step, Stage::Erasing, meter).await
     }
 
+    /// Reads and applies the next step of the log. Returns `false` if the log has no new segment.
     async fn follow_log(
         &mut self,
         repository: &Repository,
         meter: &ProgressMeter<'_>,
     ) -> Result<bool> {
-        let Some((replay, head)) = next_segments(repository, &self.progress.reached).await? else {
+        let Some((replay, header)) = next_segments(repository, &self.progress.reached).await?
+        else {
             return Ok(false);
         };
         self.delete_stale_journals().await?;
 
-        // Steps never end, so they are no progress to show.
+        // Following has no end, so there is no progress to display.
         let meter = meter.without_reports();
         let reader = self.step_reader(repository, &meter).await?;
-        let step = reader.read_segments(replay, &head, self.log.clone()).await?;
+        let step = reader.read_segments(replay, &header, self.log.clone()).await?;
         self.commit_step(step, Stage::Replaying, &meter).await?;
         Ok(true)
     }
@@ -239,49 +261,54 @@ impl StandbyWriter {
         repository: &'a Repository,
         meter: &'a ProgressMeter<'a>,
     ) -> Result<StepReader<'a>> {
-        StepReader::new(
-            &*self.cluster,
-            repository,
-            meter,
-            self.version,
-            self.progress.reached.clone(),
-        )
-        .await
+        let applied = self.progress.reached.clone();
+        StepReader::new(&*self.cluster, repository, meter, self.version, applied).await
     }
 
+    /// Saves `step` in the record, from where any later command can finish it, and then applies it.
     async fn commit_step(
         &mut self,
         step: PendingStep,
         stage: Stage,
         meter: &ProgressMeter<'_>,
     ) -> Result<()> {
+        assert!(self.progress.pending.is_none(), "the previous step is not finished");
+        assert!(self.has_stale_journals, "the journal would not be cleaned up after a failure");
+
         self.log.url = step.log.url.clone();
         self.progress.pending = Some(step);
         self.save(stage).await?;
+
         self.finish_step(meter).await?;
         self.has_stale_journals = false;
         Ok(())
     }
 
-    /// Called before a journal is begun, which is a leftover itself until its step has succeeded.
+    /// Deletes the journals of failed steps. It must be called before a new journal is begun, which itself counts as
+    /// stale until its step has succeeded.
     async fn delete_stale_journals(&mut self) -> Result<()> {
         assert!(
             self.is_saved && self.progress.pending.is_none(),
             "a committed journal would be deleted"
         );
-        if std::mem::replace(&mut self.has_stale_journals, true) {
+
+        if self.has_stale_journals {
             JournalStore::new(&*self.cluster).delete_before(self.version).await?;
         }
+        self.has_stale_journals = true;
         Ok(())
     }
 
-    /// A client may have written between the first check and the moment in which the stores heard of the writer.
+    /// Checks again that the cluster is empty, and makes it an ordinary cluster again if it is not.
+    ///
+    /// A client may have written between the first check and the moment at which the stores learned of the writer.
     async fn confirm_empty(&mut self) -> Result<()> {
         let cluster = &*self.cluster;
         if !is_cluster_empty(cluster).await? {
             self.end_standby().await?;
             return Err(Error::refused(NOT_EMPTY_MESSAGE));
         }
+
         for unused in live_tenants(cluster).await? {
             cluster.delete_tenant(&unused.name).await?;
         }
@@ -289,24 +316,26 @@ impl StandbyWriter {
         self.save(Stage::Restoring).await
     }
 
+    /// Writes the backup that the standby begins with, or resumes writing it.
     async fn restore_first_backup(
         &mut self,
         repository: &Repository,
         meter: &ProgressMeter<'_>,
     ) -> Result<()> {
-        // Not in the stage before, in which the next command would take the marker for the key of a client.
+        // The first marker cannot be written in `Stage::Claimed`: the next command would mistake it for a client's key.
         if self.progress.marker.is_none() {
             self.renew_marker().await?;
             self.save(Stage::Restoring).await?;
         }
 
         let (number, ts) = self.progress.reached.backup;
-        // The number of a lost backup is taken again.
+        // The number of a lost backup is reused, so the timestamp must match too.
         let manifest = repository.manifest(number).await?.filter(|manifest| manifest.ts == ts);
         let manifest = manifest.ok_or_else(|| repository.missing_manifest_error(number))?;
         if let Some(origin) = &self.progress.reached.origin {
             manifest.origin().check_same_history(origin)?;
         }
+
         let mut mirror = Mirror::open(&*self.cluster).await?;
         mirror.restore(repository, &manifest, &mut self.progress.reached, meter).await?;
 
@@ -318,7 +347,8 @@ impl StandbyWriter {
         self.save(Stage::AtCheckpoint).await
     }
 
-    /// The journal and the new data lie beside the old for a while. A disk that fills up would stop the step halfway.
+    /// Checks that the stores have space for a restart, during which the journal and the new data are stored beside the
+    /// old data. A full disk would stop the step halfway.
     async fn check_space(&self, start: &StartPoint) -> Result<()> {
         let stores = self.cluster.stores().await?;
         let backup_bytes: u64 = start.manifest.files().map(|file| file.stored_bytes).sum();
@@ -363,11 +393,11 @@ pub(super) fn check_no_data_loss(
     }
 
     // Stamps are compared only over their last timelines. Within one location, its owner has compared the rest.
-    let own_stamp = reached.origin.as_ref().and_then(|origin| origin.stamp.as_ref());
-    let stamps = start.header.stamp.as_ref().zip(own_stamp);
-    let is_proven = stamps.is_some_and(|(new, own)| new.contains(own));
-    let has_fewer_stamps = stamps.is_some_and(|(new, own)| new.sequence < own.sequence);
-    if !is_same_location(&log.url, url) && !is_proven {
+    let applied_stamp = reached.origin.as_ref().and_then(|origin| origin.stamp.as_ref());
+    let stamps = start.header.stamp.as_ref().zip(applied_stamp);
+    let continues_history = stamps.is_some_and(|(new, applied)| new.contains(applied));
+    let has_fewer_stamps = stamps.is_some_and(|(new, applied)| new.sequence < applied.sequence);
+    if !is_same_location(&log.url, url) && !continues_history {
         return Err(Error::Refused(format!(
             "{url} is not known to continue the history of {}",
             log.url
@@ -386,25 +416,24 @@ pub(super) fn check_no_data_loss(
     Ok(())
 }
 
+/// Whether two URLs are equal apart from trailing slashes.
 pub(super) fn is_same_location(one: &str, other: &str) -> bool {
     one.trim_end_matches('/') == other.trim_end_matches('/')
 }
 
-/// Waits until the stores serve `cluster`. A store that is down hears of the writer when it registers.
+/// Waits, for a limited time, until the stores accept the requests of the connection `cluster`. A store that is down
+/// learns of the writer when it registers.
 async fn wait_for_stores(cluster: &dyn Admin) -> Result<()> {
     let wait = async |store_id| {
-        // There is no such cut, so this changes nothing.
+        // The probe releases a cut that does not exist, so it changes nothing.
         let probe = || cluster.client().send_cut_step(StoreId::new(store_id), 1, CutStep::Release);
         while let Err(skerry_client::Error::Invalid(_)) = probe().await {
             sleep(cluster, STORE_POLL_INTERVAL).await;
         }
     };
+
     let stores = cluster.stores().await?;
-    timeout(
-        cluster.client().runtime(),
-        STORE_TIMEOUT,
-        join_all(stores.iter().map(|store| wait(store.store_id))),
-    )
-    .await;
+    let all_stores = join_all(stores.iter().map(|store| wait(store.store_id)));
+    timeout(cluster.client().runtime(), STORE_TIMEOUT, all_stores).await;
     Ok(())
 }
