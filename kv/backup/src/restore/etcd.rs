@@ -1,5 +1,7 @@
-//! The part of a restore for etcd's tenants. Each becomes a new tenant. One that was ever written is deleted only
-//! if the operator asks to replace it, and only after the backup has been verified.
+//! Restores etcd tenants. Each is loaded into a newly created tenant.
+//!
+//! An existing tenant that has ever been written to is deleted only if the operator requests its replacement, and only
+//! after the backup has been verified.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,25 +32,30 @@ const DELETION_WAIT_SECONDS: u32 = 300;
 /// The tenants to restore.
 #[derive(Default)]
 pub(super) struct EtcdRestore {
+    /// The number of the backup from which the tenants are read.
     backup: u64,
     /// The cluster that made the backup.
     cluster_id: u64,
-    /// With their new names, and with their revisions after the log.
+    /// The selected tenants, with their new names and with the revisions that they reach after the log is replayed.
     tenants: Vec<EtcdTenant>,
+    /// Whether the one selected tenant is restored under another name.
     is_renamed: bool,
+    /// Whether an existing tenant of the same name may be deleted.
     may_replace: bool,
-    /// Version 0.1.0 accepts only certificates with a tenant's own id.
+    /// Whether any store runs version 0.1.0, which accepts only certificates with a tenant's own id.
     has_old_stores: bool,
     /// The tenant that is replaced.
     replaced: Option<EtcdTenantInfo>,
+    /// The part of the log to replay after the backup, with the filter in its initial state.
     log: Option<(Replay, TenantFilter)>,
     /// The ids of the tenants that an interrupted restore has left in the cluster.
     unfinished_ids: Vec<u32>,
-    /// Describes what the backup could not read.
+    /// A message for each selected tenant that the backup could not read.
     pub(super) unread: Vec<String>,
 }
 
 impl EtcdRestore {
+    /// Determines the tenants to restore, and their revisions. Without a `selection`, all tenants are restored.
     pub(super) async fn select(
         moment: &Moment<'_>,
         replay: Option<Replay>,
@@ -56,7 +63,8 @@ impl EtcdRestore {
     ) -> Result<EtcdRestore> {
         let repository = moment.repository;
 
-        // Only the log has tenants between backups, and the later backup may have the mistake that is to be undone.
+        // A backup has no history of its tenants. For a moment between two backups, use the earlier one, because the
+        // later one may contain the mistake that is to be undone.
         let mut earlier = None;
         if moment.ts < moment.manifest.ts {
             earlier = repository.newest_intact_manifest(moment.manifest.number - 1).await?;
@@ -76,29 +84,30 @@ impl EtcdRestore {
             unread,
             ..EtcdRestore::default()
         };
+
         if let Some(replay) = replay.filter(|replay| replay.etcd_last > replay.from.last) {
-            with_log_advice(
-                repository,
-                restore.add_log(repository, manifest, replay, selection).await,
-            )
-            .await?;
+            let result = restore.add_log(repository, manifest, replay, selection).await;
+            with_log_advice(repository, result).await?;
         }
 
         let Some(TenantSelection { name, new_name, revision, replace }) = selection else {
             return Ok(restore);
         };
+
         restore.may_replace = *replace;
         restore.tenants.retain(|tenant| tenant.name == *name);
         let Some(tenant) = restore.tenants.first_mut() else {
             let source = replay.map_or(format!("backup {backup}"), |_| "that moment".into());
             return Err(Error::Refused(format!("{source} has no etcd tenant {name}")));
         };
-        if let Some(wanted) = revision.filter(|wanted| *wanted != tenant.revision) {
+
+        if let Some(revision) = revision.filter(|revision| *revision != tenant.revision) {
             return Err(Error::Refused(format!(
-                "the log lacks revision {wanted} of {name}; the nearest before it is {}",
+                "the log lacks revision {revision} of {name}; the nearest before it is {}",
                 tenant.revision
             )));
         }
+
         if let Some(new_name) = new_name {
             tenant.name = new_name.clone();
             restore.is_renamed = true;
@@ -114,10 +123,11 @@ impl EtcdRestore {
         replay: Replay,
         selection: Option<&TenantSelection>,
     ) -> Result<()> {
+        // Restrict the replay to tenants: it advances neither transactional nor raw keys.
         let replay = Replay { ts: replay.from.ts, last: replay.etcd_last, raw_last: 0, ..replay };
-        let head = repository.segment_header(replay.last).await?;
-        let listed = &head.tenants;
-        if listed.is_empty() && self.tenants.is_empty() {
+        let header = repository.segment_header(replay.last).await?;
+        let in_log = &header.tenants;
+        if in_log.is_empty() && self.tenants.is_empty() {
             return Ok(());
         }
 
@@ -140,55 +150,57 @@ impl EtcdRestore {
 
         // The log has no deletion for a tenant that lived only between two of its listings.
         let backup_end_ts = backup.origin().ts;
-        filter.tenants.retain(|_, (id, _)| !head.is_tenant_deleted(*id, backup_end_ts));
+        filter.tenants.retain(|_, (id, _)| !header.is_tenant_deleted(*id, backup_end_ts));
 
         let mut in_backup: BTreeMap<u32, EtcdTenant> =
             self.tenants.drain(..).map(|tenant| (tenant.id, tenant)).collect();
         for (name, (id, revision)) in filter.tenants {
-            let old = in_backup.remove(&id).unwrap_or_default();
-            let settings = listed.get(&id).map_or(old.settings, |tenant| tenant.settings.clone());
-            self.tenants.push(EtcdTenant { id, name, revision, settings, ..old });
+            let backed_up = in_backup.remove(&id).unwrap_or_default();
+            let settings =
+                in_log.get(&id).map_or(backed_up.settings, |tenant| tenant.settings.clone());
+            self.tenants.push(EtcdTenant { id, name, revision, settings, ..backed_up });
         }
         self.tenants.sort_by_key(|tenant| tenant.id);
         Ok(())
     }
 
-    /// Checks that the names are free. Returns what it has left out.
+    /// Checks that the tenants' names are free, or may be freed. Returns a message for each tenant that it skips.
     pub(super) async fn check_names(
         &mut self,
         cluster: &dyn Admin,
         destination: &Destination,
     ) -> Result<Vec<String>> {
-        let mut left_out = Vec::new();
+        let mut skipped = Vec::new();
         if self.tenants.is_empty() {
-            return Ok(left_out);
+            return Ok(skipped);
         }
 
-        // That version reports its split size, but not the largest size of a region.
+        // Version 0.1.0 reports its split size, but not the maximum size of a region.
         let stores = cluster.stores().await?;
         self.has_old_stores =
             stores.iter().any(|store| store.split_size > 0 && store.region_size_max == 0);
 
-        for found in live_tenants(cluster).await? {
-            let name = &found.name;
+        for existing in live_tenants(cluster).await? {
+            let name = &existing.name;
             if self.has_tenant(name) && self.may_replace {
                 self.check_replacement(name, cluster.id(), &stores)?;
-                self.replaced = Some(found);
+                self.replaced = Some(existing);
                 continue;
             }
-            if !self.has_tenant(name) || is_unused_default(cluster, &found).await? {
+            if !self.has_tenant(name) || is_unused_default(cluster, &existing).await? {
                 continue;
             }
-            if cluster.is_tenant_loading(found.id).await? {
+
+            if cluster.is_tenant_loading(existing.id).await? {
                 if !destination.resume && !destination.restart {
                     return Err(Error::Refused(format!(
                         "an earlier restore or import of the etcd tenant {name} has not ended; add --restart"
                     )));
                 }
-                self.unfinished_ids.push(found.id);
+                self.unfinished_ids.push(existing.id);
             } else if destination.resume || destination.overwrite {
                 self.tenants.retain(|tenant| tenant.name != *name);
-                left_out.push(format!("the etcd tenant {name}, which exists already"));
+                skipped.push(format!("the etcd tenant {name}, which exists already"));
             } else {
                 return Err(Error::Refused(format!(
                     "the etcd tenant {name} exists already; with --etcd-tenant, add --into-etcd-tenant for another \
@@ -196,10 +208,10 @@ impl EtcdRestore {
                 )));
             }
         }
-        Ok(left_out)
+        Ok(skipped)
     }
 
-    /// Refuses to delete a tenant for a backup that may not be meant, or that could not be written.
+    /// Refuses to replace a tenant from another cluster's backup, which may be a mistake, or while a disk is full.
     fn check_replacement(&self, name: &str, cluster_id: u64, stores: &[StoreStats]) -> Result<()> {
         if self.cluster_id != cluster_id {
             return Err(Error::Refused(format!(
@@ -217,7 +229,7 @@ impl EtcdRestore {
         Ok(())
     }
 
-    /// Leaves out the tenants with a corrupted file, and returns the reasons.
+    /// Verifies the data files. Skips each tenant that has a corrupted one, and returns a message for it.
     pub(super) async fn check_files(
         &mut self,
         repository: &Repository,
@@ -242,11 +254,12 @@ impl EtcdRestore {
         Ok(corrupted)
     }
 
+    /// Creates the tenants, loads the backup and the log into them, and opens them to clients.
     pub(super) async fn run(
         &self,
         cluster: &dyn Admin,
         repository: &Repository,
-        restored: &mut RestoreReport,
+        report: &mut RestoreReport,
         meter: &ProgressMeter<'_>,
     ) -> Result<()> {
         if self.tenants.is_empty() {
@@ -257,19 +270,19 @@ impl EtcdRestore {
         meter.begin_stage("writing etcd tenants", self.part_count());
         let mut new_ids = BTreeMap::new();
         for tenant in &self.tenants {
-            let new = self.new_tenant(cluster, tenant)?;
-            let preferred_id = new.preferred_id;
-            let inherits_certificates = new.settings.certificate_id.is_some();
-            let id = cluster.create_tenant(new).await?.id;
+            let request = self.new_tenant(cluster, tenant)?;
+            let preferred_id = request.preferred_id;
+            let inherits_certificates = request.settings.certificate_id.is_some();
+            let id = cluster.create_tenant(request).await?.id;
             load_parts(cluster, repository, id, &tenant.parts, meter).await?;
 
             new_ids.insert(tenant.id, id);
             if id != preferred_id && !inherits_certificates {
-                restored.renumbered_tenants.push(tenant.name.clone());
+                report.renumbered_tenants.push(tenant.name.clone());
             }
-            // At once, so that a restore which resumes need not write it again.
+            // Without a log the tenant is complete. Open it now, so that a resumed restore need not write it again.
             if self.log.is_none() {
-                self.finish_load(cluster, tenant, id, restored).await?;
+                self.finish_load(cluster, tenant, id, report).await?;
             }
         }
 
@@ -287,7 +300,7 @@ impl EtcdRestore {
         replay.run(repository, REPLAY_MEMORY_BYTES, meter, write).await?;
 
         for tenant in &self.tenants {
-            self.finish_load(cluster, tenant, new_ids[&tenant.id], restored).await?;
+            self.finish_load(cluster, tenant, new_ids[&tenant.id], report).await?;
         }
         Ok(())
     }
@@ -315,27 +328,30 @@ impl EtcdRestore {
         Ok(NewEtcdTenant { name: tenant.name.clone(), preferred_id, settings, needs_load: true })
     }
 
-    /// Deletes the replaced tenant, and those that hold a name and no data of a client. Each is asked again, because
-    /// reading the backup may have taken hours. An unfinished one may be of another backup, so it is not continued.
+    /// Deletes the tenants whose names are needed: the replaced one, unfinished ones, and an unused default tenant.
+    ///
+    /// Their state is checked again, because verifying the backup may have taken hours. An unfinished tenant may come
+    /// from another backup, so its load is not continued.
     async fn free_names(&self, cluster: &dyn Admin) -> Result<()> {
-        for found in
-            live_tenants(cluster).await?.iter().filter(|found| self.has_tenant(&found.name))
+        for existing in
+            live_tenants(cluster).await?.iter().filter(|existing| self.has_tenant(&existing.name))
         {
-            let is_unfinished = self.unfinished_ids.contains(&found.id)
-                && cluster.is_tenant_loading(found.id).await?;
+            let is_unfinished = self.unfinished_ids.contains(&existing.id)
+                && cluster.is_tenant_loading(existing.id).await?;
             let is_replaced =
-                self.replaced.as_ref().is_some_and(|replaced| replaced.id == found.id);
-            if is_replaced || is_unfinished || is_unused_default(cluster, found).await? {
-                cluster.delete_tenant(&found.name).await?;
+                self.replaced.as_ref().is_some_and(|replaced| replaced.id == existing.id);
+            if is_replaced || is_unfinished || is_unused_default(cluster, existing).await? {
+                cluster.delete_tenant(&existing.name).await?;
             }
         }
 
-        // A name is free only once the data is gone. After the wait, the scheduler's refusal says so.
+        // A name is free only once the data is gone. If the wait times out, the scheduler refuses the creation later.
         for _ in 0..DELETION_WAIT_SECONDS {
             let tenants = cluster.etcd_tenants().await?;
-            if !tenants.iter().any(|found| {
-                found.state == EtcdTenantState::Deleting && self.has_tenant(&found.name)
-            }) {
+            let is_deleting = tenants.iter().any(|tenant| {
+                tenant.state == EtcdTenantState::Deleting && self.has_tenant(&tenant.name)
+            });
+            if !is_deleting {
                 break;
             }
             sleep(cluster, Duration::from_secs(1)).await;
@@ -343,19 +359,20 @@ impl EtcdRestore {
         Ok(())
     }
 
+    /// Opens the new tenant `id`, into which `tenant` was loaded, and adds it to the report.
     async fn finish_load(
         &self,
         cluster: &dyn Admin,
         tenant: &EtcdTenant,
         id: u32,
-        restored: &mut RestoreReport,
+        report: &mut RestoreReport,
     ) -> Result<()> {
         finish_tenant_load(cluster, id, tenant.revision).await?;
-        restored.pairs +=
+        report.pairs +=
             if self.log.is_some() { cluster.count_tenant_keys(id).await? } else { tenant.keys };
 
         let and_log = if self.log.is_some() { " and the log" } else { "" };
-        restored.notes.push(format!(
+        report.notes.push(format!(
             "The etcd tenant {} is as of backup {}{and_log}, revision {}.",
             tenant.name, self.backup, tenant.revision
         ));
@@ -384,14 +401,8 @@ async fn load_change(
         }
         TenantChange::Export(json) => {
             cluster.load_tenant(tenant_id, Load { clear: true, ..Load::default() }).await?;
-            load_parts(
-                cluster,
-                repository,
-                tenant_id,
-                &parse_parts(&json)?,
-                &ProgressMeter::silent(),
-            )
-            .await
+            let parts = parse_parts(&json)?;
+            load_parts(cluster, repository, tenant_id, &parts, &ProgressMeter::silent()).await
         }
         TenantChange::Revisions(_) | TenantChange::Deleted(()) => Ok(()),
     }

@@ -12,7 +12,7 @@ use crate::meter::ProgressMeter;
 use crate::range::{KeySelection, Keyspace, split_keyspace_prefix};
 use crate::repository::Repository;
 
-/// The selected keys of a replay.
+/// A replay of the log, restricted to the selected keyspaces and keys.
 pub(super) struct LogRestore<'a> {
     pub(super) repository: &'a Repository,
     pub(super) replay: Replay,
@@ -21,30 +21,34 @@ pub(super) struct LogRestore<'a> {
 }
 
 impl LogRestore<'_> {
-    /// Reads all without writing, and adds to `contents`. Returns the ranges that are unknown at the moment.
+    /// Runs the replay without writing, and adds a summary of its writes to `contents`.
+    ///
+    /// Returns the selected ranges whose contents are unknown at the restored timestamp.
     pub(super) async fn check(
         &self,
         contents: &mut BTreeMap<Keyspace, KeyspaceSummary>,
-        is_whole: bool,
+        selects_all: bool,
         meter: &ProgressMeter<'_>,
     ) -> Result<Vec<DeletedRange>> {
         let LogRestore { repository, replay, keyspaces, keys } = *self;
-        let note = async |write| {
+        let has_keyspaces = keyspaces != [None];
+
+        let summarize = async |write| {
             match write {
                 ReplayWrite::Records(space, records) => {
                     for record in &records {
-                        let (keyspace, key) =
-                            split_keyspace_prefix(&record.key, keyspaces != [None]);
-                        if is_whole || keys.contains(key) && keyspaces.contains(&keyspace) {
-                            let bytes = key.len() + keys.new_prefix.len() - keys.old_prefix.len();
-                            let contents = contents.entry(keyspace).or_default();
-                            contents.add(space, bytes, bytes + record.value.len());
+                        let (keyspace, key) = split_keyspace_prefix(&record.key, has_keyspaces);
+                        if selects_all || (keys.contains(key) && keyspaces.contains(&keyspace)) {
+                            let key_bytes =
+                                key.len() + keys.new_prefix.len() - keys.old_prefix.len();
+                            let summary = contents.entry(keyspace).or_default();
+                            summary.add(space, key_bytes, key_bytes + record.value.len());
                         }
                     }
                 }
-                // The place must be empty too, or the restore would delete keys that it has not written.
-                ReplayWrite::DeleteRange(space @ (Space::Raw | Space::Transactional), erased) => {
-                    for keyspace in self.affected_keyspaces(space, &erased) {
+                // The destination of a deletion must be empty too, or the restore would delete keys of others.
+                ReplayWrite::DeleteRange(space @ (Space::Raw | Space::Transactional), deleted) => {
+                    for keyspace in self.affected_keyspaces(space, &deleted) {
                         contents.entry(keyspace).or_default().add(space, 0, 0);
                     }
                 }
@@ -52,13 +56,14 @@ impl LogRestore<'_> {
             }
             Ok(())
         };
+
         meter.begin_stage("checking the log", replay.segment_count());
-        let mut gaps = replay.run(repository, REPLAY_MEMORY_BYTES, meter, note).await?.gaps;
+        let mut gaps = replay.run(repository, REPLAY_MEMORY_BYTES, meter, summarize).await?.gaps;
         gaps.retain(|gap| self.affected_keyspaces(Space::Transactional, gap).next().is_some());
         Ok(gaps)
     }
 
-    /// Returns the number of puts and deletes.
+    /// Applies the replay to `targets`. Returns the number of puts and deletes.
     pub(super) async fn run(
         &self,
         targets: &Targets<'_>,
@@ -66,25 +71,28 @@ impl LogRestore<'_> {
         meter: &ProgressMeter<'_>,
     ) -> Result<u64> {
         let mut count = 0;
-        let has = |space| contents.values().any(|contents| contents.spaces.contains(&space));
+        let is_restored = |space| contents.values().any(|summary| summary.spaces.contains(&space));
         let write = async |write| {
-            // The two rare spaces are reloaded although they are empty, and the cluster may not have them.
-            if !matches!(write, ReplayWrite::DeleteRange(space, _) if !has(space)) {
+            // The log reloads the raw column families lock and write even if they are empty, and this cluster may not
+            // have them.
+            if !matches!(write, ReplayWrite::DeleteRange(space, _) if !is_restored(space)) {
                 count += apply_write(write, targets, meter).await?;
             }
             Ok(())
         };
+
         meter.begin_stage("replaying the log", self.replay.segment_count());
         self.replay.run(self.repository, REPLAY_MEMORY_BYTES, meter, write).await?;
         Ok(count)
     }
 
+    /// Returns the selected keyspaces in which `deleted` overlaps the selected keys.
     fn affected_keyspaces(
         &self,
         space: Space,
-        erased: &DeletedRange,
+        deleted: &DeletedRange,
     ) -> impl Iterator<Item = Keyspace> {
-        let range = KeyBounds::new(&erased.start, &erased.end);
+        let range = KeyBounds::new(&deleted.start, &deleted.end);
         self.keyspaces
             .iter()
             .copied()

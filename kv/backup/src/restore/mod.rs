@@ -1,4 +1,4 @@
-//! Restores a moment of a location into a running cluster.
+//! Restores the data of one point in time from a backup location into a running cluster.
 //!
 //! 1. Find the backup for the moment, and the part of the log that follows it (`source`).
 //! 2. Read all of that without writing. Check that it fits the cluster, and that its destination is empty (`plan`).

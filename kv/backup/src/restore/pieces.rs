@@ -1,8 +1,8 @@
 //! Writes one moment of a backup to a cluster.
 //!
 //! 1. Read all pairs without writing, so that a corrupted backup changes nothing.
-//! 2. For some regions' worth of pieces: split off their regions, and scatter them while they are empty.
-//! 3. Write these pieces, the regions taking turns so that all stores work. Go back to step 2.
+//! 2. Take the pieces for one *round* of regions. Split off these regions, and scatter them while they are empty.
+//! 3. Write these pieces, alternating between the regions so that all stores are busy. Go back to step 2.
 //!
 //! The writing is not atomic. The order of the pieces depends only on the moment and the selected keys, so a restore
 //! that was interrupted resumes from a count.
@@ -36,35 +36,39 @@ use crate::target::{
     Checkpoint, Pair, REGION_BYTES, RestoreHooks, Target, batch_bytes, split_near,
 };
 
-/// The regions of steps 2 and 3. Empty ones would be merged again if all were split off at the start.
+/// The number of regions that are split off and filled together. If all were split off at the start, the empty ones
+/// would be merged again.
 const REGIONS_PER_ROUND: usize = 32;
-/// The keyspaces to which the changes of the log are written at once.
+/// The number of keyspaces to which changes of the log are written at once.
 const KEYSPACE_CONCURRENCY: usize = 8;
-/// A store has neither the memory nor the time for a larger piece.
+/// The largest piece that is given to a store as a job. A store has neither the memory nor the time for more.
 const JOB_BYTES_MAX: u64 = 32 << 20;
 
 /// The part of a moment that is to be restored.
 pub(crate) struct PieceRestore<'a> {
     moment: &'a Moment<'a>,
-    /// `None` for all.
+    /// The selected keyspaces, or `None` for all.
     keyspaces: Option<&'a [Keyspace]>,
     keys: &'a KeySelection,
-    /// In the order of writing.
+    /// The selected pieces, in the order in which they are written.
     steps: Vec<Step<'a>>,
-    /// No checkpoint passes the first corrupted piece, so that a later run lists it again, or writes it.
+    /// The index of the first step with a corrupted piece, or `u64::MAX`. No saved checkpoint passes it, so that a
+    /// resumed restore reports the piece again, or writes it.
     first_corrupted: u64,
 }
 
+/// One piece to write.
 struct Step<'a> {
     piece: &'a Piece,
-    /// Counts the regions that the pieces will fill.
+    /// The index of the piece's region among those that the restore will fill.
     region: usize,
+    /// Whether a region is split off at the piece's first key.
     starts_region: bool,
-    /// Empty unless it was checked, is whole, and has selected pairs.
+    /// The result of the check. Empty if the piece is unchecked or corrupted, or has no selected pairs.
     summaries: Vec<BatchSummary>,
 }
 
-/// Some of the selected pairs of a piece, all in one keyspace.
+/// Describes a batch of selected pairs of one piece, all in the same keyspace.
 #[derive(Serialize, Deserialize)]
 struct BatchSummary {
     keyspace: Option<u32>,
@@ -73,14 +77,16 @@ struct BatchSummary {
     pair_bytes_max: usize,
 }
 
+/// The destination of each keyspace, by its id in the backup.
 pub(crate) type Targets<'a> = BTreeMap<Keyspace, Target<'a>>;
 
 /// What a restore would write to one keyspace.
 #[derive(Debug, Default)]
 pub(crate) struct KeyspaceSummary {
     pub(crate) spaces: BTreeSet<Space>,
-    /// The longest key, and the largest key with its value.
+    /// The size of the longest key.
     pub(crate) key_bytes_max: usize,
+    /// The size of the largest key together with its value.
     pub(crate) pair_bytes_max: usize,
 }
 
@@ -92,6 +98,7 @@ impl KeyspaceSummary {
     }
 }
 
+/// The result of reading the selected pieces without writing.
 #[derive(Debug, Default)]
 pub(crate) struct CheckReport<'a> {
     pub(crate) contents: BTreeMap<Keyspace, KeyspaceSummary>,
@@ -100,23 +107,29 @@ pub(crate) struct CheckReport<'a> {
 }
 
 impl<'a> PieceRestore<'a> {
-    /// Selects `keys` of `keyspaces`, or with `None` of all.
+    /// Selects `keys` in each of `keyspaces`, or in all keyspaces if that is `None`.
     pub(crate) fn new(
         moment: &'a Moment<'a>,
         keyspaces: Option<&'a [Keyspace]>,
         keys: &'a KeySelection,
     ) -> PieceRestore<'a> {
-        let none =
+        let unplanned =
             PieceRestore { moment, keyspaces, keys, steps: Vec::new(), first_corrupted: u64::MAX };
-        let is_needed =
-            |it: &&Piece| it.files().next().is_some() && none.overlaps(it.space, it.bounds());
-        PieceRestore { steps: plan_steps(moment.pieces.iter().copied().filter(is_needed)), ..none }
+        let is_needed = |piece: &&Piece| {
+            piece.files().next().is_some() && unplanned.overlaps(piece.space, piece.bounds())
+        };
+        PieceRestore {
+            steps: plan_steps(moment.pieces.iter().copied().filter(is_needed)),
+            ..unplanned
+        }
     }
 
     /// Returns the gaps in the selected keys at `ts`.
     pub(crate) fn gaps_at(&self, ts: u64) -> impl Iterator<Item = &'a Gap> {
-        let all = self.moment.manifest.gaps.iter();
-        all.filter(move |gap| gap.contains(ts) && self.overlaps(Space::Transactional, gap.bounds()))
+        let gaps = self.moment.manifest.gaps.iter();
+        gaps.filter(move |gap| {
+            gap.contains(ts) && self.overlaps(Space::Transactional, gap.bounds())
+        })
     }
 
     /// Returns the nearest timestamps before and after the moment at which the selected keys have no gap.
@@ -132,96 +145,111 @@ impl<'a> PieceRestore<'a> {
         [earlier, later]
     }
 
-    /// Step 1, for the pieces after a checkpoint. [`PieceRestore::tracker`] writes only those that have passed it.
+    /// Reads and verifies the pieces after the checkpoint `from`, without writing. [`PieceRestore::run`] writes only
+    /// the pieces that have passed this check.
     pub(crate) async fn check(
         &mut self,
         from: Checkpoint,
         workers: &StoreWorkers,
         meter: &ProgressMeter<'_>,
     ) -> Result<CheckReport<'a>> {
-        let places = from.done as usize..self.steps.len();
-        meter.begin_stage("checking files", places.len());
-        let check = async |place: usize| {
-            let piece = self.steps[place].piece;
-            let by_store = match workers.round_robin_store(place).filter(|_| fits_in_job(piece)) {
+        let indexes = from.done as usize..self.steps.len();
+        meter.begin_stage("checking files", indexes.len());
+
+        let check = async |index: usize| {
+            let piece = self.steps[index].piece;
+            let by_store = match workers.round_robin_store(index).filter(|_| fits_in_job(piece)) {
                 Some(store) => workers.run(store, || self.job(piece, Vec::new()), meter).await,
                 None => None,
             };
-            let found = match by_store {
-                Some(found) => Ok(found),
+            // If no store has done the job, this process reads the piece itself.
+            let result = match by_store {
+                Some(summaries) => Ok(summaries),
                 None => self.check_piece(piece).await,
             };
+
             meter.add_bytes(piece.files().map(|file| file.stored_bytes).sum());
             meter.step();
-            match found {
-                Ok(_) | Err(Error::Corrupted { .. }) => Ok((place, found)),
+            match result {
+                Ok(_) | Err(Error::Corrupted { .. }) => Ok((index, result)),
                 Err(error) => Err(error),
             }
         };
-        let results: Vec<_> = stream::iter(places)
+        let results: Vec<_> = stream::iter(indexes)
             .map(&check)
             .buffer_unordered(workers.concurrency())
             .try_collect()
             .await?;
-        let mut checked = CheckReport::default();
-        for (place, found) in results {
-            let step = &mut self.steps[place];
-            match found {
-                Ok(found) => step.summaries = found,
+
+        let mut report = CheckReport::default();
+        for (index, result) in results {
+            let step = &mut self.steps[index];
+            match result {
+                Ok(summaries) => step.summaries = summaries,
                 Err(error) => {
-                    checked.corrupted.push((step.piece, error));
-                    self.first_corrupted = self.first_corrupted.min(place as u64);
+                    report.corrupted.push((step.piece, error));
+                    self.first_corrupted = self.first_corrupted.min(index as u64);
                 }
             }
-            for found in &step.summaries {
-                let contents =
-                    checked.contents.entry(keyspace_from_id(found.keyspace)).or_default();
-                contents.add(step.piece.space, found.key_bytes_max, found.pair_bytes_max);
+
+            for batch in &step.summaries {
+                let summary = report.contents.entry(keyspace_from_id(batch.keyspace)).or_default();
+                summary.add(step.piece.space, batch.key_bytes_max, batch.pair_bytes_max);
             }
         }
-        checked.corrupted.sort_by_key(|(piece, _)| (piece.space, piece.start.clone()));
-        Ok(checked)
+
+        report.corrupted.sort_by_key(|(piece, _)| (piece.space, piece.start.clone()));
+        Ok(report)
     }
 
-    /// Steps 2 and 3, for each keyspace that has a target. Returns the number of pairs, with those of the checkpoint.
+    /// Writes the pieces after `checkpoint`, for each keyspace that has a target. Returns the number of pairs written,
+    /// including those that the checkpoint counts.
     pub(crate) fn run<'run>(
         &'run self,
         targets: &'run Targets<'_>,
-        scheduler: &'run dyn RestoreHooks,
-        mut reached: Checkpoint,
+        hooks: &'run dyn RestoreHooks,
+        mut checkpoint: Checkpoint,
         workers: &'run StoreWorkers,
         meter: &'run ProgressMeter<'_>,
     ) -> LocalBoxFuture<'run, Result<u64>> {
         Box::pin(async move {
-            let steps = self.steps.get(reached.done as usize..).unwrap_or_default();
+            let steps = self.steps.get(checkpoint.done as usize..).unwrap_or_default();
             meter.begin_stage("writing keys", steps.len());
+
             for round in steps.chunk_by(|one, other| one.round() == other.round()) {
                 let starts = round.iter().filter(|step| step.starts_region);
-                split_near(scheduler, starts.filter_map(|step| step.boundary(targets))).await;
+                split_near(hooks, starts.filter_map(|step| step.boundary(targets))).await;
+
+                // The results arrive in order, so a count of finished steps is enough to resume from.
                 let has_failed = Cell::new(false);
                 let mut writes = stream::iter(round.iter().take_while(|_| !has_failed.get()))
                     .map(|step| self.write(step, targets, workers, meter))
                     .buffered(workers.concurrency());
-                while let Some(pairs) = writes.next().await {
-                    let Ok(pairs) = pairs else {
-                        // A job that is still running could overwrite what the next command writes.
+                while let Some(result) = writes.next().await {
+                    let Ok(pairs) = result else {
+                        // Start no further writes, and wait for those in flight: they could overwrite what the next
+                        // command writes.
                         has_failed.set(true);
                         writes.count().await;
                         workers.wait_for_lost_jobs().await;
-                        return pairs;
+                        return result;
                     };
-                    reached = Checkpoint { done: reached.done + 1, pairs: reached.pairs + pairs };
+
+                    checkpoint =
+                        Checkpoint { done: checkpoint.done + 1, pairs: checkpoint.pairs + pairs };
                     meter.step();
-                    if reached.done <= self.first_corrupted {
-                        scheduler.save_checkpoint(reached);
+                    if checkpoint.done <= self.first_corrupted {
+                        hooks.save_checkpoint(checkpoint);
                     }
                 }
             }
+
             workers.wait_for_lost_jobs().await;
-            Ok(reached.pairs)
+            Ok(checkpoint.pairs)
         })
     }
 
+    /// Writes one piece, if possible as a job on the store that leads its region. Returns the number of pairs written.
     async fn write(
         &self,
         step: &Step<'_>,
@@ -230,16 +258,17 @@ impl<'a> PieceRestore<'a> {
         meter: &ProgressMeter<'_>,
     ) -> Result<u64> {
         let Some(boundary) = step.boundary(targets) else { return Ok(0) };
-        let target_of = |found: &BatchSummary| {
-            let target = targets.get(&keyspace_from_id(found.keyspace))?;
+        let target_of = |batch: &BatchSummary| {
+            let target = targets.get(&keyspace_from_id(batch.keyspace))?;
             Some(JobTarget {
-                from: found.keyspace,
+                from: batch.keyspace,
                 into: keyspace_to_id(target.client.keyspace()),
                 now_seconds: (target.now_seconds)(),
                 batch_bytes_max: batch_bytes(meter),
             })
         };
         let job = || self.job(step.piece, step.summaries.iter().filter_map(target_of).collect());
+
         if fits_in_job(step.piece)
             && let Some(store) = workers.leader_at(&boundary).await
             && let Some(pairs) = workers.run(store, job, meter).await
@@ -249,6 +278,8 @@ impl<'a> PieceRestore<'a> {
         self.write_piece(step.piece, targets, meter).await
     }
 
+    /// Builds the job with which a store writes `piece`, or only checks it if `targets` is empty. The job carries only
+    /// the parts of the manifest that it needs.
     fn job(&self, piece: &Piece, targets: Vec<JobTarget>) -> Job {
         let Manifest { number, ts, since, ref cluster, .. } = *self.moment.manifest;
         let gaps = self
@@ -257,27 +288,32 @@ impl<'a> PieceRestore<'a> {
             .filter(|gap| gap.bounds().overlaps(&piece.bounds()))
             .cloned()
             .collect();
+
         // One keyspace is enough to show that keys have prefixes.
         let keyspaces =
             cluster.keyspaces.iter().take(1).map(|(name, id)| (name.clone(), *id)).collect();
         let cluster = ClusterMetadata { keyspaces, ..ClusterMetadata::default() };
+
         Job::ReadPiece(Box::new(PieceJob {
             manifest: Manifest { number, ts, since, gaps, cluster, ..Manifest::default() },
             piece: piece.clone(),
             ts: self.moment.ts,
-            keyspaces: self.keyspaces.map(|all| all.iter().copied().map(keyspace_to_id).collect()),
+            keyspaces: self
+                .keyspaces
+                .map(|selected| selected.iter().copied().map(keyspace_to_id).collect()),
             keys: self.keys.clone(),
             targets,
         }))
     }
 
+    /// Reads a piece in this process, and summarizes its selected pairs.
     async fn check_piece(&self, piece: &Piece) -> Result<Vec<BatchSummary>> {
-        let all = RefCell::new(Vec::new());
-        let note = async |keyspace, pairs: Vec<Pair>| {
+        let summaries = RefCell::new(Vec::new());
+        let summarize = async |keyspace, pairs: Vec<Pair>| {
             let key_bytes = |pair: &Pair| {
                 pair.key.len() + self.keys.new_prefix.len() - self.keys.old_prefix.len()
             };
-            all.borrow_mut().push(BatchSummary {
+            summaries.borrow_mut().push(BatchSummary {
                 keyspace: keyspace_to_id(keyspace),
                 first_key: pairs[0].key.clone(),
                 key_bytes_max: pairs.iter().map(key_bytes).fold(0, usize::max),
@@ -288,10 +324,12 @@ impl<'a> PieceRestore<'a> {
             });
             Ok(())
         };
-        self.read(piece, note).await?;
-        Ok(all.into_inner())
+
+        self.read(piece, summarize).await?;
+        Ok(summaries.into_inner())
     }
 
+    /// Writes a piece from this process. Returns the number of pairs written.
     async fn write_piece(
         &self,
         piece: &Piece,
@@ -301,38 +339,44 @@ impl<'a> PieceRestore<'a> {
         let written = Cell::new(0);
         let write = async |keyspace, pairs| {
             let Some(target) = targets.get(&keyspace) else { return Ok(()) };
-            target.write(pairs, meter).await.map(|count| written.set(written.get() + count))
+            let count = target.write(pairs, meter).await?;
+            written.set(written.get() + count);
+            Ok(())
         };
         self.read(piece, write).await?;
         Ok(written.get())
     }
 
-    /// Passes the selected pairs of a piece to `take`, some at a time.
+    /// Passes the selected pairs of a piece to `consume`, in batches that are never empty.
     async fn read(
         &self,
         piece: &Piece,
-        take: impl AsyncFn(Keyspace, Vec<Pair>) -> Result<()>,
+        consume: impl AsyncFn(Keyspace, Vec<Pair>) -> Result<()>,
     ) -> Result<()> {
-        let take = async |records| {
+        let select = async |records| {
             for (keyspace, mut pairs) in self.group_by_keyspace(piece, records) {
                 pairs.retain(|pair| self.keys.contains(&pair.key));
-                if !pairs.is_empty() && self.keyspaces.is_none_or(|all| all.contains(&keyspace)) {
-                    take(keyspace, pairs).await?;
+                if !pairs.is_empty()
+                    && self.keyspaces.is_none_or(|selected| selected.contains(&keyspace))
+                {
+                    consume(keyspace, pairs).await?;
                 }
             }
             Ok(())
         };
-        self.moment.read(piece, take).await
+        self.moment.read(piece, select).await
     }
 
+    /// Whether a range of region boundaries may contain selected keys.
     fn overlaps(&self, space: Space, range: KeyBounds<'_>) -> bool {
         let touches = |keyspace: &Keyspace| {
             let [start, end] = boundaries(space, *keyspace, self.keys);
             range.overlaps(&KeyBounds::new(&start, &end))
         };
-        self.keyspaces.is_none_or(|all| all.iter().any(touches))
+        self.keyspaces.is_none_or(|selected| selected.iter().any(touches))
     }
 
+    /// Groups records by keyspace, and strips the keyspace prefix from their keys.
     fn group_by_keyspace(
         &self,
         piece: &Piece,
@@ -353,20 +397,21 @@ impl Step<'_> {
         self.region / REGIONS_PER_ROUND
     }
 
-    /// Returns where its first pair is written, if any is.
+    /// Returns the region boundary at the lowest key that this step writes, or `None` if it writes nothing.
     fn boundary(&self, targets: &Targets<'_>) -> Option<Bytes> {
-        let boundary = |found: &BatchSummary| {
-            Some(
-                targets
-                    .get(&keyspace_from_id(found.keyspace))?
-                    .boundary(self.piece.space, &found.first_key),
-            )
+        let boundary = |batch: &BatchSummary| {
+            let target = targets.get(&keyspace_from_id(batch.keyspace))?;
+            Some(target.boundary(self.piece.space, &batch.first_key))
         };
         self.summaries.iter().filter_map(boundary).min()
     }
 }
 
 impl PieceJob {
+    /// Runs the job on a store. Returns the number of pairs written or, for a job without targets, their summaries.
+    ///
+    /// `arrived` is the runtime's time when the job was received. The clock for TTLs is the sender's, advanced by the
+    /// time since then.
     pub(crate) async fn run(
         self,
         arrived: Duration,
@@ -376,12 +421,14 @@ impl PieceJob {
     ) -> Result<serde_json::Value> {
         let moment =
             Moment { repository, manifest: &self.manifest, ts: self.ts, pieces: Vec::new() };
-        let keyspaces =
-            self.keyspaces.map(|all| all.into_iter().map(keyspace_from_id).collect::<Vec<_>>());
+        let keyspaces = self
+            .keyspaces
+            .map(|selected| selected.into_iter().map(keyspace_from_id).collect::<Vec<_>>());
         let restore = PieceRestore::new(&moment, keyspaces.as_deref(), &self.keys);
         if self.targets.is_empty() {
             return Ok(serde_json::json!(restore.check_piece(&self.piece).await?));
         }
+
         let target = |JobTarget { from, into, now_seconds, batch_bytes_max }| {
             let clock = client.clone();
             let now_seconds =
@@ -407,24 +454,25 @@ pub(crate) fn apply_write<'a>(
         let mut count = 0;
         match write {
             ReplayWrite::Records(space, records) => {
-                let mut all = BTreeMap::<Keyspace, Vec<Record>>::new();
+                let mut by_keyspace = BTreeMap::<Keyspace, Vec<Record>>::new();
                 for record in records {
                     let (keyspace, key) = split_keyspace_prefix(&record.key, has_keyspaces);
                     if targets.get(&keyspace).is_some_and(|target| target.keys.contains(key)) {
                         let key = record.key.slice_ref(key);
-                        all.entry(keyspace).or_default().push(Record { key, ..record });
+                        by_keyspace.entry(keyspace).or_default().push(Record { key, ..record });
                         count += 1;
                     }
                 }
-                let writes = stream::iter(all).map(|(keyspace, records)| {
+
+                let writes = stream::iter(by_keyspace).map(|(keyspace, records)| {
                     targets[&keyspace].apply_changes(space, records, meter)
                 });
-                // All end first, so that none overwrites what a further attempt writes.
+                // Wait for all writes even if one fails, so that none overwrites what a later attempt writes.
                 let results: Vec<_> = writes.buffer_unordered(KEYSPACE_CONCURRENCY).collect().await;
                 results.into_iter().collect::<Result<()>>()?;
             }
-            ReplayWrite::DeleteRange(space, erased) => {
-                let range = KeyBounds::new(&erased.start, &erased.end);
+            ReplayWrite::DeleteRange(space, deleted) => {
+                let range = KeyBounds::new(&deleted.start, &deleted.end);
                 for (keyspace, target) in targets {
                     if let Some(keys) = target.keys.intersect(space, *keyspace, range) {
                         target.delete_range(space, &keys).await?;
@@ -437,19 +485,24 @@ pub(crate) fn apply_write<'a>(
     })
 }
 
-/// Divides pieces among regions, and orders them for writing. Checkpoints of other releases count in this order too.
+/// Divides pieces among regions, and orders them for writing. The order must never change, because a checkpoint that
+/// another release has saved counts steps in it.
 fn plan_steps<'a>(pieces: impl Iterator<Item = &'a Piece>) -> Vec<Step<'a>> {
     let mut region = 0;
     let mut bytes = 0;
-    let step = |piece| {
+    let mut steps = Vec::new();
+    for piece in pieces {
         let starts_region = bytes >= REGION_BYTES;
         if starts_region {
-            (region, bytes) = (region + 1, 0);
+            region += 1;
+            bytes = 0;
         }
         bytes += piece_bytes(piece);
-        Step { piece, region, starts_region, summaries: Vec::new() }
-    };
-    let mut steps = interleave_by(pieces.map(step).collect(), |step| step.region);
+        steps.push(Step { piece, region, starts_region, summaries: Vec::new() });
+    }
+
+    // The sort is stable, so the regions still alternate within each round.
+    let mut steps = interleave_by(steps, |step| step.region);
     steps.sort_by_key(Step::round);
     steps
 }

@@ -1,4 +1,4 @@
-//! Makes every check of a restore before the first pair is written, and then writes.
+//! Runs a restore from start to end. Every check is made before anything is written.
 
 use std::collections::BTreeMap;
 
@@ -36,12 +36,11 @@ pub fn restore<'a>(
 ) -> CallFuture<'a, RestoreReport> {
     Box::pin(async move {
         refuse_if_standby(cluster).await?;
+
         let mut source_name = repository.canonical_location().to_string();
         if let Some(tenant) = &request.tenant {
-            source_name += &format!(
-                " into the etcd tenant {}",
-                tenant.new_name.as_ref().unwrap_or(&tenant.name)
-            );
+            let name = tenant.new_name.as_ref().unwrap_or(&tenant.name);
+            source_name += &format!(" into the etcd tenant {name}");
         }
         let tracker = RestoreTracker::find(cluster, &source_name, &request.destination).await?;
         let source = select_source(repository, request, tracker.resumed).await?;
@@ -56,14 +55,15 @@ pub fn restore<'a>(
             source: &source,
             moment: &moment,
         };
-        let mut restored = plan.initial_report().await?;
+        let mut report = plan.initial_report().await?;
         if request.tenant.is_some() {
-            Box::pin(plan.restore_tenant(&mut restored)).await?;
+            Box::pin(plan.restore_tenant(&mut report)).await?;
         } else {
-            Box::pin(plan.restore_keys(&mut restored)).await?;
+            Box::pin(plan.restore_keys(&mut report)).await?;
         }
+
         plan.tracker.finish().await?;
-        Ok(restored)
+        Ok(report)
     })
 }
 
@@ -74,6 +74,7 @@ struct KeyspaceNames<'a> {
     new: Option<&'a str>,
 }
 
+/// A restore whose source has been selected.
 struct RestorePlan<'a> {
     cluster: &'a dyn Admin,
     workers: &'a StoreWorkers,
@@ -91,6 +92,7 @@ impl<'a> RestorePlan<'a> {
         let repository = self.moment.repository;
         let is_between_backups = backup_ts < manifest.ts;
 
+        // Raw keys have no history, so they are as of the end of a segment or of a backup.
         let mut pieces = manifest.pieces.iter().chain(&manifest.retired);
         let raw_ts = match replay {
             Some(replay) if replay.raw_last > 0 => {
@@ -120,17 +122,18 @@ impl<'a> RestorePlan<'a> {
         })
     }
 
-    async fn restore_tenant(&self, restored: &mut RestoreReport) -> Result<()> {
-        let etcd = self.check_tenants(restored).await?;
+    /// Restores the one etcd tenant that the request names.
+    async fn restore_tenant(&self, report: &mut RestoreReport) -> Result<()> {
+        let etcd = self.check_tenants(report).await?;
         self.begin(false).await?;
-        let written = self
-            .tracker
-            .track(etcd.run(self.cluster, self.moment.repository, restored, self.meter))
-            .await;
-        written.map_err(|error| self.tracker.with_resume_advice(error, "--restart"))
+
+        let write = etcd.run(self.cluster, self.moment.repository, report, self.meter);
+        let result = self.tracker.track(write).await;
+        result.map_err(|error| self.tracker.with_resume_advice(error, "--restart"))
     }
 
-    async fn restore_keys(&self, restored: &mut RestoreReport) -> Result<()> {
+    /// Restores the selected keys. A restore of all keys includes the etcd tenants.
+    async fn restore_keys(&self, report: &mut RestoreReport) -> Result<()> {
         let RestorePlan { cluster, workers, meter, moment, .. } = *self;
         let Moment { repository, manifest, .. } = *moment;
         let destination = &self.request.destination;
@@ -144,9 +147,10 @@ impl<'a> RestorePlan<'a> {
             &destination.keys,
         );
         let gaps: Vec<Gap> = pieces.gaps_at(moment.ts).cloned().collect();
-        restored.skipped.extend(self.skip_gaps(&gaps, pieces.nearest_restorable_ts())?);
+        report.skipped.extend(self.skip_gaps(&gaps, pieces.nearest_restorable_ts())?);
         let mut checked = pieces.check(self.tracker.checkpoint(), workers, meter).await?;
-        let log = (self.source.replay).map(|replay| LogRestore {
+
+        let log = self.source.replay.map(|replay| LogRestore {
             repository,
             replay,
             keyspaces: &keyspaces,
@@ -154,71 +158,71 @@ impl<'a> RestorePlan<'a> {
         });
         if let Some(log) = &log {
             let gaps = log.check(&mut checked.contents, destination.selects_all(), meter).await;
-            restored.skipped.extend(self.skip_log_gaps(&with_log_advice(repository, gaps).await?)?);
+            let gaps = with_log_advice(repository, gaps).await?;
+            report.skipped.extend(self.skip_log_gaps(&gaps)?);
         }
 
         let existing = cluster.keyspaces().await?;
-        let mut targets = self.check_readable(&checked, &existing, restored)?;
-        let etcd = self.check_tenants(restored).await?;
+        let mut targets = self.check_readable(&checked, &existing, report)?;
+        let etcd = self.check_tenants(report).await?;
         self.check_destinations(&names, &targets, &checked.contents, &existing).await?;
         let is_successor = self.is_successor().await?;
 
-        // Up to here, nothing has changed.
+        // All checks have passed. The cluster's data is changed only from here on.
         if is_successor {
-            become_successor(
-                cluster,
-                self.source.ts().max(manifest.ts),
-                manifest.cluster.clock_lead_ms,
-            )
-            .await?;
+            let newest_ts = self.source.ts().max(manifest.ts);
+            become_successor(cluster, newest_ts, manifest.cluster.clock_lead_ms).await?;
         }
         targets.extend(
-            self.create_keyspaces(&names, &existing, is_successor, &mut restored.notes).await?,
+            self.create_keyspaces(&names, &existing, is_successor, &mut report.notes).await?,
         );
         self.begin(is_successor).await?;
 
         let write = async {
-            etcd.run(cluster, repository, restored, meter).await?;
-            restored.pairs += pieces
+            etcd.run(cluster, repository, report, meter).await?;
+            report.pairs += pieces
                 .run(&targets, &self.tracker, self.tracker.checkpoint(), workers, meter)
                 .await?;
             if let Some(log) = &log {
-                restored.changes = Some(log.run(&targets, &checked.contents, meter).await?);
+                report.changes = Some(log.run(&targets, &checked.contents, meter).await?);
             }
-            // Last, because a keyspace may hold more than its quota.
+            // Quotas are restored last, because a keyspace may hold more than its quota.
             if is_successor || self.request.with_settings {
                 let settings = &manifest.cluster.online_settings;
-                restored
-                    .notes
-                    .extend(restore_settings(cluster, settings, self.request.with_settings).await?);
+                let note = restore_settings(cluster, settings, self.request.with_settings).await?;
+                report.notes.extend(note);
             }
             Ok(())
         };
-        let again = if log.is_some() {
-            "an empty place".into()
+
+        let retry_with = if log.is_some() {
+            "an empty destination".into()
         } else {
             format!("--overwrite --at {}", moment.ts)
         };
         self.tracker
             .track(write)
             .await
-            .map_err(|error| self.tracker.with_resume_advice(error, &again))
+            .map_err(|error| self.tracker.with_resume_advice(error, &retry_with))
     }
 
+    /// Whether this cluster replaces the one that was backed up: it is empty, and receives all keys of another cluster.
     /// A cluster that is in use keeps its own history, whatever is restored into it.
     async fn is_successor(&self) -> Result<bool> {
         if let Some(saved) = self.tracker.resumed {
             return Ok(saved.is_successor);
         }
+
         let is_of_other_cluster = self.cluster.id() != self.source.manifest.cluster_id;
         Ok(self.request.destination.selects_all()
             && is_of_other_cluster
             && is_cluster_empty(self.cluster).await?)
     }
 
+    /// Records the restore in the scheduler, so that it can be resumed.
     async fn begin(&self, is_successor: bool) -> Result<()> {
         let RestoreSource { ref manifest, backup_ts, replay } = *self.source;
-        let saved = RestoreProgress {
+        let progress = RestoreProgress {
             moment: Some((manifest.number, backup_ts)),
             backup_ts: Some(manifest.ts),
             replay,
@@ -226,11 +230,11 @@ impl<'a> RestorePlan<'a> {
             is_successor,
             ..RestoreProgress::default()
         };
-        self.tracker.begin(saved).await
+        self.tracker.begin(progress).await
     }
 
     /// Returns the etcd tenants that are selected and can be restored.
-    async fn check_tenants(&self, restored: &mut RestoreReport) -> Result<EtcdRestore> {
+    async fn check_tenants(&self, report: &mut RestoreReport) -> Result<EtcdRestore> {
         let RestoreRequest { destination, tenant, .. } = self.request;
         if !destination.selects_all() || destination.into_keyspace.is_some() {
             return Ok(EtcdRestore::default());
@@ -238,59 +242,59 @@ impl<'a> RestorePlan<'a> {
 
         let mut etcd =
             EtcdRestore::select(self.moment, self.source.replay, tenant.as_ref()).await?;
-        restored.skipped.append(&mut etcd.unread);
-        restored.skipped.extend(etcd.check_names(self.cluster, destination).await?);
+        report.skipped.append(&mut etcd.unread);
+        report.skipped.extend(etcd.check_names(self.cluster, destination).await?);
         let corrupted = etcd.check_files(self.moment.repository, self.meter).await?;
-        restored.skipped.extend(self.skip_corrupted(corrupted)?);
+        report.skipped.extend(self.skip_corrupted(corrupted)?);
         Ok(etcd)
     }
 
-    /// Checks that all the selected keys can be read and have a keyspace, or notes those that may be skipped.
+    /// Checks that all selected keys can be read and belong to a keyspace, or reports those that may be skipped.
     ///
-    /// Stores take any keyspace id that a client makes up. Returns the targets of such keys, which keep their id if no
-    /// keyspace here has it or gets it.
+    /// Stores accept any keyspace id, so a backup may have keys without a keyspace. These keep their id if no keyspace
+    /// of this cluster has it or is about to get it. Returns the targets for such keys.
     fn check_readable(
         &self,
         checked: &CheckReport<'_>,
         existing: &ClusterMetadata,
-        restored: &mut RestoreReport,
+        report: &mut RestoreReport,
     ) -> Result<Targets<'a>> {
-        let about = &self.source.manifest.cluster;
+        let metadata = &self.source.manifest.cluster;
         let destination = &self.request.destination;
         let mut problems = Vec::new();
         for (piece, error) in &checked.corrupted {
-            problems.push(format!(
-                "{}, because {error}",
-                describe_range(piece.space, piece.bounds(), about)
-            ));
+            let keys = describe_range(piece.space, piece.bounds(), metadata);
+            problems.push(format!("{keys}, because {error}"));
         }
 
-        let created =
-            about.keyspaces.keys().filter(|name| !existing.keyspaces.contains_key(*name)).count();
-        let last_id = existing.keyspaces.values().max().map(|id| id + created as u32);
+        let new_keyspace_count = metadata
+            .keyspaces
+            .keys()
+            .filter(|name| !existing.keyspaces.contains_key(*name))
+            .count();
+        let last_id = existing.keyspaces.values().max().map(|id| id + new_keyspace_count as u32);
         let mut targets = Targets::new();
         for id in checked.contents.keys().flatten() {
-            if about.keyspaces.values().any(|known| *known == id.get()) {
+            if metadata.keyspaces.values().any(|known| *known == id.get()) {
                 continue;
             }
+
             let keys = format!("the keys of keyspace id {}", id.get());
             if last_id.is_some_and(|last| last < id.get()) && destination.into_keyspace.is_none() {
                 let client = self.cluster.client().in_keyspace(Some(*id));
-                targets.insert(
-                    Some(*id),
-                    Target::new(&client, &destination.keys, wall_clock(self.cluster)),
-                );
-                restored.notes.push(format!("As in the old cluster, no keyspace has {keys}."));
+                let target = Target::new(&client, &destination.keys, wall_clock(self.cluster));
+                targets.insert(Some(*id), target);
+                report.notes.push(format!("As in the old cluster, no keyspace has {keys}."));
             } else {
                 problems.push(format!("{keys}, because the old cluster had no such keyspace"));
             }
         }
 
-        restored.skipped.extend(self.skip_corrupted(problems)?);
+        report.skipped.extend(self.skip_corrupted(problems)?);
         Ok(targets)
     }
 
-    /// Checks that the keys fit, and that their places are empty.
+    /// Checks that the keys are within the stores' size limits, and that their destinations are empty.
     async fn check_destinations(
         &self,
         names: &BTreeMap<Keyspace, KeyspaceNames<'_>>,
@@ -304,24 +308,27 @@ impl<'a> RestorePlan<'a> {
             return Ok(());
         }
 
-        for (keyspace, contents) in contents {
+        for (keyspace, summary) in contents {
             let client = match names.get(keyspace).map(|names| names.new) {
+                // The keyspace has yet to be created.
                 Some(Some(name)) if !existing.keyspaces.contains_key(name) => continue,
                 Some(name) => keyspace_client(self.cluster, name).await?,
                 None if unnamed.contains_key(keyspace) => {
                     self.cluster.client().in_keyspace(*keyspace)
                 }
+                // These keys are skipped.
                 None => continue,
             };
+
             let target = Target::new(&client, &destination.keys, wall_clock(self.cluster));
-            for space in &contents.spaces {
+            for space in &summary.spaces {
                 target.check_empty(is_raw(*space)).await?;
             }
         }
         Ok(())
     }
 
-    /// Returns a target for each keyspace whose keys are to be written.
+    /// Creates the missing keyspaces. Returns a target for each keyspace whose keys are to be written.
     async fn create_keyspaces(
         &self,
         names: &BTreeMap<Keyspace, KeyspaceNames<'_>>,
@@ -335,49 +342,54 @@ impl<'a> RestorePlan<'a> {
             let settings =
                 names.old.and_then(|old| self.source.manifest.cluster.keyspace_settings.get(old));
             if let Some((name, settings)) = names.new.zip(settings) {
-                // The user who names an archived keyspace wants its pairs, and could never enable it.
-                let mut wanted = settings.clone();
+                // A user who names an archived keyspace wants its keys. It is created enabled, because an archived
+                // keyspace can never be enabled again.
+                let mut desired = settings.clone();
                 if destination.into_keyspace.is_some()
-                    || wanted.is_archived() && destination.keyspace.is_some()
+                    || (desired.is_archived() && destination.keyspace.is_some())
                 {
-                    wanted.state = KeyspaceSettings::STATES[0].to_string();
+                    let [enabled, ..] = KeyspaceSettings::STATES;
+                    desired.state = enabled.to_string();
                 }
 
-                let found = existing.keyspace_settings.get(name);
+                let current = existing.keyspace_settings.get(name);
                 notes.extend(
-                    restore_keyspace(self.cluster, name, &wanted, found, is_successor).await?,
+                    restore_keyspace(self.cluster, name, &desired, current, is_successor).await?,
                 );
-                if wanted.is_archived() {
+                if desired.is_archived() {
                     notes.push(format!(
                         "Keyspace {name} was {}, so only --keyspace restores its keys.",
-                        wanted.state
+                        desired.state
                     ));
                     continue;
                 }
             }
+
             let client = keyspace_client(self.cluster, names.new).await?;
-            targets.insert(
-                *keyspace,
-                Target::new(&client, &destination.keys, wall_clock(self.cluster)),
-            );
+            let target = Target::new(&client, &destination.keys, wall_clock(self.cluster));
+            targets.insert(*keyspace, target);
         }
         Ok(targets)
     }
 
-    fn skip_log_gaps(&self, erased: &[DeletedRange]) -> Result<Vec<String>> {
-        let earlier = erased.iter().map(|range| range.known_ts).min().unwrap_or_default();
-        let later = erased.iter().map(|range| range.ts).max().unwrap_or_default();
-        let gaps: Vec<Gap> = erased.iter().map(DeletedRange::gap).collect();
+    /// Applies [`Self::skip_gaps`] to the ranges that the log cannot restore.
+    fn skip_log_gaps(&self, ranges: &[DeletedRange]) -> Result<Vec<String>> {
+        let earlier = ranges.iter().map(|range| range.known_ts).min().unwrap_or_default();
+        let later = ranges.iter().map(|range| range.ts).max().unwrap_or_default();
+        let gaps: Vec<Gap> = ranges.iter().map(DeletedRange::gap).collect();
         self.skip_gaps(&gaps, [earlier, later])
     }
 
-    /// Fails unless the keys that are unknown at the moment may be left out.
+    /// Returns a message for each range whose contents are unknown at the restored timestamp.
+    ///
+    /// Fails unless the request allows skipping them. The error suggests the `nearest` timestamps without a gap.
     fn skip_gaps(&self, gaps: &[Gap], nearest: [u64; 2]) -> Result<Vec<String>> {
         let deleted = gaps.iter().map(|gap| {
             let keys =
                 describe_range(Space::Transactional, gap.bounds(), &self.source.manifest.cluster);
             format!("{keys}, which a range deletion may have removed by {}", format_ts(gap.before))
         });
+
         if !gaps.is_empty() && !self.request.skip_deleted {
             let [earlier, later] = nearest.map(|ts| format!("--at {ts} ({})", format_ts(ts)));
             return Err(Error::Refused(format!(
@@ -388,7 +400,7 @@ impl<'a> RestorePlan<'a> {
         Ok(deleted.collect())
     }
 
-    /// Fails unless what is corrupted may be left out.
+    /// Passes on the descriptions of corrupted data if the request allows skipping it. Otherwise fails if there is any.
     fn skip_corrupted(&self, corrupted: Vec<String>) -> Result<Vec<String>> {
         if !corrupted.is_empty() && !self.request.skip_corrupted {
             let advice = match self.request.tenant {
@@ -404,7 +416,7 @@ impl<'a> RestorePlan<'a> {
     }
 }
 
-/// Returns the keyspaces to restore.
+/// Returns the old and new names of the keyspaces to restore, by their ids in the backup.
 fn target_names<'a>(
     manifest: &'a Manifest,
     destination: &'a Destination,
@@ -416,18 +428,18 @@ fn target_names<'a>(
     }
 
     let mut sources = manifest.cluster.all_keyspaces();
-    if let Some(wanted) = &destination.keyspace {
-        sources.retain(|(_, name)| *name == Some(wanted));
+    if let Some(selected) = &destination.keyspace {
+        sources.retain(|(_, name)| *name == Some(selected));
         if sources.is_empty() {
             return Err(Error::Refused(format!(
-                "backup {} has no keyspace {wanted}",
+                "backup {} has no keyspace {selected}",
                 manifest.number
             )));
         }
     }
     if sources.len() > 1 && (into.is_some() || !target_has_keyspaces) {
         return Err(Error::refused(
-            "the backup has several keyspaces, and there is one place for them; choose one with --keyspace",
+            "the backup has several keyspaces, but there is only one destination; choose one with --keyspace",
         ));
     }
 

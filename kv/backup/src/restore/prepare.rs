@@ -31,14 +31,14 @@ pub async fn refuse_if_standby(cluster: &dyn Admin) -> Result<()> {
 
 /// Whether the cluster has no key, and no etcd tenant that is in use.
 pub(crate) async fn is_cluster_empty(cluster: &dyn Admin) -> Result<bool> {
-    let all = KeySelection::default();
+    let all_keys = KeySelection::default();
     for (keyspace, _) in cluster.keyspaces().await?.all_keyspaces() {
         let target =
-            Target::new(&cluster.client().in_keyspace(keyspace), &all, wall_clock(cluster));
+            Target::new(&cluster.client().in_keyspace(keyspace), &all_keys, wall_clock(cluster));
         for are_raw in [false, true] {
             match target.check_empty(are_raw).await {
                 Err(Error::Refused(_)) => return Ok(false),
-                checked => checked?,
+                result => result?,
             }
         }
     }
@@ -51,13 +51,13 @@ pub(crate) async fn is_cluster_empty(cluster: &dyn Admin) -> Result<bool> {
     Ok(true)
 }
 
-/// Checks that no store has a limit that these keys exceed.
+/// Checks that the cluster supports the column families in `contents`, and that no pair exceeds a store's size limits.
 pub(crate) async fn check_size_limits(
     cluster: &dyn Admin,
     contents: &BTreeMap<Keyspace, KeyspaceSummary>,
 ) -> Result<()> {
     let has_keyspaces = cluster.client().keyspace().is_some();
-    let mut spaces = contents.values().flat_map(|contents| &contents.spaces);
+    let mut spaces = contents.values().flat_map(|summary| &summary.spaces);
     if has_keyspaces && spaces.any(|space| matches!(space, Space::RawLock | Space::RawWrite)) {
         return Err(Error::refused(
             "the backup has raw keys in the column families lock or write, which only API version 1 has",
@@ -66,14 +66,15 @@ pub(crate) async fn check_size_limits(
 
     let prefix_bytes = if has_keyspaces { KEYSPACE_PREFIX_BYTES } else { 0 };
     let key_bytes =
-        contents.values().map(|contents| contents.key_bytes_max).fold(0, usize::max) + prefix_bytes;
-    let pair_bytes = contents.values().map(|contents| contents.pair_bytes_max).fold(0, usize::max)
-        + prefix_bytes;
+        prefix_bytes + contents.values().map(|summary| summary.key_bytes_max).max().unwrap_or(0);
+    let pair_bytes =
+        prefix_bytes + contents.values().map(|summary| summary.pair_bytes_max).max().unwrap_or(0);
+
     for store in cluster.stores().await? {
         for (name, bytes, limit) in
             [("key", key_bytes, store.key_size_max), ("entry", pair_bytes, store.entry_size_max)]
         {
-            // A limit of 0 has not been reported.
+            // The limit is 0 if the store has not reported it.
             if limit > 0 && limit < bytes as u64 {
                 return Err(Error::Refused(format!(
                     "the backup needs a storage.{name}-size-max of {bytes} bytes or more, and store {} has {limit}",
@@ -85,8 +86,8 @@ pub(crate) async fn check_size_limits(
     Ok(())
 }
 
-/// Returns a client of the keyspace with this name, which is created if need be. Without a name, that is DEFAULT, or no
-/// keyspace in a cluster of API V1.
+/// Returns a client for the keyspace `name`, and creates the keyspace if it does not exist. Without a name, the client
+/// uses the keyspace DEFAULT, or none in a cluster with API V1.
 pub async fn keyspace_client(cluster: &dyn Admin, name: Option<&str>) -> Result<Client> {
     let client = cluster.client();
     let Some(name) = name else { return Ok(client.clone()) };
@@ -99,36 +100,43 @@ pub async fn keyspace_client(cluster: &dyn Admin, name: Option<&str>) -> Result<
         cluster.change_keyspace(name, KeyspaceChange::Create(BTreeMap::new())).await?;
         ids = cluster.keyspaces().await?.keyspaces;
     }
+
     let id = keyspace_from_id(ids.remove(name))
         .ok_or_else(|| Error::Refused(format!("there is no keyspace {name}")))?;
     Ok(client.in_keyspace(Some(id)))
 }
 
-/// Creates a keyspace as it was. One that is `found` may be in use, so it keeps its state, and gets the old
-/// configuration only in a successor. Returns a note if it then differs.
+/// Creates a keyspace with the `desired` settings, unless it exists and so has `current` ones.
+///
+/// An existing keyspace may be in use, so it keeps its state, and is reconfigured only in a successor. Returns a note
+/// for the operator if its state is not the desired one.
 pub(crate) async fn restore_keyspace(
     cluster: &dyn Admin,
     name: &str,
-    wanted: &KeyspaceSettings,
-    found: Option<&KeyspaceSettings>,
+    desired: &KeyspaceSettings,
+    current: Option<&KeyspaceSettings>,
     is_successor: bool,
 ) -> Result<Option<String>> {
-    let KeyspaceSettings { state, config } = wanted.clone();
-    let Some(found) = found else {
+    let KeyspaceSettings { state, config } = desired.clone();
+    let Some(current) = current else {
         cluster.change_keyspace(name, KeyspaceChange::Create(config)).await?;
-        change_keyspace_state(cluster, name, KeyspaceSettings::STATES[0], &state).await?;
+        let [enabled, ..] = KeyspaceSettings::STATES;
+        change_keyspace_state(cluster, name, enabled, &state).await?;
         return Ok(None);
     };
 
-    if is_successor && !found.is_archived() {
+    if is_successor && !current.is_archived() {
         let config = config.into_iter().map(|(key, value)| (key, Some(value))).collect();
         cluster.change_keyspace(name, KeyspaceChange::Configure(config)).await?;
     }
-    Ok((found.state != state)
-        .then(|| format!("Keyspace {name} stays {}, and not {state}.", found.state)))
+
+    if current.state == state {
+        return Ok(None);
+    }
+    Ok(Some(format!("Keyspace {name} stays {}, and not {state}.", current.state)))
 }
 
-/// Takes a keyspace through all states on the way.
+/// Changes the state of a keyspace. A later state is reached through all states in between, an earlier one directly.
 pub(crate) async fn change_keyspace_state(
     cluster: &dyn Admin,
     name: &str,
@@ -136,7 +144,7 @@ pub(crate) async fn change_keyspace_state(
     to: &str,
 ) -> Result<()> {
     let states = KeyspaceSettings::STATES;
-    let index_of = |wanted| states.iter().position(|state| *state == wanted).unwrap_or(0);
+    let index_of = |state_name| states.iter().position(|state| *state == state_name).unwrap_or(0);
     let from = index_of(from);
     let to = index_of(to);
     if from == to {
@@ -149,8 +157,10 @@ pub(crate) async fn change_keyspace_state(
     Ok(())
 }
 
-/// Makes a cluster the successor of the one that was backed up: its timestamps go on above all that clients of the old
-/// one can have seen, even after the backup. Their watches must reload, since they may have seen writes that are lost.
+/// Makes a cluster the successor of the one that was backed up.
+///
+/// Its timestamps continue above any that clients of the old cluster can have seen, even after the backup. The watches
+/// of these clients must reload, since they may have seen writes that are lost.
 pub(crate) async fn become_successor(
     cluster: &dyn Admin,
     ts: u64,
@@ -181,6 +191,7 @@ pub(crate) async fn restore_settings(
     if !settings.quotas.is_empty() {
         cluster.change_backups(BackupChange::RestoreQuotas(settings.quotas.clone())).await?;
     }
+
     if settings.scheduler.is_empty() && settings.stores.is_empty() {
         return Ok(None);
     }

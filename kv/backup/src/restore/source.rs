@@ -15,7 +15,7 @@ use crate::moment::first_backup_since;
 use crate::repository::Repository;
 use crate::text::{format_ts, ts_before};
 
-/// What a restore reads.
+/// The backup and the part of the log that a restore reads.
 pub(super) struct RestoreSource {
     pub(super) manifest: Manifest,
     /// The timestamp at which the backup is read.
@@ -24,17 +24,19 @@ pub(super) struct RestoreSource {
 }
 
 impl RestoreSource {
+    /// Returns a source that reads a backup at its own timestamp, and not at an earlier one.
     fn at_end_of(manifest: Manifest, replay: Option<Replay>) -> RestoreSource {
         RestoreSource { backup_ts: manifest.ts, manifest, replay }
     }
 
-    /// Returns the moment that it restores.
+    /// Returns the timestamp to which transactional keys are restored.
     pub(super) fn ts(&self) -> u64 {
         self.replay.map_or(self.backup_ts, |replay| replay.ts)
     }
 }
 
-/// A restore that resumes keeps to the moment that it began with.
+/// Selects the source for `request`, and checks that its parts are of one history. A resumed restore keeps the source
+/// that it began with.
 pub(super) async fn select_source(
     repository: &Repository,
     request: &RestoreRequest,
@@ -45,32 +47,33 @@ pub(super) async fn select_source(
         None => select_new_source(repository, request).await?,
     };
 
-    // A backup that is named by its number is whole in itself, whatever else is in the location.
+    // A backup that is selected by its number is self-contained, whatever else is in the location.
     if request.backup.is_none() {
-        let checked = repository.check_matches_owner(&source.manifest.origin()).await;
-        checked.map_err(|error| {
+        let result = repository.check_matches_owner(&source.manifest.origin()).await;
+        result.map_err(|error| {
             error.with_advice("Nothing was written; choose a backup with --backup")
         })?;
     }
 
     if let Some(replay) = source.replay {
-        let head = repository.segment_header(replay.last).await?;
-        head.origin().check_same_history(&source.manifest.origin())?;
-        merge_metadata(&mut source.manifest.cluster, head.cluster);
+        let header = repository.segment_header(replay.last).await?;
+        header.origin().check_same_history(&source.manifest.origin())?;
+        merge_metadata(&mut source.manifest.cluster, header.cluster);
     }
     Ok(source)
 }
 
-/// Keyspaces and settings may have changed since the backup.
-fn merge_metadata(about: &mut ClusterMetadata, later: ClusterMetadata) {
+/// Updates a backup's metadata from a `later` segment, because keyspaces and settings may have changed since.
+fn merge_metadata(metadata: &mut ClusterMetadata, later: ClusterMetadata) {
     // A keyspace that was renamed keeps its id.
-    about.keyspaces.retain(|_, id| !later.keyspaces.values().any(|later_id| later_id == id));
-    about.keyspaces.extend(later.keyspaces);
-    about.keyspace_settings.extend(later.keyspace_settings);
-    about.clock_lead_ms = later.clock_lead_ms;
-    about.online_settings = later.online_settings;
+    metadata.keyspaces.retain(|_, id| !later.keyspaces.values().any(|later_id| later_id == id));
+    metadata.keyspaces.extend(later.keyspaces);
+    metadata.keyspace_settings.extend(later.keyspace_settings);
+    metadata.clock_lead_ms = later.clock_lead_ms;
+    metadata.online_settings = later.online_settings;
 }
 
+/// Returns the source of an interrupted restore. Fails if its backup is gone, or if the request names another moment.
 async fn select_resumed_source(
     repository: &Repository,
     request: &RestoreRequest,
@@ -79,8 +82,9 @@ async fn select_resumed_source(
     let Some((number, backup_ts)) = saved.moment else {
         return select_new_source(repository, request).await;
     };
-    let is_the_same = |manifest: &Manifest| saved.backup_ts.is_none_or(|ts| ts == manifest.ts);
-    let Some(manifest) = repository.manifest(number).await?.filter(is_the_same) else {
+
+    let is_same_backup = |manifest: &Manifest| saved.backup_ts.is_none_or(|ts| ts == manifest.ts);
+    let Some(manifest) = repository.manifest(number).await?.filter(is_same_backup) else {
         return Err(Error::Refused(format!(
             "backup {number}, which the interrupted restore began with, is gone. Another would be mixed with the keys \
              that are written already, so restore into a new cluster, keyspace or prefix"
@@ -89,8 +93,8 @@ async fn select_resumed_source(
     let source = RestoreSource { manifest, backup_ts, replay: saved.replay };
 
     if request.at.is_some() || request.backup.is_some() {
-        let named = select_new_source(repository, request).await?;
-        if named.manifest.number != number || named.ts() != source.ts() {
+        let requested = select_new_source(repository, request).await?;
+        if requested.manifest.number != number || requested.ts() != source.ts() {
             return Err(Error::Refused(format!(
                 "the interrupted restore is of backup {number} at timestamp {}; --resume cannot change that",
                 source.ts()
@@ -100,6 +104,7 @@ async fn select_resumed_source(
     Ok(source)
 }
 
+/// Selects the source of a new restore. The log is preferred, unless the request skips it or names exactly a backup.
 async fn select_new_source(
     repository: &Repository,
     request: &RestoreRequest,
@@ -111,9 +116,9 @@ async fn select_new_source(
             Ok(RestoreSource::at_end_of(repository.require_manifest(request.backup).await?, None))
         }
     };
-    let names_a_backup = request.backup.is_some()
-        || request.at.is_some()
-            && in_backup.as_ref().is_ok_and(|source| source.manifest.ts == source.backup_ts);
+    let is_at_backup =
+        in_backup.as_ref().is_ok_and(|source| source.manifest.ts == source.backup_ts);
+    let names_a_backup = request.backup.is_some() || (request.at.is_some() && is_at_backup);
 
     let at_ts = request.at.map(RestorePoint::ts);
     let in_log = match &request.tenant {
@@ -127,17 +132,19 @@ async fn select_new_source(
 
     if request.destination.overwrite {
         return Err(Error::refused(
-            "the log also deletes keys, so it needs an empty place; leave out --overwrite, or add --skip-log",
+            "the log also deletes keys, so it needs an empty destination; leave out --overwrite, or add --skip-log",
         ));
     }
+
     if let Some(RestorePoint::Time(ts)) = request.at {
-        let head = repository.segment_header(replay.last).await?;
+        let header = repository.segment_header(replay.last).await?;
         let newest = repository.last_intact_header().await?.unwrap_or_default();
-        check_time(ts, head.closed_ts, [&head.cluster, &newest.cluster])?;
+        check_time(ts, header.closed_ts, [&header.cluster, &newest.cluster])?;
     }
     Ok(RestoreSource::at_end_of(manifest, Some(replay)))
 }
 
+/// Returns the backup whose history includes `at`, to be restored without the log.
 async fn find_in_backups(repository: &Repository, at: RestorePoint) -> Result<RestoreSource> {
     let ts = at.ts();
     let Some(manifest) = first_backup_since(repository, ts).await? else {
@@ -153,15 +160,16 @@ async fn find_in_backups(repository: &Repository, at: RestorePoint) -> Result<Re
     };
 
     if let RestorePoint::Time(_) = at {
-        // A backup that was made under the wrong clock does not know of it, but later ones do.
+        // A backup that was made while the clock was wrong has no record of that, but later backups do.
         let newest = repository.newest_intact_manifest(u64::MAX).await?.unwrap_or_default();
         check_time(ts, manifest.ts, [&manifest.cluster, &newest.cluster])?;
     }
 
-    // Lists show times to the millisecond, and such a time means the moment that is shown.
-    let is_shown =
+    // Backups are listed with times in milliseconds. A time copied from that list means the exact timestamp behind it.
+    let is_requested_time =
         |ts: &u64| at == RestorePoint::Time(ts_before(Ts::from(*ts).physical_ms(), Duration::ZERO));
-    let backup_ts = [manifest.ts, manifest.earliest_ts()].into_iter().find(is_shown).unwrap_or(ts);
+    let backup_ts =
+        [manifest.ts, manifest.earliest_ts()].into_iter().find(is_requested_time).unwrap_or(ts);
     if backup_ts < manifest.earliest_ts() {
         return Err(Error::Refused(format!(
             "no backup holds {}; the next moment that one does is {}",
@@ -172,7 +180,7 @@ async fn find_in_backups(repository: &Repository, at: RestorePoint) -> Result<Re
     Ok(RestoreSource { manifest, backup_ts, replay: None })
 }
 
-/// Returns a backup and the way from it to `at`, or to the newest moment, if the log has one.
+/// Returns a backup and the replay from it to `at`, or by default to the end of the log, if the log covers that period.
 async fn find_in_log(
     repository: &Repository,
     at: Option<u64>,
@@ -188,11 +196,13 @@ async fn find_in_log(
     };
     let Some(backup) = backup else { return Ok(None) };
 
-    // Tenants are read last, and may have the mistake that is to be undone. Or some could not be read at all.
+    // A backup reads its tenants last, so they may be newer than `at` and contain the mistake that is to be undone. It
+    // may also have failed to read some. In both cases, prefer an earlier backup if the log from there is complete.
     let are_tenants_too_new =
         at.is_some_and(|at| at < backup.progress_ts) && !backup.etcd_tenants.is_empty();
-    let better = backup.last_with_all_tenants.or(are_tenants_too_new.then(|| backup.number - 1));
-    if let Some(number) = better
+    let earlier_number =
+        backup.last_with_all_tenants.or(are_tenants_too_new.then(|| backup.number - 1));
+    if let Some(number) = earlier_number
         && let Some(earlier) = repository.newest_intact_manifest(number).await?
         && let Ok(Some(replay)) = Replay::from_backup(repository, &earlier, at).await
         && let [[_, end]] = repository.log_periods(&[earlier.ts]).await?[..]
@@ -204,7 +214,8 @@ async fn find_in_log(
     Ok(Replay::from_backup(repository, &backup, at).await?.map(|replay| (backup, replay)))
 }
 
-/// Like [`find_in_log`], for a revision of the tenant that had this name at `at`. The replay may end short of it.
+/// Returns a backup and the replay from it to `revision` of the tenant that was called `name` at the timestamp `at`.
+/// The replay may end before that revision.
 async fn find_revision(
     repository: &Repository,
     name: &str,
@@ -213,39 +224,40 @@ async fn find_revision(
 ) -> Result<(Manifest, Replay)> {
     let missing =
         || Error::Refused(format!("the log has no revision {revision} of an etcd tenant {name}"));
-    let [end, _] = repository.search_log(|head| head.closed_ts > at).await?;
+    let [end, _] = repository.search_log(|header| header.closed_ts > at).await?;
     let end = end.ok_or_else(missing)?;
     let (id, _) = end.tenants.iter().find(|(_, tenant)| tenant.name == name).ok_or_else(missing)?;
 
-    let has_revision = |head: &SegmentHeader| {
-        head.number >= end.number
-            || head.tenants.get(id).is_some_and(|tenant| tenant.revision >= revision)
+    let has_revision = |header: &SegmentHeader| {
+        header.number >= end.number
+            || header.tenants.get(id).is_some_and(|tenant| tenant.revision >= revision)
     };
-    let [_, head] = repository.search_log(has_revision).await?;
-    let head = head.ok_or_else(missing)?;
+    let [_, header] = repository.search_log(has_revision).await?;
+    let header = header.ok_or_else(missing)?;
 
-    // The newest backup that has not yet passed the revision.
-    let later = first_backup_since(repository, head.closed_ts).await?;
+    // Search backwards for the newest backup that has not yet passed the revision.
+    let later = first_backup_since(repository, header.closed_ts).await?;
     let mut number = later.map_or(u64::MAX, |later| later.number);
     while let Some(backup) = repository.newest_intact_manifest(number).await? {
         let tenant = backup.etcd_tenants.iter().find(|tenant| tenant.id == *id);
-        if tenant.map_or(backup.ts < head.closed_ts, |tenant| tenant.revision <= revision)
+        if tenant.map_or(backup.ts < header.closed_ts, |tenant| tenant.revision <= revision)
             && !backup.unread_tenants.contains_key(name)
             && let Some(replay) = Replay::from_backup(repository, &backup, None).await?
         {
-            return Ok((backup, Replay { etcd_last: replay.last.min(head.number), ..replay }));
+            return Ok((backup, Replay { etcd_last: replay.last.min(header.number), ..replay }));
         }
         number = backup.number - 1;
     }
     Err(missing())
 }
 
-/// Fails if timestamps were ahead of the clock between a time and the backup or segment that has it.
-fn check_time(ts: u64, taken_ts: u64, records: [&ClusterMetadata; 2]) -> Result<()> {
-    let wanted_ms = Ts::from(ts).physical_ms();
-    let taken_ms = Ts::from(taken_ts).physical_ms();
-    let mut leads = records.into_iter().filter_map(|about| about.timestamp_lead);
-    if leads.any(|[start, end]| start <= taken_ms && wanted_ms <= end) {
+/// Fails if the cluster's timestamps were ahead of its clock between the requested time `ts` and `source_ts`, when the
+/// backup or segment was written. A wall-clock time cannot be converted to a timestamp then.
+fn check_time(ts: u64, source_ts: u64, records: [&ClusterMetadata; 2]) -> Result<()> {
+    let requested_ms = Ts::from(ts).physical_ms();
+    let source_ms = Ts::from(source_ts).physical_ms();
+    let mut leads = records.into_iter().filter_map(|metadata| metadata.timestamp_lead);
+    if leads.any(|[start, end]| start <= source_ms && requested_ms <= end) {
         return Err(Error::Refused(format!(
             "around {} the cluster's timestamps were ahead of its clock, so a time names no moment; give a \
              timestamp, or --backup",
@@ -255,11 +267,12 @@ fn check_time(ts: u64, taken_ts: u64, records: [&ClusterMetadata; 2]) -> Result<
     Ok(())
 }
 
-/// Adds to the error of a damaged log what can be restored in spite of it.
+/// If `result` reports a damaged log, adds advice on what can still be restored.
 pub(super) async fn with_log_advice<T>(repository: &Repository, result: Result<T>) -> Result<T> {
     let Err(error @ (Error::Corrupted { .. } | Error::MixedHistories { .. })) = result else {
         return result;
     };
+
     let mut advice =
         "Nothing was written; choose another moment with --at, or add --skip-log".to_string();
     if let Ok(inspection) = inspect(repository, &VerifiedObjects::default()).await

@@ -1,5 +1,5 @@
-//! The scheduler's record of a restore or an import. It lives as long as the cluster whose data it describes, and is an
-//! alarm once its command stops saving it.
+//! Tracks the progress of a restore or an import in the scheduler. The record therefore lives as long as the cluster
+//! whose data it describes. It raises an alarm once its command stops saving it.
 //!
 //! Only the user knows whether the written part is still there. A command that finds a record therefore needs
 //! `--resume` or `--restart`.
@@ -23,13 +23,15 @@ use crate::log::Replay;
 use crate::target::{Checkpoint, RestoreHooks};
 use crate::text::format_ts;
 
-/// How often new progress is saved, and how soon the end of the work is noticed.
+/// How often new progress is saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the loop that saves progress checks whether the work has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The state from which an interrupted run resumes. It is stored as additional fields of a [`RestoreRecord`].
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct RestoreProgress {
-    /// The number of the backup, and the timestamp in it. An import has none.
+    /// The number of the backup, and the timestamp at which it is read. `None` for an import.
     pub(super) moment: Option<(u64, u64)>,
     /// The part of the log that follows the backup.
     pub(super) replay: Option<Replay>,
@@ -37,25 +39,29 @@ pub(super) struct RestoreProgress {
     /// Whether the destination had no keys before the first run.
     #[serde(default)]
     pub(super) was_empty: bool,
+    /// Whether the first run made this cluster the successor of the one that was backed up.
     #[serde(default)]
     pub(super) is_successor: bool,
-    /// The timestamp of the backup, whose number is taken again if it is lost.
+    /// The backup's own timestamp. Its number does not identify it, because the number of a lost backup is reused.
     pub(super) backup_ts: Option<u64>,
 }
 
-/// One restore or import.
+/// Maintains the scheduler's record of one restore or import.
 pub struct RestoreTracker<'a> {
     cluster: &'a dyn Admin,
+    /// The key of the record, which is the same for every run of the same command.
     name: String,
+    /// A description of where the data comes from.
     source: String,
-    /// The run that this one resumes.
+    /// The saved progress of the interrupted run that this one resumes.
     pub(super) resumed: Option<RestoreProgress>,
-    /// `None` before the first write, and without the role admin.
+    /// The progress to save next. `None` before the first write, and if the caller lacks the role admin.
     progress: Cell<Option<RestoreProgress>>,
 }
 
 impl<'a> RestoreTracker<'a> {
-    /// Looks for an interrupted run with the same source, keys and destination.
+    /// Returns the tracker for a command, with the progress of any interrupted run that had the same source, keys and
+    /// destination. Fails if the flags `--resume` and `--restart` do not match what it finds.
     pub async fn find(
         cluster: &'a dyn Admin,
         source: &str,
@@ -63,27 +69,27 @@ impl<'a> RestoreTracker<'a> {
     ) -> Result<RestoreTracker<'a>> {
         let identity =
             json!([source, destination.keyspace, destination.keys, destination.into_keyspace]);
-        let mut run =
+        let mut tracker =
             RestoreTracker::load(cluster, sha256(identity.to_string().as_bytes()), source).await?;
 
-        match run.resumed {
+        match tracker.resumed {
             // The user may have deleted the written part, so no later resume may skip it. The record itself stays:
             // if this run is refused, that part is as incomplete as before.
             Some(saved) if destination.restart => {
-                let record =
-                    run.to_record(RestoreProgress { checkpoint: Checkpoint::default(), ..saved });
-                run.put(RestoreRecord { is_stopped: true, ..record }).await?;
-                run.resumed = None;
+                let record = tracker
+                    .to_record(RestoreProgress { checkpoint: Checkpoint::default(), ..saved });
+                tracker.put(RestoreRecord { is_stopped: true, ..record }).await?;
+                tracker.resumed = None;
             }
             Some(saved) if !destination.resume => {
-                let what = match saved.moment {
+                let operation = match saved.moment {
                     Some((number, ts)) => {
                         format!("restore of backup {number}, as of {},", format_ts(ts))
                     }
                     None => "import".to_string(),
                 };
                 return Err(Error::Refused(format!(
-                    "an earlier {what} has not ended; add --resume to go on with it, or --restart"
+                    "an earlier {operation} has not ended; add --resume to continue it, or --restart"
                 )));
             }
             None if destination.resume => {
@@ -93,19 +99,20 @@ impl<'a> RestoreTracker<'a> {
             }
             _ => {}
         }
-        Ok(run)
+        Ok(tracker)
     }
 
-    /// Returns the restore with which a standby begins.
+    /// Returns the tracker for the initial restore of a standby, which always resumes.
     pub(crate) async fn for_standby(
         cluster: &'a dyn Admin,
         source: &str,
     ) -> Result<RestoreTracker<'a>> {
-        let run = RestoreTracker::load(cluster, STANDBY_RESTORE.to_string(), source).await?;
-        run.progress.set(Some(run.resumed.unwrap_or_default()));
-        Ok(run)
+        let tracker = RestoreTracker::load(cluster, STANDBY_RESTORE.to_string(), source).await?;
+        tracker.progress.set(Some(tracker.resumed.unwrap_or_default()));
+        Ok(tracker)
     }
 
+    /// Reads the record `name`. A caller without the role admin proceeds as if there were none.
     async fn load(
         cluster: &'a dyn Admin,
         name: String,
@@ -119,6 +126,7 @@ impl<'a> RestoreTracker<'a> {
             file: "the scheduler's record of the restore".to_string(),
             reason: error.to_string(),
         })?;
+
         Ok(RestoreTracker {
             cluster,
             name,
@@ -128,29 +136,28 @@ impl<'a> RestoreTracker<'a> {
         })
     }
 
+    /// Returns the checkpoint from which this run starts.
     pub fn checkpoint(&self) -> Checkpoint {
         self.resumed.unwrap_or_default().checkpoint
     }
 
-    /// Whether it resumes a run whose destination had no keys.
+    /// Whether this run resumes one whose destination had no keys.
     pub fn was_destination_empty(&self) -> bool {
         self.resumed.is_some_and(|saved| saved.was_empty)
     }
 
     /// Records an import, before its first write.
     pub async fn begin_import(&self, destination: &Destination) -> Result<()> {
-        self.begin(RestoreProgress {
-            was_empty: !destination.overwrite,
-            ..RestoreProgress::default()
-        })
-        .await
+        let progress =
+            RestoreProgress { was_empty: !destination.overwrite, ..RestoreProgress::default() };
+        self.begin(progress).await
     }
 
-    /// Records the run, before its first write. One that resumes keeps its record.
-    pub(super) async fn begin(&self, first: RestoreProgress) -> Result<()> {
-        let saved = self.resumed.unwrap_or(first);
-        match self.put(self.to_record(saved)).await {
-            Ok(()) => self.progress.set(Some(saved)),
+    /// Records the run, before its first write. A resumed run keeps its saved progress, and ignores `initial`.
+    pub(super) async fn begin(&self, initial: RestoreProgress) -> Result<()> {
+        let progress = self.resumed.unwrap_or(initial);
+        match self.put(self.to_record(progress)).await {
+            Ok(()) => self.progress.set(Some(progress)),
             Err(Error::Denied(_)) => {}
             Err(error) => return Err(error),
         }
@@ -165,15 +172,21 @@ impl<'a> RestoreTracker<'a> {
             is_done.set(true);
             result
         };
-        // A save that was abandoned could arrive after the end, and would bring the record back.
-        join(work, self.save_periodically(&is_done)).await.0
+
+        // A save in flight is awaited, not cancelled: it could arrive after the end, and would recreate the record.
+        let (result, ()) = join(work, self.save_periodically(&is_done)).await;
+        result
     }
 
+    /// Saves new progress until `is_done` is set. Unchanged progress is saved less often, as a heartbeat.
     async fn save_periodically(&self, is_done: &Cell<bool>) {
         let clock = self.cluster.client().runtime();
         let mut saved = self.progress.get();
         let mut saved_at = clock.now();
-        while let Some(progress) = self.progress.get().filter(|_| !is_done.get()) {
+
+        while !is_done.get()
+            && let Some(progress) = self.progress.get()
+        {
             let interval =
                 if saved == Some(progress) { RESTORE_HEARTBEAT_INTERVAL } else { SAVE_INTERVAL };
             if clock.now() >= saved_at + interval {
@@ -186,12 +199,14 @@ impl<'a> RestoreTracker<'a> {
         }
     }
 
-    /// Adds to the error that has interrupted the run how to go on.
+    /// Adds advice on how to continue to the error that has interrupted the run. If there is no record to resume from,
+    /// it suggests `without_record` in place of `--resume`.
     pub fn with_resume_advice(&self, error: Error, without_record: &str) -> Error {
         let flags = if self.progress.get().is_some() { "--resume" } else { without_record };
         error.with_advice(format!("A part may be written, so run the command again with {flags}"))
     }
 
+    /// Deletes the record after a successful run.
     pub async fn finish(&self) -> Result<()> {
         if self.progress.get().is_some() {
             self.cluster
@@ -201,9 +216,9 @@ impl<'a> RestoreTracker<'a> {
         Ok(())
     }
 
-    fn to_record(&self, saved: RestoreProgress) -> RestoreRecord {
-        let record =
-            serde_json::from_value(json!(saved)).expect("a record takes any further fields");
+    fn to_record(&self, progress: RestoreProgress) -> RestoreRecord {
+        let record = serde_json::from_value(json!(progress))
+            .expect("a restore record accepts additional fields");
         RestoreRecord { source: self.source.clone(), ..record }
     }
 
@@ -221,6 +236,7 @@ impl RestoreHooks for RestoreTracker<'_> {
     }
 
     fn save_checkpoint(&self, checkpoint: Checkpoint) {
-        self.progress.update(|saved| saved.map(|saved| RestoreProgress { checkpoint, ..saved }));
+        self.progress
+            .update(|progress| progress.map(|progress| RestoreProgress { checkpoint, ..progress }));
     }
 }

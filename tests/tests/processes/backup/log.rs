@@ -162,7 +162,7 @@ async fn any_moment_is_restored_from_an_encrypted_log() {
     let copy = connect(to).await;
     assert_eq!(contents(&copy).await, "1/1=secret-value 2/2=3 3/a/2=3 | 3/s=2");
     assert!((8_000..=9_000).contains(&copy.ttl("3/s").await.unwrap().unwrap()));
-    backup(to, "restore --overwrite").assert_failed(&["needs an empty place"]);
+    backup(to, "restore --overwrite").assert_failed(&["needs an empty destination"]);
     backup(to, "restore --at 2100-01-01T00:00:00Z").assert_failed(&["its log ends at"]);
     assert!(backup(to, "list").stdout.contains("The log restores any moment"));
     assert!(backup(to, "verify").stdout.contains("segments of the log"));
