@@ -1,4 +1,4 @@
-//! Finds the most requested keys in bounded memory, with the Misra-Gries algorithm. [`super::requests`] feeds it.
+//! Finds the most requested keys in bounded memory, with the Misra-Gries algorithm.
 //!
 //! A key has a counter while there is space. A key that finds no space takes one from every counter instead, which soon
 //! frees the counters of rare keys.
@@ -12,9 +12,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use skerry_proto::activitypb::HotKey;
 
-use super::requests::Access;
-
 const COUNTERS_MAX: usize = 128;
+
+/// Whether a request reads or writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    Read,
+    Write,
+}
 
 #[derive(Default)]
 pub(super) struct HotKeys {

@@ -25,6 +25,7 @@ use skerry_raftstore::shared::latencies::BUCKETS;
 use skerry_storage::storage::stages::{Stage, StageTimes};
 use slog::{Logger, info};
 
+pub use super::hot_keys::Access;
 use super::hot_keys::HotKeys;
 use crate::logging::Redacted;
 
@@ -36,12 +37,6 @@ const HOT_KEY_SAMPLES_MIN: u64 = 3;
 const REPORTED_MAX: usize = 10;
 /// Keys are cut to this length, in the log as in heartbeats.
 const KEY_BYTES_MAX: usize = 128;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
-    Read,
-    Write,
-}
 
 /// What a request asked for.
 pub struct RequestInfo {
