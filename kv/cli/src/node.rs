@@ -13,7 +13,7 @@ use skerry_server::config::Config;
 use skerry_server::config::address::{host_of, local_dial_address, port_of};
 use skerry_server::config::load::LoadedConfig;
 use skerry_server::node::data_dir::{ProcessKind, SCHEDULER_DIR, STORE_DIR};
-use skerry_server::node::{Listeners, PortFlags, member, scheduler};
+use skerry_server::node::{Listeners, PortFlags, bind_scheduler, member};
 use skerry_storage::storage::ApiVersion;
 use tokio::net::TcpListener;
 use tokio::task::block_in_place;
@@ -174,7 +174,7 @@ async fn bind(
     apply_flag(&mut scheduler.addr, arguments.addr.clone());
     apply_flag(&mut scheduler.advertise_addr, arguments.advertise_addr.clone());
     let listener = if arguments.addr.is_some() || explicit_keys.contains("scheduler.addr") {
-        scheduler::bind(scheduler, "--addr").await?
+        bind_scheduler(scheduler, "--addr").await?
     } else {
         let listener;
         (listener, scheduler.addr, scheduler.advertise_addr) =

@@ -7,9 +7,9 @@ use futures_util::FutureExt;
 use skerry_admin::recover;
 use skerry_admin::service::BackupService;
 use skerry_base::time::fatal;
+use skerry_server::node::bind_scheduler;
 use skerry_server::node::data_dir::ProcessKind;
 use skerry_server::node::member::{self, OpenedScheduler};
-use skerry_server::node::scheduler::bind;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, block_in_place};
@@ -82,7 +82,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         }
 
         let mut signals = StopSignals::install()?;
-        let listener = bind(&mut config.scheduler, "--addr").await?;
+        let listener = bind_scheduler(&mut config.scheduler, "--addr").await?;
         let security = security::open(
             &config,
             arguments.common.config.as_deref(),

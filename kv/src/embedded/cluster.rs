@@ -32,8 +32,7 @@ use skerry_server::config::Config;
 use skerry_server::config::address::local_dial_address;
 use skerry_server::node::in_process::{InProcessTransport, LocalStores};
 use skerry_server::node::multi_store::{self, StartOptions, StoreSpec};
-use skerry_server::node::scheduler;
-use skerry_server::node::{Connectivity, Listeners, Node, PortFlags, data_dir};
+use skerry_server::node::{Connectivity, Listeners, Node, PortFlags, bind_scheduler, data_dir};
 use skerry_server::scheduler_client::SchedulerClient;
 use skerry_storage::storage::ApiVersion;
 use slog::Logger;
@@ -278,7 +277,7 @@ async fn bind_ports(
         let (port, channel) = in_process_listener();
         return Ok((port, vec![member(1, only.clone(), Connectivity::InProcess(channel))]));
     }
-    let listener = scheduler::bind(scheduler, PORT_HINT).await?;
+    let listener = bind_scheduler(scheduler, PORT_HINT).await?;
     check_exposure(plan, &listener)?;
     let port = SchedulerListener::Tcp(listener);
     let mut members = Vec::new();

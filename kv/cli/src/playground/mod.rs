@@ -14,7 +14,9 @@ use skerry_net::authority::CertDirectory;
 use skerry_server::config::address::local_dial_address;
 use skerry_server::node::engines::StoreEngines;
 use skerry_server::node::multi_store::{self, StartOptions, StoreSpec};
-use skerry_server::node::{Connectivity, Listeners, Node, PortFlags, data_dir, member, scheduler};
+use skerry_server::node::{
+    Connectivity, Listeners, Node, PortFlags, bind_scheduler, data_dir, member,
+};
 use slog::Logger;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -148,7 +150,7 @@ async fn bind(
 ) -> Result<(Vec<tokio::net::TcpListener>, Vec<StoreSpec>)> {
     let mut ports = Vec::new();
     for config in &mut plan.schedulers {
-        ports.push(scheduler::bind(config, SCHEDULER_PORT_HINT).await?);
+        ports.push(bind_scheduler(config, SCHEDULER_PORT_HINT).await?);
     }
     if ports.len() > 1 {
         let all: Vec<String> =

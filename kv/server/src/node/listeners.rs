@@ -1,6 +1,7 @@
-//! The ports of a store, which a command binds before it starts the node.
+//! Binds the ports of a store or a scheduler, before the server starts.
 
 use skerry_net::Security;
+use skerry_scheduler::config::SchedulerConfig;
 use tokio::net::TcpListener;
 
 use crate::config::address::{host_of, port_of};
@@ -67,4 +68,12 @@ async fn bind_stable_etcd_port(store_address: &str) -> Option<TcpListener> {
     // Other servers avoid the ephemeral ports, and Linux gives outgoing connections the even ones first.
     let port = 40_001 + 2 * (port_of(store_address) % 10_000);
     TcpListener::bind(format!("{}:{port}", host_of(store_address))).await.ok()
+}
+
+/// Binds a scheduler's port, and replaces port 0 in `config` with the assigned port. `flag` is the address flag to name
+/// in errors.
+pub async fn bind_scheduler(config: &mut SchedulerConfig, flag: &str) -> Result<TcpListener> {
+    let listener = server::listen(&mut config.addr, flag).await?;
+    server::fill_in_port(&mut config.advertise_addr, &listener)?;
+    Ok(listener)
 }

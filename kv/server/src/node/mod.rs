@@ -80,7 +80,6 @@ mod online_config;
 mod raftstore;
 pub(crate) mod registration;
 mod report;
-pub mod scheduler;
 mod servers;
 mod stats;
 mod usage;
@@ -90,7 +89,7 @@ use engines::StoreEngines;
 use fence_file::FenceFile;
 use identity::StoreIdentity;
 use in_process::{InProcessTransport, LocalStores};
-pub use listeners::{Listeners, PortFlags};
+pub use listeners::{Listeners, PortFlags, bind_scheduler};
 use raftstore::RaftstoreRuntime;
 use stats::StoreStatsSource;
 
