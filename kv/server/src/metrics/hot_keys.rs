@@ -1,10 +1,10 @@
 //! Finds the most requested keys in bounded memory, with the Misra-Gries algorithm.
 //!
-//! A key has a counter while there is space. A key that finds no space takes one from every counter instead, which soon
-//! frees the counters of rare keys.
+//! Each new key gets a counter until all [`COUNTERS_MAX`] are in use. After that, a new key decrements every counter
+//! instead, which soon frees the counters of rare keys.
 //!
-//! **Invariant.** A count is never too high, and is too low by at most the number of requests over [`COUNTERS_MAX`].
-//! Checked by `a_key_with_a_twentieth_of_the_requests_is_found_among_thousands_that_came_before_it`.
+//! **Invariant.** A count is never too high, and is too low by at most the number of requests divided by
+//! [`COUNTERS_MAX`]. Checked by `a_key_with_a_twentieth_of_the_requests_is_found_among_thousands_that_came_before_it`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use skerry_proto::activitypb::HotKey;
 
+/// The number of keys that are tracked at a time.
 const COUNTERS_MAX: usize = 128;
 
 /// Whether a request reads or writes.
@@ -21,21 +22,26 @@ pub enum Access {
     Write,
 }
 
+/// Approximate read and write counts of the most requested keys.
 #[derive(Default)]
 pub(super) struct HotKeys {
     counters: BTreeMap<Bytes, HotKey>,
 }
 
 impl HotKeys {
+    /// Counts one request for `key`.
     pub(super) fn count(&mut self, region_id: u64, key: &[u8], access: Access) {
         if !self.counters.contains_key(key) {
             if self.counters.len() == COUNTERS_MAX {
-                return self.counters.retain(|_, counter| decrement(counter) > 0);
+                self.counters.retain(|_, counter| decrement(counter) > 0);
+                return;
             }
-            // A copy, because the key shares its memory with the whole request.
+
+            // Copy the key, because it shares its memory with the whole request.
             let key = Bytes::copy_from_slice(key);
             self.counters.insert(key.clone(), HotKey { key, ..HotKey::default() });
         }
+
         let counter = self.counters.get_mut(key).expect("inserted above");
         counter.region_id = region_id;
         match access {
@@ -53,10 +59,13 @@ impl HotKeys {
     }
 }
 
-/// Takes one from the larger count, and returns the sum of both.
+/// Decrements the larger of the read and write counts, and returns their new sum.
 fn decrement(counter: &mut HotKey) -> u64 {
-    let HotKey { reads, writes, .. } = counter;
-    *(if *reads >= *writes { reads } else { writes }) -= 1;
+    if counter.reads >= counter.writes {
+        counter.reads -= 1;
+    } else {
+        counter.writes -= 1;
+    }
     counter.reads + counter.writes
 }
 

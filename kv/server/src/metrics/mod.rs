@@ -35,15 +35,20 @@ const DURATION_BUCKETS_S: &[f64] = &[
     1.0, 2.5, 10.0,
 ];
 
+/// The message for a metric that Prometheus rejects.
+const WELL_FORMED: &str = "metric names, labels and buckets are valid constants";
+
+/// Tests whether an error is a certain kind of conflict.
 type ConflictPredicate = fn(&KeyError) -> bool;
 
+/// The labels of `skerry_txn_conflicts_total`. A request is counted under the first kind that matches.
 const CONFLICT_KINDS: [(&str, ConflictPredicate); 3] = [
     ("deadlock", |error| error.deadlock.is_some()),
     ("write", |error| error.conflict.is_some()),
     ("locked", |error| error.locked.is_some()),
 ];
 
-/// Returns the readings that are currently available.
+/// A callback that returns the current values of metrics that another component keeps.
 pub type MetricsSource = Box<dyn Fn() -> Vec<MetricSample> + Send + Sync>;
 
 /// The shared registry and this crate's own metrics.
@@ -55,59 +60,62 @@ pub struct Metrics {
     /// 1 if the scheduler responded to the last call.
     pub scheduler_connected: IntGauge,
     conflicts: IntCounterVec,
+    /// Calls that clients sent here to be forwarded to another store.
     pub(crate) forwarded: IntCounterVec,
+    /// Old versions that garbage collection has removed.
     pub gc_dropped: IntCounter,
+    /// Records the durations and keys of client requests.
     pub requests: RequestRecorder,
     sources: Mutex<Vec<MetricsSource>>,
 }
 
 impl Metrics {
+    /// Creates and registers the metrics. Without `slow_log`, slow requests are neither logged nor reported.
     pub fn new(slow_log: Option<SlowLog>) -> Arc<Metrics> {
-        let rpc_requests = Opts::new(
-            "skerry_rpc_requests_total",
-            "Requests answered, by method and gRPC status code; 0 is success or a region error.",
-        );
-        let rpc_seconds = HistogramOpts::new(
-            "skerry_rpc_seconds",
-            "Time from the header of a request to the header of its answer.",
-        );
-        let scheduler_requests = Opts::new(
-            "skerry_scheduler_requests_total",
-            "Exchanges with the scheduler, by kind and by result (ok, refused, unreachable).",
-        );
-        let connected = Opts::new(
-            "skerry_scheduler_connected",
-            "1 while the last exchange with the scheduler succeeded.",
-        );
-        let conflicts = Opts::new(
-            "skerry_txn_conflicts_total",
-            "Prewrites and lock requests that failed because of another transaction.",
-        );
-        let forwarded = Opts::new(
-            "skerry_forwarded_calls_total",
-            "Calls and streams that clients sent here for another store, by result (ok, refused, failed).",
-        );
-        let dropped =
-            Opts::new("skerry_gc_dropped_records_total", "Old versions that were collected.");
-        const WELL_FORMED: &str = "names and labels are constants of this file, well formed";
         let registry = Registry::new();
+        let rpc_seconds_options = HistogramOpts::new(
+            "skerry_rpc_seconds",
+            "Time from the header of a request to the header of its response.",
+        )
+        .buckets(DURATION_BUCKETS_S.to_vec());
+
         let metrics = Metrics {
-            conflicts: IntCounterVec::new(conflicts, &["kind"]).expect(WELL_FORMED),
-            forwarded: IntCounterVec::new(forwarded, &["result"]).expect(WELL_FORMED),
-            gc_dropped: IntCounter::with_opts(dropped).expect(WELL_FORMED),
-            requests: RequestRecorder::new(&registry, slow_log),
-            registry,
-            rpc_requests: IntCounterVec::new(rpc_requests, &["method", "code"]).expect(WELL_FORMED),
-            rpc_seconds: HistogramVec::new(
-                rpc_seconds.buckets(DURATION_BUCKETS_S.to_vec()),
-                &["method"],
+            rpc_requests: counter_vec(
+                "skerry_rpc_requests_total",
+                "Completed requests, by method and gRPC status code; 0 is success or a region error.",
+                &["method", "code"],
+            ),
+            rpc_seconds: HistogramVec::new(rpc_seconds_options, &["method"]).expect(WELL_FORMED),
+            scheduler_requests: counter_vec(
+                "skerry_scheduler_requests_total",
+                "Calls to the scheduler, by kind and by result (ok, refused, unreachable).",
+                &["kind", "result"],
+            ),
+            scheduler_connected: IntGauge::new(
+                "skerry_scheduler_connected",
+                "1 if the scheduler responded to the last call.",
             )
             .expect(WELL_FORMED),
-            scheduler_requests: IntCounterVec::new(scheduler_requests, &["kind", "result"])
-                .expect(WELL_FORMED),
-            scheduler_connected: IntGauge::with_opts(connected).expect(WELL_FORMED),
+            conflicts: counter_vec(
+                "skerry_txn_conflicts_total",
+                "Prewrites and lock requests that failed because of another transaction.",
+                &["kind"],
+            ),
+            forwarded: counter_vec(
+                "skerry_forwarded_calls_total",
+                "Calls and streams that clients sent here for another store, by result (ok, refused, failed).",
+                &["result"],
+            ),
+            gc_dropped: IntCounter::new(
+                "skerry_gc_dropped_records_total",
+                "Old versions removed by garbage collection.",
+            )
+            .expect(WELL_FORMED),
+            requests: RequestRecorder::new(&registry, slow_log),
+            registry,
             sources: Mutex::new(vec![Box::new(process::process_samples)]),
         };
+
         metrics.register(metrics.rpc_requests.clone());
         metrics.register(metrics.rpc_seconds.clone());
         metrics.register(metrics.scheduler_requests.clone());
@@ -115,7 +123,8 @@ impl Metrics {
         metrics.register(metrics.conflicts.clone());
         metrics.register(metrics.gc_dropped.clone());
         metrics.register(metrics.forwarded.clone());
-        // A series that starts at 0 shows its first increase.
+
+        // Create these series at 0, so that Prometheus sees their first increase.
         for result in ["ok", "refused", "failed"] {
             metrics.forwarded.with_label_values(&[result]);
         }
@@ -127,11 +136,10 @@ impl Metrics {
 
     /// Registers a metric kept elsewhere in this crate. Panics on a duplicate name.
     pub fn register(&self, collector: impl Collector + 'static) {
-        let registered = self.registry.register(Box::new(collector));
-        registered.expect("every metric has a name of its own");
+        self.registry.register(Box::new(collector)).expect("metric names are unique");
     }
 
-    /// Adds numbers that are read at each scrape.
+    /// Adds a source of metrics that is called at each scrape.
     pub fn add_source(&self, source: MetricsSource) {
         self.sources.lock().push(source);
     }
@@ -149,14 +157,13 @@ impl Metrics {
 
     /// Counts a request if one of its `errors` is a conflict with another transaction.
     pub fn count_conflict(&self, errors: &[KeyError]) {
-        if let Some((kind, _)) =
-            CONFLICT_KINDS.iter().find(|(_, is_kind)| errors.iter().any(is_kind))
-        {
+        let conflict = CONFLICT_KINDS.iter().find(|(_, is_kind)| errors.iter().any(is_kind));
+        if let Some((kind, _)) = conflict {
             self.conflicts.with_label_values(&[kind]).inc();
         }
     }
 
-    /// Counts one exchange with the scheduler.
+    /// Counts one call to the scheduler.
     pub fn record_scheduler_call(&self, kind: &'static str, outcome: CallOutcome) {
         let result = match outcome {
             CallOutcome::Ok => "ok",
@@ -169,12 +176,16 @@ impl Metrics {
 
     /// Renders all metrics in the Prometheus text format.
     pub fn render(&self) -> String {
-        let mut readings = Vec::new();
+        let mut samples = Vec::new();
         for source in self.sources.lock().iter() {
-            readings.extend(source());
+            samples.extend(source());
         }
-        render(self.registry.gather(), &readings)
+        render(self.registry.gather(), &samples)
     }
+}
+
+fn counter_vec(name: &str, help: &str, labels: &[&str]) -> IntCounterVec {
+    IntCounterVec::new(Opts::new(name, help), labels).expect(WELL_FORMED)
 }
 
 #[cfg(test)]

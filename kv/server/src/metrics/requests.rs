@@ -1,10 +1,10 @@
-//! Records each finished client request, for three readers:
+//! Records each finished client request, for three consumers:
 //!
 //! 1. `/metrics` gets its duration, and its wait for locks.
 //! 2. The *slow log* gets one line if it took longer than `server.slow-request-threshold`, with its time in each
 //!    [stage](skerry_storage::storage::stages).
 //! 3. The next heartbeat takes the durations, the slowest requests and the hottest keys (`hot_keys`) to the
-//!    scheduler's page.
+//!    scheduler, which shows them in the web UI.
 //!
 //! **Invariant.** Memory is bounded however long heartbeats fail. Only slow and sampled requests take the mutex.
 //! Checked by `only_the_slowest_requests_are_reported_and_their_keys_are_cut`.
@@ -33,12 +33,12 @@ use crate::logging::Redacted;
 const SAMPLE_ONE_IN: u64 = 16;
 /// A key that was sampled less often between two heartbeats may have been sampled by chance.
 const HOT_KEY_SAMPLES_MIN: u64 = 3;
-/// The slow requests, and the hot keys, in one heartbeat.
+/// The maximum number of slow requests, and of hot keys, in one heartbeat.
 const REPORTED_MAX: usize = 10;
-/// Keys are cut to this length, in the log as in heartbeats.
+/// Keys are truncated to this length, both in the log and in heartbeats.
 const KEY_BYTES_MAX: usize = 128;
 
-/// What a request asked for.
+/// Describes a client request.
 pub struct RequestInfo {
     pub method: &'static str,
     pub access: Access,
@@ -47,38 +47,41 @@ pub struct RequestInfo {
     pub key: Bytes,
 }
 
-/// Where slow requests are logged, and from which duration on.
+/// The slow log's threshold and destination.
 pub struct SlowLog {
-    /// 0 turns the log off.
+    /// Requests that take at least this long are logged. 0 turns the log off.
     pub threshold_ms: AtomicU32,
     pub logger: Logger,
 }
 
 impl SlowLog {
-    fn is_slow(&self, time: Duration) -> bool {
-        (1..=time.as_millis()).contains(&self.threshold_ms.load(Ordering::Relaxed).into())
+    fn is_slow(&self, duration: Duration) -> bool {
+        let threshold_ms = self.threshold_ms.load(Ordering::Relaxed);
+        threshold_ms != 0 && duration.as_millis() >= u128::from(threshold_ms)
     }
 }
 
+/// Records finished requests for `/metrics`, the slow log and heartbeats.
 pub struct RequestRecorder {
-    /// Indexed by [`Access`].
+    /// The durations of reads and of writes, indexed by [`Access`].
     durations: [Histogram; 2],
     lock_wait_seconds: Histogram,
     slow_log: Option<SlowLog>,
     interval: Mutex<IntervalStats>,
 }
 
-/// The time since the last heartbeat.
+/// Statistics of the interval since the last heartbeat.
 #[derive(Default)]
 struct IntervalStats {
     started_at: Duration,
-    /// The contents of [`RequestRecorder::durations`] at that time.
+    /// The contents of [`RequestRecorder::durations`] when the interval began.
     counts: [BucketCounts; 2],
+    /// The slowest requests, in descending order of duration.
     slowest: Vec<SlowRequest>,
     hot_keys: HotKeys,
 }
 
-/// The requests in each of [`BUCKETS`], and those above the last.
+/// The number of requests in each of [`BUCKETS`], followed by the number above the last bucket.
 type BucketCounts = [u64; BUCKETS.len() + 1];
 
 impl RequestRecorder {
@@ -87,10 +90,13 @@ impl RequestRecorder {
         let options = |name, help| HistogramOpts::new(name, help).buckets(BUCKETS.to_vec());
         let seconds = options("skerry_request_seconds", "Time to serve a client's read or write.");
         let seconds = HistogramVec::new(seconds, &["access"]).expect(WELL_FORMED);
-        let waits = options("skerry_lock_wait_seconds", "Time that requests waited for locks.");
-        let lock_wait_seconds = Histogram::with_opts(waits).expect(WELL_FORMED);
+        let lock_waits =
+            options("skerry_lock_wait_seconds", "Time that requests waited for locks.");
+        let lock_wait_seconds = Histogram::with_opts(lock_waits).expect(WELL_FORMED);
+
         registry.register(Box::new(seconds.clone())).expect(WELL_FORMED);
         registry.register(Box::new(lock_wait_seconds.clone())).expect(WELL_FORMED);
+
         RequestRecorder {
             durations: ["read", "write"].map(|access| seconds.with_label_values(&[access])),
             lock_wait_seconds,
@@ -103,29 +109,35 @@ impl RequestRecorder {
     }
 
     /// Records a request that has ended, however it ended. `started_at` is on the monotonic clock.
-    pub fn record(&self, subject: &RequestInfo, began: Duration, times: &StageTimes) {
+    pub fn record(&self, request: &RequestInfo, started_at: Duration, times: &StageTimes) {
         let total = times.total();
         let lock_wait = times.get(Stage::Lock);
-        self.durations[subject.access as usize].observe(total.as_secs_f64());
+        self.durations[request.access as usize].observe(total.as_secs_f64());
         if !lock_wait.is_zero() {
             self.lock_wait_seconds.observe(lock_wait.as_secs_f64());
         }
-        let key = &subject.key[..subject.key.len().min(KEY_BYTES_MAX)];
-        // The clock serves as a source of chance that threads do not have to share.
-        if splitmix64(began.as_nanos() as u64).is_multiple_of(SAMPLE_ONE_IN) && !key.is_empty() {
-            self.interval.lock().hot_keys.count(subject.region_id, key, subject.access);
+
+        let key = &request.key[..request.key.len().min(KEY_BYTES_MAX)];
+        // Hashing the start time gives a random sample without a generator that threads would have to share.
+        let is_sampled = splitmix64(started_at.as_nanos() as u64).is_multiple_of(SAMPLE_ONE_IN);
+        if is_sampled && !key.is_empty() {
+            self.interval.lock().hot_keys.count(request.region_id, key, request.access);
         }
-        if let Some(slow_log) = self.slow_log.as_ref().filter(|log| log.is_slow(total)) {
-            log_slow(&slow_log.logger, subject, key, times);
+
+        if let Some(slow_log) = &self.slow_log
+            && slow_log.is_slow(total)
+        {
+            log_slow(&slow_log.logger, request, key, times);
             let slowest = &mut self.interval.lock().slowest;
-            slowest.push(slow_request(subject, key, times));
+            slowest.push(slow_request(request, key, times));
             slowest.sort_by_key(|request| Reverse(request.total_us));
             slowest.truncate(REPORTED_MAX);
         }
     }
 
+    /// Changes the threshold of the slow log. 0 turns the log off.
     pub fn set_slow_threshold_ms(&self, threshold_ms: u32) {
-        for log in self.slow_log.iter() {
+        if let Some(log) = &self.slow_log {
             log.threshold_ms.store(threshold_ms, Ordering::Relaxed);
         }
     }
@@ -135,30 +147,35 @@ impl RequestRecorder {
         let mut interval = self.interval.lock();
         let started_at = SystemClock.monotonic();
         let counts = self.durations.each_ref().map(bucket_counts);
-        let past = std::mem::replace(
+        let previous = std::mem::replace(
             &mut *interval,
             IntervalStats { started_at, counts, ..IntervalStats::default() },
         );
         drop(interval);
-        let [reads, writes] =
-            [0, 1].map(|access| bucket_deltas(&past.counts[access], &counts[access]));
-        let estimate = |key: HotKey| HotKey {
+
+        let deltas = |access: Access| {
+            bucket_deltas(&previous.counts[access as usize], &counts[access as usize])
+        };
+        // Only a sample of the requests was counted.
+        let scale_up = |key: HotKey| HotKey {
             reads: key.reads * SAMPLE_ONE_IN,
             writes: key.writes * SAMPLE_ONE_IN,
             ..key
         };
-        let hot_keys = past.hot_keys.hottest(HOT_KEY_SAMPLES_MIN).into_iter().take(REPORTED_MAX);
+        let hot_keys =
+            previous.hot_keys.hottest(HOT_KEY_SAMPLES_MIN).into_iter().take(REPORTED_MAX);
         Activity {
-            interval_ms: microseconds(started_at.saturating_sub(past.started_at)) / 1_000,
-            reads,
-            writes,
-            slow: past.slowest,
-            hot_keys: hot_keys.map(estimate).collect(),
+            interval_ms: microseconds(started_at.saturating_sub(previous.started_at)) / 1_000,
+            reads: deltas(Access::Read),
+            writes: deltas(Access::Write),
+            slow: previous.slowest,
+            hot_keys: hot_keys.map(scale_up).collect(),
         }
     }
 }
 
-fn log_slow(logger: &Logger, subject: &RequestInfo, key: &[u8], times: &StageTimes) {
+/// Writes a line to the slow log, with times rounded down to tenths of a millisecond.
+fn log_slow(logger: &Logger, request: &RequestInfo, key: &[u8], times: &StageTimes) {
     let ms = |time: Duration| (microseconds(time) / 100) as f64 / 10.0;
     // Pairs are printed from last to first.
     info!(logger, "slow request";
@@ -170,17 +187,18 @@ fn log_slow(logger: &Logger, subject: &RequestInfo, key: &[u8], times: &StageTim
         "queue_ms" => ms(times.get(Stage::Queue)),
         "total_ms" => ms(times.total()),
         "key" => %Redacted(key),
-        "region" => subject.region_id,
-        "method" => subject.method,
+        "region" => request.region_id,
+        "method" => request.method,
     );
 }
 
-fn slow_request(subject: &RequestInfo, key: &[u8], times: &StageTimes) -> SlowRequest {
+/// Builds the record of a slow request for a heartbeat.
+fn slow_request(request: &RequestInfo, key: &[u8], times: &StageTimes) -> SlowRequest {
     let us = |stage| microseconds(times.get(stage));
     SlowRequest {
         at_ms: SystemClock.wall_ms(),
-        region_id: subject.region_id,
-        method: subject.method.to_string(),
+        region_id: request.region_id,
+        method: request.method.to_string(),
         key: Bytes::copy_from_slice(key),
         total_us: microseconds(times.total()),
         queue_us: us(Stage::Queue),
@@ -191,25 +209,29 @@ fn slow_request(subject: &RequestInfo, key: &[u8], times: &StageTimes) -> SlowRe
     }
 }
 
+/// Converts the cumulative counts of a Prometheus histogram to a count per bucket.
 fn bucket_counts(histogram: &Histogram) -> BucketCounts {
     let metric = histogram.metric();
     let histogram = metric.get_histogram();
     let cumulative = histogram.get_bucket().iter().map(|bucket| bucket.cumulative_count());
+
     let mut counts = BucketCounts::default();
-    let mut below = 0;
-    for (count, up_to) in counts.iter_mut().zip(cumulative.chain([histogram.get_sample_count()])) {
-        *count = up_to - std::mem::replace(&mut below, up_to);
+    let mut previous_total = 0;
+    for (count, total) in counts.iter_mut().zip(cumulative.chain([histogram.get_sample_count()])) {
+        *count = total - previous_total;
+        previous_total = total;
     }
     counts
 }
 
-/// Returns the buckets that have grown. The open one at the end is reported at its lower bound.
+/// Returns the buckets that have grown. The last bucket has no upper bound, so it reports its lower bound as both.
 fn bucket_deltas(before: &BucketCounts, now: &BucketCounts) -> Vec<Bucket> {
-    let bound = |number: usize| (BUCKETS[number.min(BUCKETS.len() - 1)] * 1e6).round() as u64;
-    let bucket = |number: usize| Bucket {
-        from_us: number.checked_sub(1).map_or(0, bound),
-        to_us: bound(number),
-        count: now[number] - before[number],
+    let upper_bound_us =
+        |index: usize| (BUCKETS[index.min(BUCKETS.len() - 1)] * 1e6).round() as u64;
+    let bucket = |index: usize| Bucket {
+        from_us: index.checked_sub(1).map_or(0, upper_bound_us),
+        to_us: upper_bound_us(index),
+        count: now[index] - before[index],
     };
     (0..now.len()).map(bucket).filter(|bucket| bucket.count > 0).collect()
 }
@@ -232,8 +254,8 @@ mod tests {
         let key = Bytes::copy_from_slice(key);
         let mut times = StageTimes::default();
         times.add(Stage::Log, Duration::from_millis(log_ms));
-        let subject = RequestInfo { method: "RawPut", access, region_id: 7, key };
-        log.record(&subject, Duration::from_nanos(began_ns), &times);
+        let request = RequestInfo { method: "RawPut", access, region_id: 7, key };
+        log.record(&request, Duration::from_nanos(began_ns), &times);
     }
 
     #[test]
@@ -241,8 +263,10 @@ mod tests {
         let log = log();
         record(&log, Access::Write, b"k", 0, 5);
         log.take_activity();
-        for (access, took) in [(Access::Write, 5), (Access::Write, 60_000), (Access::Read, 0)] {
-            record(&log, access, b"k", 0, took);
+        for (access, duration_ms) in
+            [(Access::Write, 5), (Access::Write, 60_000), (Access::Read, 0)]
+        {
+            record(&log, access, b"k", 0, duration_ms);
         }
         let activity = log.take_activity();
         let one = |from_us, to_us| Bucket { from_us, to_us, count: 1 };
@@ -254,12 +278,12 @@ mod tests {
     #[test]
     fn only_the_slowest_requests_are_reported_and_their_keys_are_cut() {
         let log = log();
-        for took in 290..305 {
-            record(&log, Access::Write, b"k", 0, took);
+        for duration_ms in 290..305 {
+            record(&log, Access::Write, b"k", 0, duration_ms);
         }
         assert_eq!(log.take_activity().slow.len(), 5, "those from the threshold on");
-        for took in 300..400 {
-            record(&log, Access::Write, &[1; 999], 0, took);
+        for duration_ms in 300..400 {
+            record(&log, Access::Write, &[1; 999], 0, duration_ms);
         }
         let slow = log.take_activity().slow;
         let log_ms: Vec<u64> = slow.iter().map(|request| request.log_us / 1_000).collect();

@@ -6,33 +6,41 @@
 //! | signal | 1 | 100 |
 //! | --- | --- | --- |
 //! | writes waiting for a permit | none | as many as there are permits |
-//! | a sync of the raft log, on average | 0.1 s | 0.5 s |
-//! | the disk has finished nothing | for 0.5 s | for 2 s |
+//! | average duration of a raft log sync | 0.1 s | 0.5 s |
+//! | time for which the disk has completed no write | 0.5 s | 2 s |
 
+use std::ops::Range;
 use std::time::Duration;
 
 use skerry_raftstore::store::threads::StoreHandle;
 use skerry_storage::storage::Storage;
 
+/// The sync latencies over which the score rises from 1 to 100.
+const SYNC_LATENCY_RANGE: Range<Duration> = Duration::from_millis(100)..Duration::from_millis(500);
+/// The durations of a disk stall over which the score rises from 1 to 100.
+const DISK_STALL_RANGE: Range<Duration> = Duration::from_millis(500)..Duration::from_secs(2);
+
 /// Computes the score. `store` is `None` once the store has stopped.
 pub(crate) fn slow_score(storage: &dyn Storage, store: Option<&StoreHandle>) -> u32 {
     let permits = storage.permits();
-    let ratio = |value: Duration, from: Duration, to: Duration| {
-        value.saturating_sub(from).as_secs_f64() / (to - from).as_secs_f64()
-    };
-    let waiting = permits.waiter_count() as f64 / permits.commands_max() as f64;
-    let of_disk = store.map_or(0.0, |store| {
-        let least = Duration::from_millis(100);
-        let most = Duration::from_millis(500);
-        let syncs = ratio(store.sync_latency(), least, most);
-        syncs.max(ratio(store.disk_stall_duration(), most, Duration::from_secs(2)))
+    let write_pressure = permits.waiter_count() as f64 / permits.commands_max() as f64;
+
+    let disk_pressure = store.map_or(0.0, |store| {
+        let sync = fraction_of_range(store.sync_latency(), SYNC_LATENCY_RANGE);
+        let stall = fraction_of_range(store.disk_stall_duration(), DISK_STALL_RANGE);
+        sync.max(stall)
     });
-    score(waiting.max(of_disk))
+    score(write_pressure.max(disk_pressure))
+}
+
+/// Returns how far `value` lies into `range`: 0 up to its start, 1 at its end, and more beyond it.
+fn fraction_of_range(value: Duration, range: Range<Duration>) -> f64 {
+    value.saturating_sub(range.start).as_secs_f64() / (range.end - range.start).as_secs_f64()
 }
 
 /// Maps a fraction from 0 (healthy) to 1 (worst) to a score.
-fn score(part: f64) -> u32 {
-    1 + (part.clamp(0.0, 1.0) * 99.0) as u32
+fn score(fraction: f64) -> u32 {
+    1 + (fraction.clamp(0.0, 1.0) * 99.0) as u32
 }
 
 #[cfg(test)]

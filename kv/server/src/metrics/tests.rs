@@ -31,7 +31,7 @@ fn the_page_shows_counters_durations_and_foreign_numbers() {
         "skerry_engine_table_bytes{family=\"lock\"} 5",
         "skerry_engine_table_bytes{family=\"raw\"} 6",
     ] {
-        assert!(page.lines().any(|shown| shown == line), "{line} is missing in\n{page}");
+        assert!(page.lines().any(|actual| actual == line), "{line} is missing in\n{page}");
     }
     assert_eq!(page.matches("# TYPE skerry_engine_table_bytes").count(), 1);
 }
