@@ -1,5 +1,5 @@
-//! What a scheduler does from its own copy of the rows, and so also without a leader: it follows the cluster's log
-//! level, and serves `/diagnostics`.
+//! Makes a scheduler follow the cluster's log level and serve `/diagnostics`. Both read the local copy of the
+//! scheduler's state, so they also work without a leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,60 +26,64 @@ use crate::server::diagnostics::Diagnostics;
 const LOG_LEVEL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl SchedulerMember {
+    /// Returns how the scheduler's state is laid out in the engine, which depends on whether it is replicated.
     fn layout(&self) -> Layout {
         if self.replica.get().is_some() { Layout::Group } else { Layout::Single }
     }
 
-    /// Runs until the port is closed.
+    /// Polls the cluster's override of `log.level` and applies it to this process, until the port is closed.
     pub(super) async fn follow_log_level(&self) -> Result<()> {
-        let mut current = None;
+        let mut current_level = None;
         loop {
-            // On another thread, because this task also accepts connections.
+            // Read on another thread, because this task also accepts connections.
             let layout = self.layout();
             let engine = self.engine.clone();
             if let Ok(Ok(mut overrides)) = spawn_blocking(move || layout.overrides(&*engine)).await
             {
                 let name = overrides.all.remove(LOG_LEVEL);
                 let level = serde_json::from_value(json!(name)).ok();
-                if std::mem::replace(&mut current, level) != level {
+                if level != current_level {
+                    current_level = level;
                     logging::override_level(None, level);
-                    info!(
-                        self.logger,
-                        "the cluster's {} is now {}",
-                        LOG_LEVEL,
-                        name.as_deref().unwrap_or("unset")
-                    );
+                    let name = name.as_deref().unwrap_or("unset");
+                    info!(self.logger, "the cluster's {} is now {}", LOG_LEVEL, name);
                 }
             }
-            if timeout(LOG_LEVEL_POLL_INTERVAL, shutdown_signal(&self.is_port_closed)).await.is_ok()
-            {
+
+            let port_closed = shutdown_signal(&self.is_port_closed);
+            if timeout(LOG_LEVEL_POLL_INTERVAL, port_closed).await.is_ok() {
                 return Ok(());
             }
         }
     }
 
+    /// Adds `/diagnostics` to `routes`.
     pub(super) fn with_diagnostics(self: Arc<Self>, routes: Routes) -> Routes {
-        let page = move || std::future::ready(Json(block_in_place(|| self.diagnostics())));
-        routes.into_axum_router().route(paths::DIAGNOSTICS, get(page)).into()
+        let handler = move || std::future::ready(Json(block_in_place(|| self.diagnostics())));
+        routes.into_axum_router().route(paths::DIAGNOSTICS, get(handler)).into()
     }
 
+    /// Collects this process's diagnostics, and the addresses at which the other nodes serve theirs.
     fn diagnostics(&self) -> Diagnostics {
-        let mut found = Diagnostics::new(json!({ "scheduler": self.config }));
-        // The log is worth most when the rows cannot be read.
+        let mut diagnostics = Diagnostics::new(json!({ "scheduler": self.config }));
+
+        // Ignore read errors: the log is most useful exactly when the stored state cannot be read.
         for row in self.layout().load(&*self.engine.view()).unwrap_or_default() {
             match row {
                 Change::Store(store) if store.state() != StoreState::Tombstone => {
-                    found.stores.push(store.status_address)
+                    diagnostics.stores.push(store.status_address)
                 }
                 Change::MemberList(list) => {
-                    found.schedulers.extend(list.members.into_values().map(|it| it.address))
+                    let addresses = list.members.into_values().map(|member| member.address);
+                    diagnostics.schedulers.extend(addresses);
                 }
                 _ => {}
             }
         }
-        if found.schedulers.is_empty() {
-            found.schedulers.push(self.config.advertised_address().to_string());
+
+        if diagnostics.schedulers.is_empty() {
+            diagnostics.schedulers.push(self.config.advertised_address().to_string());
         }
-        found
+        diagnostics
     }
 }

@@ -1,11 +1,11 @@
 //! Runs a scheduler that others can join: the network and the threads around [`skerry_scheduler::members`].
 //!
-//! A process goes through these stages, starting where its disk says:
+//! A process goes through these stages. The data on its disk decides where it starts:
 //!
-//! 1. **Empty.** It probes the addresses of `scheduler.join` until it may found a cluster (2) or has joined one (3).
-//!    Beside old data, it only joins the cluster of that data.
+//! 1. **Empty.** It probes the addresses of `scheduler.join` until it may bootstrap a cluster (2) or has joined one
+//!    (3). If there is old data nearby, it only joins the cluster of that data.
 //! 2. **Single.** It serves from its own engine, without raft. The first request to join makes it a group of one.
-//! 3. **Member.** It runs its `replica` of the rows. Whenever raft makes it the leader, it opens a leader state.
+//! 3. **Member.** It runs a `replica` of the scheduler's state, and opens a [`LeaderState`] whenever raft elects it.
 //!
 //! The port is served throughout, and holds clients' requests while there is no leader. Through `discovery`, members
 //! find the leader and each other, and compare their clocks.
@@ -58,11 +58,12 @@ use crate::error::Result;
 use crate::http_api::HttpApi;
 use crate::transport::receiver::divert_raft_connections;
 
-/// The pause between an empty process's rounds of discovery, and the number of rounds between two warnings.
+/// The delay between an empty process's rounds of discovery.
 const BOOTSTRAP_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// A process that is waiting for a cluster logs a warning once in this many rounds.
 const ROUNDS_PER_WARNING: u32 = 60;
 
-/// How long a scheduler that refuses to found a cluster still responds, so that the others reach the same conclusion.
+/// How long a scheduler that refuses to bootstrap keeps responding, so that the others reach the same conclusion.
 const REFUSAL_DELAY: Duration = Duration::from_secs(2);
 
 /// How long a stopping leader waits to see its successor.
@@ -71,21 +72,23 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(500);
 /// The size limit of a batch of raft messages.
 const RAFT_BYTES_MAX: usize = 64 << 20;
 
-/// A scheduler with its data. See the module docs.
+/// The state that a scheduler's tasks and gRPC services share, in all stages.
 pub struct SchedulerMember {
     config: SchedulerConfig,
-    /// See [`crate::config::Config::http_budget`].
+    /// The size of each memory budget of the HTTP key API ([`crate::config::Config::http_budget`]).
     http_budget: ByteSize,
     security: Security,
+    /// Serves clients from the local leader state, or forwards them to the leader.
     gateway: Arc<Gateway>,
     clock: Arc<MajorityClock>,
     /// Distinguishes this process from earlier ones at its address.
     process_id: u64,
     discovery: Mutex<DiscoveryState>,
-    /// Signalled when another scheduler asks a single one to join.
+    /// Signalled when another scheduler requests to join this single one.
     join_requested: Notify,
     /// Signalled by each of this member's reports as the leader, and by hello messages.
     group_changed: Arc<Notify>,
+    /// Set once this scheduler runs as a member of a group.
     replica: OnceLock<MemberReplica>,
     /// Set once the port is closed.
     is_port_closed: watch::Sender<bool>,
@@ -95,17 +98,23 @@ pub struct SchedulerMember {
     directory: DataDirectory,
 }
 
-/// What the disk says.
+/// How far a scheduler is on its way from an empty directory to membership in a group.
 enum Stage {
     /// Empty, but another directory nearby holds the data of a stopped cluster.
     NearOldData(DataDir),
+    /// It has no data, and must bootstrap or join a cluster.
     Empty,
+    /// It serves alone, without raft.
     Single(Arc<LeaderState>),
+    /// It belongs to a raft group of schedulers.
     Member(MemberIdentity),
 }
 
 /// A scheduler that is ready to serve.
-pub struct OpenedScheduler(Arc<SchedulerMember>, Stage);
+pub struct OpenedScheduler {
+    member: Arc<SchedulerMember>,
+    stage: Stage,
+}
 
 impl OpenedScheduler {
     /// Opens or creates the data in `path`. Blocks on the disk.
@@ -143,81 +152,77 @@ impl OpenedScheduler {
             engine,
             directory,
         });
-        let stage = match identity::read(&*member.engine)? {
-            Some(identity) => member.set_identity(identity).map(|()| Stage::Member(identity))?,
-            None if !config.join.is_empty()
-                && Storage::new(member.engine.clone()).load()?.is_empty() =>
-            {
-                Stage::Empty
-            }
-            None => member.open_single()?,
-        };
-        Ok(OpenedScheduler(member, stage))
+
+        let stage = member.initial_stage()?;
+        Ok(OpenedScheduler { member, stage })
     }
 
-    /// Keeps an empty scheduler from founding or joining a cluster that would leave old data in `data_dir` behind.
-    pub fn with_old_data_check(self, data_dir: &DataDir) -> OpenedScheduler {
-        let OpenedScheduler(member, stage) = self;
-        if !matches!(stage, Stage::Empty) || data_dir.check_cluster(None).is_ok() {
-            return OpenedScheduler(member, stage);
+    /// Keeps an empty scheduler from bootstrapping or joining a cluster if that would abandon old data in `data_dir`.
+    pub fn with_old_data_check(mut self, data_dir: &DataDir) -> OpenedScheduler {
+        if matches!(self.stage, Stage::Empty) && data_dir.check_cluster(None).is_err() {
+            // It must not appear empty to the others, or one whose disk is really empty would bootstrap a cluster.
+            self.member.discovery().identity = Some(MemberIdentity::default());
+            self.stage = Stage::NearOldData(data_dir.clone());
         }
-        // It must not appear empty to the others, or one whose disk is really empty would found a cluster.
-        member.discovery().identity = Some(MemberIdentity::default());
-        OpenedScheduler(member, Stage::NearOldData(data_dir.clone()))
+        self
     }
 
     /// Returns a function that gives this member's leader state while it leads.
     pub fn leader_state(&self) -> impl Fn() -> Option<Arc<LeaderState>> + Send + Sync + use<> {
-        let gateway = Arc::downgrade(&self.0.gateway);
+        let gateway = Arc::downgrade(&self.member.gateway);
         move || gateway.upgrade()?.leader_state()
     }
 
     /// Returns the address at which others reach this member.
     pub fn address(&self) -> String {
-        self.0.config.advertised_address().to_string()
+        self.member.config.advertised_address().to_string()
     }
 
+    /// Returns the scheduler's logger.
     pub fn logger(&self) -> Logger {
-        self.0.logger.clone()
+        self.member.logger.clone()
     }
 
     /// Keeps the configured disk reserve until the returned task is aborted, for a scheduler in its own process.
     pub fn spawn_disk_monitor(&self, config: &StorageConfig) -> JoinHandle<()> {
-        let SchedulerMember { directory, logger, .. } = &*self.0;
-        tokio::spawn(
-            DiskMonitor::new(directory.path(), DiskLimits::for_scheduler(config), logger.clone())
-                .run_scheduler(),
-        )
+        let SchedulerMember { directory, logger, .. } = &*self.member;
+        let limits = DiskLimits::for_scheduler(config);
+        let monitor = DiskMonitor::new(directory.path(), limits, logger.clone());
+        tokio::spawn(monitor.run_scheduler())
     }
 
-    /// Serves until `stop` resolves, then closes the engine. A leader first hands over if `stop` returns true.
-    /// Boxed for the same reason as [`crate::node::Node::start`].
+    /// Serves until `stop` resolves, then closes the engine. If `stop` returns true, a leader first transfers its
+    /// leadership. The future is boxed, so that it is not compiled again in each crate that awaits it.
     pub fn serve(
         self,
         listener: TcpListener,
         stop: BoxFuture<'_, bool>,
     ) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let OpenedScheduler(member, stage) = self;
+            let OpenedScheduler { member, stage } = self;
             info!(member.logger, "scheduler serves"; "advertised" => member.config.advertised_address());
-            let raft =
+
+            let raft_service =
                 TikvServer::from_arc(member.clone()).max_decoding_message_size(RAFT_BYTES_MAX);
-            let keys = HttpApi::new(
+            let http_api = HttpApi::new(
                 &member.config,
                 member.http_budget,
                 &member.security,
                 member.gateway.stopping(),
             );
-            member.gateway.set_extra_metrics(keys.metrics());
-            let routes = Routes::from(keys.router())
+            member.gateway.set_extra_metrics(http_api.metrics());
+            let routes = Routes::from(http_api.router())
                 .add_service(MembersServer::from_arc(member.clone()))
-                .add_service(raft);
+                .add_service(raft_service);
             let routes = member.clone().with_diagnostics(routes);
+
             let shutdown = async {
                 if stop.await {
                     member.transfer_leader().await;
                 }
-                member.replica.get().into_iter().for_each(MemberReplica::expect_shutdown);
+                if let Some(replica) = member.replica.get() {
+                    replica.expect_shutdown();
+                }
             };
             let serving = async {
                 let receiver = || member.replica.get().map(|replica| replica.receiver.clone());
@@ -231,16 +236,22 @@ impl OpenedScheduler {
                 Ok(())
             };
             let result = tokio::try_join!(member.run(stage), serving, member.follow_log_level());
+
+            // Shut down in order even after an error. The replica writes to the engine, so it stops first.
             block_in_place(|| {
-                member.replica.get().into_iter().for_each(MemberReplica::stop);
+                if let Some(replica) = member.replica.get() {
+                    replica.stop();
+                }
                 member.engine.close(ENGINE_CLOSE_TIMEOUT)
             })?;
             info!(member.logger, "scheduler has stopped");
-            result.map(drop)
+            result?;
+            Ok(())
         })
     }
 }
 
+/// Opens or creates a scheduler's data directory and its engine.
 pub fn open_data(path: &Path) -> Result<(DataDirectory, Arc<RocksEngine>)> {
     let directory = DataDirectory::open(path, DirectoryPurpose::SCHEDULER)?;
     let engine = Arc::new(RocksEngine::open(&directory.data_path(), &RocksConfig::small(), None)?);
@@ -248,6 +259,18 @@ pub fn open_data(path: &Path) -> Result<(DataDirectory, Arc<RocksEngine>)> {
 }
 
 impl SchedulerMember {
+    /// Determines the first stage from the data on disk. Without data or addresses to join, bootstraps a cluster.
+    fn initial_stage(&self) -> Result<Stage> {
+        if let Some(identity) = identity::read(&*self.engine)? {
+            self.set_identity(identity)?;
+            return Ok(Stage::Member(identity));
+        }
+        if !self.config.join.is_empty() && Storage::new(self.engine.clone()).load()?.is_empty() {
+            return Ok(Stage::Empty);
+        }
+        self.open_single()
+    }
+
     /// Goes through the stages until the port is closed.
     async fn run(&self, mut stage: Stage) -> Result<()> {
         let closed = || shutdown_signal(&self.is_port_closed);
@@ -262,39 +285,39 @@ impl SchedulerMember {
                     () = closed() => return Ok(()),
                 },
                 Stage::Single(leader_state) => {
-                    let until = async {
+                    let join_or_shutdown = async {
                         tokio::select! {
                             () = self.join_requested.notified() => {}
                             () = closed() => {}
                         }
                     };
-                    self.gateway.lead(&leader_state, until).await;
+                    self.gateway.lead(&leader_state, join_or_shutdown).await;
                     if *self.is_port_closed.borrow() {
                         return Ok(());
                     }
                     block_in_place(|| self.become_group())?
                 }
-                Stage::Member(identity) => {
-                    if self
-                        .config
-                        .join
-                        .iter()
-                        .all(|address| address == self.config.advertised_address())
-                    {
-                        warn!(
-                            self.logger,
-                            "list all members in --join, or this one founds another cluster if it is wiped"
-                        );
-                    }
-                    let replica = block_in_place(|| MemberReplica::start(self, identity))?;
-                    let replica = self.replica.get_or_init(|| replica);
-                    return tokio::select! {
-                        failure = self.run_discovery(replica) => failure,
-                        failure = self.lead_when_elected(&replica.group) => failure,
-                        () = closed() => Ok(()),
-                    };
-                }
+                Stage::Member(identity) => return self.run_member(identity).await,
             };
+        }
+    }
+
+    /// Runs this scheduler as a member of its group, until the port is closed.
+    async fn run_member(&self, identity: MemberIdentity) -> Result<()> {
+        let own_address = self.config.advertised_address();
+        if self.config.join.iter().all(|address| address == own_address) {
+            warn!(
+                self.logger,
+                "list all members in --join, or this one bootstraps another cluster if it is wiped"
+            );
+        }
+
+        let replica = block_in_place(|| MemberReplica::start(self, identity))?;
+        let replica = self.replica.get_or_init(|| replica);
+        tokio::select! {
+            failure = self.run_discovery(replica) => failure,
+            failure = self.lead_when_elected(&replica.group) => failure,
+            () = shutdown_signal(&self.is_port_closed) => Ok(()),
         }
     }
 
@@ -310,17 +333,19 @@ impl SchedulerMember {
             if let Some(leader) = hellos.iter().flatten().find(|hello| hello.leads) {
                 break cluster_of(leader);
             }
-            if hellos
+
+            let are_all_empty = hellos
                 .iter()
-                .all(|hello| hello.as_ref().is_some_and(|hello| cluster_of(hello).is_none()))
-            {
+                .all(|hello| hello.as_ref().is_some_and(|hello| cluster_of(hello).is_none()));
+            if are_all_empty {
                 sleep(REFUSAL_DELAY).await;
                 break None;
             }
 
             round += 1;
             if round % ROUNDS_PER_WARNING == 0 {
-                warn!(self.logger, "this scheduler has no data, but there is older data nearby; waiting to join its cluster";
+                warn!(self.logger,
+                    "this scheduler has no data, but there is older data nearby; waiting to join its cluster";
                     "directory" => %data_dir.path().display());
             }
             sleep(BOOTSTRAP_RETRY_DELAY).await;
@@ -331,6 +356,7 @@ impl SchedulerMember {
         Ok(Stage::Empty)
     }
 
+    /// Repeats discovery until this empty process has bootstrapped or joined a cluster.
     async fn bootstrap_or_join(&self) -> Result<Stage> {
         let mut round = 0;
         loop {
@@ -342,24 +368,24 @@ impl SchedulerMember {
                 },
                 DiscoveryDecision::Wait(reason) => reason,
             };
+
             round += 1;
             if round % ROUNDS_PER_WARNING == 0 {
-                warn!(self.logger, "waiting to found or join a cluster"; "reason" => reason);
+                warn!(self.logger, "waiting to bootstrap or join a cluster"; "reason" => reason);
             }
             sleep(BOOTSTRAP_RETRY_DELAY).await;
         }
     }
 
-    /// Opens the rows of a single scheduler. Founds a cluster if there are none.
+    /// Loads the state of a single scheduler. Bootstraps a cluster if there is none.
     fn open_single(&self) -> Result<Stage> {
-        let config = self.config.clone();
-        let clock = self.clock.clone();
         let Scheduler { leader_state } = Scheduler::open_with_majority_clock(
-            config,
+            self.config.clone(),
             self.engine.clone(),
-            clock,
+            self.clock.clone(),
             self.logger.clone(),
         )?;
+
         let generation = leader_state.cluster().member_list().generation;
         self.set_identity(MemberIdentity {
             cluster_id: leader_state.cluster_id.get(),
@@ -369,6 +395,7 @@ impl SchedulerMember {
         Ok(Stage::Single(leader_state))
     }
 
+    /// Converts this single scheduler into a raft group of one, so that others can join.
     fn become_group(&self) -> Result<Stage> {
         let identity = identity::become_group(
             &*self.engine,
@@ -376,15 +403,18 @@ impl SchedulerMember {
             &self.hello(false),
         )?;
         info!(self.logger, "this scheduler is now the first member of a group");
-        self.set_identity(identity).map(|()| Stage::Member(identity))
+        self.set_identity(identity)?;
+        Ok(Stage::Member(identity))
     }
 
+    /// Persists the identity that the leader has assigned to this new member.
     fn join_as(&self, identity: MemberIdentity) -> Result<Stage> {
         // The log comes first, so that a member without one is known to have lost it.
         open_log(&self.directory)?;
         identity::save(&*self.engine, identity)?;
         info!(self.logger, "this scheduler has joined a group"; "member" => identity.member_id);
-        self.set_identity(identity).map(|()| Stage::Member(identity))
+        self.set_identity(identity)?;
+        Ok(Stage::Member(identity))
     }
 
     /// Ties the directory to the cluster, and shows the identity in hello messages from now on.
@@ -396,7 +426,7 @@ impl SchedulerMember {
         })?)
     }
 
-    /// Opens a leader state whenever raft allows it. Returns only if the rows cannot be read.
+    /// Serves as the leader whenever raft elects this member. Returns only if the stored state cannot be read.
     async fn lead_when_elected(&self, group: &SchedulerGroup) -> Result<()> {
         loop {
             match LeaderState::open(group, &self.config, &self.clock, &self.logger).await {
@@ -406,6 +436,7 @@ impl SchedulerMember {
                         .lead(&leader_state, self.reconcile_members(&leader_state, group))
                         .await;
                     info!(self.logger, "this scheduler lost leadership");
+
                     // Raft refuses writes throughout a transfer, so another leader state in this term would end at
                     // once.
                     let _ = timeout(BOOTSTRAP_RETRY_DELAY, self.group_changed.notified()).await;
@@ -420,31 +451,40 @@ impl SchedulerMember {
     async fn reconcile_members(&self, leader_state: &Arc<LeaderState>, group: &SchedulerGroup) {
         self.gateway.request_leader_refresh();
         loop {
-            let tended = async {
-                self.save_addresses(leader_state, group.member_id).await?;
-                let slow = self.discovery().slow_members();
-                let Some((report, step)) = leader_state.next_group_step(|id| slow.contains(&id))
-                else {
-                    return Ok(());
-                };
-                group.propose_admin(&report, step).await
-            };
-            if let Err(error) = tended.await {
-                debug!(self.logger, "a change of the group has to wait"; "reason" => %error);
+            if let Err(error) = self.reconcile_once(leader_state, group).await {
+                debug!(self.logger, "postponed a change of the scheduler group"; "reason" => %error);
             }
             self.group_changed.notified().await;
         }
     }
 
-    /// Hands over, and waits until the requests that are held here can go to the successor.
-    async fn transfer_leader(&self) {
-        let Some(leader_state) =
-            self.gateway.leader_state().filter(|leader_state| leader_state.group().is_some())
+    /// Saves changed addresses, and proposes the next change that the group needs, if any.
+    async fn reconcile_once(
+        &self,
+        leader_state: &Arc<LeaderState>,
+        group: &SchedulerGroup,
+    ) -> skerry_scheduler::Result<()> {
+        self.save_addresses(leader_state, group.member_id).await?;
+
+        let slow_members = self.discovery().slow_members();
+        let Some((report, step)) = leader_state.next_group_step(|id| slow_members.contains(&id))
         else {
-            return;
+            return Ok(());
         };
+        group.propose_admin(&report, step).await
+    }
+
+    /// If this member leads a group, transfers leadership and waits until pending requests can go to the successor.
+    async fn transfer_leader(&self) {
+        let Some(leader_state) = self.gateway.leader_state() else { return };
+        if leader_state.group().is_none() {
+            return;
+        }
+
         match leader_state.transfer_leader(None).await {
-            Ok(()) => drop(timeout(SUCCESSOR_TIMEOUT, self.gateway.wait_until_following()).await),
+            Ok(()) => {
+                let _ = timeout(SUCCESSOR_TIMEOUT, self.gateway.wait_until_following()).await;
+            }
             Err(error) => info!(self.logger, "stopping without a successor"; "reason" => %error),
         }
     }

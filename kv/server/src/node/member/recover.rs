@@ -21,14 +21,15 @@ use crate::node::ENGINE_CLOSE_TIMEOUT;
 /// Plans to make the member in `path` a single scheduler, and does so if `is_confirmed`. Returns the plan, and the last
 /// log index that the member has applied.
 pub fn from_survivor(path: &Path, is_confirmed: bool) -> Result<(MemberRecovery, u64)> {
-    let no_member = || {
+    let not_a_member = || {
         Error::Startup(format!("{} is not the directory of a member of a group", path.display()))
     };
     if !path.join(MANIFEST).exists() {
-        return Err(no_member());
+        return Err(not_a_member());
     }
     let (directory, engine) = open_data(path)?;
-    let identity = identity::read(&*engine)?.ok_or_else(no_member)?;
+    let identity = identity::read(&*engine)?.ok_or_else(not_a_member)?;
+
     // Let the raftstore finish any snapshot, and apply the entries that it knows to be committed.
     let mut store =
         open_store(&directory, engine.clone(), identity, false, Logger::root(Discard, o!()))?;
@@ -36,30 +37,32 @@ pub fn from_survivor(path: &Path, is_confirmed: bool) -> Result<(MemberRecovery,
     while let Some(actor) = (0..store.actor_count()).find(|actor| store.has_work(*actor)) {
         store.run_actor(actor)?;
     }
-    let applied = store
+    let applied_index = store
         .handle()
         .stored_replicas()
         .replica(REGION)?
         .map_or(0, |replica| replica.applied_index);
     store.stop();
+
     let recovery = MemberRecovery::plan(&*engine, identity, SystemClock.wall_ms())?;
     if is_confirmed {
         recovery.apply(&*engine)?;
     }
     engine.close(ENGINE_CLOSE_TIMEOUT)?;
-    Ok((recovery, applied))
+    Ok((recovery, applied_index))
 }
 
 /// Rebuilds a lost scheduler's data from the stores' reports. `path` must be empty.
 pub fn from_stores(
-    witnesses: &[StoreRecoveryInfo],
-    lost: &BTreeSet<u64>,
+    stores: &[StoreRecoveryInfo],
+    lost_store_ids: &BTreeSet<u64>,
     config: &SchedulerConfig,
     path: &Path,
 ) -> Result<()> {
     let mut rows =
-        rebuild::build_rows(witnesses, lost, config.replicas_max, SystemClock.wall_ms())?;
+        rebuild::build_rows(stores, lost_store_ids, config.replicas_max, SystemClock.wall_ms())?;
     rows.push(Change::MemberList(MemberList::recovered_at(SystemClock.wall_ms())));
+
     let (_directory, engine) = open_data(path)?;
     if identity::read(&*engine)?.is_some() {
         return Err(Error::Startup(format!(

@@ -1,4 +1,4 @@
-//! A member's raftstore on its threads. It uses the same transport as a store, on the scheduler's port.
+//! The raftstore that replicates a scheduler's state. It uses the same transport as a store, on the scheduler's port.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -36,35 +36,46 @@ use crate::transport::resolver::AddressResolver;
 /// How long a member that gave up leadership because of its disk does not get it back by priority.
 const SLOW_DISK_COOLDOWN: Duration = Duration::from_secs(300);
 
+/// A member's running replica of the scheduler group, and its connections to the other members.
 pub(super) struct MemberReplica {
     pub(super) group: SchedulerGroup,
     pub(super) resolver: Arc<AddressResolver>,
     pub(super) receiver: RaftReceiver,
     transport: Arc<RaftTransport>,
     counters: Arc<StoreCounters>,
-    /// How often it has given up leadership because of its disk, and until when it counts as slow.
-    evictions: Mutex<(u64, Duration)>,
+    evictions: Mutex<Evictions>,
+    /// `None` once the replica has stopped.
     running: Mutex<Option<RunningStore>>,
 }
 
-/// Opens the raft log, first adding one to the directory of a single scheduler.
+/// Tracks when a member has given up leadership because of its disk.
+#[derive(Default)]
+struct Evictions {
+    /// The last observed value of the raftstore's eviction counter.
+    count: u64,
+    /// The monotonic time until which the member counts as slow.
+    slow_until: Duration,
+}
+
+/// Opens the raft log. Creates it first if the directory has none, like that of a single scheduler.
 pub(super) fn open_log(directory: &DataDirectory) -> Result<Arc<dyn LogEngine>> {
-    let small = RaftEngineConfig {
+    let config = RaftEngineConfig {
         purge_threshold: ByteSize::mib(8),
         target_file_size: ByteSize::mib(2),
         ..RaftEngineConfig::default()
     };
     if directory.manifest().log == LogEngineKind::None {
-        directory.add_log(&small, &RocksConfig::small())?;
+        directory.add_log(&config, &RocksConfig::small())?;
     }
-    Ok(directory.open_log(&small, &RocksConfig::small())?)
+    Ok(directory.open_log(&config, &RocksConfig::small())?)
 }
 
+/// Opens a member's raftstore without starting its threads. The member id serves as the store id.
 pub(super) fn open_store(
     directory: &DataDirectory,
     engine: Arc<dyn Engine>,
     identity: MemberIdentity,
-    is_strict: bool,
+    strict_timestamps: bool,
     logger: Logger,
 ) -> Result<Store> {
     Ok(Store::open(StoreOptions {
@@ -73,7 +84,7 @@ pub(super) fn open_store(
         log: open_log(directory)?,
         snapshots: directory.path().join("snapshots"),
         clock: Arc::new(SystemClock),
-        config: raft_config(is_strict),
+        config: raft_config(strict_timestamps),
         policies: RegionPolicies::default(),
         seed: entropy(),
         logger,
@@ -81,12 +92,13 @@ pub(super) fn open_store(
 }
 
 impl MemberReplica {
+    /// Opens the member's raftstore, connects it to the transport and starts its threads.
     pub(super) fn start(
         member: &SchedulerMember,
         identity: MemberIdentity,
     ) -> Result<MemberReplica> {
         let SchedulerMember { config, directory, engine, gateway, group_changed, .. } = member;
-        let id = StoreId::new(identity.member_id);
+        let store_id = StoreId::new(identity.member_id);
         let logger = member.logger.new(o!("group" => "schedulers"));
         let store = open_store(
             directory,
@@ -95,32 +107,37 @@ impl MemberReplica {
             config.strict_timestamps,
             logger.clone(),
         )?;
-        // Not the cluster id: messages of stores, or of members from before a recovery, must be refused.
+
+        // This differs from the cluster id, so that messages from stores, or from members from before a recovery, are
+        // refused.
         let group_id = splitmix64(identity.cluster_id).wrapping_add(identity.generation);
         let resolver = Arc::new(AddressResolver::persistent(None, engine.clone())?);
-        let space = DiskSpace::new(id);
+        let disk_space = DiskSpace::new(store_id);
         let transport = RaftTransport::new(
             group_id,
-            (id, config.advertised_address()),
+            (store_id, config.advertised_address()),
             resolver.clone(),
             member.security.dialer(),
-            space.clone(),
+            disk_space.clone(),
             logger.clone(),
         );
-        let last = LastReport::default();
-        let running = store.run(
-            transport.clone(),
-            Arc::new(GroupReportSink { last: last.clone(), group_changed: group_changed.clone() }),
-        );
+
+        let last_report = LastReport::default();
+        let sink = GroupReportSink {
+            last_report: last_report.clone(),
+            group_changed: group_changed.clone(),
+        };
+        let running = store.run(transport.clone(), Arc::new(sink));
         transport.attach_store(&running.handle());
+
         Ok(MemberReplica {
-            group: SchedulerGroup::new(identity.member_id, running.handle(), last),
+            group: SchedulerGroup::new(identity.member_id, running.handle(), last_report),
             receiver: RaftReceiver::new(
                 group_id,
-                id,
+                store_id,
                 running.handle(),
                 resolver.clone(),
-                space,
+                disk_space,
                 gateway.stopping(),
                 logger,
             ),
@@ -132,36 +149,41 @@ impl MemberReplica {
         })
     }
 
+    /// Whether this member has given up leadership because of its disk within the last [`SLOW_DISK_COOLDOWN`].
     pub(super) fn is_slow(&self) -> bool {
         let count = self.counters.leaders_evicted.load(Ordering::Relaxed);
         let now = SystemClock.monotonic();
-        let mut evicted = self.evictions.lock();
-        if count > evicted.0 {
-            *evicted = (count, now + SLOW_DISK_COOLDOWN);
+
+        let mut evictions = self.evictions.lock();
+        if count > evictions.count {
+            *evictions = Evictions { count, slow_until: now + SLOW_DISK_COOLDOWN };
         }
-        now < evicted.1
+        now < evictions.slow_until
     }
 
+    /// Notifies the transport that lost connections are expected from now on.
     pub(super) fn expect_shutdown(&self) {
         self.transport.expect_shutdown();
     }
 
-    /// Blocks until all threads have exited.
+    /// Stops the raftstore, and blocks until all its threads have exited.
     pub(super) fn stop(&self) {
-        self.running.lock().take().into_iter().for_each(RunningStore::stop);
+        if let Some(running) = self.running.lock().take() {
+            running.stop();
+        }
     }
 }
 
 /// Receives the reports that a store would send to the scheduler.
 struct GroupReportSink {
-    last: LastReport,
+    last_report: LastReport,
     group_changed: Arc<Notify>,
 }
 
 impl ReportSink for GroupReportSink {
     fn report(&self, mut reports: Vec<RegionReport>) {
         if let Some(report) = reports.pop() {
-            *self.last.lock() = Some(report);
+            *self.last_report.lock() = Some(report);
             self.group_changed.notify_one();
         }
     }
@@ -175,10 +197,9 @@ impl Tikv for SchedulerMember {
         &self,
         request: Request<Streaming<SnapshotChunk>>,
     ) -> tonic::Result<Response<Done>> {
-        self.replica.get().ok_or_else(not_a_member_error)?.receiver.snapshot(request).await
+        let Some(replica) = self.replica.get() else {
+            return Err(Status::unavailable("this scheduler is not a member of a group"));
+        };
+        replica.receiver.snapshot(request).await
     }
-}
-
-fn not_a_member_error() -> Status {
-    Status::unavailable("this scheduler is not a member of a group")
 }
