@@ -1,8 +1,8 @@
 //! Finds out which replicas of a stopped store are affected by corruption, and deletes them. Healing
 //! (`kv/admin/src/store/healing.rs`) first has them removed from their regions.
 //!
-//! Two kinds of corruption have known limits: a table that can be dropped, and a replica that the others have outvoted.
-//! Any other may have cost any replica a vote or an entry, so it concerns the whole store.
+//! Two kinds of corruption have a known extent: a table file that can be dropped, and a replica that the others have
+//! outvoted. With any other kind, any replica may have lost a vote or a log entry, so the whole store is affected.
 
 use skerry_proto::metapb::Region;
 use skerry_proto::types::StoreId;
@@ -15,10 +15,11 @@ use crate::error::Result;
 
 /// Corruption that leaves the rest of the store intact.
 pub struct LocalCorruption {
-    /// For operators.
+    /// Names the corrupted table or replica, in messages to the operator.
     pub description: String,
-    /// The regions whose replicas must be given up.
+    /// The regions whose replicas on this store must be discarded.
     pub regions: Vec<Region>,
+    /// The table file to drop, if the corruption is in one.
     table: Option<CorruptedTable>,
 }
 
@@ -51,7 +52,7 @@ impl StoreEngines {
         }
     }
 
-    /// Deletes the corrupted replicas, which their regions must have removed.
+    /// Deletes the corrupted replicas. They must already have been removed from their regions.
     pub fn discard_corrupted_replicas(
         &self,
         store_id: StoreId,
@@ -59,6 +60,9 @@ impl StoreEngines {
     ) -> Result<()> {
         // The tombstones come first: without the table the replicas would have wrong data.
         repair::tombstone_replicas(&*self.engine, store_id, &corruption.regions)?;
-        Ok(corruption.table.as_ref().map_or(Ok(()), |table| self.engine.drop_table(table))?)
+        if let Some(table) = &corruption.table {
+            self.engine.drop_table(table)?;
+        }
+        Ok(())
     }
 }

@@ -2,11 +2,11 @@
 //!
 //! 1. A process keeps its data directly in that directory, or in a subdirectory, so that several can share it
 //!    ([`DirLayout`]). Existing data is found in either place, whether a flag or a file has named the directory.
-//! 2. A process without data looks for the data of others: below the directory, and around it. While there is any, it
-//!    may join the cluster of that data, but neither found a cluster nor join another ([`DataDir::check_cluster`]).
-//!    A cluster whose scheduler runs there has not been left behind, and does not count.
+//! 2. A process without data looks for the data of other processes, below the directory and around it. If there is any,
+//!    it may join the cluster of that data, but neither bootstrap a cluster nor join another one
+//!    ([`DataDir::check_cluster`]). A cluster whose scheduler is running there is not abandoned, and does not count.
 //!
-//! **Invariant.** No cluster is founded above, below or in the place of the data of a stopped cluster. Checked by
+//! **Invariant.** No cluster is bootstrapped above, below or in place of the data of a stopped cluster. Checked by
 //! `no_start_founds_a_cluster_beside_old_data`.
 //!
 //! What it does not do: find data at an unrelated path, or on a volume that is not mounted.
@@ -23,16 +23,21 @@ use crate::config::address::port_of;
 use crate::error::{Error, Result};
 use crate::scheduler_client::{SchedulerClient, retry_while_unreachable};
 
-/// The subdirectories of a node.
+/// The subdirectory for a scheduler's data.
 pub const SCHEDULER_DIR: &str = "scheduler";
+/// The subdirectory for the store of a node.
 pub const STORE_DIR: &str = "store";
+/// The subdirectory for the first store of a single-process cluster, or for a store in a shared directory.
 const FIRST_STORE_DIR: &str = "store-1";
+/// The subdirectory for the second scheduler of a playground.
 const SECOND_SCHEDULER_DIR: &str = "scheduler-2";
+/// In a shared directory, a node's subdirectory is named by this prefix and its port.
 const NODE_PREFIX: &str = "node-";
-/// A name such as `node-1` was chosen by a person, and does not show that its parent is a shared `data-dir`.
+/// The lowest number that is taken for a port. A name such as `node-1` was chosen by a person, and does not show that
+/// its parent is a shared `data-dir`.
 const NODE_PORT_MIN: u16 = 1024;
 
-/// From `/var/lib`, this reaches `skerry/node-2379/store`.
+/// How many directory levels are searched for old data. From `/var/lib`, this reaches `skerry/node-2379/store`.
 const SEARCH_DEPTH: usize = 3;
 /// Bounds the search if the directory is full of other things. The nearest directories come first.
 const SEARCHED_DIRECTORIES_MAX: usize = 10_000;
@@ -60,6 +65,7 @@ pub enum DirLayout {
 }
 
 impl ProcessKind {
+    /// Returns the directory in which this kind of process keeps its data under `layout`.
     fn path(self, root: &Path, layout: DirLayout) -> PathBuf {
         match (layout, self) {
             (DirLayout::Direct, _) | (_, ProcessKind::Cluster) => root.to_path_buf(),
@@ -71,11 +77,11 @@ impl ProcessKind {
         }
     }
 
-    /// Whether the data in `path` was written by this kind of process. A lone `scheduler` subdirectory does not show
-    /// that of a node or a playground, because `skerry scheduler` writes one too.
+    /// Whether the data in `path` was written by this kind of process. Nodes and playgrounds are recognised by their
+    /// store, because `skerry scheduler` also writes a `scheduler` subdirectory.
     fn owns_data_in(self, path: &Path) -> bool {
-        let holds = |path: &Path, wanted| {
-            inspect(path).is_some_and(|contents| contents.kind.is_none_or(|kind| kind == wanted))
+        let holds = |path: &Path, expected| {
+            inspect(path).is_some_and(|info| info.kind.is_none_or(|kind| kind == expected))
         };
         match self {
             ProcessKind::Store => holds(path, DirectoryKind::Store),
@@ -86,11 +92,12 @@ impl ProcessKind {
     }
 }
 
-/// The directory of one process. See the module docs.
+/// The data directory of one process, with the checks that keep the process from abandoning old data.
 #[derive(Clone, Debug)]
 pub struct DataDir {
     /// The value of `data-dir`.
     root: PathBuf,
+    /// Where the process keeps its data: `root` or one of its subdirectories.
     path: PathBuf,
     process: ProcessKind,
     layout: DirLayout,
@@ -124,16 +131,18 @@ impl DataDir {
         DataDir { root: root.to_path_buf(), path, process, layout }
     }
 
+    /// Returns the directory in which the process keeps its data.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Makes the checks that need no other process, before any file is created. `join` lists the schedulers to join,
-    /// which may include the one at `outbound_address`.
+    /// Runs the checks that need no other process, before any file is created. `join` lists the schedulers to join,
+    /// which may include the one at `own_address`.
     pub fn check_start(&self, join: &[String], own_address: &str) -> Result<()> {
-        self.check_no_store_left_out(join)?;
-        let founds_alone = join.iter().all(|address| address == own_address);
-        if founds_alone { self.check_cluster(None) } else { Ok(()) }
+        self.check_no_orphaned_store(join)?;
+
+        let bootstraps_alone = join.iter().all(|address| address == own_address);
+        if bootstraps_alone { self.check_cluster(None) } else { Ok(()) }
     }
 
     /// Refuses a node whose shared `data-dir` directly holds the data of a running node. It must not fall back to its
@@ -153,7 +162,8 @@ impl DataDir {
         )))
     }
 
-    fn check_no_store_left_out(&self, join: &[String]) -> Result<()> {
+    /// Fails if this process would start an empty store instead of a stopped one that has data.
+    fn check_no_orphaned_store(&self, join: &[String]) -> Result<()> {
         match self.find_orphaned_store(join) {
             Some(store) => Err(self.refusal(&store, "start an empty store")),
             None => Ok(()),
@@ -167,45 +177,39 @@ impl DataDir {
         dialer: Dialer,
         logger: &Logger,
     ) -> Result<()> {
-        self.check_no_store_left_out(&[])?;
+        self.check_no_orphaned_store(&[])?;
         if self.check_cluster(None).is_ok() {
             return Ok(());
         }
+
         let scheduler = SchedulerClient::with_dialer(schedulers, dialer)?;
         let cluster_id = retry_while_unreachable(logger, || scheduler.cluster_id()).await?;
         self.check_cluster(Some(cluster_id))
     }
 
-    /// Fails if a process without data would leave old data behind by joining the cluster `joined`, or by founding one
-    /// if that is `None`.
-    pub fn check_cluster(&self, joined: Option<u64>) -> Result<()> {
+    /// Fails if a process without data would abandon old data by joining the cluster `cluster_id`, or by bootstrapping
+    /// a cluster if that is `None`.
+    pub fn check_cluster(&self, cluster_id: Option<u64>) -> Result<()> {
         if self.has_cluster() {
             return Ok(());
         }
+
         let nearby = self.nearby_data();
-        if joined.is_some() && nearby.iter().any(|(_, contents)| contents.cluster_id == joined) {
+        if cluster_id.is_some() && nearby.iter().any(|(_, info)| info.cluster_id == cluster_id) {
             return Ok(());
         }
 
-        // The scheduler of a store may lie beside it under any name.
-        let parents: BTreeSet<&Path> =
-            nearby.iter().filter_map(|(path, _)| path.parent()).collect();
-        let running: Vec<u64> = parents
-            .into_iter()
-            .flat_map(|parent| find_data_dirs(parent, 1))
-            .filter(|(path, contents)| {
-                contents.kind == Some(DirectoryKind::Scheduler) && is_locked(path)
-            })
-            .filter_map(|(_, contents)| contents.cluster_id)
-            .collect();
-        let is_left_behind = |contents: &DirectoryInfo| match contents.cluster_id {
+        let running = running_cluster_ids(&nearby);
+        let is_abandoned = |info: &DirectoryInfo| match info.cluster_id {
             Some(id) => !running.contains(&id),
             // The remains of a broken directory must not keep its replacement from joining.
-            None => joined.is_none(),
+            None => cluster_id.is_none(),
         };
-        match nearby.iter().find(|(_, contents)| is_left_behind(contents)) {
-            Some((old, _)) if joined.is_some() => Err(self.refusal(old, "join another cluster")),
-            Some((old, _)) => Err(self.refusal(old, "found an empty cluster")),
+        match nearby.iter().find(|(_, info)| is_abandoned(info)) {
+            Some((old_path, _)) if cluster_id.is_some() => {
+                Err(self.refusal(old_path, "join another cluster"))
+            }
+            Some((old_path, _)) => Err(self.refusal(old_path, "found an empty cluster")),
             None => Ok(()),
         }
     }
@@ -220,21 +224,22 @@ impl DataDir {
         }
     }
 
-    /// Returns a stopped store that a new one would take the place of: that of another command in the same directory,
+    /// Returns a stopped store that a new one would replace: the store of another command in the same directory,
     /// or that of a node whose port is no longer in `join`.
     fn find_orphaned_store(&self, join: &[String]) -> Option<PathBuf> {
         if self.process.owns_data_in(&self.path) {
             return None;
         }
+
         let candidates = match self.process {
             ProcessKind::Scheduler => Vec::new(),
             ProcessKind::Cluster => vec![self.path.join(STORE_DIR)],
-            // It replaces a lost store in a known cluster, unless the scheduler is that of a playground.
+            // The node replaces a lost store in a known cluster, unless its scheduler's data is that of a playground.
             ProcessKind::Node { .. } if self.has_cluster() => vec![self.path.join(FIRST_STORE_DIR)],
             ProcessKind::Store | ProcessKind::Node { .. } => {
                 let is_unlisted = |port| join.iter().all(|address| port_of(address) != port);
-                let nodes = subdirectories(&self.root).into_iter();
-                nodes
+                subdirectories(&self.root)
+                    .into_iter()
                     .filter(|node| node_port(node).is_some_and(is_unlisted))
                     .map(|node| node.join(STORE_DIR))
                     .chain([self.root.join(STORE_DIR), self.root.join(FIRST_STORE_DIR)])
@@ -244,34 +249,36 @@ impl DataDir {
         candidates.into_iter().find(|store| inspect(store).is_some() && !is_locked(store))
     }
 
-    /// Returns the used data directories that `data-dir` may have been meant to name.
+    /// Returns the existing data directories that the operator may have meant by `data-dir`.
     fn nearby_data(&self) -> Vec<(PathBuf, DirectoryInfo)> {
-        let mut found = find_data_dirs(&self.root, SEARCH_DEPTH);
+        let mut data_dirs = find_data_dirs(&self.root, SEARCH_DEPTH);
 
-        let root = fs::canonicalize(&self.root).or_else(|_| std::path::absolute(&self.root));
-        let root = root.unwrap_or_else(|_| self.root.clone());
+        let root = fs::canonicalize(&self.root)
+            .or_else(|_| std::path::absolute(&self.root))
+            .unwrap_or_else(|_| self.root.clone());
         for ancestor in root.ancestors().skip(1) {
-            found.extend(find_data_dirs(ancestor, 0));
+            data_dirs.extend(find_data_dirs(ancestor, 0));
         }
 
-        // The directory of a node or a playground has no manifest of its own, only its parts have.
+        // The directory of a node or a playground has no manifest. Only its subdirectories have one.
         for ancestor in root.ancestors().skip(1).take(SEARCH_DEPTH) {
             let has_store = [STORE_DIR, FIRST_STORE_DIR]
                 .iter()
                 .any(|name| inspect(&ancestor.join(name)).is_some());
             if has_store {
-                found.extend(find_data_dirs(&ancestor.join(SCHEDULER_DIR), 0));
+                data_dirs.extend(find_data_dirs(&ancestor.join(SCHEDULER_DIR), 0));
             }
 
             // The ancestor may also be the shared `data-dir` of nodes, on any ports.
             for node in subdirectories(ancestor) {
                 if node_port(&node).is_some_and(|port| port >= NODE_PORT_MIN) {
-                    found.extend(find_data_dirs(&node, 1));
+                    data_dirs.extend(find_data_dirs(&node, 1));
                 }
             }
         }
 
-        // Siblings usually belong to other processes. They count only if this process would use them, given the parent.
+        // Siblings usually belong to other processes. They count only if this process would use them if `data-dir`
+        // named the parent directory.
         let is_single = matches!(self.process, ProcessKind::Store | ProcessKind::Scheduler);
         let layouts =
             if is_single { vec![self.layout] } else { vec![DirLayout::Direct, DirLayout::Shared] };
@@ -284,18 +291,19 @@ impl DataDir {
                     path.join(FIRST_STORE_DIR),
                     path,
                 ] {
-                    found.extend(find_data_dirs(&part, 0));
+                    data_dirs.extend(find_data_dirs(&part, 0));
                 }
             }
         }
-        found
+        data_dirs
     }
 
-    fn refusal(&self, old: &Path, action: &str) -> Error {
+    /// Builds the error that refuses `action` because of the data in `old_path`, with advice for the operator.
+    fn refusal(&self, old_path: &Path, action: &str) -> Error {
         let path = self.path.display();
         let is_own_store = match self.process {
-            ProcessKind::Node { .. } => old == self.path.join(STORE_DIR),
-            ProcessKind::Cluster => old == self.path.join(FIRST_STORE_DIR),
+            ProcessKind::Node { .. } => old_path == self.path.join(STORE_DIR),
+            ProcessKind::Cluster => old_path == self.path.join(FIRST_STORE_DIR),
             ProcessKind::Store | ProcessKind::Scheduler => false,
         };
         let advice = if is_own_store {
@@ -304,12 +312,15 @@ impl DataDir {
                  rebuild one with `skerry scheduler --recover ADDRESSES`"
             )
         } else {
-            "start it with the command, port and directory that it had, or name its directory with --data-dir".to_string()
+            "start it with the command, port and directory that it had, or name its directory with \
+             --data-dir"
+                .to_string()
         };
+
         Error::Startup(format!(
             "{} holds data of an existing cluster, so this process will not {action} in {path}. To use that data, \
              {advice}. To start without it, choose a separate directory, or move that data elsewhere",
-            old.display()
+            old_path.display()
         ))
     }
 }
@@ -319,23 +330,36 @@ pub fn check_single_process_cluster(root: &Path, logger: &Logger) -> Result<()> 
     DataDir::locate(root, ProcessKind::Cluster, DirLayout::Direct, logger).check_start(&[], "")
 }
 
-/// Returns the used data directories at `start`, and up to `depth` levels below it.
+/// Returns the ids of the clusters that have a running scheduler in or beside one of `data_dirs`.
+fn running_cluster_ids(data_dirs: &[(PathBuf, DirectoryInfo)]) -> Vec<u64> {
+    // A store's scheduler may be in a sibling directory of any name.
+    let parents: BTreeSet<&Path> = data_dirs.iter().filter_map(|(path, _)| path.parent()).collect();
+    parents
+        .into_iter()
+        .flat_map(|parent| find_data_dirs(parent, 1))
+        .filter(|(path, info)| info.kind == Some(DirectoryKind::Scheduler) && is_locked(path))
+        .filter_map(|(_, info)| info.cluster_id)
+        .collect()
+}
+
+/// Searches `start` and up to `depth` levels below it, breadth first, for directories that hold data.
 fn find_data_dirs(start: &Path, depth: usize) -> Vec<(PathBuf, DirectoryInfo)> {
-    let mut found = Vec::new();
+    let mut data_dirs = Vec::new();
     let mut queue = VecDeque::from([(start.to_path_buf(), 0)]);
     for _ in 0..SEARCHED_DIRECTORIES_MAX {
         let Some((path, level)) = queue.pop_front() else { break };
         if level < depth && queue.len() < SEARCHED_DIRECTORIES_MAX {
             queue.extend(subdirectories(&path).into_iter().map(|child| (child, level + 1)));
         }
-        if let Some(contents) = inspect(&path) {
-            found.push((path, contents));
+        if let Some(info) = inspect(&path) {
+            data_dirs.push((path, info));
         }
     }
-    found
+    data_dirs
 }
 
-/// Follows links, and skips directories that cannot be read, such as `lost+found`.
+/// Lists the subdirectories in sorted order. Follows links, and treats an unreadable directory, such as `lost+found`,
+/// as empty.
 fn subdirectories(path: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(path).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> =
@@ -344,13 +368,14 @@ fn subdirectories(path: &Path) -> Vec<PathBuf> {
     paths
 }
 
+/// Parses the port in a directory name such as `node-2379`.
 fn node_port(path: &Path) -> Option<u16> {
     path.file_name()?.to_str()?.strip_prefix(NODE_PREFIX)?.parse().ok()
 }
 
 #[cfg(test)]
 mod tests {
-    //! Every command on the directories that the others leave. `tests/tests/processes/data_dir.rs` has real processes.
+    //! Tries each command on the data of each other one. `tests/tests/processes/data_dir.rs` uses real processes.
 
     use skerry_raftstore::config::RaftEngineConfig;
     use skerry_raftstore::engine::directory::{
@@ -415,9 +440,9 @@ mod tests {
             let root = tempfile::tempdir().unwrap();
             run(root.path(), process, first);
             for second in [Direct, Shared] {
-                let found = locate(root.path(), process, second);
-                assert_eq!(found.path(), process.path(root.path(), first));
-                found.check_start(&[], "").unwrap();
+                let data_dir = locate(root.path(), process, second);
+                assert_eq!(data_dir.path(), process.path(root.path(), first));
+                data_dir.check_start(&[], "").unwrap();
             }
         }
     }
@@ -431,9 +456,9 @@ mod tests {
 
             for (new, layout) in all_starts() {
                 for named in [&root, parent.path()] {
-                    let found = locate(named, new, layout);
-                    let is_safe = found.has_cluster() || found.check_start(&[], "").is_err();
-                    assert!(is_safe, "{old:?} {old_layout:?}, then {found:?}");
+                    let data_dir = locate(named, new, layout);
+                    let is_safe = data_dir.has_cluster() || data_dir.check_start(&[], "").is_err();
+                    assert!(is_safe, "{old:?} {old_layout:?}, then {data_dir:?}");
                 }
             }
             let child = locate(&root.join("child"), old, old_layout);
@@ -463,10 +488,10 @@ mod tests {
         // The owner files still identify the store.
         fs::remove_file(root.path().join(STORE_DIR).join(MANIFEST)).unwrap();
 
-        let found = locate(root.path(), NODE, Shared);
-        found.check_cluster(Some(CLUSTER)).unwrap();
-        assert!(found.check_cluster(Some(CLUSTER + 1)).is_err());
-        assert!(found.check_cluster(None).unwrap_err().to_string().contains("--recover"));
+        let data_dir = locate(root.path(), NODE, Shared);
+        data_dir.check_cluster(Some(CLUSTER)).unwrap();
+        assert!(data_dir.check_cluster(Some(CLUSTER + 1)).is_err());
+        assert!(data_dir.check_cluster(None).unwrap_err().to_string().contains("--recover"));
     }
 
     #[test]

@@ -11,7 +11,7 @@
 //! 1. The disk is checked ten times a second if it could fill up soon, otherwise once a second.
 //! 2. The reserve ([`ReserveFile`]) is created, or recreated, when there is plenty of space.
 //! 3. A released reserve still counts as used: its space is for deletes and compactions, not for new data.
-//! 4. Whatever its state, ranges with much deleted or expired data are compacted ([`RocksEngine::compact_garbage`]).
+//! 4. In every state, ranges with much deleted or expired data are compacted ([`RocksEngine::compact_garbage`]).
 //! 5. A scheduler writes very little, but other processes can fill its disk. It keeps a reserve and logs warnings.
 //!
 //! **Invariant.** A state is left only when free space is an eighth above its threshold, so states do not flap.
@@ -38,17 +38,17 @@ use crate::config::{Config, StorageConfig};
 
 /// The check interval for a disk that could fill up soon.
 const FAST_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The check interval otherwise.
+/// The check interval for a disk with plenty of space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Checks to skip after a reclaim step that found nothing.
 const IDLE_CHECKS: u32 = 5;
 /// Reclaim steps per log purge while the disk is full: about a second.
 const STEPS_PER_PURGE: u32 = 10;
-/// The search for garbage and its compactions take one part in this many of a thread's time.
+/// Finding and compacting garbage may use 1/N of one thread's time.
 const COMPACTION_TIME_DIVISOR: u32 = 20;
-/// After a rest, they may use their part of this much time at once.
+/// After an idle period, garbage compaction may use its share of this much time in one burst.
 const COMPACTION_BURST: Duration = Duration::from_secs(120);
-/// They get a second more for each time that they free this many bytes, up to half of the time.
+/// Garbage compaction earns an extra second for freeing this many bytes, up to half of a thread's time.
 const FREED_BYTES_PER_EXTRA_SECOND: f64 = (40 << 20) as f64;
 /// At most 1/N of a disk is kept free.
 const FREE_SPACE_DIVISOR: u64 = 5;
@@ -68,9 +68,10 @@ pub(super) struct DiskLimits {
 
 impl DiskLimits {
     pub(super) fn for_store(config: &StorageConfig) -> DiskLimits {
-        let free_min = config.disk_free_min;
-        let reserve = config.disk_reserve_size;
-        DiskLimits { free_min: free_min.bytes(), reserve: reserve.bytes() }
+        DiskLimits {
+            free_min: config.disk_free_min.bytes(),
+            reserve: config.disk_reserve_size.bytes(),
+        }
     }
 
     pub(super) fn for_scheduler(config: &StorageConfig) -> DiskLimits {
@@ -106,33 +107,42 @@ impl DiskLimits {
         }
     }
 
-    /// Returns how much of the `free` bytes of a full disk entries may take, given the bytes `size` in the reserve.
-    /// A backlog stops where snapshots do, and gets nothing of a released reserve.
-    fn append_limits(self, free: u64, held: u64) -> AppendLimits {
-        let spare = free.saturating_sub(self.reserve.saturating_sub(held));
+    /// Returns the `free` bytes without those that came from releasing the reserve, which now has `reserve_size`.
+    fn spare_bytes(self, free: u64, reserve_size: u64) -> u64 {
+        let released = self.reserve.saturating_sub(reserve_size);
+        free.saturating_sub(released)
+    }
+
+    /// Returns how many of the `free` bytes of a full disk raft entries may take. Replicas with a backlog stop at the
+    /// same point as snapshots, and get no part of a released reserve.
+    fn append_limits(self, free: u64, reserve_size: u64) -> AppendLimits {
+        let threshold = self.exhausted_threshold();
         AppendLimits {
-            general: self.snapshot_bytes_max(spare),
-            caught_up: free
-                .saturating_sub(self.exhausted_threshold() / 2)
-                .min(self.exhausted_threshold()),
+            general: self.snapshot_bytes_max(self.spare_bytes(free, reserve_size)),
+            caught_up: free.saturating_sub(threshold / 2).min(threshold),
         }
     }
 
-    /// Returns the new state, given the `free` bytes, the bytes `size` in the reserve and the previous state.
-    fn classify(self, free: u64, held: u64, before: DiskUsage) -> DiskUsage {
+    /// Returns the new state, given the `free` bytes, the current size of the reserve and the previous state.
+    fn classify(self, free: u64, reserve_size: u64, previous: DiskUsage) -> DiskUsage {
         if self.free_min == 0 {
             return DiskUsage::Enough;
         }
-        let spare = free.saturating_sub(self.reserve.saturating_sub(held));
+
+        let spare = self.spare_bytes(free, reserve_size);
         let states = [
             (DiskUsage::Exhausted, free, self.exhausted_threshold()),
             (DiskUsage::Full, spare, self.free_min),
             (DiskUsage::Short, spare, self.short_threshold()),
         ];
-        let is_in = |(state, free, limit): &(DiskUsage, u64, u64)| {
-            *free < limit + if before >= *state { limit / 8 } else { 0 }
-        };
-        states.into_iter().find(is_in).map_or(DiskUsage::Enough, |(state, ..)| state)
+        for (state, available, threshold) in states {
+            // Leaving a state takes more space than entering it, so that states do not flap.
+            let margin = if previous >= state { threshold / 8 } else { 0 };
+            if available < threshold + margin {
+                return state;
+            }
+        }
+        DiskUsage::Enough
     }
 }
 
@@ -146,34 +156,36 @@ impl SpaceReclaimer {
     /// Compacts garbage until `stop`. A running step holds the engine, so it is finished first.
     async fn compact(&self, space: &DiskSpace, stop: impl Future<Output = ()>, logger: &Logger) {
         let mut stop = pin!(stop);
-        let mut pacing = CompactionThrottle { debt: Duration::ZERO, delay: CHECK_INTERVAL };
-        while tokio::time::timeout(pacing.delay, &mut stop).await.is_err() {
+        let mut throttle = CompactionThrottle { debt: Duration::ZERO, delay: CHECK_INTERVAL };
+        while tokio::time::timeout(throttle.delay, &mut stop).await.is_err() {
             let engine = Arc::clone(&self.engine);
-            let began = SystemClock.monotonic();
+            let started_at = SystemClock.monotonic();
             let is_full = space.local_usage() >= DiskUsage::Full;
             let step = move || {
-                // One that fails every time must not stop the other.
+                // Run both before checking for errors, so that a persistent failure of one does not block the other.
                 let tables = engine.compact_garbage();
                 let blobs = engine.gc_blobs(is_full);
                 tables.and_then(|tables| Ok(tables + blobs?))
             };
-            let Ok(step) = spawn_blocking(step).await else { return };
-            let freed = step.inspect_err(
-                |error| warn!(logger, "garbage cannot be compacted"; "reason" => %error),
-            );
-            let took = SystemClock.monotonic().saturating_sub(began);
-            pacing.after_step(took, freed.unwrap_or(0), is_full);
+            let Ok(result) = spawn_blocking(step).await else { return };
+            let freed = result.unwrap_or_else(|error| {
+                warn!(logger, "garbage compaction failed"; "reason" => %error);
+                0
+            });
+
+            let duration = SystemClock.monotonic().saturating_sub(started_at);
+            throttle.after_step(duration, freed, is_full);
         }
     }
 
     /// Runs one blocking reclaim step. Returns whether there may be more to reclaim. Only some steps purge the log:
     /// after too many fruitless purges, the log engine rewrites the entries that pin its files.
     fn reclaim(&self, step: u32, logger: &Logger) -> bool {
-        let purged =
+        let purge_result =
             if step.is_multiple_of(STEPS_PER_PURGE) { self.log.purge() } else { Ok(Vec::new()) };
         // Only warn: a broken engine also fails its writes, which terminates the process.
-        match purged.and_then(|_| self.engine.reclaim()) {
-            Ok(any) => any,
+        match purge_result.and_then(|_| self.engine.reclaim()) {
+            Ok(has_more) => has_more,
             Err(error) => {
                 warn!(logger, "no disk space could be freed"; "reason" => %error);
                 false
@@ -182,23 +194,25 @@ impl SpaceReclaimer {
     }
 }
 
-/// Keeps compactions of garbage to their part of the time.
+/// Limits garbage compaction to its share of a thread's time.
 struct CompactionThrottle {
+    /// The idle time that is still owed for past steps.
     debt: Duration,
     /// The time between the last step and the next.
     delay: Duration,
 }
 
 impl CompactionThrottle {
-    fn after_step(&mut self, took: Duration, freed: u64, is_full: bool) {
-        let earned = Duration::from_secs_f64(freed as f64 / FREED_BYTES_PER_EXTRA_SECOND);
-        self.debt = (self.debt + took * COMPACTION_TIME_DIVISOR)
-            .saturating_sub(self.delay + earned * COMPACTION_TIME_DIVISOR);
+    /// Computes the delay before the next step, after one that took `duration` and freed `freed` bytes.
+    fn after_step(&mut self, duration: Duration, freed: u64, is_full: bool) {
+        let credit = Duration::from_secs_f64(freed as f64 / FREED_BYTES_PER_EXTRA_SECOND);
+        self.debt = (self.debt + duration * COMPACTION_TIME_DIVISOR)
+            .saturating_sub(self.delay + credit * COMPACTION_TIME_DIVISOR);
         if is_full {
             // Clients wait for the space, and the first steps may free none.
             self.debt = Duration::ZERO;
         }
-        self.delay = self.debt.saturating_sub(COMPACTION_BURST).max(took).max(CHECK_INTERVAL);
+        self.delay = self.debt.saturating_sub(COMPACTION_BURST).max(duration).max(CHECK_INTERVAL);
     }
 }
 
@@ -213,17 +227,19 @@ struct ReclaimSchedule {
 
 impl ReclaimSchedule {
     /// Records a finished step. If it found nothing, pauses: clients must first delete more.
-    fn on_step_finished(&mut self, has_found: bool) {
-        self.checks_to_skip = if has_found { 0 } else { IDLE_CHECKS + 1 };
+    fn on_step_finished(&mut self, has_more: bool) {
+        self.checks_to_skip = if has_more { 0 } else { IDLE_CHECKS + 1 };
     }
 
     /// Called after each disk check. Returns the number of the step to run now, if any.
-    fn next_step(&mut self, may_clear: bool) -> Option<u32> {
+    fn next_step(&mut self, may_reclaim: bool) -> Option<u32> {
         self.checks_to_skip = self.checks_to_skip.saturating_sub(1);
-        (may_clear && self.checks_to_skip == 0).then(|| {
-            self.steps = self.steps.wrapping_add(1);
-            self.steps - 1
-        })
+        if !may_reclaim || self.checks_to_skip > 0 {
+            return None;
+        }
+
+        self.steps = self.steps.wrapping_add(1);
+        Some(self.steps - 1)
     }
 }
 
@@ -233,7 +249,9 @@ pub(super) struct DiskMonitor {
     limits: DiskLimits,
     reserve: ReserveFile,
     state: DiskUsage,
+    /// The space that snapshots may take, as of the last check.
     snapshot_bytes_max: u64,
+    /// The space that raft entries may take on a full disk. `None` before the first successful check.
     append_limits: Option<AppendLimits>,
     logger: Logger,
 }
@@ -241,11 +259,10 @@ pub(super) struct DiskMonitor {
 impl DiskMonitor {
     /// Creates a monitor for the disk that holds `directory`.
     pub(super) fn new(directory: &Path, limits: DiskLimits, logger: Logger) -> DiskMonitor {
-        let (directory, reserve) = (directory.to_path_buf(), ReserveFile::new(directory));
         DiskMonitor {
-            directory,
+            directory: directory.to_path_buf(),
             limits,
-            reserve,
+            reserve: ReserveFile::new(directory),
             state: DiskUsage::Enough,
             snapshot_bytes_max: u64::MAX,
             append_limits: None,
@@ -258,48 +275,54 @@ impl DiskMonitor {
         self,
         space: Arc<DiskSpace>,
         config: watch::Receiver<Config>,
-        clearable: SpaceReclaimer,
+        reclaimer: SpaceReclaimer,
         stop: impl Future<Output = ()>,
     ) {
-        let clearable = Arc::new(clearable);
+        let reclaimer = Arc::new(reclaimer);
         let stop = stop.shared();
         let logger = self.logger.clone();
         tokio::join!(
-            clearable.compact(&space, stop.clone(), &logger),
-            self.monitor(space.clone(), config, clearable.clone(), stop)
+            reclaimer.compact(&space, stop.clone(), &logger),
+            self.monitor(space.clone(), config, reclaimer.clone(), stop)
         );
     }
 
+    /// Checks the disk periodically until `stop`, and reclaims space while it is full.
     async fn monitor(
         mut self,
         space: Arc<DiskSpace>,
         config: watch::Receiver<Config>,
-        clearable: Arc<SpaceReclaimer>,
+        reclaimer: Arc<SpaceReclaimer>,
         stop: impl Future<Output = ()>,
     ) {
         let mut stop = pin!(stop);
         let mut step: Option<JoinHandle<bool>> = None;
-        let mut pace = ReclaimSchedule::default();
+        let mut schedule = ReclaimSchedule::default();
         loop {
+            // The limits can be changed online.
             self.limits = DiskLimits::for_store(&config.borrow().storage);
-            let pause = self.check().await;
+            let interval = self.check().await;
             space.set_append_limits(self.append_limits);
             space.set_local_usage(self.state);
             space.set_snapshot_bytes_max(self.snapshot_bytes_max);
-            if let Some(ended) = step.take_if(|step| step.is_finished()) {
-                pace.on_step_finished(ended.await.unwrap_or(false));
+
+            // Reclaim steps run on another thread, one at a time, so that a slow step does not delay the checks.
+            if let Some(finished_step) = step.take_if(|step| step.is_finished()) {
+                schedule.on_step_finished(finished_step.await.unwrap_or(false));
             }
-            let may_clear = self.state >= DiskUsage::Full && step.is_none();
-            if let Some(number) = pace.next_step(may_clear) {
-                let clearable = Arc::clone(&clearable);
+            let may_reclaim = self.state >= DiskUsage::Full && step.is_none();
+            if let Some(number) = schedule.next_step(may_reclaim) {
+                let reclaimer = Arc::clone(&reclaimer);
                 let logger = self.logger.clone();
-                step = Some(spawn_blocking(move || clearable.reclaim(number, &logger)));
+                step = Some(spawn_blocking(move || reclaimer.reclaim(number, &logger)));
             }
+
             tokio::select! {
                 () = &mut stop => break,
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(interval) => {}
             }
         }
+
         // A running step holds the engines, and must finish before they close.
         if let Some(step) = step {
             let _ = step.await;
@@ -309,8 +332,8 @@ impl DiskMonitor {
     /// Monitors a scheduler's disk forever.
     pub(super) async fn run_scheduler(mut self) {
         loop {
-            let pause = self.check().await;
-            tokio::time::sleep(pause).await;
+            let interval = self.check().await;
+            tokio::time::sleep(interval).await;
         }
     }
 
@@ -320,28 +343,28 @@ impl DiskMonitor {
         let Ok(DiskStats { capacity, free }) = DiskStats::for_path(&self.directory) else {
             return CHECK_INTERVAL;
         };
+
         let limits = self.limits.cap_to_disk(capacity);
-        let held = self.reserve.size();
-        self.set_state(limits.classify(free, held, self.state), free);
+        let reserve_size = self.reserve.size();
+        self.set_state(limits.classify(free, reserve_size, self.state), free);
         self.snapshot_bytes_max = limits.snapshot_bytes_max(free);
-        self.append_limits = Some(limits.append_limits(free, held));
-        let wanted = if free < held / 2 { 0 } else { limits.reserve };
+        self.append_limits = Some(limits.append_limits(free, reserve_size));
+
+        let target_size = if free < reserve_size / 2 { 0 } else { limits.reserve };
         // Creating the reserve must not make the disk look nearly full to the scheduler.
         let has_space = free >= 2 * limits.free_min.max(limits.reserve) + limits.reserve;
-        if held != wanted && (wanted == 0 || has_space) {
-            self.resize_reserve(wanted).await;
+        if reserve_size != target_size && (target_size == 0 || has_space) {
+            self.resize_reserve(target_size).await;
         }
-        let is_close = free < 4 * limits.free_min.max(limits.reserve);
-        if is_close { FAST_CHECK_INTERVAL } else { CHECK_INTERVAL }
+
+        let may_fill_soon = free < 4 * limits.free_min.max(limits.reserve);
+        if may_fill_soon { FAST_CHECK_INTERVAL } else { CHECK_INTERVAL }
     }
 
     /// Creates a reserve of `bytes`, or releases it if `bytes` is 0.
     async fn resize_reserve(&self, bytes: u64) {
         let reserve = self.reserve.clone();
-        let change = move || match bytes {
-            0 => reserve.release(),
-            bytes => reserve.create(bytes),
-        };
+        let change = move || if bytes == 0 { reserve.release() } else { reserve.create(bytes) };
         let mebibytes = bytes >> 20;
         match spawn_blocking(change).await {
             Ok(Ok(())) if bytes == 0 => {
@@ -356,22 +379,25 @@ impl DiskMonitor {
         }
     }
 
+    /// Records the state of the disk, and logs it if it has changed.
     fn set_state(&mut self, state: DiskUsage, free: u64) {
-        if std::mem::replace(&mut self.state, state) == state {
+        if self.state == state {
             return;
         }
+        self.state = state;
+
         let logger = &self.logger;
-        let free = free >> 20;
+        let free_mib = free >> 20;
         match state {
-            DiskUsage::Enough => info!(logger, "the disk has space again"; "free_MiB" => free),
-            DiskUsage::Short => warn!(logger, "disk space is short"; "free_MiB" => free),
+            DiskUsage::Enough => info!(logger, "the disk has space again"; "free_MiB" => free_mib),
+            DiskUsage::Short => warn!(logger, "disk space is short"; "free_MiB" => free_mib),
             DiskUsage::Full => {
                 warn!(logger, "the disk is nearly full: a store gives up its leaders and takes no new data";
-                    "free_MiB" => free);
+                    "free_MiB" => free_mib);
             }
             DiskUsage::Exhausted => {
                 error!(logger, "the disk is full: a store takes no writes";
-                    "free_MiB" => free);
+                    "free_MiB" => free_mib);
             }
         }
     }
@@ -386,9 +412,9 @@ mod tests {
     #[test]
     fn a_long_compaction_is_followed_by_a_rest_unless_it_frees_much_or_the_disk_is_full() {
         let seconds = |freed, is_full| {
-            let mut pacing = CompactionThrottle { debt: Duration::ZERO, delay: CHECK_INTERVAL };
-            pacing.after_step(Duration::from_secs(10), freed, is_full);
-            pacing.delay.as_secs()
+            let mut throttle = CompactionThrottle { debt: Duration::ZERO, delay: CHECK_INTERVAL };
+            throttle.after_step(Duration::from_secs(10), freed, is_full);
+            throttle.delay.as_secs()
         };
         assert_eq!([seconds(0, false), seconds(1 << 30, false), seconds(0, true)], [79, 10, 10]);
     }
@@ -414,7 +440,7 @@ mod tests {
         let mut state = DiskUsage::Enough;
         let mut seen = Vec::new();
         // The reserve is released at 79 and restored at the end.
-        let looks = [
+        let checks = [
             (1_200, 160),
             (1_199, 160),
             (800, 160),
@@ -431,8 +457,8 @@ mod tests {
             (1_510, 0),
             (1_350, 160),
         ];
-        for (free, held) in looks {
-            state = limits.classify(free, held, state);
+        for (free, reserve_size) in checks {
+            state = limits.classify(free, reserve_size, state);
             seen.push(state);
         }
         use DiskUsage::{Enough, Exhausted, Full, Short};
@@ -445,12 +471,12 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_cleared_again_after_a_rest_if_nothing_was_found() {
-        let mut pace = ReclaimSchedule::default();
-        assert_eq!((pace.next_step(false), pace.next_step(true)), (None, Some(0)));
-        pace.on_step_finished(true);
-        assert_eq!(pace.next_step(true), Some(1));
-        pace.on_step_finished(false);
-        let rested = (0..2 * IDLE_CHECKS).position(|_| pace.next_step(true).is_some());
+        let mut schedule = ReclaimSchedule::default();
+        assert_eq!((schedule.next_step(false), schedule.next_step(true)), (None, Some(0)));
+        schedule.on_step_finished(true);
+        assert_eq!(schedule.next_step(true), Some(1));
+        schedule.on_step_finished(false);
+        let rested = (0..2 * IDLE_CHECKS).position(|_| schedule.next_step(true).is_some());
         assert_eq!(rested, Some(IDLE_CHECKS as usize));
     }
 
@@ -472,7 +498,7 @@ mod tests {
         // A huge sparse reserve file makes the free space look small.
         let free = DiskStats::for_path(directory.path()).expect("a disk").free;
         let reserve = std::fs::File::create(directory.path().join("reserve")).expect("a file");
-        reserve.set_len(3 * free).expect("it takes nothing");
+        reserve.set_len(3 * free).expect("a sparse file takes no space");
         monitor.check().await;
         assert_eq!(monitor.reserve.size(), 0);
         monitor.check().await;

@@ -29,21 +29,23 @@ impl StoreEngines {
     /// Opens or creates the store at `path`. Any error aborts startup. Blocks on the disk.
     pub fn open(
         config: &Config,
-        link: &Connectivity,
+        connectivity: &Connectivity,
         path: &Path,
         logger: &Logger,
     ) -> Result<StoreEngines> {
         let directory =
             DataDirectory::open(path, DirectoryPurpose::replicated_store(&config.raft_engine))?;
-        let sources = ReportSources::new(link, directory.path());
-        // The clock shows 0 until the scheduler has told the time, so no compaction drops a pair before.
+        let sources = ReportSources::new(connectivity, directory.path());
+
+        // The clock reads 0 until the scheduler has sent the time, so no compaction expires a key before then.
         let expiry = RawExpiry { clock: sources.clock.clone(), expiry_seconds: expiry_of };
         let open_log = || directory.open_log(&config.raft_engine, &config.rocksdb);
-        // In parallel: a new engine syncs many files, and an existing one replays its logs.
+        // Open both in parallel, because both are slow: a new engine syncs many files, and an old one replays its logs.
         let (log, engine) = run_in_parallel("open-log", open_log, || {
             open_engine(config, &directory, expiry, logger)
         });
-        let engine = match link {
+
+        let engine = match connectivity {
             // Exiting lets the other replicas take over.
             Connectivity::Network(_) => engine?.with_exit_on_corruption(),
             Connectivity::InProcess(_) => engine?,
@@ -57,16 +59,17 @@ impl StoreEngines {
     }
 }
 
+/// Opens the data engine within the process's open file limit, and logs its resource limits.
 fn open_engine(
     config: &Config,
     directory: &DataDirectory,
     expiry: RawExpiry,
     logger: &Logger,
 ) -> Result<RocksEngine> {
-    let allowed = limits::raise_open_files_limit();
+    let process_limit = limits::raise_open_files_limit();
     let mut rocks = config.rocksdb.clone();
-    rocks.open_files_max = limits::engine_open_files_max(allowed, rocks.open_files_max);
-    info!(logger, "open files"; "allowed" => allowed, "engine_max" => rocks.open_files_max);
+    rocks.open_files_max = limits::engine_open_files_max(process_limit, rocks.open_files_max);
+    info!(logger, "open files"; "allowed" => process_limit, "engine_max" => rocks.open_files_max);
 
     info!(logger, "sizes"; "memory_usage_limit" => %config.storage.memory_usage_limit, "cores" => cores(),
         "block_cache" => %rocks.block_cache_size, "write_buffers" => %rocks.write_buffers_total_size,

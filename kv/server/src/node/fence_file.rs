@@ -18,22 +18,28 @@ use crate::scheduler_client::Fence;
 /// A store that was never fenced has no such file.
 const FILE_NAME: &str = "fence";
 
-/// Stands in for a file that cannot be read: a standby whose writer is none of its clients.
+/// The state that is assumed if the file cannot be read. It refuses every client.
 const FULLY_FENCED: FenceState =
     FenceState { standby_writer: u64::MAX, is_replaced: true, over_quota: BTreeSet::new() };
 
+/// The contents of the file, which is JSON.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 struct FenceState {
+    /// The id of the only client that a standby serves, or 0 if the cluster is not a standby.
     standby_writer: u64,
+    /// Whether another cluster has replaced this one.
     is_replaced: bool,
+    /// The quota scopes that have exceeded their quota.
     #[serde(default)]
     over_quota: BTreeSet<String>,
 }
 
+/// Keeps the file up to date with the fence and the quotas in memory.
 pub(super) struct FenceFile {
     path: PathBuf,
     fence: Arc<Fence>,
     quotas: Arc<Quotas>,
+    /// The state that was last loaded or written.
     saved: FenceState,
     logger: Logger,
 }
@@ -67,7 +73,8 @@ impl FenceFile {
         }
     }
 
-    /// Saves changes after heartbeats, which must not wait for the disk. Runs until the future is dropped.
+    /// Saves changes after each heartbeat. This is a separate task, because heartbeats must not wait for the disk. Runs
+    /// until the future is dropped.
     pub(super) async fn run(mut self) {
         loop {
             self.fence.updated().await;
@@ -78,21 +85,23 @@ impl FenceFile {
         }
     }
 
+    /// Writes the file if the state has changed.
     fn save(&mut self) -> io::Result<()> {
-        let content = FenceState {
+        let state = FenceState {
             standby_writer: self.fence.standby_writer(),
             is_replaced: self.fence.is_replaced(),
             over_quota: self.quotas.exceeded_scopes().iter().map(ToString::to_string).collect(),
         };
-        if content != self.saved {
-            let bytes = serde_json::to_vec(&content)?;
+        if state != self.saved {
+            let bytes = serde_json::to_vec(&state)?;
             tokio::task::block_in_place(|| replace_file(&self.path, &bytes))?;
-            self.saved = content;
+            self.saved = state;
         }
         Ok(())
     }
 }
 
+/// Reads the file. A missing file means that the store is not fenced.
 fn read(path: &Path) -> io::Result<FenceState> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),

@@ -1,5 +1,5 @@
-//! A store's part in noticing [old copies](skerry_scheduler::cluster::old_copy): a file with its directory's
-//! generation, and the last watermark that it has heard from the scheduler.
+//! A store's part in detecting [old copies](skerry_scheduler::cluster::old_copy): a file with the generation of its
+//! data directory, and the last watermark that it has received from the scheduler.
 //!
 //! The generation grows only while the scheduler accepts the store, so an old copy cannot catch up by running.
 
@@ -15,51 +15,71 @@ use tokio::sync::Notify;
 
 use crate::scheduler_client::GENERATION_FILE;
 
+/// The minimum time between two writes of the file after heartbeats.
 const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
+/// The generation file of a data directory. It holds JSON of the form
+/// `[[generation, incarnation, timestamp_limit_ms, id_bound], checksum]`.
 pub(super) struct Generation {
     path: PathBuf,
-    /// The generation that is durable, and the newest watermark.
-    state: Mutex<(u64, Watermark)>,
+    state: Mutex<GenerationState>,
+    /// Wakes [`Generation::run`].
     heartbeat_accepted: Notify,
 }
 
+/// The values that a store reports to the scheduler.
+#[derive(Clone, Copy)]
+pub(super) struct GenerationState {
+    /// The latest generation that is durable.
+    pub(super) generation: u64,
+    /// The newest watermark, which may not be saved yet.
+    pub(super) watermark: Watermark,
+}
+
 impl Generation {
-    /// A file that is missing or corrupt is no evidence, and counts as generation 0.
+    /// Reads the file. A missing or corrupt file proves nothing, and counts as generation 0.
     pub(super) fn load(directory: &Path) -> Arc<Generation> {
         let path = directory.join(GENERATION_FILE);
         let content = std::fs::read(&path).unwrap_or_default();
-        let numbers = serde_json::from_slice::<([u64; 4], u64)>(&content)
-            .ok()
-            .filter(|(numbers, sum)| checksum(numbers) == *sum);
-        let ([generation, incarnation, timestamp_limit_ms, id_bound], _) =
-            numbers.unwrap_or_default();
-        let state =
-            Mutex::new((generation, Watermark { incarnation, timestamp_limit_ms, id_bound }));
-        Arc::new(Generation { path, state, heartbeat_accepted: Notify::new() })
+        let numbers = match serde_json::from_slice::<([u64; 4], u64)>(&content) {
+            Ok((numbers, stored_checksum)) if checksum(&numbers) == stored_checksum => numbers,
+            _ => [0; 4],
+        };
+
+        let [generation, incarnation, timestamp_limit_ms, id_bound] = numbers;
+        let watermark = Watermark { incarnation, timestamp_limit_ms, id_bound };
+        Arc::new(Generation {
+            path,
+            state: Mutex::new(GenerationState { generation, watermark }),
+            heartbeat_accepted: Notify::new(),
+        })
     }
 
-    pub(super) fn get(&self) -> (u64, Watermark) {
+    pub(super) fn get(&self) -> GenerationState {
         *self.state.lock()
     }
 
-    /// Takes note of a heartbeat that the scheduler has accepted.
+    /// Records the watermark of a heartbeat that the scheduler has accepted, and lets the generation advance.
     pub(super) fn on_heartbeat_accepted(&self, watermark: Watermark) {
-        self.state.lock().1 = watermark;
+        self.state.lock().watermark = watermark;
         self.heartbeat_accepted.notify_one();
     }
 
-    /// Saves the next generation. On a full disk the old one stays.
+    /// Saves the next generation. If the write fails, for example on a full disk, the old generation stays.
     pub(super) fn advance(&self) {
-        let (generation, Watermark { incarnation, timestamp_limit_ms, id_bound }) = self.get();
+        let GenerationState { generation, watermark } = self.get();
+        let Watermark { incarnation, timestamp_limit_ms, id_bound } = watermark;
         let numbers = [generation + 1, incarnation, timestamp_limit_ms, id_bound];
         let content = serde_json::json!([numbers, checksum(&numbers)]).to_string();
+
+        // A generation is reported only once it is durable. Otherwise a restarted store would look like an old copy.
         if tokio::task::block_in_place(|| replace_file(&self.path, content.as_bytes())).is_ok() {
-            self.state.lock().0 += 1;
+            self.state.lock().generation += 1;
         }
     }
 
-    /// Advances after heartbeats, which must not wait for the disk. Runs until the future is dropped.
+    /// Advances the generation after accepted heartbeats. This is a separate task, because heartbeats must not wait for
+    /// the disk. Runs until the future is dropped.
     pub(super) async fn run(self: Arc<Self>) {
         loop {
             self.heartbeat_accepted.notified().await;
@@ -70,5 +90,5 @@ impl Generation {
 }
 
 fn checksum(numbers: &[u64; 4]) -> u64 {
-    numbers.iter().fold(0, |sum, it| splitmix64(sum ^ it))
+    numbers.iter().fold(0, |sum, number| splitmix64(sum ^ number))
 }

@@ -29,34 +29,42 @@ pub struct LocalStores {
     pub services: BTreeMap<StoreId, KvService>,
     pub scheduler: Arc<SchedulerClient>,
     pub timestamps: Arc<dyn TimestampSource>,
-    /// See [`Transport::txns_expired_before`].
+    /// Transactions that started before this timestamp are known to be dead ([`Transport::txns_expired_before`]).
     pub dead_before: Ts,
 }
 
-pub struct InProcessTransport(watch::Sender<Option<Arc<LocalStores>>>);
+/// Routes a client's requests to the stores of this process.
+pub struct InProcessTransport {
+    /// `None` once the database is closed.
+    stores: watch::Sender<Option<Arc<LocalStores>>>,
+}
 
 impl InProcessTransport {
     /// Returns the transport and a client over it.
     pub fn open(stores: LocalStores) -> (Arc<InProcessTransport>, Client) {
-        let transport = Arc::new(InProcessTransport(watch::Sender::new(Some(Arc::new(stores)))));
+        let stores = watch::Sender::new(Some(Arc::new(stores)));
+        let transport = Arc::new(InProcessTransport { stores });
         (Arc::clone(&transport), Client::new(transport, None))
     }
 
-    /// Refuses new requests, and waits a while for those in progress.
+    /// Refuses new requests, and waits up to [`ENGINE_CLOSE_TIMEOUT`] for those in progress.
     pub fn close(&self) {
-        let Some(stores) = self.0.send_replace(None) else { return };
+        let Some(stores) = self.stores.send_replace(None) else { return };
+
+        // Each request in progress holds a reference to the stores.
         let deadline = SystemClock.monotonic() + ENGINE_CLOSE_TIMEOUT;
         while Arc::strong_count(&stores) > 1 && SystemClock.monotonic() < deadline {
             block_on(async { tokio::time::sleep(Duration::from_millis(1)).await });
         }
     }
 
+    /// Returns the stores, or an error if the database is closed.
     pub fn stores(&self) -> Result<Arc<LocalStores>> {
-        self.0.borrow().clone().ok_or_else(closed_error)
+        self.stores.borrow().clone().ok_or_else(closed_error)
     }
 
     async fn wait_until_closed(&self) {
-        let _ = self.0.subscribe().wait_for(Option::is_none).await;
+        let _ = self.stores.subscribe().wait_for(Option::is_none).await;
     }
 }
 
@@ -68,7 +76,7 @@ impl Transport for InProcessTransport {
     fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
         Box::pin(async move {
             match self.stores()?.services.get(&store) {
-                // It waits for a change, and `close` must not wait with it.
+                // A watch request waits for a change, and must not hold up `close` for that long.
                 Some(service) if matches!(request, Request::WatchRegions(_)) => tokio::select! {
                     response = request.serve(service) => response,
                     () = self.wait_until_closed() => Err(closed_error()),

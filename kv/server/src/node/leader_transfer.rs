@@ -26,28 +26,30 @@ const POLLS_PER_ATTEMPT: u32 = 50;
 
 /// Transfers leadership of all regions to other stores.
 pub(super) async fn transfer_leaders(store: &StoreHandle, logger: &Logger) {
-    let begun = transferable_regions(store).len();
+    let initial_count = transferable_regions(store).len();
     let replies = ReplyTracker::new();
-    let all_lead_elsewhere = async {
+    let transfer_all = async {
         for poll in 0_u32.. {
             let regions = transferable_regions(store);
             if regions.is_empty() {
                 return;
             }
             if poll.is_multiple_of(POLLS_PER_ATTEMPT) {
-                for region in regions.iter() {
-                    transfer(store, region, &replies);
+                for region in &regions {
+                    request_transfer(store, region, &replies);
                 }
             }
             sleep(POLL_INTERVAL).await;
         }
     };
+
     // On timeout, the log line below counts the remaining leaders.
-    let _ = timeout(TRANSFER_TIMEOUT, all_lead_elsewhere).await;
-    info!(logger, "leaderships were handed over"; "regions" => begun, "left" => transferable_regions(store).len());
+    let _ = timeout(TRANSFER_TIMEOUT, transfer_all).await;
+    info!(logger, "transferred leaders to other stores";
+        "regions" => initial_count, "left" => transferable_regions(store).len());
 }
 
-/// The regions that are led here and could be led elsewhere.
+/// Returns the regions that this store leads and that have another voter.
 fn transferable_regions(store: &StoreHandle) -> Vec<Arc<metapb::Region>> {
     let mut regions = store.regions();
     regions.retain(|region| {
@@ -57,10 +59,12 @@ fn transferable_regions(store: &StoreHandle) -> Vec<Arc<metapb::Region>> {
     regions
 }
 
-fn transfer(store: &StoreHandle, region: &metapb::Region, replies: &Arc<ReplyTracker>) {
-    let Some((own, _)) = store.local_leader(region.region_id()) else { return };
-    let heirs = region.peers.iter().filter(|peer| peer.id != own.id && !peer.is_learner());
-    let request = TransferLeaderRequest { peer: None, peers: heirs.copied().collect() };
+/// Requests a transfer of the region's leadership. The leader chooses its successor among the other voters.
+fn request_transfer(store: &StoreHandle, region: &metapb::Region, replies: &Arc<ReplyTracker>) {
+    let Some((leader, _)) = store.local_leader(region.region_id()) else { return };
+    let candidates = region.peers.iter().filter(|peer| peer.id != leader.id && !peer.is_learner());
+    let request = TransferLeaderRequest { peer: None, peers: candidates.copied().collect() };
+
     let context = RequestContext::for_region(region);
     // Ignore the outcome: the caller polls for leadership.
     let reply = replies.reply(|_| ());

@@ -9,12 +9,14 @@ use std::path::Path;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Files for everything but the data engine: connections, logs, the manifest, the other engine.
+/// File descriptors for everything but the data engine: connections, logs, the manifest and the raft log engine.
 const RESERVED_FILES: u64 = 512;
-/// The engine's minimum, however low the limit is.
+/// The data engine may open this many files, however low the process's limit is.
 const ENGINE_FILES_MIN: u64 = 64;
 /// The highest limit that every macOS accepts.
 const MACOS_OPEN_MAX: u64 = 10_240;
+/// The memory size that is assumed if the operating system does not report one.
+const DEFAULT_MEMORY_BYTES: u64 = 2 << 30;
 
 /// Raises the soft limit to the hard limit, and returns the limit now in effect. On failure the old limit stays and
 /// caps the engine.
@@ -29,27 +31,38 @@ pub fn raise_open_files_limit() -> u64 {
 
 /// Returns the memory of the machine, or of this process's control group if that is less; 2 GiB if neither is known.
 pub fn memory_limit() -> u64 {
-    read_memory_limit(Path::new("/")).unwrap_or(2 << 30)
+    read_memory_limit(Path::new("/")).unwrap_or(DEFAULT_MEMORY_BYTES)
 }
 
+/// Returns the lowest memory limit in the `proc` and `sys` file systems below `root`.
 fn read_memory_limit(root: &Path) -> Option<u64> {
     let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap_or_default();
+    let mut limits = Vec::new();
+
     // The first line is `MemTotal: N kB`.
-    let machine =
+    let total_kib =
         read("proc/meminfo").split_whitespace().nth(1).and_then(|kib| kib.parse::<u64>().ok());
-    let mut limits: Vec<_> = machine.map(|kib| kib << 10).into_iter().collect();
+    if let Some(kib) = total_kib {
+        limits.push(kib << 10);
+    }
+
+    // Each line is `id:controllers:path`. The list of controllers is empty for cgroup v2.
     for line in read("proc/self/cgroup").lines() {
-        let (mount, group, files) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+        let fields: Vec<&str> = line.splitn(3, ':').collect();
+        let (mount, group, files) = match fields[..] {
             [_, "", group] => ("sys/fs/cgroup", group, &["memory.max", "memory.high"][..]),
             [_, "memory", group] => ("sys/fs/cgroup/memory", group, &["memory.limit_in_bytes"][..]),
             _ => continue,
         };
-        // The limit may be that of a parent. In a container, the own group is mounted as the root.
-        for group in Path::new(group).ancestors() {
-            let limit = |file| {
-                read(&format!("{mount}{}/{file}", group.display())).trim().parse::<u64>().ok()
-            };
-            limits.extend(files.iter().filter_map(limit));
+
+        // The limit may be set on a parent group. In a container, the process's group is mounted as the root.
+        for ancestor in Path::new(group).ancestors() {
+            for file in files {
+                let contents = read(&format!("{mount}{}/{file}", ancestor.display()));
+                if let Ok(bytes) = contents.trim().parse::<u64>() {
+                    limits.push(bytes);
+                }
+            }
         }
     }
     limits.into_iter().min()
@@ -61,10 +74,10 @@ pub fn disable_huge_pages() {
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
-/// Returns the engine's open file limit, given the process limit `allowed` and the configured limit `wanted`.
-pub fn engine_open_files_max(allowed: u64, wanted: u32) -> u32 {
-    let space = allowed.saturating_sub(RESERVED_FILES).max(ENGINE_FILES_MIN);
-    wanted.min(u32::try_from(space).unwrap_or(u32::MAX))
+/// Returns the engine's open file limit: the configured one, lowered to fit within the process's limit.
+pub fn engine_open_files_max(process_limit: u64, configured_limit: u32) -> u32 {
+    let available = process_limit.saturating_sub(RESERVED_FILES).max(ENGINE_FILES_MIN);
+    configured_limit.min(u32::try_from(available).unwrap_or(u32::MAX))
 }
 
 #[cfg(test)]

@@ -12,13 +12,13 @@ use crate::server;
 
 /// Ports of a store, bound and not yet served.
 pub struct Listeners {
-    /// For clients.
+    /// The port for clients and other stores.
     pub store: TcpListener,
-    /// For the status pages.
+    /// The port for the status pages.
     pub status: TcpListener,
-    /// For etcd's API, unless that is off.
+    /// The port for the etcd API, unless that is turned off.
     pub etcd: Option<TcpListener>,
-    /// For all ports, and for connections to other nodes.
+    /// The security settings for all ports, and for connections to other nodes.
     pub security: Security,
 }
 
@@ -36,36 +36,37 @@ impl Listeners {
         flags: PortFlags,
         security: &Security,
     ) -> Result<Listeners> {
-        let is_automatic = config.server.etcd_addr == AUTO;
+        let is_etcd_automatic = config.server.etcd_addr == AUTO;
         config.server.resolve_etcd_addr();
+
         let ServerConfig { addr, advertise_addr, status_addr, etcd_addr, .. } = &mut config.server;
         let store = server::listen(addr, flags.store).await?;
         server::fill_in_port(advertise_addr, &store)?;
         let status = server::listen(status_addr, flags.status).await?;
 
         let mut etcd = None;
-        if is_automatic && port_of(etcd_addr) == 0 {
+        if is_etcd_automatic && port_of(etcd_addr) == 0 {
             etcd = bind_stable_etcd_port(addr).await;
         }
-        match &etcd {
-            Some(listener) => server::fill_in_port(etcd_addr, listener)?,
-            None if etcd_addr == OFF => {}
-            None => {
-                etcd = Some(server::listen(etcd_addr, "--etcd-addr, or set that to off").await?)
-            }
+        if let Some(listener) = &etcd {
+            server::fill_in_port(etcd_addr, listener)?;
+        } else if etcd_addr != OFF {
+            etcd = Some(server::listen(etcd_addr, "--etcd-addr, or set that to off").await?);
         }
         Ok(Listeners { store, status, etcd, security: security.clone() })
     }
 
+    /// Returns all bound ports.
     pub fn all(&self) -> impl Iterator<Item = &TcpListener> {
         [&self.store, &self.status].into_iter().chain(&self.etcd)
     }
 }
 
-/// Binds a port that follows from the store's, so that etcd's clients find it again after a restart. Returns `None` if
-/// it is taken.
+/// Binds a port that is derived from the store's port, so that etcd clients find it again after a restart. Returns
+/// `None` if that port is taken.
 async fn bind_stable_etcd_port(store_address: &str) -> Option<TcpListener> {
-    // Other servers avoid the ephemeral ports, and Linux gives outgoing connections the even ones first.
+    // Choose an odd ephemeral port: other servers avoid that range, and Linux gives outgoing connections the even
+    // ports first.
     let port = 40_001 + 2 * (port_of(store_address) % 10_000);
     TcpListener::bind(format!("{}:{port}", host_of(store_address))).await.ok()
 }

@@ -2,8 +2,8 @@
 //!
 //! The first startup runs these steps, each durable before the next. After a crash it repeats them:
 //!
-//! 1. [`ensure_identity`] obtains the cluster id, store id and API version and writes them to the manifest (a leaked id is
-//!    harmless);
+//! 1. [`ensure_identity`] obtains the cluster id, store id and API version and writes them to the manifest (a leaked id
+//!    is harmless);
 //! 2. if the cluster has no region yet, [`bootstrap_cluster`] writes one and offers it to the scheduler (see
 //!    `raftstore/src/store/bootstrap.rs`). If another store's offer wins, this store withdraws its own and joins. The
 //!    scheduler assigns it replicas later.
@@ -29,25 +29,27 @@ use super::identity::{StoreIdentity, load_identity};
 use crate::error::{Error, Result};
 use crate::scheduler_client::{SchedulerClient, retry_while_unreachable};
 
-/// Loads the store's identity, or obtains it on the first startup (step 1). `wanted` is the API version the operator
-/// asked for, if any.
+/// Loads the store's identity, or obtains it on the first startup (step 1). `requested_version` is the API version that
+/// the operator chose, if any.
 pub(super) async fn ensure_identity(
     directory: &DataDirectory,
     scheduler: &SchedulerClient,
-    wanted: Option<ApiVersion>,
+    requested_version: Option<ApiVersion>,
     logger: &Logger,
 ) -> Result<StoreIdentity> {
-    if let Some(identity) = load_identity(directory, scheduler, wanted).await? {
+    if let Some(identity) = load_identity(directory, scheduler, requested_version).await? {
         return Ok(identity);
     }
+
     let cluster_id = retry_while_unreachable(logger, || scheduler.cluster_id()).await?;
     scheduler.expect_cluster(cluster_id);
-    let begun = retry_while_unreachable(logger, || scheduler.is_bootstrapped()).await?;
-    let api_version = if begun {
-        cluster_api_version(scheduler, None, wanted, logger).await?
+    let is_bootstrapped = retry_while_unreachable(logger, || scheduler.is_bootstrapped()).await?;
+    let api_version = if is_bootstrapped {
+        cluster_api_version(scheduler, None, requested_version, logger).await?
     } else {
-        wanted.unwrap_or_default()
+        requested_version.unwrap_or_default()
     };
+
     let ids = retry_while_unreachable(logger, || scheduler.allocate_ids(1)).await?;
     let store_id = StoreId::new(ids[0]);
     directory.ensure_identity(DirectoryIdentity {
@@ -59,34 +61,36 @@ pub(super) async fn ensure_identity(
     Ok(StoreIdentity { cluster_id, store_id, api_version })
 }
 
-/// Returns the API version of a bootstrapped cluster, from the labels of its other stores.
+/// Returns the API version of a bootstrapped cluster, from the labels of all stores but `own_id`. Fails if it differs
+/// from `requested_version`.
 async fn cluster_api_version(
     scheduler: &SchedulerClient,
-    own: Option<StoreId>,
-    wanted: Option<ApiVersion>,
+    own_id: Option<StoreId>,
+    requested_version: Option<ApiVersion>,
     logger: &Logger,
 ) -> Result<ApiVersion> {
     let stores = retry_while_unreachable(logger, || scheduler.stores()).await?;
-    let mut version = None;
-    for store in stores.iter().filter(|store| Some(store.id) != own.map(StoreId::get)) {
+    let mut cluster_version = None;
+    for store in stores.iter().filter(|store| Some(store.id) != own_id.map(StoreId::get)) {
         let label = store.labels.iter().find(|label| label.key == VERSION_LABEL);
-        let labelled =
+        let store_version =
             label.and_then(|label| label.value.parse().ok().and_then(ApiVersion::from_number));
-        let Some(labelled) = labelled else {
+        let Some(store_version) = store_version else {
             return Err(Error::Startup(format!(
                 "store {} at {} is not a Skerry store, so this one cannot replicate with it; use another scheduler",
                 store.id, store.address
             )));
         };
-        version = Some(labelled);
+        cluster_version = Some(store_version);
     }
-    match (version, wanted) {
-        (Some(cluster), Some(wanted)) if cluster != wanted => Err(Error::Startup(format!(
-            "the cluster at {} was bootstrapped with {cluster}, not {wanted}: omit --api-version",
+
+    match (cluster_version, requested_version) {
+        (Some(cluster), Some(requested)) if cluster != requested => Err(Error::Startup(format!(
+            "the cluster at {} was bootstrapped with {cluster}, not {requested}: omit --api-version",
             scheduler.addresses()
         ))),
         (Some(cluster), _) => Ok(cluster),
-        (None, wanted) => Ok(wanted.unwrap_or_default()),
+        (None, requested) => Ok(requested.unwrap_or_default()),
     }
 }
 
@@ -103,32 +107,44 @@ pub(super) async fn bootstrap_cluster(
     if prepared.is_none() && has_regions(engine)? {
         return Ok(());
     }
-    let begun = retry_while_unreachable(logger, || scheduler.is_bootstrapped()).await?;
-    let region = match (prepared, begun) {
-        (None, true) => {
-            // Join. Check the version again: another store may have bootstrapped since this one chose its version.
-            let wanted = Some(identity.api_version);
-            let own = Some(identity.store_id);
-            return cluster_api_version(scheduler, own, wanted, logger).await.map(|_| ());
-        }
-        (Some(region), _) => region,
-        (None, false) => {
+
+    let is_bootstrapped = retry_while_unreachable(logger, || scheduler.is_bootstrapped()).await?;
+    let region = match prepared {
+        // An earlier startup did not learn whether its offer was accepted.
+        Some(region) => region,
+        None if is_bootstrapped => return check_api_version(identity, scheduler, logger).await,
+        None => {
+            // The region is durable before it is offered, so that a crash cannot leave the cluster with a region that
+            // no store has.
             let ids = retry_while_unreachable(logger, || scheduler.allocate_ids(2)).await?;
             let region = first_region(ids[0], ids[1], identity.store_id);
             bootstrap::prepare(engine, log, &region)?;
             region
         }
     };
+
     let offer = || scheduler.bootstrap(store.clone(), region.clone());
-    let taken = !begun && retry_while_unreachable(logger, offer).await?;
-    if taken || is_bootstrapped_with(&region, scheduler, logger).await? {
-        info!(logger, "this store has founded the cluster"; "region" => region.id);
+    let is_accepted = !is_bootstrapped && retry_while_unreachable(logger, offer).await?;
+    if is_accepted || is_bootstrapped_with(&region, scheduler, logger).await? {
+        info!(logger, "this store has bootstrapped the cluster"; "region" => region.id);
         return Ok(bootstrap::confirm(engine)?);
     }
-    info!(logger, "another store has founded the cluster; joining it");
+
+    info!(logger, "another store has bootstrapped the cluster; joining it");
     bootstrap::clear_prepared(engine, log, region.id)?;
-    let own = Some(identity.store_id);
-    cluster_api_version(scheduler, own, Some(identity.api_version), logger).await.map(|_| ())
+    check_api_version(identity, scheduler, logger).await
+}
+
+/// Checks that a joining store has the cluster's API version. Another store may have bootstrapped the cluster since
+/// this one chose its version.
+async fn check_api_version(
+    identity: &StoreIdentity,
+    scheduler: &SchedulerClient,
+    logger: &Logger,
+) -> Result<()> {
+    cluster_api_version(scheduler, Some(identity.store_id), Some(identity.api_version), logger)
+        .await?;
+    Ok(())
 }
 
 /// Whether the cluster was bootstrapped with this store's region, which means that the response was lost.
@@ -137,10 +153,11 @@ async fn is_bootstrapped_with(
     scheduler: &SchedulerClient,
     logger: &Logger,
 ) -> Result<bool> {
-    let known = retry_while_unreachable(logger, || scheduler.region_by_id(region.id)).await?;
-    Ok(known.region.is_some_and(|known| known.peers == region.peers))
+    let response = retry_while_unreachable(logger, || scheduler.region_by_id(region.id)).await?;
+    Ok(response.region.is_some_and(|registered| registered.peers == region.peers))
 }
 
+/// Whether the engine holds the state of any region.
 pub(super) fn has_regions(engine: &dyn Engine) -> Result<bool> {
     let (start, end) = keys::region_state_range();
     let view = engine.view();
@@ -148,6 +165,7 @@ pub(super) fn has_regions(engine: &dyn Engine) -> Result<bool> {
     Ok(cursor.seek_to_first()?)
 }
 
+/// Builds a cluster's first region, which covers all keys and has a single replica.
 fn first_region(id: u64, peer_id: u64, store_id: StoreId) -> metapb::Region {
     metapb::Region {
         id,
@@ -177,7 +195,7 @@ mod tests {
         enum Before {
             Nothing,
             Offered,
-            AnotherWas,
+            AnotherWon,
         }
         let own = first_region(2, 3, StoreId::new(1));
         let other = first_region(8, 9, StoreId::new(7));
@@ -191,25 +209,25 @@ mod tests {
             (Before::Nothing, false, true),
             (Before::Nothing, true, true),
             (Before::Offered, false, true),
-            (Before::AnotherWas, false, false),
+            (Before::AnotherWon, false, false),
         ];
-        for (number, (before, loses_answer, has_founded)) in cases.into_iter().enumerate() {
+        for (number, (before, loses_response, has_founded)) in cases.into_iter().enumerate() {
             let engine = MemoryEngine::new();
             let log = MemoryLog::new();
             let scheduler = FakeScheduler::default();
             scheduler.state().last_id = 100;
-            scheduler.state().drops_bootstrap_response = loses_answer;
-            let begun = match before {
+            scheduler.state().drops_bootstrap_response = loses_response;
+            let winner = match before {
                 Before::Nothing => None,
                 Before::Offered => Some((&own, store(1))),
-                Before::AnotherWas => Some((&other, store(7))),
+                Before::AnotherWon => Some((&other, store(7))),
             };
-            if let Some((region, store)) = begun {
+            if let Some((region, store)) = winner {
                 bootstrap::prepare(&engine, &log, &own).expect("memory does not fail");
-                let mut knows = scheduler.state();
-                knows.is_bootstrapped = true;
-                knows.regions.push((region.clone(), region.peers[0]));
-                knows.stores.insert(store.id, store);
+                let mut state = scheduler.state();
+                state.is_bootstrapped = true;
+                state.regions.push((region.clone(), region.peers[0]));
+                state.stores.insert(store.id, store);
             }
             let client = scheduler.client().await;
             let logger = discard_logger();

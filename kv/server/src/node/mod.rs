@@ -11,7 +11,7 @@
 //! 6. register with the scheduler and start heartbeats ([`crate::scheduler_client::heartbeats`]); clients now find the
 //!    store.
 //!
-//! Startup can be halted while it waits for the scheduler (steps 3 and 6). It then cleans up like a normal shutdown.
+//! Startup can be cancelled while it waits for the scheduler (steps 3 and 6). It then cleans up like a normal shutdown.
 //!
 //! [`multi_store`] starts several stores in one process.
 //!
@@ -100,7 +100,7 @@ pub const PROTOCOL_VERSION: &str = "8.5.5";
 /// How long shutdown waits for reads that still hold a view of the engine.
 pub const ENGINE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a store tries to reach the primary key of a lock. The next request, or pass of garbage collection, goes on.
+/// How long a store tries to reach the primary key of a lock. The next request or garbage collection pass retries.
 const TXN_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long shutdown waits for the scheduler to acknowledge the final heartbeat.
@@ -108,12 +108,14 @@ const FINAL_HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How a store is connected to the rest of its cluster.
 pub enum Connectivity {
+    /// The store serves on these ports, and reaches its scheduler and the other stores over the network.
     Network(Listeners),
     /// No sockets: the store is the only one, its clients call it directly, and this channel leads to its scheduler.
     InProcess(Channel),
 }
 
 impl Connectivity {
+    /// Makes `txn` report its lock waits to the cluster's deadlock detector, if there can be other stores.
     fn attach_deadlock_reporter(
         &self,
         txn: TxnStore,
@@ -121,10 +123,10 @@ impl Connectivity {
         logger: &Logger,
     ) -> TxnStore {
         match self {
-            Connectivity::Network(_) => txn.with_deadlock_watcher(Arc::new(deadlocks::start(
-                Arc::clone(scheduler),
-                logger.clone(),
-            ))),
+            Connectivity::Network(_) => {
+                let reporter = deadlocks::start(Arc::clone(scheduler), logger.clone());
+                txn.with_deadlock_watcher(Arc::new(reporter))
+            }
             // A store finds the cycles among its own waits without a detector.
             Connectivity::InProcess(_) => txn,
         }
@@ -132,9 +134,10 @@ impl Connectivity {
 
     fn scheduler_client(&self, config: &Config) -> Result<SchedulerClient> {
         Ok(match self {
-            Connectivity::Network(ports) => {
-                SchedulerClient::with_dialer(&config.server.schedulers(), ports.security.dialer())?
-            }
+            Connectivity::Network(listeners) => SchedulerClient::with_dialer(
+                &config.server.schedulers(),
+                listeners.security.dialer(),
+            )?,
             Connectivity::InProcess(channel) => {
                 SchedulerClient::from_channels(vec![("this process".to_string(), channel.clone())])
             }
@@ -153,9 +156,11 @@ pub struct Node {
     metrics: Arc<Metrics>,
     /// Set to true at shutdown; both servers watch it.
     stopping: watch::Sender<bool>,
+    /// The tasks of the gRPC server and the status server.
     servers: Vec<JoinHandle<()>>,
-    /// `None` in a store without ports.
+    /// The etcd API. `None` in a store without ports.
     etcd: Option<Arc<EtcdService>>,
+    /// The task that serves the etcd port, if the store has one.
     etcd_server: Option<JoinHandle<()>>,
     /// Set once the store is registered.
     heartbeat: Option<HeartbeatTask>,
@@ -168,110 +173,113 @@ pub struct Node {
     _directory: Arc<DataDirectory>,
 }
 
-/// The running heartbeat task.
+/// The running heartbeat task, and the handles for the final heartbeat, which announces the shutdown.
 struct HeartbeatTask {
     task: JoinHandle<()>,
-    /// For the final heartbeat, which announces the shutdown.
-    final_heartbeat: (Arc<SchedulerClient>, Arc<StoreStatsSource>),
+    scheduler: Arc<SchedulerClient>,
+    stats_source: Arc<StoreStatsSource>,
 }
 
 impl Node {
-    /// Starts a store on the opened engines. On return, it serves clients and the scheduler knows of it. `wanted` is
-    /// the API version the operator asked for; an existing store keeps its own. If `halted` becomes true during
-    /// startup, stops the store again and returns `None`.
+    /// Starts a store on the opened engines. On return, it serves clients and the scheduler knows of it.
+    /// `requested_version` is the API version that the operator chose; an existing store keeps its own. If `cancelled`
+    /// becomes true during startup, stops the store again and returns `None`.
     ///
     /// Boxed, because the body of an `async fn` is compiled again in each crate that awaits it, and this one holds the
     /// whole server.
     pub fn start(
         config: Config,
-        wanted: Option<ApiVersion>,
-        opened: StoreEngines,
-        link: Connectivity,
-        halted: watch::Receiver<bool>,
+        requested_version: Option<ApiVersion>,
+        engines: StoreEngines,
+        connectivity: Connectivity,
+        cancelled: watch::Receiver<bool>,
         logger: Logger,
     ) -> BoxFuture<'static, Result<Option<Node>>> {
         Box::pin(async move {
-            let serving = Node::serve(config, wanted, opened, link, &halted, logger);
-            let Some((mut node, mut startup)) = serving.await? else { return Ok(None) };
-            let begun = unless_cancelled(&halted, node.start_heartbeats(&mut startup)).await;
-            let is_halted = begun.is_none() || *halted.borrow();
-            let address = std::mem::take(&mut startup.config.server.addr);
-            // Release its references to the store before a possible shutdown.
-            drop(startup);
-            match begun.unwrap_or(Ok(())) {
-                Ok(()) if is_halted => node.stop().await.map(|()| None),
-                Ok(()) => {
-                    info!(node.logger, "store serves"; "store_id" => node.store_id(),
-                    "address" => address, "api" => %node.identity.api_version);
-                    Ok(Some(node))
-                }
-                Err(error) => {
-                    node.stop().await?;
-                    Err(error)
-                }
+            let serving =
+                Node::serve(config, requested_version, engines, connectivity, &cancelled, logger);
+            let Some((mut node, mut deps)) = serving.await? else { return Ok(None) };
+
+            let registration = unless_cancelled(&cancelled, node.start_heartbeats(&mut deps)).await;
+            let is_cancelled = registration.is_none() || *cancelled.borrow();
+            let address = std::mem::take(&mut deps.config.server.addr);
+            // These references to the store's components must be gone before a possible shutdown.
+            drop(deps);
+
+            if let Some(Err(error)) = registration {
+                node.stop().await?;
+                return Err(error);
             }
+            if is_cancelled {
+                node.stop().await?;
+                return Ok(None);
+            }
+
+            info!(node.logger, "store serves"; "store_id" => node.store_id(),
+                "address" => address, "api" => %node.identity.api_version);
+            Ok(Some(node))
         })
     }
 
-    /// Steps 3 to 5.
+    /// Joins the cluster, and starts the raftstore and the servers (steps 3 to 5). Returns `None` if startup is
+    /// cancelled while the store joins.
     async fn serve(
         config: Config,
-        wanted: Option<ApiVersion>,
-        opened: StoreEngines,
-        link: Connectivity,
-        halted: &watch::Receiver<bool>,
+        requested_version: Option<ApiVersion>,
+        engines: StoreEngines,
+        connectivity: Connectivity,
+        cancelled: &watch::Receiver<bool>,
         logger: Logger,
     ) -> Result<Option<(Node, HeartbeatDeps)>> {
-        let metrics = Metrics::new(slow_log(&config.server, &logger));
-        let scheduler = with_metrics(link.scheduler_client(&config)?, Arc::clone(&metrics));
-        let quotas = &opened.sources.quotas;
-        let fence = FenceFile::load(opened.directory.path(), scheduler.fence(), quotas, &logger);
+        let metrics = Metrics::new(Some(slow_log(&config.server, &logger)));
+        let scheduler = with_metrics(connectivity.scheduler_client(&config)?, Arc::clone(&metrics));
+        // Load the saved fence before joining, so that it cannot overwrite the scheduler's newer one.
+        let quotas = &engines.sources.quotas;
+        let fence = FenceFile::load(engines.directory.path(), scheduler.fence(), quotas, &logger);
         let (stopping, _) = watch::channel(false);
-        let joining = join_cluster(&opened, &link, &scheduler, &config, wanted, &logger);
-        let Some(identity) = unless_cancelled(halted, joining).await.transpose()? else {
+
+        let joining =
+            join_cluster(&engines, &connectivity, &scheduler, &config, requested_version, &logger);
+        let Some(identity) = unless_cancelled(cancelled, joining).await.transpose()? else {
             info!(logger, "store has stopped before it was started");
-            tokio::task::block_in_place(|| opened.close())?;
+            tokio::task::block_in_place(|| engines.close())?;
             return Ok(None);
         };
+
         let (raftstore, reports) = RaftstoreRuntime::start(
-            &opened,
+            &engines,
             &identity,
             &scheduler,
             &config,
             stopping.subscribe(),
             &logger,
         )?;
-        let engine = opened.engine;
-        let log = opened.log;
-        let directory = Arc::new(opened.directory);
-        let version = identity.api_version;
-        let limits = config.storage.raw_limits();
-        let clock = raftstore.sources.clock.clone();
-        let raw = Arc::new(RawStore::new(raftstore.storage.clone(), version, clock, limits));
-        let monitor = DiskMonitor::new(
-            directory.path(),
-            DiskLimits::for_store(&config.storage),
-            logger.clone(),
-        );
-        let clearable = SpaceReclaimer { engine: Arc::clone(&engine), log };
-        let space = raftstore.disk_space.clone();
-        let settings = raftstore.settings.subscribe();
-        let keeping = monitor.run_store(space, settings, clearable, shutdown_signal(&stopping));
+
+        let engine = engines.engine;
+        let directory = Arc::new(engines.directory);
+        let raw = Arc::new(build_raw_store(&raftstore, &identity, &config));
         let timestamps = RetryingTimestamps::new(Arc::clone(&scheduler), logger.clone());
         let txn = build_txn_store(&raftstore, &identity, &config, Arc::clone(&timestamps), &raw);
-        let txn = Arc::new(link.attach_deadlock_reporter(txn, &scheduler, &logger));
-        let owned = (Arc::clone(&engine), Arc::clone(&txn), Arc::clone(&metrics));
-        let stats_source = StoreStatsSource::new(identity, owned, &raftstore, &config, &directory);
+        let txn = Arc::new(connectivity.attach_deadlock_reporter(txn, &scheduler, &logger));
+
+        let stats_source = StoreStatsSource::new(
+            identity, &engine, &txn, &metrics, &raftstore, &config, &directory,
+        );
         stats_source.register_metrics(&raftstore);
         let context =
             store_context(&raftstore, &identity, &engine, &metrics, &stopping, &scheduler);
         let service = KvService::new(Arc::clone(&raw), Arc::clone(&txn), context);
+
+        let reclaimer = SpaceReclaimer { engine: Arc::clone(&engine), log: engines.log };
+        let disk_monitor =
+            spawn_disk_monitor(&directory, &raftstore, reclaimer, &config, &stopping, &logger);
+
         let mut node = Node {
             identity,
             engine,
             raftstore,
             raw,
-            disk_monitor: tokio::spawn(keeping),
+            disk_monitor,
             service,
             timestamps,
             metrics,
@@ -284,9 +292,10 @@ impl Node {
             logger,
             _directory: directory,
         };
-        node.start_tasks(&link, &txn, fence);
-        if let Connectivity::Network(listeners) = link {
-            node.start_background(listeners.security.scopes());
+
+        node.start_tasks(&connectivity, &txn, fence);
+        if let Connectivity::Network(listeners) = connectivity {
+            node.start_maintenance(listeners.security.scopes());
             node.start_servers(&config, listeners, &stats_source);
             node.tasks.push(tokio::spawn(node.raftstore.sources.generation.clone().run()));
         }
@@ -294,37 +303,33 @@ impl Node {
     }
 
     /// Starts the tasks that collect garbage, advance resolved timestamps, poll the scheduler's time, clean up
-    /// after backups, and save the fence.
-    fn start_tasks(&mut self, link: &Connectivity, txn: &Arc<TxnStore>, fence_file: FenceFile) {
+    /// after backups, save the fence, and search for the oldest lock.
+    fn start_tasks(
+        &mut self,
+        connectivity: &Connectivity,
+        txn: &Arc<TxnStore>,
+        fence_file: FenceFile,
+    ) {
         let StoreIdentity { cluster_id, store_id, api_version } = self.identity;
         let scheduler = self.scheduler();
         let stores = Arc::new(GrpcTransport::new(Arc::clone(&scheduler), GrpcOptions::UNARY));
-        let client = match link {
+
+        let client = match connectivity {
             // Locks name their keys in full, so this client reaches those of all keyspaces.
             Connectivity::Network(_) => Client::new(
                 stores.clone(),
                 (api_version == ApiVersion::V2).then_some(KeyspaceId::DEFAULT),
             ),
-            Connectivity::InProcess(_) => {
-                let services = [(store_id, self.service())].into();
-                let timestamps = self.timestamps.clone();
-                let scheduler = Arc::clone(&scheduler);
-                InProcessTransport::open(LocalStores {
-                    services,
-                    scheduler,
-                    timestamps,
-                    dead_before: Ts::ZERO,
-                })
-                .1
-            }
+            Connectivity::InProcess(_) => self.in_process_client(),
         };
         let options = Options::default().with_timeout(TXN_STATUS_TIMEOUT);
         let client = Arc::new(client.with_options(options).with_forwarding());
-        if let Connectivity::Network(listeners) = link {
+        if let Connectivity::Network(listeners) = connectivity {
             txn.set_status_client(client.clone());
             self.service().set_client(&client);
             txn.set_limited_clients(listeners.security.scopes());
         }
+
         let advancer = ResolvedTsAdvancer {
             cluster_id,
             store_id,
@@ -334,7 +339,7 @@ impl Node {
             config: self.raftstore.settings.subscribe(),
             logger: self.logger.clone(),
         };
-        let collector = GcTask::new(GcTaskDeps {
+        let gc_task = GcTask::new(GcTaskDeps {
             scheduler,
             store_id,
             txn: Arc::clone(txn),
@@ -346,14 +351,14 @@ impl Node {
             logger: self.logger.clone(),
         });
         self.tasks = vec![
-            tokio::spawn(collector.run()),
+            tokio::spawn(gc_task.run()),
             tokio::spawn(advancer.run()),
             tokio::spawn(poll_timestamps(Arc::clone(txn))),
             tokio::spawn(release_idle_cuts(Arc::clone(&self.raw))),
             tokio::spawn(fence_file.run()),
         ];
 
-        if let Connectivity::Network(listeners) = link {
+        if let Connectivity::Network(listeners) = connectivity {
             let scopes = listeners.security.scopes();
             let latest = self.raftstore.sources.oldest_lock.clone();
             let search = oldest_lock::run(Arc::clone(txn), scopes, latest, self.logger.clone());
@@ -361,13 +366,26 @@ impl Node {
         }
     }
 
-    /// Starts checking replicas and measuring quota scopes, and has background work give way to clients.
-    fn start_background(&mut self, scopes: KeyScopes) {
-        let permits = self.raw.permits().clone();
-        let reads = Arc::downgrade(self.raw.read_pool());
-        self.raftstore.handle().snapshot_rates().set_overload_check(move || {
-            permits.has_waiters() || reads.upgrade().is_some_and(|it| it.has_waiting_clients())
+    /// Returns a client that calls this store's service directly.
+    fn in_process_client(&self) -> Client {
+        let (_, client) = InProcessTransport::open(LocalStores {
+            services: [(self.identity.store_id, self.service())].into(),
+            scheduler: self.scheduler(),
+            timestamps: self.timestamps.clone(),
+            dead_before: Ts::ZERO,
         });
+        client
+    }
+
+    /// Starts the scrubber and the usage meter, and makes background work slow down while clients wait.
+    fn start_maintenance(&mut self, scopes: KeyScopes) {
+        let permits = self.raw.permits().clone();
+        let read_pool = Arc::downgrade(self.raw.read_pool());
+        self.raftstore.handle().snapshot_rates().set_overload_check(move || {
+            permits.has_waiters()
+                || read_pool.upgrade().is_some_and(|pool| pool.has_waiting_clients())
+        });
+
         let scrubber = Scrubber {
             identity: self.repair_identity(),
             clock: self.raftstore.sources.clock.clone(),
@@ -378,33 +396,35 @@ impl Node {
             logger: self.logger.clone(),
         };
         let meter = usage::UsageMeter::new(self.engine.clone(), self.identity.api_version, scopes);
-        let measuring = meter.run(
+        let metering = meter.run(
             self.raftstore.storage.clone(),
             self.raftstore.sources.quotas.clone(),
             self.logger.clone(),
         );
-        self.tasks.extend([tokio::spawn(scrubber.run()), tokio::spawn(measuring)]);
+        self.tasks.extend([tokio::spawn(scrubber.run()), tokio::spawn(metering)]);
     }
 
-    /// How requests for repairs name this store.
+    /// Returns the ids by which repair requests address this store.
     fn repair_identity(&self) -> Receiver {
         Receiver { cluster_id: self.identity.cluster_id, store_id: self.store_id() }
     }
 
+    /// Returns the id that the scheduler has assigned to this store.
     pub fn store_id(&self) -> u64 {
         self.identity.store_id.get()
     }
 
+    /// Returns the replicated storage below the raw and transactional APIs.
     pub fn storage(&self) -> &dyn Storage {
         &*self.raftstore.storage
     }
 
-    /// Lets the store run backup jobs, with a worker that is made from its connection to the scheduler.
+    /// Lets the store run backup jobs. `new_worker` builds the worker from the store's scheduler client.
     pub fn enable_backup_jobs(
         &self,
-        worker: fn(Arc<SchedulerClient>) -> server::kv_service::BackupWorker,
+        new_worker: fn(Arc<SchedulerClient>) -> server::kv_service::BackupWorker,
     ) {
-        self.service.set_backup_worker(worker(self.scheduler()));
+        self.service.set_backup_worker(new_worker(self.scheduler()));
     }
 
     /// Returns the service, for callers in this process. They must drop it before the node stops.
@@ -412,43 +432,50 @@ impl Node {
         self.service.clone()
     }
 
+    /// Returns the store's client of the scheduler.
     pub fn scheduler(&self) -> Arc<SchedulerClient> {
         self.timestamps.scheduler()
     }
 
-    /// Step 6. Does not wait for an unreachable scheduler: a later heartbeat registers the store.
-    async fn start_heartbeats(&mut self, startup: &mut HeartbeatDeps) -> Result<()> {
-        let HeartbeatDeps { config, scheduler, stats_source, reports } = startup;
+    /// Registers the store and starts its heartbeats (step 6). Does not wait for an unreachable scheduler: a later
+    /// heartbeat registers the store.
+    async fn start_heartbeats(&mut self, deps: &mut HeartbeatDeps) -> Result<()> {
+        let HeartbeatDeps { config, scheduler, stats_source, reports } = deps;
         match scheduler.put_store(stats_source.registration()).await {
             Ok(()) | Err(SchedulerError::Unreachable(_)) => {}
-            Err(failure) => {
-                check_old_copy(&failure)?;
-                return Err(Error::from(failure));
+            Err(error) => {
+                check_old_copy(&error)?;
+                return Err(Error::from(error));
             }
         }
+
         let intervals = HeartbeatIntervals {
             store: milliseconds(config.server.store_heartbeat_interval_ms),
             region: milliseconds(config.server.region_heartbeat_interval_ms),
         };
-        let reports = reports.take().expect("a store begins to beat once");
-        let scheduler = Arc::clone(scheduler);
-        let stats_source = Arc::clone(stats_source);
-        let final_heartbeat = (Arc::clone(&scheduler), Arc::clone(&stats_source));
-        let heartbeats =
-            Heartbeats::new(scheduler, stats_source, intervals, reports, self.logger.clone());
-        self.heartbeat =
-            Some(HeartbeatTask { task: tokio::spawn(heartbeats.run()), final_heartbeat });
+        let reports = reports.take().expect("heartbeats are started only once");
+        let heartbeats = Heartbeats::new(
+            Arc::clone(scheduler),
+            stats_source.clone(),
+            intervals,
+            reports,
+            self.logger.clone(),
+        );
+        self.heartbeat = Some(HeartbeatTask {
+            task: tokio::spawn(heartbeats.run()),
+            scheduler: Arc::clone(scheduler),
+            stats_source: Arc::clone(stats_source),
+        });
         Ok(())
     }
 
     /// Stops heartbeats, and sends a final one that announces the shutdown.
     async fn announce_shutdown(&mut self) {
-        let Some(HeartbeatTask { task, final_heartbeat: (scheduler, stats_source) }) =
-            self.heartbeat.take()
-        else {
+        let Some(HeartbeatTask { task, scheduler, stats_source }) = self.heartbeat.take() else {
             return;
         };
         abort_and_join(task).await;
+
         let stats = StoreStats { is_stopping: true, ..stats_source.store_stats() };
         // If this fails, the scheduler notices the missing heartbeats.
         let _ =
@@ -464,23 +491,27 @@ impl Node {
     /// first.
     pub fn stop(mut self) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
+            // Announce first, so that the scheduler does not move leaders back here.
             self.announce_shutdown().await;
             if !self.raftstore.transport.expects_shutdown() {
                 leader_transfer::transfer_leaders(&self.raftstore.handle(), &self.logger).await;
             }
-            // First, because its calls need raft messages also at a follower.
-            for etcd in self.etcd.iter() {
+
+            // The etcd port stops before the others, because its calls need raft messages, even on a follower.
+            if let Some(etcd) = &self.etcd {
                 etcd.end_streams();
             }
-            if let Some(port) = self.etcd_server.take() {
-                let _ = port.await;
+            if let Some(server) = self.etcd_server.take() {
+                let _ = server.await;
             }
+
             self.expect_shutdown();
             self.stopping.send_replace(true);
             for server in self.servers {
                 // A server error would already have terminated the process.
                 let _ = server.await;
             }
+
             for task in self.tasks {
                 abort_and_join(task).await;
             }
@@ -489,9 +520,11 @@ impl Node {
             }
             // The monitor releases the engines after at most one more reclaim step.
             let _ = self.disk_monitor.await;
+
             drop(self.service);
             // The metric sources hold components that are about to close.
             self.metrics.clear_sources();
+
             // Joining threads and writing files blocks, and nothing else is left to run here.
             tokio::task::block_in_place(|| {
                 self.raw.stop();
@@ -504,7 +537,7 @@ impl Node {
     }
 }
 
-/// Drops the views that a dead backup has left. Runs until the future is dropped.
+/// Periodically releases the engine views that an abandoned backup still holds. Runs until the future is dropped.
 async fn release_idle_cuts(raw: Arc<RawStore>) {
     loop {
         tokio::time::sleep(skerry_storage::raw::cut::IDLE_TIMEOUT / 2).await;
@@ -519,40 +552,40 @@ async fn abort_and_join(task: JoinHandle<()>) {
     let _ = task.await;
 }
 
-/// Inputs of the last startup step.
+/// The inputs of [`Node::start_heartbeats`].
 struct HeartbeatDeps {
     config: Config,
     scheduler: Arc<SchedulerClient>,
     stats_source: Arc<StoreStatsSource>,
-    /// Taken by the heartbeats.
+    /// The queue of region heartbeats. `None` once the heartbeat task has taken it.
     reports: Option<mpsc::Receiver<RegionHeartbeatRequest>>,
 }
 
-/// Step 3.
+/// Obtains the store's identity, bootstraps or joins the cluster, and checks that the data directory is not a copy
+/// (step 3).
 async fn join_cluster(
-    opened: &StoreEngines,
-    link: &Connectivity,
+    engines: &StoreEngines,
+    connectivity: &Connectivity,
     scheduler: &SchedulerClient,
     config: &Config,
-    wanted: Option<ApiVersion>,
+    requested_version: Option<ApiVersion>,
     logger: &Logger,
 ) -> Result<StoreIdentity> {
-    let StoreEngines { directory, engine, log, sources } = opened;
-    let saved =
-        std::fs::read_to_string(directory.path().join(stats::SCHEDULERS_FILE)).unwrap_or_default();
-    // The list begins with the configured addresses. If those have changed, it may lead to another copy of the cluster.
-    let learned = saved.strip_prefix(&format!("{},", scheduler.addresses())).unwrap_or_default();
-    for address in learned.split(',').filter(|address| is_address(address)) {
-        scheduler.add_endpoint(address);
-    }
-    let identity = membership::ensure_identity(directory, scheduler, wanted, logger).await?;
+    let StoreEngines { directory, engine, log, sources } = engines;
+    add_saved_schedulers(directory, scheduler);
+
+    let identity =
+        membership::ensure_identity(directory, scheduler, requested_version, logger).await?;
     let store = stats::store_record(&identity, &config.server, directory.path());
     membership::bootstrap_cluster(&identity, &**engine, &**log, scheduler, store.clone(), logger)
         .await?;
-    if let Connectivity::Network(_) = link {
-        let store = metapb::Store { generation: sources.generation.get().0, ..store };
-        if register_store(identity.cluster_id, store, &**engine, scheduler).await? {
-            // So that a copy of the stopped store is old before this one votes.
+
+    if let Connectivity::Network(_) = connectivity {
+        let store = metapb::Store { generation: sources.generation.get().generation, ..store };
+        let is_registered =
+            register_store(identity.cluster_id, store, &**engine, scheduler).await?;
+        if is_registered {
+            // Any copy that was made while the store was stopped must be outdated before this store votes.
             sources.generation.advance();
         }
     } else if !membership::has_regions(&**engine)? {
@@ -564,34 +597,86 @@ async fn join_cluster(
     Ok(identity)
 }
 
+/// Adds the scheduler addresses that the store learned before its restart to the client.
+fn add_saved_schedulers(directory: &DataDirectory, scheduler: &SchedulerClient) {
+    let path = directory.path().join(stats::SCHEDULERS_FILE);
+    let contents = std::fs::read_to_string(path).unwrap_or_default();
+
+    // The list begins with the configured addresses. If those have changed, it may lead to another copy of the cluster,
+    // and is ignored.
+    let configured_prefix = format!("{},", scheduler.addresses());
+    let learned_addresses = contents.strip_prefix(&configured_prefix).unwrap_or_default();
+    for address in learned_addresses.split(',').filter(|address| is_address(address)) {
+        scheduler.add_endpoint(address);
+    }
+}
+
+/// Starts the task that monitors the store's disk until `stopping` becomes true.
+fn spawn_disk_monitor(
+    directory: &DataDirectory,
+    raftstore: &RaftstoreRuntime,
+    reclaimer: SpaceReclaimer,
+    config: &Config,
+    stopping: &watch::Sender<bool>,
+    logger: &Logger,
+) -> JoinHandle<()> {
+    let limits = DiskLimits::for_store(&config.storage);
+    let monitor = DiskMonitor::new(directory.path(), limits, logger.clone());
+    tokio::spawn(monitor.run_store(
+        raftstore.disk_space.clone(),
+        raftstore.settings.subscribe(),
+        reclaimer,
+        shutdown_signal(stopping),
+    ))
+}
+
+/// Builds the raw API.
+fn build_raw_store(
+    raftstore: &RaftstoreRuntime,
+    identity: &StoreIdentity,
+    config: &Config,
+) -> RawStore {
+    RawStore::new(
+        raftstore.storage.clone(),
+        identity.api_version,
+        raftstore.sources.clock.clone(),
+        config.storage.raw_limits(),
+    )
+}
+
 /// Builds the transactional API. It shares the raw API's read pool.
 fn build_txn_store(
-    replicas: &RaftstoreRuntime,
+    raftstore: &RaftstoreRuntime,
     identity: &StoreIdentity,
     config: &Config,
     timestamps: Arc<RetryingTimestamps>,
     raw: &RawStore,
 ) -> TxnStore {
-    let version = identity.api_version;
-    let limits = config.storage.txn_limits();
-    let reads = Arc::clone(raw.read_pool());
-    let store = TxnStore::new(replicas.storage.clone(), version, limits, timestamps.clone(), reads);
-    let store = store.with_deletion_log(timestamps);
-    let store = store.with_resolved_ts(identity.store_id, replicas.handle().stored_replicas());
-    replicas.handle().set_read_guard(store.concurrency().clone());
+    let store = TxnStore::new(
+        raftstore.storage.clone(),
+        identity.api_version,
+        config.storage.txn_limits(),
+        timestamps.clone(),
+        Arc::clone(raw.read_pool()),
+    )
+    .with_deletion_log(timestamps)
+    .with_resolved_ts(identity.store_id, raftstore.handle().stored_replicas());
+
+    raftstore.handle().set_read_guard(store.concurrency().clone());
     store.with_safe_points(SafePoints::new(Arc::new(SystemClock)))
 }
 
 /// Returns a predicate for whether this store leads a region.
-fn leader_check(replicas: &RaftstoreRuntime) -> LeaderCheck {
-    let reporter = replicas.reporter.clone();
+fn leader_check(raftstore: &RaftstoreRuntime) -> LeaderCheck {
+    let reporter = raftstore.reporter.clone();
     Box::new(move |region_id| {
         reporter.store().is_some_and(|store| store.local_leader(region_id).is_some())
     })
 }
 
+/// Collects the components that the gRPC service needs besides the raw and transactional APIs.
 fn store_context(
-    replicas: &RaftstoreRuntime,
+    raftstore: &RaftstoreRuntime,
     identity: &StoreIdentity,
     engine: &Arc<RocksEngine>,
     metrics: &Arc<Metrics>,
@@ -602,33 +687,33 @@ fn store_context(
         cluster_id: identity.cluster_id,
         store_id: identity.store_id,
         engine: Arc::clone(engine) as Arc<dyn Engine>,
-        storage: replicas.storage.clone(),
-        receiver: Some(replicas.receiver.clone()),
-        reporter: Some(replicas.reporter.clone()),
+        storage: raftstore.storage.clone(),
+        receiver: Some(raftstore.receiver.clone()),
+        reporter: Some(raftstore.reporter.clone()),
         stopping: stopping.subscribe(),
         metrics: Arc::clone(metrics),
         runtime: None,
-        quotas: replicas.sources.quotas.clone(),
+        quotas: raftstore.sources.quotas.clone(),
         fence: Arc::clone(scheduler.fence()),
     }
 }
 
-/// Returns the result of `work`, or `None` if startup is halted first.
+/// Returns the result of `work`, or `None` if startup is cancelled first.
 async fn unless_cancelled<T>(
-    halted: &watch::Receiver<bool>,
+    cancelled: &watch::Receiver<bool>,
     work: impl Future<Output = T>,
 ) -> Option<T> {
-    let mut halted = halted.clone();
-    let halt = async {
-        if halted.wait_for(|halted| *halted).await.is_err() {
-            // The sender is gone, so startup can no longer be halted.
+    let mut cancelled = cancelled.clone();
+    let cancellation = async {
+        if cancelled.wait_for(|cancelled| *cancelled).await.is_err() {
+            // The sender is gone, so startup can no longer be cancelled.
             std::future::pending::<()>().await;
         }
     };
     tokio::select! {
         biased;
-        () = halt => None,
-        done = work => Some(done),
+        () = cancellation => None,
+        output = work => Some(output),
     }
 }
 
@@ -641,8 +726,8 @@ fn shutdown_signal(stopping: &watch::Sender<bool>) -> impl Future<Output = ()> +
     }
 }
 
-fn slow_log(config: &ServerConfig, logger: &Logger) -> Option<SlowLog> {
-    Some(SlowLog { threshold_ms: config.slow_request_ms.into(), logger: logger.clone() })
+fn slow_log(config: &ServerConfig, logger: &Logger) -> SlowLog {
+    SlowLog { threshold_ms: config.slow_request_ms.into(), logger: logger.clone() }
 }
 
 /// Counts the client's calls in `metrics`.

@@ -23,7 +23,7 @@ use crate::config::Config;
 use crate::error::Result;
 use crate::scheduler_client::SchedulerClient;
 
-/// More regions than one process will have.
+/// The limit for listing all regions. One process never has this many.
 const REGIONS_MAX: i32 = 1 << 20;
 
 /// A store that is to be started.
@@ -32,66 +32,68 @@ pub struct StoreSpec {
     pub config: Config,
     pub directory: PathBuf,
     pub connectivity: Connectivity,
-    /// Tagged with the store.
+    /// A logger whose lines identify the store.
     pub logger: Logger,
 }
 
 /// Startup options common to all stores.
 #[derive(Clone)]
 pub struct StartOptions {
-    /// The API version that was asked for.
+    /// The API version that the operator chose, if any.
     pub api_version: Option<ApiVersion>,
-    /// Set to true to halt startup.
+    /// Becomes true to cancel startup.
     pub cancelled: watch::Receiver<bool>,
 }
 
 /// Opens the data of all stores, or returns the first error.
-pub async fn open(members: Vec<StoreSpec>) -> Result<Vec<(StoreSpec, StoreEngines)>> {
-    let open = |member: StoreSpec| {
+pub async fn open(specs: Vec<StoreSpec>) -> Result<Vec<(StoreSpec, StoreEngines)>> {
+    let open = |spec: StoreSpec| {
         spawn_blocking(move || {
-            let StoreSpec { config, directory, connectivity, logger } = &member;
-            let opened = StoreEngines::open(config, connectivity, directory, logger)?;
-            Ok((member, opened))
+            let StoreSpec { config, directory, connectivity, logger } = &spec;
+            let engines = StoreEngines::open(config, connectivity, directory, logger)?;
+            Ok((spec, engines))
         })
     };
-    join_tasks(members.into_iter().map(open).collect()).await.into_iter().collect()
+    let tasks = specs.into_iter().map(open).collect();
+    join_tasks(tasks).await.into_iter().collect()
 }
 
-/// Starts all stores, unless halted. Started stores are added to `nodes` even if another one fails.
+/// Starts all stores, unless cancelled. Started stores are added to `nodes` even if another one fails.
 pub fn start<'a>(
-    members: Vec<(StoreSpec, StoreEngines)>,
+    stores: Vec<(StoreSpec, StoreEngines)>,
     options: &'a StartOptions,
     nodes: &'a mut Vec<Node>,
 ) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
-        // Ids are drawn in order and before any region's, so that `store-2` is the directory of store 2.
-        for (StoreSpec { config, connectivity, logger, .. }, StoreEngines { directory, .. }) in
-            &members
-        {
+        // Store ids are allocated in order and before any region id, so that `store-2` is the directory of store 2.
+        for (spec, engines) in &stores {
+            let scheduler = spec.connectivity.scheduler_client(&spec.config)?;
             membership::ensure_identity(
-                directory,
-                &connectivity.scheduler_client(config)?,
+                &engines.directory,
+                &scheduler,
                 options.api_version,
-                logger,
+                &spec.logger,
             )
             .await?;
         }
-        let start = |(member, opened): (StoreSpec, StoreEngines)| {
+
+        let start = |(spec, engines): (StoreSpec, StoreEngines)| {
             let StartOptions { api_version, cancelled } = options.clone();
-            let StoreSpec { config, connectivity, logger, .. } = member;
-            tokio::spawn(Node::start(config, api_version, opened, connectivity, cancelled, logger))
+            let StoreSpec { config, connectivity, logger, .. } = spec;
+            tokio::spawn(Node::start(config, api_version, engines, connectivity, cancelled, logger))
         };
-        let mut members = members.into_iter();
-        let first: Vec<_> = members.by_ref().take(1).map(start).collect();
-        let mut failure = collect_started(join_tasks(first).await, nodes);
-        if failure.is_ok() {
-            failure = collect_started(join_tasks(members.map(start).collect()).await, nodes);
-        }
-        failure
+
+        // The first store starts alone, so that it bootstraps the cluster without competition.
+        let mut stores = stores.into_iter();
+        let first: Vec<_> = stores.by_ref().take(1).map(start).collect();
+        collect_started(join_tasks(first).await, nodes)?;
+
+        let others: Vec<_> = stores.map(start).collect();
+        collect_started(join_tasks(others).await, nodes)
     })
 }
 
-/// Describes what the cluster still lacks for every region to have a leader and `raftstore` replicas, if anything.
+/// Describes why the cluster is not ready. Returns `None` once every region has a leader and `replicas` voters.
 pub async fn not_ready_reason(
     scheduler: &SchedulerClient,
     nodes: &[Node],
@@ -102,25 +104,34 @@ pub async fn not_ready_reason(
         Ok(regions) => regions,
         Err(failure) => return Some(failure.to_string()),
     };
+
     let count = regions.len();
-    let wanted = version.initial_region_count();
-    if count < wanted {
-        return Some(format!("{count} of {wanted} regions exist"));
+    let initial_count = version.initial_region_count();
+    if count < initial_count {
+        return Some(format!("{count} of {initial_count} regions exist"));
     }
-    // Ask the store too: right after a split, the scheduler only assumes a leader.
-    let is_led = |region: &&pdpb::Region| {
+
+    // Check with the store too: right after a split, the scheduler only assumes a leader.
+    let has_leader = |region: &&pdpb::Region| {
         let (Some(leader), Some(region)) = (region.leader, &region.region) else { return false };
-        let node = nodes.iter().find(|node| node.store_id() == leader.store_id);
-        // A store of another process may have joined.
-        node.map_or(leader.id != 0, |node| leader_check(&node.raftstore)(region.region_id()))
+        match nodes.iter().find(|node| node.store_id() == leader.store_id) {
+            Some(node) => leader_check(&node.raftstore)(region.region_id()),
+            // A store of another process may have joined.
+            None => leader.id != 0,
+        }
     };
-    let led = regions.iter().filter(is_led).count();
-    let whole = regions.iter().filter(|region| has_replicas(region, replicas)).count();
-    (led < count || whole < count).then(|| {
-        format!("of {count} regions, {led} have a leader and {whole} have all {replicas} replicas")
-    })
+    let with_leader = regions.iter().filter(has_leader).count();
+    let fully_replicated = regions.iter().filter(|region| has_replicas(region, replicas)).count();
+    if with_leader == count && fully_replicated == count {
+        return None;
+    }
+
+    Some(format!(
+        "of {count} regions, {with_leader} have a leader and {fully_replicated} have all {replicas} replicas"
+    ))
 }
 
+/// Whether the region has at least `replicas` voters, and no peer that is still catching up.
 fn has_replicas(region: &pdpb::Region, replicas: usize) -> bool {
     let peers = region.region.iter().flat_map(|region| &region.peers);
     let voters = peers.filter(|peer| peer.role() == PeerRole::Voter).count();
@@ -129,24 +140,28 @@ fn has_replicas(region: &pdpb::Region, replicas: usize) -> bool {
 
 /// Stops the stores one at a time, because finishing accepted requests needs a majority.
 pub async fn stop(nodes: Vec<Node>) -> Result<()> {
-    nodes.iter().for_each(Node::expect_shutdown);
-    let mut stopped = Ok(());
-    for node in nodes {
-        stopped = stopped.and(node.stop().await);
+    for node in &nodes {
+        node.expect_shutdown();
     }
-    stopped
+
+    // Stop every store even if one fails, and return the first error.
+    let mut result = Ok(());
+    for node in nodes {
+        result = result.and(node.stop().await);
+    }
+    result
 }
 
 /// Adds the started stores to `nodes`. Returns the first failure.
-fn collect_started(started: Vec<Result<Option<Node>>>, nodes: &mut Vec<Node>) -> Result<()> {
-    let mut failure = Ok(());
-    for one in started {
-        match one {
+fn collect_started(results: Vec<Result<Option<Node>>>, nodes: &mut Vec<Node>) -> Result<()> {
+    let mut outcome = Ok(());
+    for result in results {
+        match result {
             Ok(node) => nodes.extend(node),
-            Err(error) => failure = failure.and(Err(error)),
+            Err(error) => outcome = outcome.and(Err(error)),
         }
     }
-    failure
+    outcome
 }
 
 /// Waits for all tasks, and returns their results in order.
@@ -155,7 +170,7 @@ async fn join_tasks<T>(tasks: Vec<JoinHandle<T>>) -> Vec<T> {
     for task in tasks {
         match task.await {
             Ok(result) => results.push(result),
-            Err(error) => fatal(&format!("a store failed while it was started: {error}")),
+            Err(error) => fatal(&format!("a store failed during startup: {error}")),
         }
     }
     results

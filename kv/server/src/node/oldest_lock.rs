@@ -14,13 +14,14 @@ use skerry_storage::txn::{Result, TxnStore};
 use slog::{Logger, debug};
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
-/// Longer than an ordinary commit, and shorter than the lag at which a continuous backup is a fault.
+/// Younger locks are not reported. This is longer than an ordinary commit, and shorter than the lag at which a
+/// continuous backup is unhealthy.
 const LOCK_AGE_MS_MIN: u64 = 30_000;
 
 /// The result of the latest search.
 pub(super) type SharedOldestLock = Arc<Mutex<Option<OldLock>>>;
 
-/// Runs until the future is dropped.
+/// Searches periodically, and publishes each result in `latest`. Runs until the future is dropped.
 pub(super) async fn run(
     txn: Arc<TxnStore>,
     scopes: KeyScopes,
@@ -30,28 +31,33 @@ pub(super) async fn run(
     loop {
         tokio::time::sleep(SCAN_INTERVAL).await;
         match search(&txn, &scopes).await {
-            Ok(found) => *latest.lock() = found,
+            Ok(lock) => *latest.lock() = lock,
             Err(error) => debug!(logger, "the search for old locks failed"; "reason" => %error),
         }
     }
 }
 
+/// Returns the oldest lock that is old enough to report, with the quota scopes that its key belongs to.
 async fn search(txn: &TxnStore, scopes: &KeyScopes) -> Result<Option<OldLock>> {
-    let Some(resolved) = txn.resolved_ts().cloned() else { return Ok(None) };
-    let now_ms = resolved.round_ts().physical_ms();
-    let before = Ts::compose(now_ms.saturating_sub(LOCK_AGE_MS_MIN), 0);
-    let Some(lock) = txn.run_on_read_pool(move || resolved.oldest_lock(before)).await? else {
+    let Some(resolved_ts) = txn.resolved_ts().cloned() else { return Ok(None) };
+    let now_ms = resolved_ts.round_ts().physical_ms();
+    let cutoff = Ts::compose(now_ms.saturating_sub(LOCK_AGE_MS_MIN), 0);
+    let Some(lock) = txn.run_on_read_pool(move || resolved_ts.oldest_lock(cutoff)).await? else {
         return Ok(None);
     };
 
-    let keyspace = keyspace_of(&lock.key).filter(|_| txn.key_codec().version == ApiVersion::V2);
-    let mut quota_scopes: Vec<QuotaScope> =
-        keyspace.into_iter().map(|id| QuotaScope::Keyspace(id.get())).collect();
+    let mut quota_scopes = Vec::new();
+    if txn.key_codec().version == ApiVersion::V2
+        && let Some(keyspace) = keyspace_of(&lock.key)
+    {
+        quota_scopes.push(QuotaScope::Keyspace(keyspace.get()));
+    }
     for (name, scope) in scopes.current() {
         if scope.contains_key(&lock.key) {
             quota_scopes.push(QuotaScope::Client(name));
         }
     }
+
     Ok(Some(OldLock {
         region_id: lock.region_id.get(),
         start_ts: lock.start_ts.get(),

@@ -17,11 +17,16 @@ use crate::config::keys::{display_key, display_value};
 use crate::config::online::LOG_LEVEL;
 use crate::logging;
 
+/// Applies the scheduler's overrides to a store's configuration, and publishes the result.
 pub(super) struct OnlineConfig {
     store_id: u64,
+    /// The configuration that the store started with, without overrides.
     file_config: Config,
+    /// The configuration in effect.
     current: watch::Sender<Config>,
+    /// The file's values, the overrides and any refusals, which heartbeats report to the scheduler.
     report: Mutex<nodepb::Settings>,
+    /// Whether `report` has changed since the last call of [`OnlineConfig::take_changed`].
     is_unreported: AtomicBool,
     logger: Logger,
 }
@@ -34,6 +39,7 @@ impl OnlineConfig {
     ) -> Arc<OnlineConfig> {
         let mut file_config = config.clone();
         file_config.storage.api_version = identity.api_version.number();
+
         Arc::new(OnlineConfig {
             store_id: identity.store_id.get(),
             current: watch::Sender::new(file_config.clone()),
@@ -42,12 +48,12 @@ impl OnlineConfig {
                 ..Default::default()
             }),
             file_config,
-            is_unreported: false.into(),
+            is_unreported: AtomicBool::new(false),
             logger: logger.clone(),
         })
     }
 
-    /// Returns the configuration in effect, now and later.
+    /// Returns a receiver that always holds the configuration in effect.
     pub(super) fn subscribe(&self) -> watch::Receiver<Config> {
         self.current.subscribe()
     }
@@ -61,37 +67,45 @@ impl OnlineConfig {
         self.is_unreported.swap(false, Ordering::Relaxed)
     }
 
-    /// If the overrides are new, applies them to the log, the engine and all that watch, and returns the result.
+    /// Applies `overrides` to the logger, the engine and all subscribers, and returns the new configuration. Returns
+    /// `None` if they are unchanged, or if the engine rejects them, in which case the next call tries again.
     pub(super) fn update(&self, overrides: SettingValues, engine: &RocksEngine) -> Option<Config> {
         let mut report = self.report.lock();
         if report.overrides == overrides {
             return None;
         }
+
         let old = self.current.borrow().clone();
         let (new, refused) = self.file_config.apply_overrides(&overrides);
         let has_level = overrides.contains_key(LOG_LEVEL) && !refused.contains_key(LOG_LEVEL);
         logging::override_level(Some(self.store_id), has_level.then_some(new.log.level));
+
         if new.rocksdb != old.rocksdb
             && let Err(error) = block_in_place(|| engine.reconfigure(&new.rocksdb))
         {
             warn!(self.logger, "cannot change the settings of RocksDB; retrying"; "reason" => %error);
-            // It may have taken some, and the operator may withdraw them before the next attempt.
+            // Roll back: RocksDB may have applied some settings, and the operator may withdraw them before the retry.
             let _ = block_in_place(|| engine.reconfigure(&old.rocksdb));
             return None;
         }
-        for ((key, from), to) in old.values().into_iter().zip(new.values().into_values()) {
-            if from != to {
+
+        for ((key, old_value), new_value) in
+            old.values().into_iter().zip(new.values().into_values())
+        {
+            if old_value != new_value {
                 let name = display_key(&key);
-                let value = display_value(&name, &to, &report.file);
+                let value = display_value(&name, &new_value, &report.file);
                 let file_value = display_value(&name, &report.file[&key], &report.file);
                 info!(self.logger, "{} is now {}", name, value; "file" => file_value);
             }
         }
         for (key, reason) in &refused {
-            warn!(self.logger, "an override is refused; using the configuration file";
+            warn!(self.logger, "rejected an override; using the configuration file";
                 "setting" => display_key(key), "reason" => reason);
         }
-        (report.overrides, report.refused) = (overrides, refused);
+
+        report.overrides = overrides;
+        report.refused = refused;
         self.is_unreported.store(true, Ordering::Relaxed);
         self.current.send_replace(new.clone());
         Some(new)

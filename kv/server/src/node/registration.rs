@@ -29,10 +29,10 @@ use crate::error::{Error, Result};
 use crate::scheduler_client::{SchedulerClient, SchedulerError, check_old_copy};
 use crate::transport::framing::{self, ACK_INTERVAL, Ack};
 
-/// Timeout for each answer from the previous address.
+/// The timeout for each response from the store's previous address.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Checks that this store is not a copy, then registers `store`. Returns whether the scheduler has answered.
+/// Checks that this store is not a copy, then registers `store`. Returns false if the scheduler is unreachable.
 pub(crate) async fn register_store(
     cluster_id: u64,
     store: metapb::Store,
@@ -41,50 +41,50 @@ pub(crate) async fn register_store(
 ) -> Result<bool> {
     let id = store.id;
     let address = store.address.clone();
+
     // If the scheduler does not know this id, there is no previous address to probe.
-    let known = scheduler.store(StoreId::new(id)).await.map(|known| known.address);
-    let before = known.ok().filter(|before| !before.is_empty() && *before != address);
-    if let Some(before) = &before
-        && is_store_running(scheduler.dialer(), cluster_id, id, before).await
+    let registered = scheduler.store(StoreId::new(id)).await.map(|record| record.address);
+    let old_address = registered.ok().filter(|old| !old.is_empty() && *old != address);
+    if let Some(old_address) = &old_address
+        && is_store_running(scheduler.dialer(), cluster_id, id, old_address).await
     {
         return Err(Error::Startup(format!(
-            "store {id} of this cluster is running at {before}: this data directory is a copy of that store's, \
+            "store {id} of this cluster is running at {old_address}: this data directory is a copy of that store's, \
              and two stores with the same id would destroy each other's data. Choose another --data-dir; if the \
              store was moved, stop the old one first"
         )));
     }
-    match scheduler.put_store(store).await {
-        Ok(()) => Ok(true),
-        Err(SchedulerError::Unreachable(_)) => Ok(false),
-        Err(failure) => {
-            check_old_copy(&failure)?;
-            let advice = advice(&failure, before.is_some());
-            let cause = match &failure {
-                SchedulerError::Refused(error) => error.message.clone(),
-                other => other.to_string(),
-            };
-            let reason =
-                format!("the scheduler refuses this store as store {id} at {address}: {cause}");
-            let is =
-                |kind| matches!(&failure, SchedulerError::Refused(error) if error.r#type() == kind);
-            if is(ErrorType::DuplicatedEntry) {
-                return Err(Error::AddressTaken(reason));
-            }
-            if is(ErrorType::StoreTombstone)
-                && repair::affected_regions(engine, |_| true)?.is_empty()
-            {
-                return Err(Error::Drained(format!("{reason}{advice}, as it does with --rejoin")));
-            }
-            Err(Error::Startup(format!("{reason}{advice}")))
-        }
+
+    let failure = match scheduler.put_store(store).await {
+        Ok(()) => return Ok(true),
+        Err(SchedulerError::Unreachable(_)) => return Ok(false),
+        Err(failure) => failure,
+    };
+    check_old_copy(&failure)?;
+
+    let (error_type, cause) = match &failure {
+        SchedulerError::Refused(error) => (Some(error.r#type()), error.message.clone()),
+        other => (None, other.to_string()),
+    };
+    let reason = format!("the scheduler refuses this store as store {id} at {address}: {cause}");
+    if error_type == Some(ErrorType::DuplicatedEntry) {
+        return Err(Error::AddressTaken(reason));
     }
+
+    let advice = advice(&failure, old_address.is_some());
+    let is_drained = error_type == Some(ErrorType::StoreTombstone)
+        && repair::affected_regions(engine, |_| true)?.is_empty();
+    if is_drained {
+        return Err(Error::Drained(format!("{reason}{advice}, as it does with --rejoin")));
+    }
+    Err(Error::Startup(format!("{reason}{advice}")))
 }
 
 /// Returns advice about the data directory, which the scheduler's own error cannot give.
 fn advice(failure: &SchedulerError, has_moved: bool) -> &'static str {
     match failure {
         SchedulerError::Refused(error) if error.r#type() == ErrorType::StoreTombstone => {
-            // A store that was declared lost may have writes that no other store has.
+            // Do not advise deleting it: a store that was declared lost may have writes that no other store has.
             ". Move its data directory aside: with an empty one it joins as a new store"
         }
         _ if has_moved => {
@@ -102,19 +102,22 @@ pub(crate) async fn is_store_running(
     id: u64,
     address: &str,
 ) -> bool {
-    let opened = timeout(PROBE_TIMEOUT, framing::open(dialer, address, cluster_id, "")).await;
-    let mut connection = match opened {
+    let handshake = timeout(PROBE_TIMEOUT, framing::open(dialer, address, cluster_id, "")).await;
+    let mut connection = match handshake {
         Ok(Ok((connection, Some(Ack::Ok)))) => connection,
-        // A store that stops does not say which one it is, and may still send messages.
-        Ok(Ok((_, answer))) => return answer == Some(Ack::Stopping),
+        // A stopping store does not identify itself, and may still send messages. Assume that it is store `id`.
+        Ok(Ok((_, ack))) => return ack == Some(Ack::Stopping),
         _ => return false,
     };
-    // Every store of the cluster accepts the handshake. Only this one accepts the message, and says so after a pause.
+
+    // Every store of the cluster accepts the handshake, but only store `id` accepts a message addressed to it. It
+    // acknowledges the message only if the acknowledgement interval has passed.
     sleep(ACK_INTERVAL).await;
     let to_peer = Some(metapb::Peer { store_id: id, ..metapb::Peer::default() });
     let msgs = vec![RaftMessage { to_peer, ..RaftMessage::default() }];
     let mut frame = Vec::new();
     framing::encode(&BatchRaftMessage { msgs, ..BatchRaftMessage::default() }, &mut frame);
+
     let probe = async {
         connection.write_all(&frame).await.ok()?;
         connection.flush().await.ok()?;
@@ -145,8 +148,10 @@ mod tests {
         let time = PausedTime::new();
         let engine = MemoryEngine::new();
         tokio::select! {
-            claimed = register_store(CLUSTER_ID, store("here:1"), &engine, &client) => assert!(claimed.expect("the old address is not responding")),
-            () = time.advance(Duration::from_secs(8)) => panic!("its regions lack a replica"),
+            result = register_store(CLUSTER_ID, store("here:1"), &engine, &client) => {
+                assert!(result.expect("the old address is not responding"));
+            }
+            () = time.advance(Duration::from_secs(8)) => panic!("registration took too long"),
         }
         assert_eq!(scheduler.state().stores[&1].address, "here:1");
     }

@@ -1,4 +1,5 @@
-//! What a store reports about itself beyond PD's statistics (`proto/proto/nodepb.proto`), and what it learns in return.
+//! Builds the part of a store heartbeat that extends PD's protocol (`proto/proto/nodepb.proto`), and handles the
+//! corresponding part of the response: the watermark, the quotas and the cluster's time.
 
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
@@ -14,32 +15,36 @@ use skerry_raftstore::store::threads::StoreHandle;
 use skerry_scheduler::members::clock::node_report;
 use skerry_storage::storage::Quotas;
 
-use super::generation::Generation;
+use super::generation::{Generation, GenerationState};
 use super::{Connectivity, limits, oldest_lock};
 use crate::tasks::scrub::InconsistentRegions;
 
-/// Tells the scheduler which nodes share a clock.
+/// A random id of this process, by which the scheduler recognises nodes that share a clock.
 pub(super) static PROCESS_ID: LazyLock<u64> = LazyLock::new(entropy);
 
-/// The kernel counts processor time in hundredths of a second, so a rate needs this long.
+/// The shortest interval over which CPU usage is measured. The kernel counts CPU time only in hundredths of a second.
 const CPU_SAMPLE_MS_MIN: u64 = 2_000;
 
 /// Returns the latest measurement of this process, which all its nodes share.
 pub(super) fn process_stats() -> ProcessStats {
-    /// With the processor seconds until then.
+    /// The last measurement, and the CPU seconds that the process had used by then.
     static LAST: Mutex<Option<(ProcessStats, f64)>> = Mutex::new(None);
+
     let mut last = LAST.lock();
     let is_first = last.is_none();
-    let (stats, used) = last.get_or_insert_default();
+    let (stats, cpu_seconds) = last.get_or_insert_default();
+
     let uptime_ms =
         SystemClock.monotonic().saturating_sub(process::process_started_at()).as_millis() as u64;
-    let passed_ms = uptime_ms.saturating_sub(stats.uptime_ms);
-    if is_first || passed_ms >= CPU_SAMPLE_MS_MIN {
-        let before = std::mem::replace(used, process::cpu_seconds(None));
+    let elapsed_ms = uptime_ms.saturating_sub(stats.uptime_ms);
+    if is_first || elapsed_ms >= CPU_SAMPLE_MS_MIN {
+        let previous_cpu_seconds = std::mem::replace(cpu_seconds, process::cpu_seconds(None));
+        // CPU microseconds per elapsed millisecond are thousandths of a core.
+        let cpu_us = (1e6 * (*cpu_seconds - previous_cpu_seconds)) as u64;
         *stats = ProcessStats {
             version: env!("CARGO_PKG_VERSION").into(),
             uptime_ms,
-            used_millicores: (1e6 * (*used - before)) as u64 / passed_ms.max(CPU_SAMPLE_MS_MIN),
+            used_millicores: cpu_us / elapsed_ms.max(CPU_SAMPLE_MS_MIN),
             resident_bytes: process::resident_bytes().unwrap_or(0),
             cores: cores() as u64,
             memory_bytes: limits::memory_limit(),
@@ -48,10 +53,13 @@ pub(super) fn process_stats() -> ProcessStats {
     ProcessStats { uptime_ms, ..stats.clone() }
 }
 
+/// The state that store heartbeats report and that their responses update. Clones share it.
 #[derive(Clone)]
 pub(super) struct ReportSources {
+    /// The cluster's time, as learned from the scheduler.
     pub(super) clock: Arc<ClusterClock>,
     pub(super) generation: Arc<Generation>,
+    /// The regions that the scrubber has found inconsistent.
     pub(super) inconsistent_regions: InconsistentRegions,
     pub(super) quotas: Arc<Quotas>,
     pub(super) oldest_lock: oldest_lock::SharedOldestLock,
@@ -59,16 +67,17 @@ pub(super) struct ReportSources {
 }
 
 impl ReportSources {
-    pub(super) fn new(link: &Connectivity, directory: &Path) -> ReportSources {
-        let (clock, dialer) = match link {
-            Connectivity::Network(ports) => {
-                (ClusterClock::new_unset(Arc::new(SystemClock)), ports.security.dialer())
+    pub(super) fn new(connectivity: &Connectivity, directory: &Path) -> ReportSources {
+        let (clock, dialer) = match connectivity {
+            Connectivity::Network(listeners) => {
+                (ClusterClock::new_unset(Arc::new(SystemClock)), listeners.security.dialer())
             }
             // There is no other clock to wait for.
             Connectivity::InProcess(_) => {
                 (ClusterClock::new(Arc::new(SystemClock)), Dialer::default())
             }
         };
+
         ReportSources {
             clock: Arc::new(clock),
             generation: Generation::load(directory),
@@ -79,38 +88,43 @@ impl ReportSources {
         }
     }
 
+    /// Builds the report for the next heartbeat. `safe_point` is the GC safe point that the store enforces.
     pub(super) fn report(&self, store: &StoreHandle, safe_point: u64) -> StoreReport {
         let regions = store.regions();
-        let (generation, watermark) = self.generation.get();
-        let ids = || regions.iter().map(|region| region.id);
+        let GenerationState { generation, watermark } = self.generation.get();
+        let region_ids = || regions.iter().map(|region| region.id);
         let peer_ids = regions.iter().flat_map(|region| &region.peers).map(|peer| peer.id);
-        let led = regions.iter().filter(|region| store.local_leader(region.region_id()).is_some());
+        let led_regions =
+            regions.iter().filter(|region| store.local_leader(region.region_id()).is_some());
         let inconsistent = self.inconsistent_regions.lock();
+
         StoreReport {
             node: Some(node_report(*PROCESS_ID, &self.clock, &self.dialer, Some(process_stats()))),
             generation,
             watermark: Some(watermark),
-            id_max: ids().chain(peer_ids).max().unwrap_or(0),
+            id_max: region_ids().chain(peer_ids).max().unwrap_or(0),
             safe_point,
-            led_regions: led.map(|region| region.id).collect(),
-            inconsistent_regions: ids().filter(|id| inconsistent.contains(id)).collect(),
+            led_regions: led_regions.map(|region| region.id).collect(),
+            inconsistent_regions: region_ids().filter(|id| inconsistent.contains(id)).collect(),
             oldest_lock: self.oldest_lock.lock().clone(),
         }
     }
 
     /// Handles the response to a heartbeat that took `delay`.
     pub(super) fn on_heartbeat_response(&self, response: &StoreHeartbeatResponse, delay: Duration) {
-        for watermark in response.watermark {
+        if let Some(watermark) = response.watermark {
             self.generation.on_heartbeat_accepted(watermark);
         }
-        for quotas in response.quotas.iter() {
+        if let Some(quotas) = &response.quotas {
             self.quotas.set(quotas.clone());
         }
-        // A PD does not tell the time.
+
+        // TiKV's PD does not send its time, so fall back to the local clock.
         let now_ms = response.now_ms.unwrap_or_else(|| self.clock.steady_ms());
-        // A late response is behind by its delay, so it can only show that this store is further behind.
+        // The time in a late response may be stale by the whole delay, so it may only move the clock forward.
         let is_late = delay > Duration::from_millis(CLOCK_TOLERANCE_MS / 2);
-        if now_ms > if is_late { self.clock.wall_ms() } else { 0 } {
+        let floor_ms = if is_late { self.clock.wall_ms() } else { 0 };
+        if now_ms > floor_ms {
             self.clock.set(now_ms);
         }
     }
@@ -133,12 +147,13 @@ mod tests {
             oldest_lock: Arc::default(),
             dialer: Dialer::default(),
         };
-        for (told, delay_s, believed) in
+        for (scheduler_ms, delay_s, expected_ms) in
             [(400_000, 100, 500_000), (600_000, 100, 600_000), (400_000, 0, 400_000)]
         {
-            let response = StoreHeartbeatResponse { now_ms: Some(told), ..Default::default() };
+            let response =
+                StoreHeartbeatResponse { now_ms: Some(scheduler_ms), ..Default::default() };
             sources.on_heartbeat_response(&response, Duration::from_secs(delay_s));
-            assert_eq!(sources.clock.wall_ms(), believed);
+            assert_eq!(sources.clock.wall_ms(), expected_ms);
         }
     }
 }

@@ -18,6 +18,7 @@ use crate::server::repair::RepairService;
 use crate::server::{self, Services, status};
 
 impl Node {
+    /// Starts the gRPC server, the status server and, if the store has a port for it, the etcd server.
     pub(super) fn start_servers(
         &mut self,
         config: &Config,
@@ -31,7 +32,8 @@ impl Node {
             RepairService::new(self.repair_identity(), self.raftstore.handle(), self.scheduler());
         let resolver = self.raftstore.receiver.resolver.clone();
         let admission = server::admission(&config.server);
-        let service = self.etcd.insert(self.start_etcd(config, admission.clone())).clone();
+        let etcd_service = self.start_etcd(config, admission.clone());
+        self.etcd = Some(Arc::clone(&etcd_service));
         let services = Services {
             store: self.service(),
             deadlocks,
@@ -40,25 +42,33 @@ impl Node {
             admission,
             etcd: self.etcd.clone(),
         };
-        let server = config.server.clone();
+
+        let status_state = status_state(config, stats_source, &self.metrics, &listeners.security);
+        let security = listeners.security;
+        self.etcd_server = listeners.etcd.map(|listener| {
+            tokio::spawn(etcd::port::serve(
+                listener,
+                security.clone(),
+                etcd_service,
+                config.clone(),
+            ))
+        });
+
+        let store_listener = listeners.store;
+        let server_config = config.server.clone();
         let metrics = Arc::clone(&self.metrics);
         let stop = shutdown_signal(&self.stopping);
-        let pages = status_state(config, stats_source, &metrics, &listeners.security);
-        let Listeners { store, status, etcd, security } = listeners;
-        self.etcd_server = etcd.map(|port| {
-            tokio::spawn(etcd::port::serve(port, security.clone(), service, config.clone()))
-        });
-        let pages = status::serve(status, pages, shutdown_signal(&self.stopping));
-        self.servers = vec![
-            tokio::spawn(async move {
-                server::serve(store, &security, services, &server, metrics, stop).await;
-            }),
-            tokio::spawn(pages),
-        ];
+        let grpc_server = async move {
+            server::serve(store_listener, &security, services, &server_config, metrics, stop).await;
+        };
+        let status_server =
+            status::serve(listeners.status, status_state, shutdown_signal(&self.stopping));
+        self.servers = vec![tokio::spawn(grpc_server), tokio::spawn(status_server)];
     }
 
+    /// Starts the etcd service, which both the store's port and the etcd port use.
     fn start_etcd(&self, config: &Config, admission: Arc<Admission>) -> Arc<EtcdService> {
-        let parts = etcd::EtcdServiceDeps {
+        let deps = etcd::EtcdServiceDeps {
             identity: self.repair_identity(),
             replicas: EtcdReplicas::new(self.raftstore.storage.clone()),
             scheduler: self.scheduler(),
@@ -68,20 +78,21 @@ impl Node {
             admission,
             metrics: self.metrics.clone(),
         };
-        EtcdService::start(parts, config)
+        EtcdService::start(deps, config)
     }
 }
 
 /// Returns a predicate for whether this store is the deadlock detector, that is, leads the first region.
-fn is_detector(replicas: &RaftstoreRuntime) -> IsDetector {
-    let storage = replicas.storage.clone();
-    let leads = leader_check(replicas);
+fn is_detector(raftstore: &RaftstoreRuntime) -> IsDetector {
+    let storage = raftstore.storage.clone();
+    let is_leader = leader_check(raftstore);
     Arc::new(move || {
         let first = storage.regions().into_iter().find(|region| region.start_key.is_empty());
-        first.is_some_and(|region| leads(region.region_id()))
+        first.is_some_and(|region| is_leader(region.region_id()))
     })
 }
 
+/// Collects the state that the status pages show.
 fn status_state(
     config: &Config,
     stats_source: &Arc<StoreStatsSource>,

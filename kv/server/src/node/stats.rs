@@ -34,6 +34,9 @@ use crate::scheduler_client::reporter::Reporter;
 /// Lists the schedulers that a store has learned of, so that it can start while the configured ones are down.
 pub(super) const SCHEDULERS_FILE: &str = "schedulers";
 
+/// Selects one number from the statistics of a column family.
+type FamilyField = fn(&FamilyStatistics) -> u64;
+
 /// Supplies the contents of heartbeats and of `/status`.
 pub(super) struct StoreStatsSource {
     identity: StoreIdentity,
@@ -55,24 +58,26 @@ pub(super) struct StoreStatsSource {
 impl StoreStatsSource {
     pub(super) fn new(
         identity: StoreIdentity,
-        (engine, txn, metrics): (Arc<RocksEngine>, Arc<TxnStore>, Arc<Metrics>),
-        replicas: &RaftstoreRuntime,
+        engine: &Arc<RocksEngine>,
+        txn: &Arc<TxnStore>,
+        metrics: &Arc<Metrics>,
+        raftstore: &RaftstoreRuntime,
         config: &Config,
         directory: &Arc<DataDirectory>,
     ) -> Arc<StoreStatsSource> {
         Arc::new(StoreStatsSource {
             identity,
-            engine,
-            txn,
-            metrics,
-            storage: replicas.storage.clone(),
-            disk_space: replicas.disk_space.clone(),
-            reporter: replicas.reporter.clone(),
-            sources: replicas.sources.clone(),
+            engine: Arc::clone(engine),
+            txn: Arc::clone(txn),
+            metrics: Arc::clone(metrics),
+            storage: raftstore.storage.clone(),
+            disk_space: raftstore.disk_space.clone(),
+            reporter: raftstore.reporter.clone(),
+            sources: raftstore.sources.clone(),
             config: config.server.clone(),
             directory: directory.path().to_path_buf(),
             data_directory: Arc::downgrade(directory),
-            settings: replicas.settings.clone(),
+            settings: raftstore.settings.clone(),
             entry_size_max: config.storage.entry_size_max.bytes(),
         })
     }
@@ -84,12 +89,13 @@ pub(super) fn store_record(
     config: &ServerConfig,
     directory: &Path,
 ) -> metapb::Store {
-    let version = metapb::StoreLabel {
+    let version_label = metapb::StoreLabel {
         key: VERSION_LABEL.to_string(),
         value: identity.api_version.number().to_string(),
     };
     let labels =
         config.labels.clone().into_iter().map(|(key, value)| metapb::StoreLabel { key, value });
+
     metapb::Store {
         id: identity.store_id.get(),
         address: config.advertised().to_string(),
@@ -98,9 +104,9 @@ pub(super) fn store_record(
         etcd_address: config.advertised_etcd().unwrap_or_default(),
         git_hash: format!("skerry-{}", env!("CARGO_PKG_VERSION")),
         start_timestamp: i64::try_from(metrics::start_time_seconds()).unwrap_or(i64::MAX),
-        // Absolute, because its readers have other working directories.
+        // The path is absolute, because its readers have other working directories.
         deploy_path: absolute(directory).as_deref().unwrap_or(directory).display().to_string(),
-        labels: [version].into_iter().chain(labels).collect(),
+        labels: [version_label].into_iter().chain(labels).collect(),
         newest_format: format::NEWEST,
         ..Default::default()
     }
@@ -125,48 +131,73 @@ fn lagging_replicas_status(store: &StoreHandle) -> Value {
 fn snapshots_status(store: &StoreHandle) -> Value {
     let manager = store.snapshots();
     let list = manager.list().into_iter().map(|(id, activity)| {
-        json!({ "region": id.region_id, "term": id.term, "index": id.index, "state": activity.name() })
+        json!({
+            "region": id.region_id,
+            "term": id.term,
+            "index": id.index,
+            "state": activity.name(),
+        })
     });
     json!({ "active": list.collect::<Vec<_>>() })
 }
 
+/// Summarises the engine's statistics over all column families.
+fn engine_status(statistics: &Statistics) -> Value {
+    let sum = |field: FamilyField| statistics.families.iter().map(field).sum::<u64>();
+    json!({
+        "name": "rocksdb",
+        "table_bytes": sum(|family| family.table_bytes),
+        "write_buffers_bytes": statistics.write_buffers_bytes,
+        "block_cache_bytes": statistics.block_cache_bytes,
+        "pending_compaction_bytes": sum(|family| family.pending_compaction_bytes),
+        "estimated_keys": sum(|family| family.estimated_keys),
+        "write_stopped": statistics.write_stopped,
+    })
+}
+
 impl StoreStatsSource {
-    /// The replicas, while they run.
+    /// Returns a handle to the raftstore, or `None` once it has stopped.
     fn store(&self) -> Option<StoreHandle> {
         self.reporter.store()
     }
 
+    /// Describes a region for `/status`.
     fn region_status(&self, region: &metapb::Region, store: Option<&StoreHandle>) -> Value {
-        let peer = region.peer_on_store(self.identity.store_id).map_or(0, |peer| peer.id);
-        let led = store.and_then(|store| store.local_leader(region.region_id()));
-        let peer_of = |peer: &metapb::Peer| json!({ "id": peer.id, "store_id": peer.store_id, "role": peer.role().as_str_name() });
+        let peer_id = region.peer_on_store(self.identity.store_id).map_or(0, |peer| peer.id);
+        let leadership = store.and_then(|store| store.local_leader(region.region_id()));
+        let peers = region.peers.iter().map(|peer| {
+            let role = peer.role().as_str_name();
+            json!({ "id": peer.id, "store_id": peer.store_id, "role": role })
+        });
+
         json!({
             "id": region.id,
             "start_key": self.format_boundary(&region.start_key),
             "end_key": self.format_boundary(&region.end_key),
             "version": region.epoch().version,
             "conf_version": region.epoch().conf_ver,
-            "peer": peer,
-            "peers": region.peers.iter().map(peer_of).collect::<Vec<_>>(),
-            "leads": led.is_some(),
-            "term": led.map(|(_, term)| term.get()),
+            "peer": peer_id,
+            "peers": peers.collect::<Vec<_>>(),
+            "leads": leadership.is_some(),
+            "term": leadership.map(|(_, term)| term.get()),
         })
     }
 
-    /// The bounds of keyspaces hold nothing of users, and `skerry scheduler --recover` needs them.
+    /// Formats a region boundary, redacted like a user key. Keyspace boundaries are always shown: they contain no user
+    /// data, and `skerry scheduler --recover` needs them.
     fn format_boundary(&self, key: &[u8]) -> String {
         let prefix_bytes = keyspace_prefix(KeyMode::Raw, KeyspaceId::DEFAULT).len();
-        let is_of_keyspace = self.identity.api_version == ApiVersion::V2
+        let is_keyspace_boundary = self.identity.api_version == ApiVersion::V2
             && decode_bytes(key)
                 .is_ok_and(|(key, rest)| key.len() <= prefix_bytes && rest.is_empty());
-        if key.is_empty() || is_of_keyspace {
+        if key.is_empty() || is_keyspace_boundary {
             Escaped(key).to_string()
         } else {
             Redacted(key).to_string()
         }
     }
 
-    /// `/status`.
+    /// Builds the `/status` page.
     pub(super) fn status(&self) -> Value {
         let identity = &self.identity;
         let store = self.store();
@@ -174,20 +205,9 @@ impl StoreStatsSource {
         let regions = regions.iter().map(|region| self.region_status(region, store.as_ref()));
         let stats = self.stats();
         let uptime = SystemClock.monotonic().saturating_sub(metrics::process_started_at());
-        let engine = self.engine.statistics().ok().map(|statistics| {
-            let sum = |number: fn(&FamilyStatistics) -> u64| {
-                statistics.families.iter().map(number).sum::<u64>()
-            };
-            json!({
-                "name": "rocksdb",
-                "table_bytes": sum(|family| family.table_bytes),
-                "write_buffers_bytes": statistics.write_buffers_bytes,
-                "block_cache_bytes": statistics.block_cache_bytes,
-                "pending_compaction_bytes": sum(|family| family.pending_compaction_bytes),
-                "estimated_keys": sum(|family| family.estimated_keys),
-                "write_stopped": statistics.write_stopped,
-            })
-        });
+        let engine = self.engine.statistics().ok().map(|statistics| engine_status(&statistics));
+        let watermark = self.sources.generation.get().watermark;
+
         json!({
             "version": env!("CARGO_PKG_VERSION"),
             "git_hash": option_env!("SKERRY_GIT_HASH"),
@@ -200,7 +220,7 @@ impl StoreStatsSource {
             "start_timestamp": metrics::start_time_seconds(),
             "uptime_seconds": uptime.as_secs(),
             // A recovered scheduler resumes above these values.
-            "now_ms": self.sources.clock.wall_ms().max(self.sources.generation.get().1.timestamp_limit_ms),
+            "now_ms": self.sources.clock.wall_ms().max(watermark.timestamp_limit_ms),
             "newest_timestamp": self.txn.horizon().map(Ts::get),
             "gc_safe_point": self.txn.safe_points().enforced().get(),
             "data_format": self.data_format(),
@@ -219,10 +239,8 @@ impl StoreStatsSource {
             "resident_bytes": metrics::resident_bytes(),
         })
     }
-}
 
-impl StoreStatsSource {
-    /// The format that the data directory is marked with.
+    /// Returns the data format in the directory's manifest, or 0 once the directory is closed.
     fn data_format(&self) -> u32 {
         self.data_directory.upgrade().map_or(0, |directory| directory.manifest().format)
     }
@@ -238,6 +256,7 @@ impl StoreStatsSource {
         let snapshots = self.store().map(|store| store.snapshots().counts()).unwrap_or_default();
         let raft = self.settings.subscribe().borrow().raftstore.clone();
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
+
         pdpb::StoreStats {
             store_id: self.identity.store_id.get(),
             start_time: u32::try_from(metrics::start_time_seconds()).unwrap_or(u32::MAX),
@@ -265,12 +284,13 @@ impl StoreStatsSource {
 
 impl StatsSource for StoreStatsSource {
     fn store_stats(&self) -> pdpb::StoreStats {
-        let activity = Some(self.metrics.requests.take_activity());
+        let activity = self.metrics.requests.take_activity();
         let safe_point = self.txn.safe_points().enforced().get();
         let report = self.store().map(|store| self.sources.report(&store, safe_point));
         let usage = self.sources.quotas.usage();
+
         self.reporter.take_flow().add_to(pdpb::StoreStats {
-            activity,
+            activity: Some(activity),
             report,
             usage,
             settings: Some(self.settings.report()),
@@ -278,43 +298,46 @@ impl StatsSource for StoreStatsSource {
         })
     }
 
-    fn request_region_reports(&self, sleepers: bool) {
-        for store in self.store() {
-            store.report_regions(sleepers);
+    fn request_region_reports(&self, include_hibernating: bool) {
+        if let Some(store) = self.store() {
+            store.report_regions(include_hibernating);
         }
     }
 
     fn registration(&self) -> metapb::Store {
         metapb::Store {
-            generation: self.sources.generation.get().0,
+            generation: self.sources.generation.get().generation,
             ..store_record(&self.identity, &self.config, &self.directory)
         }
     }
 
     fn save_schedulers(&self, addresses: String) {
         let file = self.directory.join(SCHEDULERS_FILE);
-        if addresses.contains(',') {
-            // Only a hint, so neither a failure nor a torn file matters.
+        let has_several = addresses.contains(',');
+        if has_several {
+            // The file is only a hint, so neither a failed nor a torn write matters.
             tokio::task::spawn_blocking(move || std::fs::write(file, addresses));
         }
     }
 
     fn on_store_heartbeat_response(&self, response: pdpb::StoreHeartbeatResponse, delay: Duration) {
         self.sources.on_heartbeat_response(&response, delay);
-        if let Some(config) =
-            response.overrides.and_then(|it| self.settings.update(it.values, &self.engine))
+
+        if let Some(overrides) = response.overrides
+            && let Some(config) = self.settings.update(overrides.values, &self.engine)
         {
             self.metrics.requests.set_slow_threshold_ms(config.server.slow_request_ms);
             self.txn.set_lock_wait_timeout(config.storage.txn_limits().lock_wait_timeout);
-            for store in self.store() {
+            if let Some(store) = self.store() {
                 store.reconfigure(&config.raftstore);
             }
         }
+
         let format = response.format;
-        if let Some(directory) =
-            self.data_directory.upgrade().filter(|_| format > self.data_format())
+        if let Some(directory) = self.data_directory.upgrade()
+            && format > self.data_format()
         {
-            // If this fails, the next heartbeat tries again. Until then the scheduler keeps the new format away.
+            // If this fails, the next heartbeat tries again. Until then the scheduler does not enable the new format.
             let _ = tokio::task::block_in_place(|| directory.raise_format(format));
         }
     }
@@ -323,41 +346,43 @@ impl StatsSource for StoreStatsSource {
         self.settings.take_changed()
     }
 
-    fn on_region_heartbeat_response(&self, answer: pdpb::RegionHeartbeatResponse) {
-        self.reporter.on_heartbeat_response(answer);
+    fn on_region_heartbeat_response(&self, response: pdpb::RegionHeartbeatResponse) {
+        self.reporter.on_heartbeat_response(response);
     }
 }
 
 impl StoreStatsSource {
     /// Adds the replicas, transactions, engine and disk to `/metrics`.
-    pub(super) fn register_metrics(&self, replicas: &RaftstoreRuntime) {
-        let latencies = &replicas.handle().counters().latencies;
+    pub(super) fn register_metrics(&self, raftstore: &RaftstoreRuntime) {
+        let latencies = &raftstore.handle().counters().latencies;
         for histogram in [&latencies.log_sync, &latencies.commit, &latencies.apply] {
             self.metrics.register(histogram.clone());
         }
+
         let engine = self.engine.clone();
         let txn = self.txn.clone();
         let space = self.disk_space.clone();
         let store_id = self.identity.store_id.get();
         let directory = self.directory.clone();
-        let of_raft = replicas.metrics_source();
+        let raft_metrics = raftstore.metrics_source();
+
         self.metrics.add_source(Box::new(move || {
             let waiters = txn.lock_waiter_count() as u64;
-            let mut readings = vec![
+            let mut samples = vec![
                 MetricSample::new("skerry_store_id", "The id of this store.", store_id),
                 MetricSample::new(
                     "skerry_lock_waiters",
-                    "Requests that wait for a lock now.",
+                    "Requests that are waiting for a lock.",
                     waiters,
                 ),
             ];
-            readings.extend(of_raft());
-            readings.extend(disk_metrics(&directory, &space));
+            samples.extend(raft_metrics());
+            samples.extend(disk_metrics(&directory, &space));
             // Skip errors: a broken engine also fails its writes, which terminates the process.
             if let Ok(statistics) = engine.statistics() {
-                readings.extend(engine_metrics(&statistics));
+                samples.extend(engine_metrics(&statistics));
             }
-            readings
+            samples
         }));
     }
 }
@@ -373,7 +398,11 @@ fn disk_metrics(directory: &Path, space: &DiskSpace) -> Vec<MetricSample> {
             "Reserved space, which is released when the disk is full.",
             ReserveFile::new(directory).size(),
         ),
-        MetricSample::new("skerry_disk_space_state", DISK_SPACE_STATE, state),
+        MetricSample::new(
+            "skerry_disk_space_state",
+            "0 enough, 1 short, 2 full: no new data, 3 exhausted: no client writes.",
+            state,
+        ),
         MetricSample::new(
             "skerry_storage_disk_full_refusals_total",
             "Writes that were refused because this disk, or that of another replica, is full.",
@@ -382,66 +411,64 @@ fn disk_metrics(directory: &Path, space: &DiskSpace) -> Vec<MetricSample> {
     ]
 }
 
-const DISK_SPACE_STATE: &str =
-    "0 enough, 1 short, 2 full: nothing is added, 3 exhausted: nothing is written for clients.";
-
 fn engine_metrics(statistics: &Statistics) -> Vec<MetricSample> {
-    let stopped = u64::from(statistics.write_stopped);
-    let slowed = statistics.delayed_write_bytes_per_second;
-    let mut readings = vec![
+    let mut samples = vec![
         MetricSample::new(
             "skerry_engine_block_cache_bytes",
-            "Blocks of table files in memory.",
+            "Size of the block cache.",
             statistics.block_cache_bytes,
         ),
         MetricSample::new(
             "skerry_engine_write_buffers_bytes",
-            "Newest writes in memory, of all families.",
+            "Size of the memtables of all column families.",
             statistics.write_buffers_bytes,
         ),
-        MetricSample::new("skerry_engine_views", "Views that are held now.", statistics.views),
+        MetricSample::new("skerry_engine_views", "Open views of the engine.", statistics.views),
         MetricSample::new(
             "skerry_engine_running_flushes",
-            "Write buffers being written out.",
+            "Memtable flushes in progress.",
             statistics.running_flushes,
         ),
         MetricSample::new(
             "skerry_engine_running_compactions",
-            "Merges of table files under way.",
+            "Compactions in progress.",
             statistics.running_compactions,
         ),
         MetricSample::new(
             "skerry_engine_background_errors_total",
-            "Flushes and merges that failed.",
+            "Flushes and compactions that failed.",
             statistics.background_errors,
         ),
         MetricSample::new(
             "skerry_engine_delayed_write_bytes_per_second",
             "Rate to which writers are slowed down; 0 when they are not.",
-            slowed,
+            statistics.delayed_write_bytes_per_second,
         ),
-        MetricSample::new("skerry_engine_write_stopped", "1 while writers are stopped.", stopped),
+        MetricSample::new(
+            "skerry_engine_write_stopped",
+            "1 while writers are stopped.",
+            u64::from(statistics.write_stopped),
+        ),
     ];
-    type Number = fn(&FamilyStatistics) -> u64;
-    let numbers: [(&str, &str, Number); 5] = [
-        ("skerry_engine_table_bytes", "Table files.", |family| family.table_bytes),
-        ("skerry_engine_memtable_bytes", "Newest writes in memory.", |family| {
-            family.memtable_bytes
-        }),
+
+    let family_metrics: [(&str, &str, FamilyField); 5] = [
+        ("skerry_engine_table_bytes", "Size of the table files.", |family| family.table_bytes),
+        ("skerry_engine_memtable_bytes", "Size of the memtables.", |family| family.memtable_bytes),
         ("skerry_engine_level0_files", "Table files at level 0.", |family| family.level0_files),
-        ("skerry_engine_pending_compaction_bytes", "Bytes that wait to be merged.", |family| {
+        ("skerry_engine_pending_compaction_bytes", "Bytes awaiting compaction.", |family| {
             family.pending_compaction_bytes
         }),
-        ("skerry_engine_estimated_keys", "Roughly how many keys there are.", |family| {
+        ("skerry_engine_estimated_keys", "Estimated number of keys.", |family| {
             family.estimated_keys
         }),
     ];
-    for (name, help, number) in numbers {
-        readings.extend(statistics.families.iter().map(|family| {
-            MetricSample::new(name, help, number(family)).with_label("family", family.family.name())
-        }));
+    for (name, help, field) in family_metrics {
+        for family in &statistics.families {
+            let sample = MetricSample::new(name, help, field(family));
+            samples.push(sample.with_label("family", family.family.name()));
+        }
     }
-    readings
+    samples
 }
 
 #[cfg(test)]
@@ -464,19 +491,19 @@ mod tests {
         let home = tempfile::tempdir().expect("a temporary directory can be made");
         let config = Config::default();
         let version = ApiVersion::V1;
-        let link =
+        let connectivity =
             Connectivity::InProcess(Endpoint::from_static("http://127.0.0.1:1").connect_lazy());
-        let opened = StoreEngines::open(&config, &link, home.path(), &discard_logger())
+        let engines = StoreEngines::open(&config, &connectivity, home.path(), &discard_logger())
             .expect("an empty directory");
-        let engine = opened.engine.clone();
+        let engine = engines.engine.clone();
         let store_id = StoreId::new(1);
         let identity = StoreIdentity { cluster_id: CLUSTER_ID, store_id, api_version: version };
         for region in two_regions(store_id) {
-            bootstrap(&*engine, &*opened.log, &region).expect("it is written");
+            bootstrap(&*engine, &*engines.log, &region).expect("it is written");
         }
         let stopping = tokio::sync::watch::channel(false).1;
-        let (replicas, _) = RaftstoreRuntime::start(
-            &opened,
+        let (raftstore, _) = RaftstoreRuntime::start(
+            &engines,
             &identity,
             &unreachable_scheduler(),
             &config,
@@ -486,22 +513,24 @@ mod tests {
         .expect("it starts");
         let clock = Arc::new(SystemClock);
         let limits = config.storage.raw_limits();
-        let raw = RawStore::new(replicas.storage.clone(), version, clock, limits);
+        let raw = RawStore::new(raftstore.storage.clone(), version, clock, limits);
         let limits = config.storage.txn_limits();
         let reads = raw.read_pool().clone();
         let timestamps = RetryingTimestamps::new(unreachable_scheduler(), discard_logger());
         let txn =
-            Arc::new(TxnStore::new(replicas.storage.clone(), version, limits, timestamps, reads));
-        let directory = Arc::new(opened.directory);
+            Arc::new(TxnStore::new(raftstore.storage.clone(), version, limits, timestamps, reads));
+        let directory = Arc::new(engines.directory);
         let stats_source = StoreStatsSource::new(
             identity,
-            (engine.clone(), txn, Metrics::new(None)),
-            &replicas,
+            &engine,
+            &txn,
+            &Metrics::new(None),
+            &raftstore,
             &config,
             &directory,
         );
 
-        replicas.disk_space.set_local_usage(DiskUsage::Full);
+        raftstore.disk_space.set_local_usage(DiskUsage::Full);
         let stats = stats_source.store_stats();
         assert_eq!((stats.store_id, stats.region_count, stats.slow_score), (1, 2, 1));
         assert_eq!(stats.disk_usage(), DiskUsage::Full);
@@ -511,8 +540,9 @@ mod tests {
         assert_eq!(stats_source.registration().id, 1);
 
         drop(stats_source);
+        drop(txn);
         raw.stop();
-        replicas.stop();
+        raftstore.stop();
         engine.close(ENGINE_CLOSE_TIMEOUT).expect("the engine is no longer in use");
     }
 }

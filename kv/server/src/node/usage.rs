@@ -4,8 +4,9 @@
 //! a whole, by sampling if they are large. Followers count too, and the result is divided by the number of replicas:
 //! the sum over all stores then stays the same while leaders move.
 //!
-//! A quota scope is measured again only if one of its regions has applied something, and then so seldom that all
-//! measurements take at most a tenth of one thread. A tenth more or less in its table files cuts that wait short.
+//! A quota scope is measured again only if one of its regions has applied something, and rarely enough that all
+//! measurements take at most a tenth of one thread. It is measured at once if the size of its table files has changed
+//! by more than a tenth.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -29,32 +30,63 @@ use skerry_storage::storage::{ApiVersion, Quotas, Storage};
 use slog::{Logger, warn};
 use tokio::task::{block_in_place, yield_now};
 
-/// The least time between two looks at all quota scopes.
+/// The minimum time between two passes over all quota scopes.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How many times as long as its work the meter rests. It rests longer for a quota scope without a quota.
+/// The meter stays idle for this many times as long as it has worked.
 const IDLE_FACTOR: u32 = 20;
+/// Replaces [`IDLE_FACTOR`] for a quota scope that has no quota.
 const IDLE_FACTOR_WITHOUT_QUOTA: u32 = 100;
-/// Compactions drop expired pairs without any write.
+/// Even an unchanged quota scope is measured this often, because compactions drop expired keys without any write.
 const MEASUREMENT_AGE_MAX: Duration = Duration::from_secs(3_600);
 
-/// A quota scope's data keys. They do not overlap.
+/// The ranges of data keys that belong to a quota scope. They do not overlap.
 type Ranges = Vec<(ColumnFamily, KeyRange)>;
 
+/// The background task that measures the quota scopes on a store.
 pub(super) struct UsageMeter {
     engine: Arc<dyn Engine>,
     version: ApiVersion,
+    /// The key ranges to which clients are limited.
     scopes: KeyScopes,
     measurements: BTreeMap<QuotaScope, Measurement>,
 }
 
+/// The latest measurement of a quota scope.
 struct Measurement {
+    /// This store's part of the quota scope's bytes.
     share: Share,
+    /// The size of the quota scope's data in table files.
     table_bytes: u64,
-    /// A hash of the apply states of the quota scope's regions, and whether it differed at the last look.
+    /// The result of [`hash_apply_states`] at the time of the measurement.
     apply_state_hash: u64,
+    /// Whether the last pass has measured the quota scope, or found a different hash.
     is_changing: bool,
+    /// When the measurement began, on the monotonic clock.
     measured_at: Duration,
+    /// How long the measurement took.
     duration: Duration,
+}
+
+/// The cost of measuring each changing quota scope once.
+#[derive(Clone, Copy, Default)]
+struct MeasurementCost {
+    scope_count: u32,
+    duration: Duration,
+}
+
+impl Measurement {
+    /// Returns how long after this measurement the next one is due.
+    fn interval(&self, idle_factor: u32, cost: MeasurementCost) -> Duration {
+        if !self.is_changing {
+            return MEASUREMENT_AGE_MAX;
+        }
+
+        // Use the lower of two estimates of a pass, so that a small quota scope does not wait for large ones, nor a
+        // large one for many that cost nothing.
+        let pass_duration =
+            (cost.scope_count * self.duration).min(cost.duration).max(self.duration);
+        MEASUREMENT_AGE_MAX.min(idle_factor * pass_duration)
+    }
 }
 
 impl UsageMeter {
@@ -66,7 +98,7 @@ impl UsageMeter {
         UsageMeter { engine, version, scopes, measurements: BTreeMap::new() }
     }
 
-    /// Runs until the future is dropped.
+    /// Measures the quota scopes that are due, and publishes their usage to `quotas`. Runs until the future is dropped.
     pub(super) async fn run(
         mut self,
         storage: Arc<dyn Storage>,
@@ -77,81 +109,108 @@ impl UsageMeter {
         while self.version == ApiVersion::V1 && self.scopes.count() == 0 {
             tokio::time::sleep(INTERVAL).await;
         }
+
         loop {
-            let began = SystemClock.monotonic();
+            let started_at = SystemClock.monotonic();
             let regions = storage.regions();
             let scopes = self.quota_scopes(&regions);
             self.measurements.retain(|scope, _| scopes.contains_key(scope));
-            let load = self.measurement_cost();
-            let mut measuring = Duration::ZERO;
+
+            let cost = self.measurement_cost();
+            let mut measuring_time = Duration::ZERO;
             for (scope, ranges) in &scopes {
-                let rest =
+                let idle_factor =
                     if quotas.has_quota(scope) { IDLE_FACTOR } else { IDLE_FACTOR_WITHOUT_QUOTA };
-                match block_in_place(|| {
-                    self.update(scope, ranges, &regions, rest, load, &SystemClock)
-                }) {
-                    Ok(took) => measuring += took,
+                let result = block_in_place(|| {
+                    self.update(scope, ranges, &regions, idle_factor, cost, &SystemClock)
+                });
+                match result {
+                    Ok(duration) => measuring_time += duration,
                     Err(error) => {
-                        warn!(logger, "a quota scope could not be measured"; "scope" => %scope, "reason" => %error)
+                        warn!(logger, "cannot measure a quota scope"; "scope" => %scope, "reason" => %error);
                     }
                 }
-                // The store may be stopping.
+                // Let a stopping store abort this task.
                 yield_now().await;
             }
+
             let shares = self
                 .measurements
                 .iter()
-                .map(|(scope, last)| (scope.to_string(), last.share.clone()));
+                .map(|(scope, measurement)| (scope.to_string(), measurement.share.clone()));
             quotas.set_usage(Usage { tenants: shares.collect() });
-            let looking = SystemClock.monotonic() - began - measuring;
+
+            // Measurements have their own intervals, so only the rest of the pass is throttled here.
+            let overhead = SystemClock.monotonic() - started_at - measuring_time;
             // The upper limit is for a process that was suspended.
-            tokio::time::sleep((IDLE_FACTOR * looking).clamp(INTERVAL, 10 * INTERVAL)).await;
+            tokio::time::sleep((IDLE_FACTOR * overhead).clamp(INTERVAL, 10 * INTERVAL)).await;
         }
     }
 
-    /// Returns the number of quota scopes that change, and how long it takes to measure them all.
-    fn measurement_cost(&self) -> (u32, Duration) {
-        let changing = self.measurements.values().filter(|it| it.is_changing);
-        (changing.clone().count() as u32, changing.map(|it| it.duration).sum())
-    }
-
-    /// Returns all limited clients, and the keyspaces that have one of `regions`.
-    fn quota_scopes(&self, regions: &[Arc<Region>]) -> BTreeMap<QuotaScope, Ranges> {
-        let clients = self.scopes.current().into_iter().map(|(name, scope)| {
-            let bounds: Vec<_> =
-                scope.ranges().iter().map(|(start, end)| KeyBounds::new(start, end)).collect();
-            (QuotaScope::Client(name), self.data_ranges(&bounds))
-        });
-        let regions = regions.iter().filter(|_| self.version == ApiVersion::V2);
-        let ids =
-            regions.filter_map(|region| keyspace_of(&decode_bytes(&region.start_key).ok()?.0));
-        let keyspaces = ids.into_iter().collect::<BTreeSet<_>>().into_iter().map(|id| {
-            let starts =
-                [KeyMode::Raw, KeyMode::Transactional].map(|mode| keyspace_prefix(mode, id));
-            let ends = starts.map(|start| next_prefix(&start));
-            (
-                QuotaScope::Keyspace(id.get()),
-                self.data_ranges(&[0, 1].map(|it| KeyBounds::new(&starts[it], &ends[it]))),
-            )
-        });
-        clients.chain(keyspaces).collect()
-    }
-
-    /// Converts ranges of user keys.
-    fn data_ranges(&self, bounds: &[KeyBounds<'_>]) -> Ranges {
-        let mut ranges = Ranges::new();
-        for family in ColumnFamily::DATA {
-            let is_plain = family == ColumnFamily::Raw && self.version == ApiVersion::V1;
-            let form = |key: &[u8]| {
-                if is_plain || key.is_empty() { key.to_vec() } else { encode_bytes(key) }
-            };
-            for space in
-                DataSpace::RAW.into_iter().filter(|space| is_plain || *space == DataSpace::Main)
-            {
-                let all = bounds.iter().map(|it| space.range(&form(it.start), &form(it.end)));
-                ranges.extend(all.map(|(start, end)| (family, KeyRange { start, end })));
+    /// Sums up the latest measurements of the quota scopes that are changing.
+    fn measurement_cost(&self) -> MeasurementCost {
+        let mut cost = MeasurementCost::default();
+        for measurement in self.measurements.values() {
+            if measurement.is_changing {
+                cost.scope_count += 1;
+                cost.duration += measurement.duration;
             }
         }
+        cost
+    }
+
+    /// Returns the ranges of all limited clients, and of the keyspaces in which one of `regions` starts.
+    fn quota_scopes(&self, regions: &[Arc<Region>]) -> BTreeMap<QuotaScope, Ranges> {
+        let mut quota_scopes = BTreeMap::new();
+        for (name, scope) in self.scopes.current() {
+            let bounds: Vec<_> =
+                scope.ranges().iter().map(|(start, end)| KeyBounds::new(start, end)).collect();
+            quota_scopes.insert(QuotaScope::Client(name), self.data_ranges(&bounds));
+        }
+        if self.version != ApiVersion::V2 {
+            return quota_scopes;
+        }
+
+        let keyspace_ids: BTreeSet<_> = regions
+            .iter()
+            .filter_map(|region| {
+                let (start_key, _) = decode_bytes(&region.start_key).ok()?;
+                keyspace_of(&start_key)
+            })
+            .collect();
+        for id in keyspace_ids {
+            let raw_prefix = keyspace_prefix(KeyMode::Raw, id);
+            let txn_prefix = keyspace_prefix(KeyMode::Transactional, id);
+            let ranges = self.data_ranges(&[
+                KeyBounds::new(&raw_prefix, &next_prefix(&raw_prefix)),
+                KeyBounds::new(&txn_prefix, &next_prefix(&txn_prefix)),
+            ]);
+            quota_scopes.insert(QuotaScope::Keyspace(id.get()), ranges);
+        }
+        quota_scopes
+    }
+
+    /// Converts ranges of user keys to the ranges of data keys that they cover in each column family.
+    fn data_ranges(&self, user_ranges: &[KeyBounds<'_>]) -> Ranges {
+        let mut ranges = Ranges::new();
+        for family in ColumnFamily::DATA {
+            // Only the raw keys of API version 1 are stored unencoded, and in more than one data space.
+            let is_plain = family == ColumnFamily::Raw && self.version == ApiVersion::V1;
+            let encode = |key: &[u8]| {
+                if is_plain || key.is_empty() { key.to_vec() } else { encode_bytes(key) }
+            };
+            for space in DataSpace::RAW {
+                if !is_plain && space != DataSpace::Main {
+                    continue;
+                }
+                for bounds in user_ranges {
+                    let (start, end) = space.range(&encode(bounds.start), &encode(bounds.end));
+                    ranges.push((family, KeyRange { start, end }));
+                }
+            }
+        }
+
+        // Merge overlapping ranges, so that no key is counted twice.
         ranges.sort_by_key(|(family, range)| (*family, range.start.clone()));
         ranges.dedup_by(|(family, next), (last_family, last)| {
             let overlaps = family == last_family && next.start <= last.end;
@@ -169,47 +228,33 @@ impl UsageMeter {
         scope: &QuotaScope,
         ranges: &Ranges,
         regions: &[Arc<Region>],
-        rest: u32,
-        (changing, all): (u32, Duration),
+        idle_factor: u32,
+        cost: MeasurementCost,
         clock: &dyn Clock,
     ) -> Result<Duration> {
         let engine = &*self.engine;
-        let mut hasher = DefaultHasher::new();
-        let own = ranges.iter().flat_map(|(_, range)| overlapping_regions(regions, range));
-        for id in own.map(|region| region.id).into_iter().collect::<BTreeSet<_>>() {
-            // A snapshot sets the apply state before its data is there, and the region's state afterwards.
-            for key in [keys::apply_state(id), keys::region_state(id)] {
-                engine.get(ColumnFamily::Raft, &key)?.hash(&mut hasher);
-            }
+        let apply_state_hash = hash_apply_states(engine, ranges, regions)?;
+        let mut table_bytes: u64 = 0;
+        for (family, range) in ranges {
+            table_bytes += engine.table_size(*family, range)?;
         }
-        engine.get(ColumnFamily::Raft, keys::RANGE_DESTROYED_AT)?.hash(&mut hasher);
-        let tables = ranges.iter().map(|(family, range)| engine.table_size(*family, range));
-        let apply_state_hash = hasher.finish();
-        let table_bytes = tables.sum::<Result<u64>>()?;
+
         let measured_at = clock.monotonic();
         if let Some(last) = self.measurements.get_mut(scope) {
             last.is_changing = last.apply_state_hash != apply_state_hash;
-            // A small quota scope does not wait for large ones, nor a large one for many that cost nothing.
-            let round = (changing * last.duration).min(all).max(last.duration);
-            let wait = if last.is_changing {
-                MEASUREMENT_AGE_MAX.min(rest * round)
-            } else {
-                MEASUREMENT_AGE_MAX
-            };
-            if measured_at < last.measured_at + wait
-                && table_bytes.abs_diff(last.table_bytes) <= last.table_bytes / 10
-            {
+            let is_recent = measured_at < last.measured_at + last.interval(idle_factor, cost);
+            let has_similar_size = table_bytes.abs_diff(last.table_bytes) <= last.table_bytes / 10;
+            if is_recent && has_similar_size {
                 return Ok(Duration::ZERO);
             }
         }
+
         let mut share = Share::default();
         for (family, range) in ranges {
-            add_usage(
-                &mut share,
-                live_bytes(engine, *family, range)?,
-                overlapping_regions(regions, range),
-            );
+            let bytes = live_bytes(engine, *family, range)?;
+            add_usage(&mut share, bytes, overlapping_regions(regions, range));
         }
+
         let duration = clock.monotonic() - measured_at;
         self.measurements.insert(
             scope.clone(),
@@ -226,24 +271,55 @@ impl UsageMeter {
     }
 }
 
-/// Adds `bytes`, as if they were spread evenly over `regions`. Without any, they are about to be removed.
+/// Returns a hash that changes when a region in `ranges` applies an entry or a snapshot, or any range is destroyed.
+fn hash_apply_states(engine: &dyn Engine, ranges: &Ranges, regions: &[Arc<Region>]) -> Result<u64> {
+    let region_ids: BTreeSet<u64> = ranges
+        .iter()
+        .flat_map(|(_, range)| overlapping_regions(regions, range))
+        .map(|region| region.id)
+        .collect();
+
+    let mut hasher = DefaultHasher::new();
+    for id in region_ids {
+        // A snapshot sets the apply state before its data is there, and the region's state afterwards.
+        for key in [keys::apply_state(id), keys::region_state(id)] {
+            engine.get(ColumnFamily::Raft, &key)?.hash(&mut hasher);
+        }
+    }
+    engine.get(ColumnFamily::Raft, keys::RANGE_DESTROYED_AT)?.hash(&mut hasher);
+    Ok(hasher.finish())
+}
+
+/// Adds this store's part of `bytes` to `share`, as if they were spread evenly over `regions`. If there is no region,
+/// the data is about to be removed and does not count.
 fn add_usage(share: &mut Share, bytes: u64, regions: &[Arc<Region>]) {
-    for region in regions.iter().filter(|_| bytes > 0) {
+    if bytes == 0 {
+        return;
+    }
+
+    for region in regions {
         let replicas = region.peers.len().max(1) as u64;
-        let own = bytes / regions.len() as u64 / replicas;
-        share.bytes += own;
-        for peer in region.peers.iter().filter(|_| replicas > 1) {
-            *share.in_place_of.entry(peer.store_id).or_default() += own / (replicas - 1);
+        let replica_bytes = bytes / regions.len() as u64 / replicas;
+        share.bytes += replica_bytes;
+
+        // While a store does not report, the other replicas account for its part in equal shares.
+        if replicas > 1 {
+            for peer in &region.peers {
+                *share.in_place_of.entry(peer.store_id).or_default() +=
+                    replica_bytes / (replicas - 1);
+            }
         }
     }
 }
 
-/// Returns the regions that have some of the data keys in `range`.
+/// Returns the regions that have some of the data keys in `range`. `regions` must be sorted by key.
 fn overlapping_regions<'a>(regions: &'a [Arc<Region>], range: &KeyRange) -> &'a [Arc<Region>] {
-    let [start, end] =
-        [&range.start, &range.end].map(|key| keys::region_key(key).unwrap_or_default());
-    let from = &regions[regions.partition_point(|region| !is_before_end(start, &region.end_key))..];
-    &from[..from.partition_point(|region| is_before_end(&region.start_key, end))]
+    let start = keys::region_key(&range.start).unwrap_or_default();
+    let end = keys::region_key(&range.end).unwrap_or_default();
+
+    let first = regions.partition_point(|region| !is_before_end(start, &region.end_key));
+    let count = regions[first..].partition_point(|region| is_before_end(&region.start_key, end));
+    &regions[first..first + count]
 }
 
 #[cfg(test)]
@@ -277,16 +353,10 @@ mod tests {
             })
         });
         let ranges = meter.data_ranges(&[KeyBounds::new(b"c", b"e"), KeyBounds::new(b"b", b"d")]);
-        // Beside a hundred empty quota scopes.
+        // Pretend that a hundred empty quota scopes are changing too.
+        let cost = MeasurementCost { scope_count: 101, ..meter.measurement_cost() };
         meter
-            .update(
-                &QuotaScope::Keyspace(1),
-                &ranges,
-                &regions,
-                IDLE_FACTOR,
-                (101, meter.measurement_cost().1),
-                clock,
-            )
+            .update(&QuotaScope::Keyspace(1), &ranges, &regions, IDLE_FACTOR, cost, clock)
             .unwrap();
         let last = meter.measurements.get_mut(&QuotaScope::Keyspace(1)).unwrap();
         last.duration = Duration::from_secs(1);
