@@ -2,6 +2,7 @@
 //!
 //! A request fails with a [`skerry_storage::Error`] instead.
 
+/// The result of starting, running or stopping a server.
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// An error of the server as a whole.
@@ -24,7 +25,7 @@ pub enum Error {
     #[error("cannot listen on {address}: {}; choose another with {flag}", describe_bind_error(.source))]
     Listen { address: String, flag: String, source: std::io::Error },
 
-    /// A new store cannot start yet, because the scheduler still counts on an old store at its address.
+    /// A new store cannot start yet, because the cluster still needs an old store that is registered at its address.
     #[error("{0}")]
     AddressTaken(String),
 
@@ -40,7 +41,7 @@ fn describe_bind_error(error: &std::io::Error) -> String {
     }
 }
 
-/// A store is a client of the scheduler, and its own client errors stop it only at startup.
+/// A store is a client of the scheduler. Client errors can stop it only during startup.
 impl From<skerry_client::Error> for Error {
     fn from(error: skerry_client::Error) -> Error {
         Error::Startup(error.to_string())

@@ -38,7 +38,7 @@ use super::scheduler_client::SchedulerClient;
 /// The cluster id of all fixtures.
 pub(crate) const CLUSTER_ID: u64 = 7;
 
-/// How long something that happens in milliseconds may take on a busy machine.
+/// The timeout of [`wait_until`]. Conditions normally hold within milliseconds, but the machine may be busy.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A logger that discards everything.
@@ -47,10 +47,10 @@ pub(crate) fn discard_logger() -> Logger {
 }
 
 /// Polls until the condition holds, with a timeout in real time.
-pub(crate) async fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let end = SystemClock.monotonic() + WAIT_TIMEOUT;
-    while !is_so() {
-        assert!(SystemClock.monotonic() < end, "in vain: {what}");
+pub(crate) async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = SystemClock.monotonic() + WAIT_TIMEOUT;
+    while !condition() {
+        assert!(SystemClock.monotonic() < deadline, "timed out waiting until {description}");
         tokio::task::yield_now().await;
     }
 }
@@ -58,7 +58,7 @@ pub(crate) async fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
 /// Binds a free local port. Returns the listener and its address.
 pub(crate) async fn bind_free_port() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let address = listener.local_addr().expect("it is bound").to_string();
+    let address = listener.local_addr().expect("the listener is bound").to_string();
     (listener, address)
 }
 
@@ -69,20 +69,20 @@ pub(crate) struct PausedTime {
 
 impl PausedTime {
     pub(crate) fn new() -> PausedTime {
-        let (busy, ended) = crossbeam_channel::bounded::<Infallible>(0);
+        let (sender, receiver) = crossbeam_channel::bounded::<Infallible>(0);
         tokio::time::pause();
         // Tokio does not auto-advance its clock while a blocking task runs.
-        tokio::task::spawn_blocking(move || ended.recv());
-        PausedTime { _auto_advance_guard: busy }
+        tokio::task::spawn_blocking(move || receiver.recv());
+        PausedTime { _auto_advance_guard: sender }
     }
 
     /// Advances time in small steps, letting due tasks run after each.
     pub(crate) async fn advance(&self, time: Duration) {
         let step = (time / 40).max(Duration::from_millis(50));
-        let mut left = time;
-        while !left.is_zero() {
-            tokio::time::advance(step.min(left)).await;
-            left = left.saturating_sub(step);
+        let mut remaining = time;
+        while !remaining.is_zero() {
+            tokio::time::advance(step.min(remaining)).await;
+            remaining = remaining.saturating_sub(step);
             for _ in 0..100 {
                 tokio::task::yield_now().await;
             }
@@ -102,13 +102,13 @@ impl external::ReportSink for NoopCluster {
     fn request_splits(&self, _: Vec<AskSplit>) {}
 }
 
-/// The parts of an in-memory store with a stopped clock and snapshots in `home`.
-pub(crate) fn store_parts(home: &Path) -> StoreOptions {
+/// Returns the options of an in-memory store with a stopped clock, which keeps its snapshots in `directory`.
+pub(crate) fn store_parts(directory: &Path) -> StoreOptions {
     StoreOptions {
         store_id: StoreId::new(1),
         engine: Arc::new(MemoryEngine::new()),
         log: Arc::new(MemoryLog::new()),
-        snapshots: home.to_path_buf(),
+        snapshots: directory.to_path_buf(),
         clock: Arc::new(ManualClock::default()),
         config: RaftConfig::default(),
         policies: REGION_POLICIES,
@@ -118,10 +118,10 @@ pub(crate) fn store_parts(home: &Path) -> StoreOptions {
 }
 
 /// Starts a store without regions, with the given snapshot rate limit.
-pub(crate) fn empty_store(home: &Path, snapshot_rate: u64) -> RunningStore {
+pub(crate) fn empty_store(directory: &Path, snapshot_rate: u64) -> RunningStore {
     let snapshot_bytes_per_second = ByteSize(snapshot_rate);
     let config = RaftConfig { snapshot_bytes_per_second, ..RaftConfig::default() };
-    let store = Store::open(StoreOptions { config, ..store_parts(home) });
+    let store = Store::open(StoreOptions { config, ..store_parts(directory) });
     store.expect("an empty store opens").run(Arc::new(NoopCluster), Arc::new(NoopCluster))
 }
 
@@ -129,12 +129,12 @@ pub(crate) fn empty_store(home: &Path, snapshot_rate: u64) -> RunningStore {
 #[derive(Default)]
 pub(crate) struct FakeSchedulerState {
     pub(crate) stores: BTreeMap<u64, metapb::Store>,
-    /// With their leaders.
+    /// The regions, each with its leader.
     pub(crate) regions: Vec<(Region, Peer)>,
     /// The last allocated id.
     pub(crate) last_id: u64,
     pub(crate) is_bootstrapped: bool,
-    /// The leader that it names, if that is another one.
+    /// The leader that `get_members` reports, if another scheduler leads.
     pub(crate) leader: Option<Member>,
     /// Calls fail as unavailable.
     pub(crate) is_unavailable: bool,
@@ -171,26 +171,27 @@ impl FakeScheduler {
         address
     }
 
-    /// A client that knows the cluster.
+    /// Serves on a new port, and returns a client for it.
     pub(crate) async fn client(&self) -> Arc<SchedulerClient> {
         new_scheduler_client(&[self.serve().await])
     }
 
     /// How often `call` was received.
     pub(crate) fn call_count(&self, call: &str) -> usize {
-        self.state().calls.iter().filter(|asked| **asked == call).count()
+        self.state().calls.iter().filter(|name| **name == call).count()
     }
 
+    /// Logs a call. Returns the locked state and the response header, or fails if the scheduler is unavailable.
     fn record_call(
         &self,
         call: &'static str,
     ) -> Result<(MutexGuard<'_, FakeSchedulerState>, Header), Status> {
-        let mut knows = self.state();
-        knows.calls.push(call);
-        if knows.is_unavailable {
-            Err(Status::unavailable("it cannot now"))
+        let mut state = self.state();
+        state.calls.push(call);
+        if state.is_unavailable {
+            Err(Status::unavailable("the fake scheduler is unavailable"))
         } else {
-            Ok((knows, Some(ResponseHeader { cluster_id: CLUSTER_ID, error: None })))
+            Ok((state, Some(ResponseHeader { cluster_id: CLUSTER_ID, error: None })))
         }
     }
 }
@@ -199,7 +200,7 @@ type Header = Option<ResponseHeader>;
 
 /// A client of the schedulers at these addresses.
 pub(crate) fn new_scheduler_client(addresses: &[String]) -> Arc<SchedulerClient> {
-    let client = SchedulerClient::new(addresses).expect("these are addresses");
+    let client = SchedulerClient::new(addresses).expect("the addresses are valid");
     client.expect_cluster(CLUSTER_ID);
     Arc::new(client)
 }
@@ -212,62 +213,63 @@ pub(crate) fn unreachable_scheduler() -> Arc<SchedulerClient> {
 #[tonic::async_trait]
 impl Pd for FakeScheduler {
     async fn get_members(&self, _: Request<GetMembersRequest>) -> Reply<GetMembersResponse> {
-        let (knows, header) = self.record_call("get_members")?;
-        let leader = knows.leader.clone();
+        let (state, header) = self.record_call("get_members")?;
+        let leader = state.leader.clone();
         Ok(Response::new(GetMembersResponse { header, leader, ..Default::default() }))
     }
 
     async fn alloc_id(&self, request: Request<AllocIdRequest>) -> Reply<AllocIdResponse> {
-        let (mut knows, header) = self.record_call("alloc_id")?;
+        let (mut state, header) = self.record_call("alloc_id")?;
         let count = request.get_ref().count;
-        knows.last_id += u64::from(count);
-        Ok(Response::new(AllocIdResponse { header, id: knows.last_id, count }))
+        state.last_id += u64::from(count);
+        Ok(Response::new(AllocIdResponse { header, id: state.last_id, count }))
     }
 
     async fn is_bootstrapped(
         &self,
         _: Request<IsBootstrappedRequest>,
     ) -> Reply<IsBootstrappedResponse> {
-        let (knows, header) = self.record_call("is_bootstrapped")?;
-        Ok(Response::new(IsBootstrappedResponse { header, bootstrapped: knows.is_bootstrapped }))
+        let (state, header) = self.record_call("is_bootstrapped")?;
+        Ok(Response::new(IsBootstrappedResponse { header, bootstrapped: state.is_bootstrapped }))
     }
 
     async fn bootstrap(&self, request: Request<BootstrapRequest>) -> Reply<BootstrapResponse> {
-        let (mut knows, mut header) = self.record_call("bootstrap")?;
+        let (mut state, mut header) = self.record_call("bootstrap")?;
         let BootstrapRequest { region, store, .. } = request.into_inner();
-        if std::mem::replace(&mut knows.is_bootstrapped, true) {
+        if std::mem::replace(&mut state.is_bootstrapped, true) {
             let kind = ErrorType::AlreadyBootstrapped.into();
             let error = Some(Error { r#type: kind, ..Default::default() });
             header = Some(ResponseHeader { cluster_id: CLUSTER_ID, error });
         } else {
-            let region = region.expect("a cluster begins with a region");
+            let region = region.expect("the request has a region");
             let leader = region.peers[0];
-            knows.regions.push((region, leader));
-            knows.stores.extend(store.map(|store| (store.id, store)));
+            state.regions.push((region, leader));
+            state.stores.extend(store.map(|store| (store.id, store)));
         }
-        if std::mem::take(&mut knows.drops_bootstrap_response) {
-            Err(Status::unavailable("the answer is lost"))
+
+        if std::mem::take(&mut state.drops_bootstrap_response) {
+            Err(Status::unavailable("the response was lost"))
         } else {
             Ok(Response::new(BootstrapResponse { header }))
         }
     }
 
     async fn put_store(&self, request: Request<PutStoreRequest>) -> Reply<PutStoreResponse> {
-        let (mut knows, header) = self.record_call("put_store")?;
-        let store = request.into_inner().store.expect("a store makes itself known");
-        knows.stores.insert(store.id, store);
+        let (mut state, header) = self.record_call("put_store")?;
+        let store = request.into_inner().store.expect("the request has a store");
+        state.stores.insert(store.id, store);
         Ok(Response::new(PutStoreResponse { header, ..Default::default() }))
     }
 
     async fn get_store(&self, request: Request<GetStoreRequest>) -> Reply<GetStoreResponse> {
-        let (knows, header) = self.record_call("get_store")?;
-        let store = knows.stores.get(&request.get_ref().store_id).cloned();
+        let (state, header) = self.record_call("get_store")?;
+        let store = state.stores.get(&request.get_ref().store_id).cloned();
         Ok(Response::new(GetStoreResponse { header, store, ..Default::default() }))
     }
 
     async fn get_all_stores(&self, _: Request<GetAllStoresRequest>) -> Reply<GetAllStoresResponse> {
-        let (knows, header) = self.record_call("get_all_stores")?;
-        let stores = knows.stores.values().cloned().collect();
+        let (state, header) = self.record_call("get_all_stores")?;
+        let stores = state.stores.values().cloned().collect();
         Ok(Response::new(GetAllStoresResponse { header, stores }))
     }
 
@@ -275,7 +277,7 @@ impl Pd for FakeScheduler {
         &self,
         _: Request<StoreHeartbeatRequest>,
     ) -> Reply<StoreHeartbeatResponse> {
-        let (_requests, header) = self.record_call("store_heartbeat")?;
+        let (_state, header) = self.record_call("store_heartbeat")?;
         Ok(Response::new(StoreHeartbeatResponse { header, ..Default::default() }))
     }
 
@@ -284,23 +286,25 @@ impl Pd for FakeScheduler {
         request: Request<Streaming<RegionHeartbeatRequest>>,
     ) -> Reply<BoxStream<RegionHeartbeatResponse>> {
         drop(self.record_call("region_heartbeat")?);
-        let stand_in = self.clone();
-        let mut beats = request.into_inner();
-        let (answers, outgoing) = mpsc::channel(1);
+
+        let scheduler = self.clone();
+        let mut heartbeats = request.into_inner();
+        let (responses, outgoing) = mpsc::channel(1);
         tokio::spawn(async move {
-            while let Ok(Some(beat)) = beats.message().await {
-                stand_in.state().heartbeats.push(beat);
+            while let Ok(Some(heartbeat)) = heartbeats.message().await {
+                scheduler.state().heartbeats.push(heartbeat);
             }
-            drop(answers);
+            // The response stream stays open as long as the request stream.
+            drop(responses);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))
     }
 
     async fn get_region(&self, request: Request<GetRegionRequest>) -> Reply<GetRegionResponse> {
-        let (knows, header) = self.record_call("get_region")?;
+        let (state, header) = self.record_call("get_region")?;
         let key = request.into_inner().region_key;
-        let found = knows.regions.iter().find(|(region, _)| region.contains_key(&key)).cloned();
-        let (region, leader) = found.unzip();
+        let entry = state.regions.iter().find(|(region, _)| region.contains_key(&key)).cloned();
+        let (region, leader) = entry.unzip();
         Ok(Response::new(GetRegionResponse { header, region, leader, ..Default::default() }))
     }
 
@@ -308,18 +312,18 @@ impl Pd for FakeScheduler {
         &self,
         request: Request<GetRegionByIdRequest>,
     ) -> Reply<GetRegionResponse> {
-        let (knows, header) = self.record_call("get_region_by_id")?;
+        let (state, header) = self.record_call("get_region_by_id")?;
         let id = request.get_ref().region_id;
         let (region, leader) =
-            knows.regions.iter().find(|(region, _)| region.id == id).cloned().unzip();
+            state.regions.iter().find(|(region, _)| region.id == id).cloned().unzip();
         Ok(Response::new(GetRegionResponse { header, region, leader, ..Default::default() }))
     }
 
     async fn scan_regions(&self, _: Request<ScanRegionsRequest>) -> Reply<ScanRegionsResponse> {
-        let (knows, header) = self.record_call("scan_regions")?;
-        let listed =
+        let (state, header) = self.record_call("scan_regions")?;
+        let to_entry =
             |(region, _)| skerry_proto::pdpb::Region { region: Some(region), ..Default::default() };
-        let regions = knows.regions.iter().cloned().map(listed).collect();
+        let regions = state.regions.iter().cloned().map(to_entry).collect();
         Ok(Response::new(ScanRegionsResponse { header, regions, ..Default::default() }))
     }
 
@@ -327,13 +331,13 @@ impl Pd for FakeScheduler {
         &self,
         request: Request<AskBatchSplitRequest>,
     ) -> Reply<AskBatchSplitResponse> {
-        let (mut knows, header) = self.record_call("ask_batch_split")?;
+        let (mut state, header) = self.record_call("ask_batch_split")?;
         let AskBatchSplitRequest { region, split_count, .. } = request.into_inner();
         let peers = region.map_or(0, |region| region.peers.len() as u64);
         let ids = (0..split_count).map(|_| {
-            let new_region_id = knows.last_id + 1;
-            knows.last_id = new_region_id + peers;
-            SplitId { new_region_id, new_peer_ids: (new_region_id + 1..=knows.last_id).collect() }
+            let new_region_id = state.last_id + 1;
+            state.last_id = new_region_id + peers;
+            SplitId { new_region_id, new_peer_ids: (new_region_id + 1..=state.last_id).collect() }
         });
         Ok(Response::new(AskBatchSplitResponse { header, ids: ids.collect() }))
     }
@@ -342,7 +346,7 @@ impl Pd for FakeScheduler {
         &self,
         _: Request<ReportBatchSplitRequest>,
     ) -> Reply<ReportBatchSplitResponse> {
-        let (_requests, header) = self.record_call("report_batch_split")?;
+        let (_state, header) = self.record_call("report_batch_split")?;
         Ok(Response::new(ReportBatchSplitResponse { header }))
     }
 }
@@ -350,12 +354,13 @@ impl Pd for FakeScheduler {
 #[tonic::async_trait]
 impl Gc for FakeScheduler {
     async fn report(&self, _: Request<ReportRequest>) -> Reply<ReportResponse> {
-        let (order, time) = {
-            let (knows, header) = self.record_call("report")?;
-            (ReportResponse { header, ..knows.gc_response.clone() }, knows.gc_response_delay)
+        let (response, delay) = {
+            let (state, header) = self.record_call("report")?;
+            (ReportResponse { header, ..state.gc_response.clone() }, state.gc_response_delay)
         };
-        let end = SystemClock.monotonic() + time;
-        wait_until("it has thought", || SystemClock.monotonic() >= end).await;
-        Ok(Response::new(order))
+
+        let deadline = SystemClock.monotonic() + delay;
+        wait_until("the response delay has passed", || SystemClock.monotonic() >= deadline).await;
+        Ok(Response::new(response))
     }
 }

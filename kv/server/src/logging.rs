@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use skerry_base::time::{Clock, SystemClock};
 pub use skerry_proto::redaction::Redacted;
 use skerry_proto::redaction::Redaction;
 use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record};
@@ -20,10 +21,10 @@ use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record};
 const QUEUED_LINES_MAX: usize = 4_096;
 /// How many lines of each level stay in memory, so that debug lines cannot displace warnings.
 const RECENT_LINES_MAX: usize = 500;
-/// The length to which their texts are cut.
+/// The strings in a line that stays in memory are truncated to this length.
 const RECENT_TEXT_CHARS_MAX: usize = 512;
 
-/// Those lines as JSON, by level.
+/// The latest log lines as JSON, by level.
 static RECENT_LINES: Mutex<BTreeMap<Level, VecDeque<String>>> = Mutex::new(BTreeMap::new());
 /// The level that replaces the configured one, as [`Level::as_usize`]; 0 for none.
 static LEVEL_OVERRIDE: AtomicUsize = AtomicUsize::new(0);
@@ -54,6 +55,7 @@ impl LogLevel {
     }
 }
 
+/// How log lines are formatted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
@@ -68,10 +70,13 @@ pub enum LogFormat {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged, expecting = "expected true, false or \"marker\"")]
 pub enum Redact {
+    /// `true` hides user keys and values, and `false` shows them.
     Hide(bool),
+    /// `"marker"` shows them between markers.
     Marker(Marker),
 }
 
+/// The string `"marker"` as a type, so that serde accepts no other string for [`Redact`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Marker {
@@ -106,6 +111,7 @@ pub fn start(config: &LogConfig) -> Logging {
         Redact::Hide(false) => Redaction::Shown.apply(),
         Redact::Marker(_) => Redaction::Marked.apply(),
     }
+
     match config.format {
         LogFormat::Text => {
             let decorator = slog_term::TermDecorator::new().stderr().build();
@@ -121,12 +127,13 @@ fn start_async<D>(drain: D, level: LogLevel) -> Logging
 where
     D: Drain<Ok = (), Err = Never> + Send + 'static,
 {
-    let (queue, writer) =
-        slog_async::Async::new(slog::Duplicate(RecentLinesDrain, drain).ignore_res())
-            .chan_size(QUEUED_LINES_MAX)
-            .overflow_strategy(slog_async::OverflowStrategy::DropAndReport)
-            .thread_name("logging".to_string())
-            .build_with_guard();
+    let drains = slog::Duplicate(RecentLinesDrain, drain).ignore_res();
+    let (queue, writer) = slog_async::Async::new(drains)
+        .chan_size(QUEUED_LINES_MAX)
+        .overflow_strategy(slog_async::OverflowStrategy::DropAndReport)
+        .thread_name("logging".to_string())
+        .build_with_guard();
+
     let filtered = queue.filter(move |record| {
         let overridden = Level::from_usize(LEVEL_OVERRIDE.load(Ordering::Relaxed));
         record.level().is_at_least(overridden.unwrap_or(level.to_slog()))
@@ -138,10 +145,14 @@ where
 /// most detailed among the overrides of its stores, or else that of its scheduler.
 pub(crate) fn override_level(store_id: Option<u64>, level: Option<LogLevel>) {
     static LEVELS: Mutex<BTreeMap<Option<u64>, Option<usize>>> = Mutex::new(BTreeMap::new());
+
     let mut levels = LEVELS.lock();
-    levels.insert(store_id, level.map(|it| it.to_slog().as_usize()));
-    let first = levels.iter().filter_map(|(store, level)| Some((store.is_some(), (*level)?))).max();
-    LEVEL_OVERRIDE.store(first.map_or(0, |(_, level)| level), Ordering::Relaxed);
+    levels.insert(store_id, level.map(|level| level.to_slog().as_usize()));
+
+    // Stores sort after the scheduler, and more detailed levels have higher numbers.
+    let winner =
+        levels.iter().filter_map(|(store, level)| Some((store.is_some(), (*level)?))).max();
+    LEVEL_OVERRIDE.store(winner.map_or(0, |(_, level)| level), Ordering::Relaxed);
 }
 
 /// Returns the lines that are still in memory, oldest first.
@@ -160,7 +171,7 @@ impl Drain for RecentLinesDrain {
     type Err = Never;
 
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
-        let mut line = fields(record, values);
+        let mut line = json_fields(record, values);
         line.insert("line".to_string(), record.line().into());
         for value in line.values_mut() {
             if let Value::String(text) = value
@@ -169,6 +180,7 @@ impl Drain for RecentLinesDrain {
                 text.truncate(end);
             }
         }
+
         let mut recent = RECENT_LINES.lock();
         let lines = recent.entry(record.level()).or_default();
         if lines.len() == RECENT_LINES_MAX {
@@ -216,32 +228,29 @@ impl<W: Write> Drain for JsonDrain<W> {
 
     /// Ignores write errors: there is nowhere to report them.
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
-        let mut text = Value::Object(fields(record, values)).to_string();
+        let mut text = Value::Object(json_fields(record, values)).to_string();
         text.push('\n');
         let _ = self.output.lock().write_all(text.as_bytes());
         Ok(())
     }
 }
 
-fn fields(record: &Record<'_>, values: &OwnedKVList) -> serde_json::Map<String, Value> {
+/// Converts a log record and its logger's key-value pairs to the fields of a JSON object.
+fn json_fields(record: &Record<'_>, values: &OwnedKVList) -> serde_json::Map<String, Value> {
     let mut fields = JsonFields(serde_json::Map::new());
     // The record's pairs go first, so they win over the logger's pairs of the same name.
     let _ = record.kv().serialize(record, &mut fields);
     let _ = values.serialize(record, &mut fields);
+
     let mut line = fields.0;
     line.insert("level".to_string(), record.level().as_str().into());
     line.insert("message".to_string(), record.msg().to_string().into());
     line.insert("module".to_string(), record.module().into());
-    line.insert("time_ms".to_string(), wall_ms().into());
+    line.insert("time_ms".to_string(), SystemClock.wall_ms().into());
     line
 }
 
-fn wall_ms() -> u64 {
-    use skerry_base::time::{Clock, SystemClock};
-    SystemClock.wall_ms()
-}
-
-/// Collects the pairs of a record.
+/// Collects the key-value pairs of a record. The first value of a key wins.
 struct JsonFields(serde_json::Map<String, Value>);
 
 impl JsonFields {
@@ -284,8 +293,8 @@ mod tests {
     #[test]
     fn escaping_leaves_nothing_that_a_terminal_would_obey() {
         let every_byte: Vec<u8> = (0..=255).collect();
-        let shown = Escaped(&every_byte).to_string();
-        assert!(shown.bytes().all(|byte| (b' '..=b'~').contains(&byte)), "{shown}");
+        let escaped = Escaped(&every_byte).to_string();
+        assert!(escaped.bytes().all(|byte| (b' '..=b'~').contains(&byte)), "{escaped}");
         assert_eq!(Escaped(b"a\\b\n\xff").to_string(), "a\\\\b\\x0a\\xff");
     }
 

@@ -1,8 +1,8 @@
 //! Runs a request within the memory that is reserved for its response, and again with more if that was too little.
 //!
 //! The size of a response is not known before it is read, and code that reads cannot wait for memory. So an attempt
-//! that runs short fails without an effect, and the wait happens here. Each protocol decides how an attempt notices
-//! the shortage, how much it asks for next, and what its client is told if that does not come.
+//! that runs out of memory fails without side effects, and the wait happens here. Each protocol decides how an attempt
+//! detects the shortage, how much it requests next, and which error its client gets if that memory is not granted.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 /// Memory that is reserved for a response.
 pub(crate) trait ReservedMemory {
-    /// Waits until `bytes` are reserved in all. Returns false if they are refused.
+    /// Waits until a total of `bytes` is reserved. Returns false if the memory is refused.
     fn grow_to(&mut self, bytes: usize) -> BoxFuture<'_, bool>;
 }
 
@@ -21,8 +21,8 @@ impl ReservedMemory for Reservation {
     fn grow_to(&mut self, bytes: usize) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             let empty = self.empty_reservation(self.resource_group());
-            let held = std::mem::replace(self, empty);
-            *self = held.resize(bytes).await;
+            let reservation = std::mem::replace(self, empty);
+            *self = reservation.resize(bytes).await;
             true
         })
     }
@@ -30,12 +30,10 @@ impl ReservedMemory for Reservation {
 
 /// The outcome of one attempt at a request.
 pub(crate) enum Attempt<T> {
+    /// The attempt has produced the final response.
     Done(T),
     /// The attempt has had no effect, and the next one needs `bytes`. Without them, `refusal` is the response.
-    NeedsMemory {
-        bytes: usize,
-        refusal: T,
-    },
+    NeedsMemory { bytes: usize, refusal: T },
 }
 
 /// The memory and the time that a request has for building its response.
@@ -53,8 +51,8 @@ impl<M: ReservedMemory> ResponseBudget<M> {
         ResponseBudget { memory, bytes, deadline: Duration::MAX }
     }
 
-    /// Repeats `attempt` while it gets the memory that it asks for. Each attempt takes the budget and gives it back.
-    /// Returns the response with its memory.
+    /// Repeats `attempt` until it is done, or until the memory that it needs is refused. Each attempt takes the budget
+    /// and gives it back. Returns the response and the memory reserved for it.
     pub(crate) async fn run<T, F>(mut self, attempt: impl Fn(Self) -> F) -> (T, M)
     where
         F: Future<Output = (Attempt<T>, Self)>,
