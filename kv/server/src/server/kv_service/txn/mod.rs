@@ -29,6 +29,7 @@ use skerry_storage::txn::commands::pessimistic_lock::{KeyLockResult, Pessimistic
 use skerry_storage::txn::commands::pessimistic_rollback::{
     PessimisticRollback, PessimisticRollbackRegion,
 };
+use skerry_storage::txn::commands::pipelined::BufferBatchGet;
 use skerry_storage::txn::commands::prewrite::{Prewrite, PrewriteResult};
 use skerry_storage::txn::commands::scan_lock::ScanLock;
 use skerry_storage::txn::error::{Error, Result, lock_infos};
@@ -45,7 +46,6 @@ use super::scope::ScopedSearch;
 use super::{Reply, txn_wire as wire};
 
 mod lock_resolution;
-mod pipelined;
 
 /// What a key counts for in a write permit, besides its bytes: its latch, reads and lock take as long as these would.
 const KEY_COST_BYTES: usize = 1 << 10;
@@ -228,6 +228,40 @@ impl TxnHandler {
                 .await;
         }
         result
+    }
+
+    pub(super) async fn flush(&self, request: Request<FlushRequest>) -> Reply<FlushResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let bytes = mutations_cost(&request.mutations);
+        let reply =
+            self.run_prewrite(&call, bytes, wire::flush(self.store.key_codec(), request)).await?;
+        Ok(reply.map(|it| FlushResponse { region_error: it.region_error, errors: it.errors }))
+    }
+
+    pub(super) async fn buffer_batch_get(
+        &self,
+        request: Request<BufferBatchGetRequest>,
+    ) -> Reply<BufferBatchGetResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let read = async {
+            let command = BufferBatchGet {
+                keys: self.store.key_codec().encode_keys(&request.keys)?,
+                start_ts: Ts::from(request.version),
+                response_bytes_max: self.store.response_bytes_max(),
+            };
+            let mut pairs = Vec::new();
+            for (key, value) in self.store.read_long(&call.context, command).await? {
+                let key = key.user_key()?;
+                let value = value.unwrap_or_default();
+                pairs.push(KvPair { key, value, ..Default::default() });
+            }
+            Ok(pairs)
+        };
+        finish_txn(
+            call.read(read).await,
+            |pairs| BufferBatchGetResponse { pairs, ..Default::default() },
+            |region_error, error| BufferBatchGetResponse { region_error, error, pairs: Vec::new() },
+        )
     }
 
     pub(super) async fn pessimistic_lock(
