@@ -1,5 +1,5 @@
-//! The calls of a backup: Export reads a page of a range, Cut is a step towards consistent raw views, and BackupJob
-//! writes or reads files in an object store.
+//! The calls that backups use. `Export` reads one page of a key range. `Cut` runs one step of the protocol that takes a
+//! consistent view of the raw data on all stores. `BackupJob` writes or reads files in an object store.
 
 use std::sync::Arc;
 
@@ -19,23 +19,26 @@ use tonic::{Request, Response, Status};
 use super::call::{Call, finish, finish_txn};
 use super::{KvService, Reply, txn_wire};
 
-/// Runs the jobs of backups and restores; dropping a future stops its job. The program supplies it, so that the library
-/// needs no clients of object stores.
+/// Runs backup and restore jobs. Dropping a returned future stops its job. The binary supplies the worker, so that this
+/// library does not depend on object store clients.
 pub type BackupWorker = Box<dyn Fn(JobRequest) -> BoxFuture<'static, JobResponse> + Send + Sync>;
 
 impl KvService {
+    /// Enables backup jobs on this store. Only the first call has an effect.
     pub(crate) fn set_backup_worker(&self, worker: BackupWorker) {
         self.store.backup_worker.get_or_init(|| worker);
     }
 
+    /// Handles `BackupJob`: runs the job until it finishes or the store stops.
     pub(super) async fn run_job(&self, request: Request<JobRequest>) -> Reply<JobResponse> {
-        // The call ends here, or every job would count as a slow read.
-        let (_, request) = Call::open(&self.setup, request)?;
+        // Drop the `Call` at once, or every job would be recorded as a slow read.
+        let (_, request) = Call::open(&self.env, request)?;
         let worker = self
             .store
             .backup_worker
             .get()
             .ok_or_else(|| Status::unimplemented("this store runs no backup jobs"))?;
+
         let stopped =
             JobResponse { error: "the store is stopping".to_string(), ..Default::default() };
         Ok(Response::new(tokio::select! {
@@ -44,11 +47,12 @@ impl KvService {
         }))
     }
 
+    /// Handles `Export`, for transactional or raw data.
     pub(super) async fn export_page(
         &self,
         request: Request<ExportRequest>,
     ) -> Reply<ExportResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let read = async {
             let page = match request.space() {
                 Space::Transactional => {
@@ -60,9 +64,11 @@ impl KvService {
                 }
                 _ => self.raw.export(request).await?,
             };
+
             account::charge(prost::Message::encoded_len(&page))?;
             Ok(page)
         };
+
         finish_txn(
             call.read(read).await,
             |page| page,
@@ -70,28 +76,32 @@ impl KvService {
         )
     }
 
+    /// Handles `Cut`. Each step yields the regions that it covers, if any, and `Pin` also how long writes were held.
     pub(super) async fn step_cut(&self, request: Request<CutRequest>) -> Reply<CutResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let raw = &self.raw;
-        let id = request.cut;
+        let cut_id = request.cut;
         let store_id = call.context.store_id;
+
         let step = async {
-            // A store at the address of a lost one would take each step twice.
+            // A store that has taken over the address of a lost store would otherwise run each step twice.
             check_store(&call.context, self.store.store_id)?;
+
             match request.step() {
-                Step::Prepare => return Ok((raw.prepare_cut(id), None)),
+                Step::Prepare => return Ok((raw.prepare_cut(cut_id), None)),
                 Step::Pin => {
                     let (regions, held_for) =
-                        raw.pin_cut(id, store_id, |time| call.sleep(time)).await?;
+                        raw.pin_cut(cut_id, store_id, |duration| call.sleep(duration)).await?;
                     return Ok((regions, held_for.as_micros().try_into().ok()));
                 }
-                Step::Hold => raw.hold_for_cut(id)?,
-                Step::Keep => raw.keep_cut_alive(id)?,
-                Step::DelayDeletions => raw.delay_deletions(id),
-                Step::Release => raw.cuts().release(id),
+                Step::Hold => raw.hold_for_cut(cut_id)?,
+                Step::Keep => raw.keep_cut_alive(cut_id)?,
+                Step::DelayDeletions => raw.delay_deletions(cut_id),
+                Step::Release => raw.cuts().release(cut_id),
             }
             Ok((Vec::new(), None))
         };
+
         finish(
             call.read(step).await,
             |(regions, held_micros)| CutResponse {
@@ -105,11 +115,11 @@ impl KvService {
 }
 
 fn export_command(request: ExportRequest, change_log: Arc<ChangeLog>) -> txn::Result<Export> {
-    let given = |ts: u64| (ts != 0).then(|| Ts::from(ts));
+    let optional_ts = |ts: u64| (ts != 0).then(|| Ts::from(ts));
     Ok(Export {
         rules: txn_wire::read_rules(&request.context, request.ts)?,
-        since_ts: given(request.since_ts),
-        resume_ts: given(request.resume_ts),
+        since_ts: optional_ts(request.since_ts),
+        resume_ts: optional_ts(request.resume_ts),
         start: request.start,
         end: request.spans.last().map_or(request.end, |span| span.end.clone()),
         spans: request.spans,

@@ -1,4 +1,4 @@
-//! `BatchCommands`: a stream of commands, each answered when it finishes, in any order.
+//! `BatchCommands`: a stream of commands. Each gets its response when it finishes, in any order.
 //!
 //! 1. A *frame* arrives: a list of commands, each with a client-chosen id. Admission has reserved memory for them.
 //! 2. Its commands start, at most [`COMMANDS_MAX`] per stream at a time. Each runs like the unary call
@@ -40,7 +40,7 @@ use skerry_net::admission::{AdmittedCall, ReceivedMessage, Reservation, UNACCOUN
 use skerry_proto::grpc::decode_commands;
 use skerry_proto::shape::COMMAND_BYTES;
 use skerry_proto::tikvpb::batch_commands_request::Request as Command;
-use skerry_proto::tikvpb::batch_commands_response::Response as Answer;
+use skerry_proto::tikvpb::batch_commands_response::Response as CommandResponse;
 use skerry_proto::tikvpb::batch_commands_response::response::Cmd::GetHealthFeedback;
 use skerry_proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use tokio::sync::mpsc;
@@ -59,35 +59,45 @@ pub(super) const COMMANDS_MAX: usize = 4_096;
 const STARTS_PER_YIELD: usize = 128;
 /// Responses per frame.
 const FRAME_RESPONSES_MAX: usize = 128;
-/// No further response joins a frame of this size.
+/// Once a frame has reached this size, no further response is added to it.
 const FRAME_BYTES: usize = 1 << 20;
 /// Response frames queued between a stream's task and its connection.
 const QUEUED_FRAMES_MAX: usize = 2;
 /// How long the remaining commands of a failing stream may run. Meanwhile the stream is not read, so all the client's
 /// requests to this store wait.
 const GRACE_PERIOD: Duration = Duration::from_millis(100);
+
+/// The request frames of a stream, not yet decoded.
 type Inbound = BoxStream<'static, Result<ReceivedMessage, Status>>;
 
-/// What a response keeps until it is sent: its own memory, and its request's, which has capacity for a small response.
-type CommandMemory = (Reservation, ReceivedMessage);
+/// The memory that a command holds until its response is sent.
+pub(crate) struct CommandMemory {
+    response: Reservation,
+    /// The request's frame, whose reservation also covers a small response.
+    _request: ReceivedMessage,
+}
 
-/// A response frame, or the end of the stream.
+/// A response frame with the memory of its commands, or the error that ends the stream.
 pub(crate) type ResponseFrame = Result<(BatchCommandsResponse, Vec<CommandMemory>), Status>;
 
-/// A finished command: its id and its response.
-type FinishedCommand = (u64, Answer, CommandMemory);
+/// A command whose response has not been sent yet.
+struct FinishedCommand {
+    id: u64,
+    response: CommandResponse,
+    memory: CommandMemory,
+}
 
-/// Serves the commands of `inbound`.
+/// Spawns a task that serves the commands of `inbound`, and returns the stream of response frames.
 pub(crate) fn serve(
     service: KvService,
     call: Arc<AdmittedCall>,
     inbound: Inbound,
 ) -> ReceiverStream<ResponseFrame> {
-    let (outbound, answers) = mpsc::channel(QUEUED_FRAMES_MAX);
+    let (outbound, responses) = mpsc::channel(QUEUED_FRAMES_MAX);
     tokio::spawn(async move {
         call.time_slices().run(pin!(drive(service, &call, inbound, outbound))).await
     });
-    ReceiverStream::new(answers)
+    ReceiverStream::new(responses)
 }
 
 /// Runs a stream until it ends.
@@ -99,59 +109,64 @@ async fn drive(
 ) {
     let mut stop = pin!(service.store.stopped());
     let mut grace_period = pin!(OptionFuture::<Sleep>::from(None));
-    let mut gone = pin!(outbound.closed());
-    let mut intake = CommandReader::new(Some(inbound));
+    let mut disconnected = pin!(outbound.closed());
+    let mut reader = CommandReader::new(Some(inbound));
     let mut running = FuturesUnordered::new();
-    let mut done = VecDeque::new();
+    let mut finished = VecDeque::new();
     let mut last_score = 0;
-    let mut end = None;
+    let mut final_status = None;
+
     loop {
         // Unsent responses count against the limit, which throttles a client that does not read.
-        let capacity = COMMANDS_MAX - running.len() - done.len();
-        for ((command, id), frame) in intake.by_ref().take(capacity.min(STARTS_PER_YIELD)) {
-            running.push(run(&service, call, id, command, frame));
+        let capacity = COMMANDS_MAX - running.len() - finished.len();
+        for ((command, id), frame) in reader.by_ref().take(capacity.min(STARTS_PER_YIELD)) {
+            running.push(run_command(&service, call, id, command, frame));
         }
-        if intake.is_finished() && running.is_empty() && done.is_empty() {
+        if reader.is_finished() && running.is_empty() && finished.is_empty() {
             break;
         }
-        let has_capacity = running.len() + done.len() < COMMANDS_MAX;
+
+        let has_capacity = running.len() + finished.len() < COMMANDS_MAX;
+        // The branches are in order of priority: finish and send existing work before accepting more.
         tokio::select! {
             biased;
-            () = &mut gone => return,
-            ended = collect_finished(&mut running, &mut done), if !running.is_empty() => {
+            () = &mut disconnected => return,
+            result = collect_finished(&mut running, &mut finished), if !running.is_empty() => {
                 // Only a broken stream can signal an unknown outcome. Let the other commands finish first.
-                if ended == Err(UnknownOutcome) && end.is_none() {
-                    intake.close();
-                    end = Some(Status::unavailable("the outcome of a write is unknown"));
+                if result == Err(UnknownOutcome) && final_status.is_none() {
+                    reader.close();
+                    final_status = Some(Status::unavailable("the outcome of a write is unknown"));
                     grace_period.set(Some(sleep(GRACE_PERIOD)).into());
                 }
             }
-            place = outbound.reserve(), if !done.is_empty() => match place {
-                Ok(place) => place.send(Ok(build_frame(&service, &mut done, &mut last_score))),
+            permit = outbound.reserve(), if !finished.is_empty() => match permit {
+                Ok(permit) => permit.send(Ok(build_frame(&service, &mut finished, &mut last_score))),
                 Err(_closed) => return,
             },
             Some(()) = &mut grace_period, if !running.is_empty() => running.clear(),
-            () = &mut stop, if end.is_none() => {
-                intake.close();
-                end = Some(Status::unavailable("the store is stopping"));
+            () = &mut stop, if final_status.is_none() => {
+                reader.close();
+                final_status = Some(Status::unavailable("the store is stopping"));
             }
             // The frame has more commands to start, but other tasks run first.
-            () = tokio::task::yield_now(), if has_capacity && intake.has_next() => {}
-            read = intake.read(), if has_capacity && intake.can_read() => if let Err(status) = read {
-                end = Some(status);
+            () = tokio::task::yield_now(), if has_capacity && reader.has_next() => {}
+            read = reader.read(), if has_capacity && reader.can_read() => if let Err(status) = read {
+                final_status = Some(status);
                 break;
             },
         }
     }
+
     // Commands that are no longer polled must release their permits and latches.
     drop(running);
-    if let Some(status) = end {
+    if let Some(status) = final_status {
         // The client may have disconnected.
         let _ = outbound.send(Err(status)).await;
     }
 }
 
-async fn run(
+/// Runs one command of `frame` within the stream's memory budget.
+async fn run_command(
     service: &KvService,
     call: &AdmittedCall,
     id: u64,
@@ -160,44 +175,51 @@ async fn run(
 ) -> Result<FinishedCommand, UnknownOutcome> {
     // Unsupported command. Clients recognize the empty response.
     let Some(command) = command.cmd else {
-        return Ok((id, Answer { cmd: None }, (call.response_memory(), frame)));
+        let memory = CommandMemory { response: call.response_memory(), _request: frame };
+        return Ok(FinishedCommand { id, response: CommandResponse { cmd: None }, memory });
     };
+
     let attempt = || commands::run(service, command.clone());
-    let (answer, mut memory) = memory_retry::run(
+    let (response, mut memory) = memory_retry::run(
         call.response_memory(),
         service.reply_bytes_max(),
         frame.decoded_bytes,
         attempt,
     )
     .await;
-    let answer = answer?;
-    // Errors repeat keys without a charge. Without memory for them the client learns nothing, as if it were cut off.
-    let bytes = answer.encoded_len();
+    let response = response?;
+
+    // An error can repeat keys that were never charged to the request. If there is no memory for them, the client gets
+    // no response, as if it had been disconnected.
+    let bytes = response.encoded_len();
     if bytes > UNACCOUNTED_BYTES_MAX.max(memory.bytes()) && !memory.try_resize(bytes) {
         return Err(UnknownOutcome);
     }
-    Ok((id, answer, (memory, frame)))
+
+    let memory = CommandMemory { response: memory, _request: frame };
+    Ok(FinishedCommand { id, response, memory })
 }
 
 /// Waits for a command to finish, then collects all finished ones. Fails if any has an unknown outcome.
 async fn collect_finished<F>(
     running: &mut FuturesUnordered<F>,
-    done: &mut VecDeque<FinishedCommand>,
+    finished: &mut VecDeque<FinishedCommand>,
 ) -> Result<(), UnknownOutcome>
 where
     F: Future<Output = Result<FinishedCommand, UnknownOutcome>>,
 {
     poll_fn(|context| {
-        let before = done.len();
-        let mut all = Ok(());
-        while let Poll::Ready(Some(ended)) = Pin::new(&mut *running).poll_next(context) {
-            match ended {
-                Ok(answer) => done.push_back(answer),
-                Err(UnknownOutcome) => all = Err(UnknownOutcome),
+        let count_before = finished.len();
+        let mut outcome = Ok(());
+        while let Poll::Ready(Some(result)) = Pin::new(&mut *running).poll_next(context) {
+            match result {
+                Ok(command) => finished.push_back(command),
+                Err(UnknownOutcome) => outcome = Err(UnknownOutcome),
             }
         }
-        let is_any = done.len() > before || all.is_err();
-        if is_any { Poll::Ready(all) } else { Poll::Pending }
+
+        let has_progress = finished.len() > count_before || outcome.is_err();
+        if has_progress { Poll::Ready(outcome) } else { Poll::Pending }
     })
     .await
 }
@@ -206,28 +228,35 @@ where
 /// it: the Go client reads the frame's feedback and ignores the response's.
 fn build_frame(
     service: &KvService,
-    done: &mut VecDeque<FinishedCommand>,
+    finished: &mut VecDeque<FinishedCommand>,
     last_score: &mut i32,
 ) -> (BatchCommandsResponse, Vec<CommandMemory>) {
+    let mut count = 0;
     let mut bytes = 0;
-    let fits = |(_, _, (memory, _)): &&FinishedCommand| {
-        bytes += memory.bytes();
-        bytes - memory.bytes() < FRAME_BYTES
-    };
-    let count = done.iter().take(FRAME_RESPONSES_MAX).take_while(fits).count();
-    let (request_ids, responses, memory): (_, Vec<_>, _) = done.drain(..count).collect();
-    if done.is_empty() {
-        // An idle stream has no reservation for the queue of its largest burst.
-        *done = VecDeque::new();
+    while count < finished.len().min(FRAME_RESPONSES_MAX) && bytes < FRAME_BYTES {
+        bytes += finished[count].memory.response.bytes();
+        count += 1;
     }
+
+    let (request_ids, responses, memory): (_, Vec<_>, _) = finished
+        .drain(..count)
+        .map(|command| (command.id, command.response, command.memory))
+        .collect();
+    if finished.is_empty() {
+        // Free the queue's buffer: an idle stream has no reservation for the capacity that its largest burst needed.
+        *finished = VecDeque::new();
+    }
+
     let feedback = service.store.health_feedback();
-    let is_news = feedback.slow_score != std::mem::replace(last_score, feedback.slow_score);
-    let is_asked = responses.iter().any(|answer| matches!(answer.cmd, Some(GetHealthFeedback(_))));
-    let health_feedback = (is_news || is_asked).then_some(feedback);
-    (
-        BatchCommandsResponse { responses, request_ids, health_feedback, ..Default::default() },
-        memory,
-    )
+    let has_changed = feedback.slow_score != *last_score;
+    *last_score = feedback.slow_score;
+    let is_requested =
+        responses.iter().any(|response| matches!(response.cmd, Some(GetHealthFeedback(_))));
+    let health_feedback = (has_changed || is_requested).then_some(feedback);
+
+    let frame =
+        BatchCommandsResponse { responses, request_ids, health_feedback, ..Default::default() };
+    (frame, memory)
 }
 
 /// Reads commands from the stream, one frame at a time.
@@ -236,6 +265,7 @@ struct CommandReader {
     inbound: Option<Inbound>,
     /// The last frame's commands that have not started, each with its id.
     commands: Zip<IntoIter<Command>, IntoIter<u64>>,
+    /// The last frame. Each of its commands holds a clone, which keeps the frame's memory reserved.
     frame: Option<ReceivedMessage>,
 }
 
@@ -264,25 +294,31 @@ impl CommandReader {
 
     /// Reads a frame. Call only after all earlier commands have started. Cancel-safe.
     async fn read(&mut self) -> Result<(), Status> {
-        // The next frame may need the memory of the last one.
+        assert!(!self.has_next(), "reading a frame would discard commands that have not started");
+
+        // Release the last frame first, because the next one may need its memory.
         *self = CommandReader::new(self.inbound.take());
-        let next = OptionFuture::from(self.inbound.as_mut().map(|inbound| inbound.next()));
-        let Some(mut frame) = next.await.flatten().transpose()? else {
+        let Some(inbound) = &mut self.inbound else { return Ok(()) };
+        let Some(mut frame) = inbound.next().await.transpose()? else {
             self.close();
             return Ok(());
         };
+
         let BatchCommandsRequest { requests, request_ids, .. } =
             decode_commands(frame.bytes.clone())?;
-        let commands = requests.len();
-        let ids = request_ids.len();
-        if commands != ids {
-            let reason = format!("a frame of {commands} commands names {ids} request_ids");
+        let command_count = requests.len();
+        let id_count = request_ids.len();
+        if command_count != id_count {
+            let reason =
+                format!("the frame has {command_count} commands but {id_count} request_ids");
             return Err(Status::invalid_argument(reason));
         }
-        // Many small commands are not one large one.
+
+        // Subtract the overhead per command, so that `memory_retry` does not treat many small commands as a large one.
         frame.decoded_bytes =
-            frame.decoded_bytes.saturating_sub(commands.min(COMMANDS_MAX) * 2 * COMMAND_BYTES);
-        (self.commands, self.frame) = (requests.into_iter().zip(request_ids), Some(frame));
+            frame.decoded_bytes.saturating_sub(command_count.min(COMMANDS_MAX) * 2 * COMMAND_BYTES);
+        self.commands = requests.into_iter().zip(request_ids);
+        self.frame = Some(frame);
         Ok(())
     }
 }

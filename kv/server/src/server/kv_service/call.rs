@@ -36,32 +36,36 @@ use crate::scheduler_client::Fence;
 
 /// The time limit of a call without a deadline, so that calls do not pile up forever behind a stuck disk.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
-/// A large write then leaves its share to others. It may wait for a latch, or for a region without a quorum.
+/// How long a large write may hold its part of the capacity for large writes. After that it lets others proceed,
+/// because it may be waiting for a latch or for a region without a quorum.
 const SHARE_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// What all calls of a store have in common.
+/// The dependencies that all calls of a store share.
 #[derive(Clone)]
 pub(super) struct CallEnv {
-    /// The cluster that requests may name.
+    /// The id of this store's cluster, or 0 to accept requests for any cluster.
     pub(super) cluster_id: u64,
+    /// The simulator's timers. With `None`, tokio's timers are used.
     pub(super) runtime: Option<Arc<dyn Runtime>>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) quotas: Arc<Quotas>,
+    /// Says whether the cluster is a standby, or has been replaced by one.
     pub(super) fence: Arc<Fence>,
     pub(super) storage: Arc<dyn Storage>,
 }
 
 impl CallEnv {
-    pub(super) async fn sleep(&self, time: Duration) {
+    pub(super) async fn sleep(&self, duration: Duration) {
         match &self.runtime {
-            None => tokio::time::sleep(time).await,
-            Some(runtime) => runtime.sleep(time).await,
+            None => tokio::time::sleep(duration).await,
+            Some(runtime) => runtime.sleep(duration).await,
         }
     }
 }
 
 /// The error of a raw or a transactional call.
 pub(super) trait CallError: From<Error> {
+    /// Whether the request was rejected for the length or the format of a key.
     fn is_malformed_key(&self) -> bool;
 }
 
@@ -90,16 +94,18 @@ pub(super) struct Call<'a> {
     pub(super) limited_peer: Option<Peer>,
     /// The deadline, on the monotonic clock.
     deadline: Duration,
-    setup: &'a CallEnv,
+    env: &'a CallEnv,
+    /// Identifies the request in the metrics.
     info: RequestInfo,
+    /// Measures the time that the call spends in each stage.
     pub(super) stage_timer: StageTimer<SystemClock>,
 }
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
-        let began = self.stage_timer.started_at();
+        let started_at = self.stage_timer.started_at();
         let times = self.stage_timer.times();
-        self.setup.metrics.requests.record(&self.info, began, &times);
+        self.env.metrics.requests.record(&self.info, started_at, &times);
     }
 }
 
@@ -108,59 +114,62 @@ impl<'a> Call<'a> {
     /// for keys that its sender may not use. A request without a context names no store, so the storage rejects it
     /// later.
     pub(super) fn open<T: ClientRequest + Keyed>(
-        setup: &'a CallEnv,
+        env: &'a CallEnv,
         request: Request<T>,
     ) -> Result<(Call<'a>, T), Status> {
-        let from_client = grpc_timeout(request.metadata());
+        let client_timeout = grpc_timeout(request.metadata());
         let limited_peer = scope::check(&request)?;
         let request = request.into_inner();
-        let none = kvrpcpb::Context::default();
-        let wire = request.context().unwrap_or(&none);
-        let named = wire.cluster_id;
-        let cluster_id = setup.cluster_id;
-        if named != 0 && cluster_id != 0 && named != cluster_id {
-            let reason = format!("the request is for cluster {named}, this is {cluster_id}");
+        let default_context = kvrpcpb::Context::default();
+        let wire_context = request.context().unwrap_or(&default_context);
+
+        let requested_id = wire_context.cluster_id;
+        let cluster_id = env.cluster_id;
+        if requested_id != 0 && cluster_id != 0 && requested_id != cluster_id {
+            let reason = format!("the request is for cluster {requested_id}, this is {cluster_id}");
             return Err(Status::invalid_argument(reason));
         }
-        check_standby(T::METHOD, wire.standby_writer, setup.fence.standby_writer())?;
-        if setup.fence.is_replaced() && is_new_write(T::METHOD, T::ACCESS) {
+        check_standby(T::METHOD, wire_context.standby_writer, env.fence.standby_writer())?;
+        if env.fence.is_replaced() && is_new_write(T::METHOD, T::ACCESS) {
             return Err(Status::permission_denied(REPLACED_REFUSAL));
         }
+
         let stage_timer = StageTimer::start(SystemClock);
-        let deadline =
-            stage_timer.started_at() + call_timeout(from_client, wire.max_execution_duration_ms);
+        let deadline = stage_timer.started_at()
+            + call_timeout(client_timeout, wire_context.max_execution_duration_ms);
         let deadline = account::begin_request(
-            resource_group(T::METHOD, wire, limited_peer.is_some()),
+            resource_group(T::METHOD, wire_context, limited_peer.is_some()),
             deadline,
         );
-        if wire.response_bytes_max != 0 {
-            account::lower_limit(wire.response_bytes_max as usize);
+        if wire_context.response_bytes_max != 0 {
+            account::lower_limit(wire_context.response_bytes_max as usize);
         }
+
         let key = request.first_key().cloned().unwrap_or_default();
-        let info =
-            RequestInfo { method: T::METHOD, access: T::ACCESS, region_id: wire.region_id, key };
-        Ok((
-            Call {
-                context: RequestContext::from(wire),
-                limited_peer,
-                deadline,
-                setup,
-                info,
-                stage_timer,
-            },
-            request,
-        ))
+        let info = RequestInfo {
+            method: T::METHOD,
+            access: T::ACCESS,
+            region_id: wire_context.region_id,
+            key,
+        };
+        let context = RequestContext::from(wire_context);
+        let call = Call { context, limited_peer, deadline, env, info, stage_timer };
+        Ok((call, request))
     }
 
-    /// Sleeps for `wanted`, but not beyond the deadline.
-    pub(super) async fn sleep(&self, wanted: Duration) {
-        let time = wanted.min(self.deadline.saturating_sub(SystemClock.monotonic()));
-        self.setup.sleep(time).await;
+    /// Returns the time until the deadline.
+    fn remaining_time(&self) -> Duration {
+        self.deadline.saturating_sub(SystemClock.monotonic())
     }
 
-    /// Like [`Call::sleep`], for a wait that is optional: it leaves half of the time to the request itself.
-    pub(super) async fn backoff(&self, wanted: Duration) {
-        self.sleep(wanted.min(self.deadline.saturating_sub(SystemClock.monotonic()) / 2)).await;
+    /// Sleeps for `duration`, but not beyond the deadline.
+    pub(super) async fn sleep(&self, duration: Duration) {
+        self.env.sleep(duration.min(self.remaining_time())).await;
+    }
+
+    /// Sleeps for `duration`, but leaves half of the remaining time to the request itself. Use it for optional waits.
+    pub(super) async fn backoff(&self, duration: Duration) {
+        self.sleep(duration.min(self.remaining_time() / 2)).await;
     }
 
     /// Replaces the error of a malformed key by the region's error, if there is one. The Java client takes any replica
@@ -170,13 +179,13 @@ impl<'a> Call<'a> {
         result: Result<T, E>,
     ) -> Result<T, E> {
         if result.as_ref().is_err_and(E::is_malformed_key) {
-            // Boxed, so that the futures of all calls need no space for this rare step.
-            Box::pin(self.with_deadline(self.setup.storage.async_snapshot(&self.context))).await?;
+            // Boxed, so that this rare step does not enlarge the future of every call.
+            Box::pin(self.with_deadline(self.env.storage.async_snapshot(&self.context))).await?;
         }
         result
     }
 
-    /// Runs a read until the deadline.
+    /// Runs a read until the deadline. A region error takes precedence over a malformed key.
     pub(super) fn read<T, E: CallError>(
         &self,
         read: impl Future<Output = Result<T, E>>,
@@ -184,6 +193,7 @@ impl<'a> Call<'a> {
         self.with_deadline(read).then(|result| self.prefer_region_error(result))
     }
 
+    /// Runs and times `read`, and cancels it at the deadline.
     async fn with_deadline<T, E: From<Error>>(
         &self,
         read: impl Future<Output = Result<T, E>>,
@@ -192,13 +202,16 @@ impl<'a> Call<'a> {
         tokio::select! {
             biased;
             result = self.stage_timer.measure(read) => result,
-            () = self.sleep(TIMEOUT_MAX) => Err(Error::DeadlineExceeded("the deadline passed before the read was done").into()),
+            () = self.sleep(TIMEOUT_MAX) => {
+                Err(Error::DeadlineExceeded("the deadline passed before the read was done").into())
+            }
         }
     }
 
     /// Waits while a backup delays range deletions, until the deadline.
     pub(super) async fn wait_until_deletions_allowed(&self, raw: &RawStore) -> txn::Result<()> {
         const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
         while raw.are_deletions_delayed() {
             if SystemClock.monotonic() + 2 * CHECK_INTERVAL >= self.deadline {
                 return Err(Error::ServerIsBusy("range deletions wait for a backup").into());
@@ -219,12 +232,15 @@ impl<'a> Call<'a> {
         F: Future<Output = skerry_storage::Result<T>>,
     {
         if let Some(released) = raw.cuts().wait_for_release() {
-            // Boxed, so that the futures of all writes need no space for this rare step.
+            // Boxed, so that this rare step does not enlarge the future of every write.
             Box::pin(self.wait_for_cut(raw, released)).await;
         }
-        self.prefer_region_error(self.write(raw.permits(), bytes, write).await).await
+
+        let result = self.write(raw.permits(), bytes, write).await;
+        self.prefer_region_error(result).await
     }
 
+    /// Waits until the backup releases writes. If that takes too long, abandons its hold so that the write can proceed.
     async fn wait_for_cut(&self, raw: &RawStore, released: impl Future<Output = ()>) {
         tokio::select! {
             biased;
@@ -246,25 +262,32 @@ impl<'a> Call<'a> {
     {
         let mut deadline = pin!(self.sleep(TIMEOUT_MAX));
         let acquire = pin!(async {
-            (permits.acquire_large_write_share(bytes).await, permits.acquire(bytes).await)
+            let share = permits.acquire_large_write_share(bytes).await;
+            let permit = permits.acquire(bytes).await;
+            (share, permit)
         });
         let (share, permit) = tokio::select! {
             biased;
-            permit = self.stage_timer.measure(acquire) => permit,
+            acquired = self.stage_timer.measure(acquire) => acquired,
             () = &mut deadline => {
                 let error = Error::ServerIsBusy("no capacity for the write before its deadline");
                 return Err(error.into());
             }
         };
-        let names = self.limited_peer.as_ref().map_or(&[][..], Peer::limited_names);
-        let permit = permit
-            .with_exceeded_quota(self.setup.quotas.exceeded_scope_kind(&self.info.key, names));
+
+        let client_names = self.limited_peer.as_ref().map_or(&[][..], Peer::limited_names);
+        let exceeded_quota = self.env.quotas.exceeded_scope_kind(&self.info.key, client_names);
+        let permit = permit.with_exceeded_quota(exceeded_quota);
+
+        // The timer owns the share, so the share is released after `SHARE_TIME_MAX` even if the write still runs.
         let deadline = async {
             if let Some(_share) = share {
                 self.sleep(SHARE_TIME_MAX).await;
             }
             deadline.await;
         };
+
+        // Once the write is submitted to the storage it may take effect, so a timeout can no longer deny that it has.
         let submitted = SubmitFlag::default();
         let write = pin!(write(permit.notify_on_submit(&submitted)));
         tokio::select! {
@@ -275,29 +298,44 @@ impl<'a> Call<'a> {
                 }
                 result
             }
-            () = deadline => Err(E::from(match submitted.is_set() {
-                true => Error::DeadlineExceeded("the deadline passed during the write: its outcome is unknown"),
-                false => Error::ServerIsBusy("the deadline passed before the write began"),
-            })),
+            () = deadline => {
+                let error = if submitted.is_set() {
+                    Error::DeadlineExceeded("the deadline passed during the write: its outcome is unknown")
+                } else {
+                    Error::ServerIsBusy("the deadline passed before the write began")
+                };
+                Err(E::from(error))
+            }
         }
     }
 }
 
-/// Refuses all clients of a standby but its `writer`, and a former writer in any cluster.
-fn check_standby(method: &str, named: u64, writer: u64) -> Result<(), Status> {
-    // Garbage collection resolves the locks of a writer that has died.
-    const FOR_ALL: [&str; 5] =
+/// Refuses all clients of a standby except its current writer, and refuses a former writer in any cluster.
+///
+/// `claimed_writer` is the writer id in the request, which is 0 for ordinary clients. `current_writer` is 0 if the
+/// cluster is not a standby.
+fn check_standby(method: &str, claimed_writer: u64, current_writer: u64) -> Result<(), Status> {
+    // Garbage collection must be able to resolve the locks of a writer that has died.
+    const ALWAYS_ALLOWED: [&str; 5] =
         ["KvScanLock", "KvCheckTxnStatus", "KvCheckSecondaryLocks", "KvResolveLock", "SplitRegion"];
-    Err(Status::permission_denied(match named {
-        _ if named == writer || FOR_ALL.contains(&method) => return Ok(()),
-        // The store itself sends this to resolve an async commit. A former writer must not commit.
-        0 if method == "KvCommit" => return Ok(()),
-        0 => "this cluster is a standby; `skerry ctl backup promote` opens it",
-        _ => "this command is not the writer of a standby",
-    }))
+    if claimed_writer == current_writer || ALWAYS_ALLOWED.contains(&method) {
+        return Ok(());
+    }
+    if claimed_writer != 0 {
+        return Err(Status::permission_denied("this command is not the writer of a standby"));
+    }
+
+    // The store itself sends commits to resolve async commits. A former writer must not commit, and was refused above.
+    if method == "KvCommit" {
+        return Ok(());
+    }
+    Err(Status::permission_denied(
+        "this cluster is a standby; `skerry ctl backup promote` opens it",
+    ))
 }
 
-/// Whether a replaced cluster refuses a call. A restore job counts as a read, but sends its pairs as ordinary writes.
+/// Whether a call starts a new write, which a cluster refuses once a standby has replaced it. A restore job counts as a
+/// read, but sends its pairs as ordinary writes.
 fn is_new_write(method: &str, access: Access) -> bool {
     // Transactions that hold locks must be able to end, or their locks would block readers. A split changes no key.
     const EXCEPTIONS: [&str; 9] = [
@@ -314,35 +352,38 @@ fn is_new_write(method: &str, access: Access) -> bool {
     !matches!(access, Access::Read) && !EXCEPTIONS.contains(&method)
 }
 
-/// Returns the resource group of a request, unless it is that of its connection.
+/// Returns the resource group to charge for a request, or `None` to charge the group of its connection.
 fn resource_group(
     method: &str,
     context: &kvrpcpb::Context,
     is_limited: bool,
 ) -> Option<ResourceGroup> {
-    // A limited client could name any keyspace here.
+    // The keyspace of a limited client is ignored, because it could name any.
     let has_keyspace = context.api_version() == kvrpcpb::ApiVersion::V2 && !is_limited;
     match method {
         "Export" => Some(ResourceGroup::Background),
-        _ => context.keyspace_id.filter(|_| has_keyspace).map(ResourceGroup::Keyspace),
+        _ if has_keyspace => context.keyspace_id.map(ResourceGroup::Keyspace),
+        _ => None,
     }
 }
 
-/// Builds a call's reply: with `done` from a value, or with `refused` from a region error or an error text.
+/// Builds a call's response with `on_success` from a value, or with `on_error` from a region error or an error text.
+/// Other errors become a gRPC status.
 pub(super) fn finish<T, R>(
     result: skerry_storage::Result<T>,
-    done: impl FnOnce(T) -> R,
-    refused: impl FnOnce(Option<errorpb::Error>, String) -> R,
+    on_success: impl FnOnce(T) -> R,
+    on_error: impl FnOnce(Option<errorpb::Error>, String) -> R,
 ) -> Result<Response<R>, Status> {
     let error = match result {
-        Ok(value) => return Ok(Response::new(done(value))),
+        Ok(value) => return Ok(Response::new(on_success(value))),
         Err(error) => error,
     };
+
     match error.into_wire() {
         WireError::Region(region_error) => {
-            Ok(Response::new(refused(Some(*region_error), String::new())))
+            Ok(Response::new(on_error(Some(*region_error), String::new())))
         }
-        WireError::Text(text) => Ok(Response::new(refused(None, text))),
+        WireError::Text(text) => Ok(Response::new(on_error(None, text))),
         WireError::Unknown(text) => Err(Status::unknown(text)),
         WireError::DeadlineExceeded(text) => Err(Status::deadline_exceeded(text)),
         WireError::Unavailable(text) => Err(Status::unavailable(text)),
@@ -350,51 +391,59 @@ pub(super) fn finish<T, R>(
     }
 }
 
-/// Like [`finish`], for a client that decodes the boundaries of regions.
+/// Like [`finish`], for clients that decode region boundaries: omits regions that they cannot decode from the error.
 pub(super) fn finish_encoded<T, R>(
     result: skerry_storage::Result<T>,
-    done: impl FnOnce(T) -> R,
-    refused: impl FnOnce(Option<errorpb::Error>, String) -> R,
+    on_success: impl FnOnce(T) -> R,
+    on_error: impl FnOnce(Option<errorpb::Error>, String) -> R,
 ) -> Result<Response<R>, Status> {
-    finish(result, done, |mut region_error, text| {
-        // The Go client takes a boundary at a raw key for a broken response, and retries with its old region.
-        if let Some(stale) = region_error.as_mut().and_then(|it| it.epoch_not_match.as_mut()) {
+    finish(result, on_success, |mut region_error, text| {
+        // The Go client treats a boundary at a raw key as a broken response, and retries with its old region.
+        if let Some(stale) = region_error.as_mut().and_then(|error| error.epoch_not_match.as_mut())
+        {
             stale
                 .current_regions
-                .retain(|it| is_decodable(&it.start_key) && is_decodable(&it.end_key));
+                .retain(|region| is_decodable(&region.start_key) && is_decodable(&region.end_key));
         }
-        refused(region_error, text)
+        on_error(region_error, text)
     })
 }
 
 /// Like [`finish_encoded`], for replies that carry a `KeyError`. An error text becomes its `abort` field.
 pub(super) fn finish_txn<T, R>(
     result: txn::Result<T>,
-    done: impl FnOnce(T) -> R,
-    refused: impl FnOnce(Option<errorpb::Error>, Option<kvrpcpb::KeyError>) -> R,
+    on_success: impl FnOnce(T) -> R,
+    on_error: impl FnOnce(Option<errorpb::Error>, Option<kvrpcpb::KeyError>) -> R,
 ) -> Result<Response<R>, Status> {
     let result = match result {
         Ok(value) => Ok(value),
         Err(txn::Error::Other(error)) => Err(*error),
-        Err(about_key) => {
-            let error = about_key.to_wire().expect("only the variant above has no such form");
-            return Ok(Response::new(refused(None, Some(error))));
+        Err(key_error) => {
+            let error = key_error.to_wire().expect("every key error has a wire form");
+            return Ok(Response::new(on_error(None, Some(error))));
         }
     };
-    finish_encoded(result, done, |region_error, text| {
-        let never = || kvrpcpb::KeyError { abort: text, ..Default::default() };
-        let error = region_error.is_none().then(never);
-        refused(region_error, error)
+
+    finish_encoded(result, on_success, |region_error, text| {
+        let error = match region_error {
+            Some(_) => None,
+            None => Some(kvrpcpb::KeyError { abort: text, ..Default::default() }),
+        };
+        on_error(region_error, error)
     })
 }
 
 /// Returns a call's time limit. A tenth of the client's timeout is left for the response to travel back: a precise
 /// error is more useful than a client-side timeout.
-fn call_timeout(from_client: Option<Duration>, max_execution_duration_ms: u64) -> Duration {
-    let execution =
-        (max_execution_duration_ms > 0).then(|| Duration::from_millis(max_execution_duration_ms));
-    let from_client = from_client.map(|timeout| timeout / 10 * 9);
-    [from_client, execution].into_iter().flatten().fold(TIMEOUT_MAX, Duration::min)
+fn call_timeout(client_timeout: Option<Duration>, max_execution_duration_ms: u64) -> Duration {
+    let mut timeout = TIMEOUT_MAX;
+    if let Some(client_timeout) = client_timeout {
+        timeout = timeout.min(client_timeout / 10 * 9);
+    }
+    if max_execution_duration_ms > 0 {
+        timeout = timeout.min(Duration::from_millis(max_execution_duration_ms));
+    }
+    timeout
 }
 
 /// Parses the `grpc-timeout` header: up to eight digits and a unit. Returns `None` for anything else.
@@ -404,6 +453,7 @@ fn grpc_timeout(metadata: &MetadataMap) -> Option<Duration> {
     if digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
+
     let number: u64 = digits.parse().ok()?;
     match unit {
         "H" => Some(Duration::from_secs(number * 3_600)),
@@ -442,9 +492,9 @@ mod tests {
         };
         let current = [("", "raw"), ("raw", ""), ("", "")].map(region).to_vec();
         let stale = Error::from(Refusal::EpochNotMatch(current));
-        let told = finish_txn(Err(stale.into()), |()| None, |error, _| error?.epoch_not_match);
-        let told = told.expect("a response").into_inner().expect("a region error");
-        assert_eq!(told.current_regions, [Region::default()]);
+        let response = finish_txn(Err(stale.into()), |()| None, |error, _| error?.epoch_not_match);
+        let response = response.expect("a response").into_inner().expect("a region error");
+        assert_eq!(response.current_regions, [Region::default()]);
     }
 
     #[test]

@@ -9,13 +9,17 @@ use skerry_proto::watchpb::{
 
 use crate::metrics::requests::Access;
 
+/// The properties that every request of a client has.
 pub(super) trait ClientRequest {
     /// The name of the RPC.
     const METHOD: &'static str;
+    /// Whether the request reads or writes.
     const ACCESS: Access;
 
+    /// Returns the context, which names the request's region.
     fn context(&self) -> Option<&Context>;
 
+    /// Returns the key by which the request is recorded and its quota is looked up.
     fn first_key(&self) -> Option<&Bytes>;
 }
 
@@ -55,7 +59,7 @@ impl<T: KeyField> KeyField for Vec<T> {
 }
 
 /// Implements [`ClientRequest`] from rows of: request type, RPC name, access, and the field with the keys, if any.
-macro_rules! table {
+macro_rules! client_requests {
     ($($request:ident $method:literal $access:ident $($keys:ident)?;)*) => {$(
         impl ClientRequest for $request {
             const METHOD: &'static str = $method;
@@ -66,13 +70,14 @@ macro_rules! table {
             }
 
             fn first_key(&self) -> Option<&Bytes> {
+                // Expands to just `None` for a request without a key field.
                 None$(.or(self.$keys.first_key()))?
             }
         }
     )*};
 }
 
-table! {
+client_requests! {
     RawGetRequest "RawGet" Read key;
     RawBatchGetRequest "RawBatchGet" Read keys;
     RawScanRequest "RawScan" Read start_key;

@@ -25,7 +25,7 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::BatchCommandsEmptyResponse;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd as Command;
 use skerry_proto::tikvpb::batch_commands_response::Response;
-use skerry_proto::tikvpb::batch_commands_response::response::Cmd as Answer;
+use skerry_proto::tikvpb::batch_commands_response::response::Cmd as CommandResponse;
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use tonic::{Code, Request, Status};
 
@@ -34,7 +34,7 @@ use super::{KvService, Reply};
 /// The longest delay that an `Empty` command may request.
 const DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// Whether a command that was not answered may have changed something.
+/// Whether a command can change data, which matters if its outcome is unknown.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Read,
@@ -46,49 +46,50 @@ enum Kind {
 pub(super) struct UnknownOutcome;
 
 /// Generates [`run`] from rows of: command, kind, unary RPC name, handler, response type.
-macro_rules! table {
-    ($($command:ident $kind:ident $name:literal $method:ident $answer:ident;)*) => {
+macro_rules! dispatch_commands {
+    ($($command:ident $kind:ident $name:literal $method:ident $response:ident;)*) => {
         /// Runs one command and returns its response.
         pub(super) async fn run(
             service: &KvService,
             command: Command,
         ) -> Result<Response, UnknownOutcome> {
-            let begun = SystemClock.monotonic();
+            let started_at = SystemClock.monotonic();
             let (name, code, cmd) = match command {
                 $(Command::$command(request) => {
-                    let answered = match as_call(service, concat!("/tikvpb.Tikv/", $name), *request) {
+                    let result = match unary_request(service, concat!("/tikvpb.Tikv/", $name), *request) {
                         Ok(request) => service.$method(request).await,
                         Err(refusal) => Err(refusal),
                     };
-                    let refused = |error| {
-                        $answer { region_error: Some(error), ..Default::default() }
+                    let on_error = |error| {
+                        $response { region_error: Some(error), ..Default::default() }
                     };
-                    let (code, answer) = to_stream(answered, Kind::$kind, refused);
-                    ($name, code, answer.map(|answer| answer.map(Answer::$command)))
+                    let (code, response) = to_stream_response(result, Kind::$kind, on_error);
+                    ($name, code, response.map(|response| response.map(CommandResponse::$command)))
                 })*
                 Command::BroadcastTxnStatus(request) => {
-                    let answered = service.broadcast_txn_status(Request::new(*request)).await;
-                    let answer = answered.map(|answer| answer.into_inner()).unwrap_or_default();
-                    let answer = Some(Answer::BroadcastTxnStatus(answer));
-                    ("BroadcastTxnStatus", Code::Ok, Ok(answer))
+                    let result = service.broadcast_txn_status(Request::new(*request)).await;
+                    let response = result.map(|response| response.into_inner()).unwrap_or_default();
+                    let response = Some(CommandResponse::BroadcastTxnStatus(response));
+                    ("BroadcastTxnStatus", Code::Ok, Ok(response))
                 }
                 Command::Empty(request) => {
                     let delay = Duration::from_millis(request.delay_time).min(DELAY_MAX);
                     if !delay.is_zero() {
                         tokio::time::sleep(delay).await;
                     }
-                    let answer = BatchCommandsEmptyResponse { test_id: request.test_id };
-                    ("Empty", Code::Ok, Ok(Some(Answer::Empty(answer))))
+                    let response = BatchCommandsEmptyResponse { test_id: request.test_id };
+                    ("Empty", Code::Ok, Ok(Some(CommandResponse::Empty(response))))
                 }
             };
-            let duration = SystemClock.monotonic().saturating_sub(begun);
-            service.setup.metrics.record_rpc(name, code_text(code), duration);
+
+            let duration = SystemClock.monotonic().saturating_sub(started_at);
+            service.env.metrics.record_rpc(name, code_text(code), duration);
             cmd.map(|cmd| Response { cmd })
         }
     };
 }
 
-table! {
+dispatch_commands! {
     RawGet Read "RawGet" raw_get RawGetResponse;
     RawBatchGet Read "RawBatchGet" raw_batch_get RawBatchGetResponse;
     RawScan Read "RawScan" raw_scan RawScanResponse;
@@ -120,11 +121,11 @@ table! {
 }
 
 /// Checks the role of the stream's client for one command, and returns the request of the unary call.
-fn as_call<T>(service: &KvService, path: &str, command: T) -> Result<Request<T>, Status> {
+fn unary_request<T>(service: &KvService, path: &str, command: T) -> Result<Request<T>, Status> {
     let mut request = Request::new(command);
     if let Some(caller) = &service.caller {
         caller.check_command(path)?;
-        // Only then does the handler need it, and an extension costs an allocation.
+        // The handler needs the caller only to check its scope, and an extension costs an allocation.
         if caller.scope().is_some() {
             request.extensions_mut().insert(caller.clone());
         }
@@ -132,27 +133,30 @@ fn as_call<T>(service: &KvService, path: &str, command: T) -> Result<Request<T>,
     Ok(request)
 }
 
-/// Converts a handler's result to its status code and its response on a stream.
-fn to_stream<R>(
-    answered: Reply<R>,
+/// Converts a handler's result to its status code, for the metrics, and to its response on a stream. The response is
+/// `None` for an unsupported command.
+fn to_stream_response<R>(
+    result: Reply<R>,
     kind: Kind,
-    refused: impl FnOnce(errorpb::Error) -> R,
+    on_error: impl FnOnce(errorpb::Error) -> R,
 ) -> (Code, Result<Option<R>, UnknownOutcome>) {
-    let status = match answered {
+    let status = match result {
         Ok(response) => return (Code::Ok, Ok(Some(response.into_inner()))),
         Err(status) => status,
     };
-    let answer = match (kind, status.code()) {
+
+    let response = match (kind, status.code()) {
         (_, Code::Unimplemented) => Ok(None),
         (Kind::Write, Code::Unknown | Code::DeadlineExceeded) => Err(UnknownOutcome),
-        _ => Ok(Some(refused(region_error(kind, &status)))),
+        _ => Ok(Some(on_error(region_error(kind, &status)))),
     };
-    (status.code(), answer)
+    (status.code(), response)
 }
 
+/// Returns the region error that stands in for `status` on a stream.
 fn region_error(kind: Kind, status: &Status) -> errorpb::Error {
     let mut error = errorpb::Error { message: status.message().to_string(), ..Default::default() };
-    if (kind, status.code()) == (Kind::Read, Code::DeadlineExceeded) {
+    if kind == Kind::Read && status.code() == Code::DeadlineExceeded {
         // Clients match on this exact text.
         let reason = "deadline is exceeded".to_string();
         error.server_is_busy = Some(errorpb::ServerIsBusy { reason, ..Default::default() });
@@ -175,6 +179,7 @@ fn code_text(code: Code) -> &'static str {
         Code::Unimplemented => "12",
         Code::Unavailable => "14",
         Code::DataLoss => "15",
+        // All other codes count as INTERNAL.
         _ => "13",
     }
 }
@@ -185,17 +190,17 @@ mod tests {
 
     #[test]
     fn what_may_have_happened_is_not_answered() {
-        let convert = |kind, status| to_stream(Err(status), kind, |error| error).1;
+        let convert = |kind, status| to_stream_response(Err(status), kind, |error| error).1;
         for lost in [Status::deadline_exceeded("late"), Status::unknown("the outcome is unknown")] {
             assert_eq!(convert(Kind::Write, lost.clone()), Err(UnknownOutcome));
-            assert!(convert(Kind::Read, lost).is_ok_and(|answer| answer.is_some()));
+            assert!(convert(Kind::Read, lost).is_ok_and(|response| response.is_some()));
         }
         let busy = convert(Kind::Read, Status::deadline_exceeded("late")).expect("an answer");
         let busy = busy.and_then(|error| error.server_is_busy).expect("asked again");
         assert_eq!(busy.reason, "deadline is exceeded");
         let stopping = convert(Kind::Write, Status::unavailable("stopping"));
-        let only_words = errorpb::Error { message: "stopping".into(), ..Default::default() };
-        assert_eq!(stopping, Ok(Some(only_words)));
+        let message_only = errorpb::Error { message: "stopping".into(), ..Default::default() };
+        assert_eq!(stopping, Ok(Some(message_only)));
         assert_eq!(convert(Kind::Write, Status::unimplemented("never")), Ok(None));
     }
 }

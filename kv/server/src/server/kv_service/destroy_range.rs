@@ -5,8 +5,9 @@
 //! 3. Have the leader of each region delete its transactional keys, if the local replica has any. Only a leader can
 //!    order that with running transactions, whose keys outside the range must not be lost.
 //!
-//! A replica that cannot catch up, behind a broken link or on a full disk, will still apply older writes to the range.
-//! So the leaders then delete both kinds of keys through raft, which it applies after those writes.
+//! A replica that cannot catch up, because of a broken link or a full disk, will still apply older writes to the range
+//! later. In that case the leaders delete both raw and transactional keys through raft, so that the replica applies the
+//! deletion after those writes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +33,7 @@ use super::store::StoreHandler;
 use super::txn::into_storage_error;
 use super::{KvService, Reply};
 
-/// How long the replicas may take to catch up before a range is destroyed. One without a leader would take forever.
+/// How long the replicas may take to catch up before a range is destroyed. A replica without a leader never would.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Replicas that catch up concurrently.
@@ -44,7 +45,7 @@ const DELETION_TIMEOUT: Duration = Duration::from_secs(50);
 const DELETION_CONCURRENCY: usize = 4;
 
 impl KvService {
-    /// Gives the service a way to the leaders on other stores. Call it before the first request.
+    /// Sets the client through which the service reaches leaders on other stores. Call it before the first request.
     pub(crate) fn set_client(&self, client: &Client) {
         let options = Options::default().with_timeout(DELETION_TIMEOUT);
         self.store.client.get_or_init(|| client.with_options(options));
@@ -57,30 +58,38 @@ impl StoreHandler {
         request: Request<UnsafeDestroyRangeRequest>,
         raw_store: &RawStore,
     ) -> Reply<UnsafeDestroyRangeResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let command = UnsafeDestroyRange { start: request.start_key, end: request.end_key };
         let destroy = async {
-            // As text, or the call would report the error of a region, which it does not name.
-            let checked = self.txn.check_deletion_bounds(&command.start, &command.end);
-            checked.map_err(|error| txn::Error::Invalid(error.to_string()))?;
+            // Convert the error to text. Otherwise `Call::read` would look for a region error, although this call names
+            // no region.
+            self.txn
+                .check_deletion_bounds(&command.start, &command.end)
+                .map_err(|error| txn::Error::Invalid(error.to_string()))?;
             let raw_ranges = command.raw_ranges(self.txn.key_codec().version)?;
+
             call.wait_until_deletions_allowed(raw_store).await.map_err(incomplete_error)?;
             let has_caught_up = self.catch_up(&command).await;
             self.destroy_raw_pairs(&command, raw_ranges, raw_store).await?;
 
-            // Only now, because a store that lags for its full disk needs the space.
+            // The raw pairs were dropped first, because a store that lags due to a full disk needs the space.
             if !has_caught_up {
                 return self.delete_through_leaders(&command).await.map_err(incomplete_error);
             }
 
             let mut regions = self.storage.regions();
             regions.retain(|region| command.overlaps(region));
-            let delete = |region| self.delete_transactional_keys(&command, region);
-            let deletions: Vec<_> = regions.into_iter().map(delete).collect();
-            let deleted =
-                stream::iter(deletions).buffer_unordered(DELETION_CONCURRENCY).try_collect::<()>();
-            deleted.await.map_err(incomplete_error)
+            let deletions: Vec<_> = regions
+                .into_iter()
+                .map(|region| self.delete_transactional_keys(&command, region))
+                .collect();
+            stream::iter(deletions)
+                .buffer_unordered(DELETION_CONCURRENCY)
+                .try_collect::<()>()
+                .await
+                .map_err(incomplete_error)
         };
+
         finish(
             call.read(destroy).await.map_err(into_storage_error),
             |()| UnsafeDestroyRangeResponse::default(),
@@ -91,7 +100,7 @@ impl StoreHandler {
     /// Waits until the range's local replicas have applied all writes acknowledged before this call. Returns
     /// `false` if one has not.
     async fn catch_up(&self, command: &UnsafeDestroyRange) -> bool {
-        // An election or a split fails an attempt only briefly.
+        // An election or a split makes attempts fail for a short time, so retry.
         let attempts = async {
             while !self.try_to_catch_up(command).await {
                 tokio::time::sleep(CATCH_UP_RETRY_INTERVAL).await;
@@ -100,6 +109,8 @@ impl StoreHandler {
         tokio::time::timeout(CATCH_UP_TIMEOUT, attempts).await.is_ok()
     }
 
+    /// Makes a replica read on each local replica of the range, which waits until that replica has caught up with its
+    /// leader. Returns whether all reads have succeeded.
     async fn try_to_catch_up(&self, command: &UnsafeDestroyRange) -> bool {
         let version = self.txn.key_codec().version;
         let regions = self.storage.regions().into_iter().filter(|region| command.overlaps(region));
@@ -107,54 +118,63 @@ impl StoreHandler {
             let context = RequestContext::for_local_leader(&region, self.store_id, version);
             self.storage.async_snapshot(&RequestContext { replica_read: true, ..context })
         });
+
         stream::iter(views)
             .buffer_unordered(CATCH_UP_CONCURRENCY)
             .all(|view| std::future::ready(view.is_ok()))
             .await
     }
 
-    /// Step 2. Returns once it is durable.
+    /// Drops the raw pairs in `ranges` from the data engine, without raft. Returns once the deletion is durable.
     async fn destroy_raw_pairs(
         &self,
         command: &UnsafeDestroyRange,
         ranges: Vec<KeyRange>,
         raw_store: &RawStore,
     ) -> Result<()> {
-        // Watches and backups learn of it from the scheduler's record, which names transactional keys. With API V1 the
-        // raw keys may lie in other regions than those.
+        // Watches and backups learn of the deletion from the scheduler's record, which names transactional keys. With
+        // API V1 the raw keys may lie in other regions, so their resolved timestamps are held back separately.
         let resolved = self.txn.resolved_ts().cloned();
         let raw_bounds = KeyBounds::new(&command.start, &command.end);
         let hold = resolved.as_ref().map(|resolved| resolved.hold(raw_bounds));
         let guards = (hold, self.txn.begin_deletion(&command.transactional_range()).await?);
 
-        // Dropping whole files also takes them from older views. While a backup has some, tombstones must do.
-        let no_cuts = raw_store.cuts().try_block_cuts();
+        // Dropping whole files also removes their pairs from older views. While a backup holds such views, write range
+        // tombstones instead.
+        let cut_blocker = raw_store.cuts().try_block_cuts();
         let engine = Arc::clone(&self.engine);
-        let destroyed = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
+            // The task owns the guards, because it keeps running if the call is cancelled.
             let _guards = guards;
             record_destroyed_ranges(&*engine, &ranges, now_seconds(&SystemClock))?;
+
             let mut tombstones = WriteBatch::new();
             for range in ranges {
-                if no_cuts.is_some() {
+                if cut_blocker.is_some() {
                     engine.destroy_range(ColumnFamily::Raw, &range)?;
                 } else {
                     tombstones.delete_range(ColumnFamily::Raw, range);
                 }
             }
-            let written = engine.write(tombstones, Durability::Synced);
+
+            let result = engine.write(tombstones, Durability::Synced);
             if let Some(resolved) = resolved {
                 resolved.on_range_destroyed();
             }
-            written
+            result
         });
-        let unknown = |_| Error::Unknown("the store stopped meanwhile".to_string());
-        Ok(destroyed.await.map_err(unknown)?.map_err(Error::from)?)
+
+        let result = task
+            .await
+            .map_err(|_| Error::Unknown("the store stopped during the deletion".to_string()))?;
+        Ok(result.map_err(Error::from)?)
     }
 
-    /// Replaces step 3 if a local replica lags, and so cannot tell which keys exist.
+    /// Deletes the whole range through raft. This is needed if a local replica lags, and so cannot tell which keys
+    /// exist.
     async fn delete_through_leaders(&self, command: &UnsafeDestroyRange) -> Result<()> {
-        let lag = format!("a replica on {} is behind its leader", self.store_id);
-        let Some(client) = self.client.get() else { return Err(txn::Error::Invalid(lag)) };
+        let lag_message = format!("a replica on {} is behind its leader", self.store_id);
+        let Some(client) = self.client.get() else { return Err(txn::Error::Invalid(lag_message)) };
         let client = client.with_deadline(DELETION_TIMEOUT - CATCH_UP_TIMEOUT);
 
         let UnsafeDestroyRange { start, end } = command;
@@ -162,10 +182,10 @@ impl StoreHandler {
             client.delete_transactional_range(start.clone(), end.clone()).await?;
             client.delete_raw_wire_range(start.clone(), end.clone()).await
         };
-        delete.await.map_err(|error| txn::Error::Invalid(format!("{lag}, and {error}")))
+        delete.await.map_err(|error| txn::Error::Invalid(format!("{lag_message}, and {error}")))
     }
 
-    /// Step 3, for one region.
+    /// Has the leader of `region` delete its transactional keys in the range, if the local replica has any.
     async fn delete_transactional_keys(
         &self,
         command: &UnsafeDestroyRange,
@@ -179,12 +199,15 @@ impl StoreHandler {
         let Some(deletion) = self.txn.run_on_read_pool(search).await? else { return Ok(()) };
 
         let Some(client) = self.client.get() else {
+            // A store without ports is the only store, so it leads the region itself.
             let permit =
                 self.txn.permits().acquire(deletion.start.len() + deletion.end.len()).await;
             return self.txn.delete_range(&context, &deletion, permit).await;
         };
-        let deleted = client.delete_transactional_range(deletion.start, deletion.end).await;
-        deleted.map_err(|error| txn::Error::Invalid(error.to_string()))
+        client
+            .delete_transactional_range(deletion.start, deletion.end)
+            .await
+            .map_err(|error| txn::Error::Invalid(error.to_string()))
     }
 }
 

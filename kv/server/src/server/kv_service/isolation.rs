@@ -1,15 +1,18 @@
-//! Keeps a limited client from reaching the transactions of others through timestamps. [`super::scope`] checks keys.
+//! Keeps a limited client from affecting the transactions of others through timestamps. [`super::scope`] checks keys.
 //!
-//! | a limited client names | which could | so |
-//! | --- | --- | --- |
-//! | a future timestamp | raise `max_ts`, and hide the commits of others | the scheduler must have reached it |
-//! | another's start timestamp | mislead a client of all keys | that client's outcomes are checked ([`LockResolver`]) |
-//! | the same | have that client release a pessimistic lock | that request is checked too ([`NON_OWNER_TS`]) |
-//! | the same, in lock waits | forge a deadlock | such cycles do not count ([`skerry_storage::txn::lock_waits`]) |
-//! | a huge TTL | block backups long after the client has gone | it is shortened |
+//! A *limited* client may use only the keys in its scope, but it can put any timestamp in a request:
 //!
-//! What it does not do: it does not separate clients that may write the same keys. So the outcomes that a limited
-//! client names for its keys are believed: it has met only locks in its own scope.
+//! * A future timestamp could raise `max_ts` and hide the commits of others. So the scheduler must have reached it.
+//! * A lock with another transaction's start timestamp could mislead an unrestricted client about the outcome of that
+//!   transaction. So the store verifies the outcomes that unrestricted clients report ([`LockResolver`]).
+//! * Such a forged lock could also make an unrestricted client release the real transaction's pessimistic locks. So the
+//!   store verifies that request too ([`NON_OWNER_TS`]).
+//! * A lock wait with another transaction's start timestamp could forge a deadlock. So such cycles are ignored
+//!   ([`skerry_storage::txn::lock_waits`]).
+//! * A huge TTL could block backups long after the client has gone. So the TTL is shortened.
+//!
+//! What it does not do: it does not separate clients that may write the same keys. The outcomes that a limited client
+//! reports for its keys are therefore trusted: it has encountered only locks in its own scope.
 
 use skerry_proto::kvrpcpb::{LockInfo, Op};
 use skerry_proto::types::Ts;
@@ -24,11 +27,12 @@ use super::call::Call;
 /// How long a limited client's lock may outlive its request. TiKV's clients ask for no more, and then send heartbeats.
 const REMAINING_TTL_MS_MAX: u64 = 120_000;
 
-/// The `for_update_ts` that a client of all keys is told for the pessimistic locks of other transactions.
+/// The `for_update_ts` that is reported to an unrestricted client for the pessimistic locks of other transactions.
 ///
-/// A PessimisticRollback does not say whether it comes from the lock's owner, or from a client that takes the owner for
+/// A PessimisticRollback does not say whether it comes from the lock's owner, or from a client that considers the owner
 /// dead. But the owner sends its own `for_update_ts`, and other clients repeat the one that the store has reported.
-/// It is above that of any lock, but is not [`Ts::MAX`], with which our own client releases its locks.
+/// This value is above the `for_update_ts` of any lock, but is not [`Ts::MAX`], with which Skerry's client releases its
+/// locks.
 pub(super) const NON_OWNER_TS: Ts = Ts::compose(Ts::MAX.physical_ms(), 0);
 
 impl Call<'_> {
@@ -39,20 +43,24 @@ impl Call<'_> {
         locks: impl IntoIterator<Item = &'a mut LockInfo>,
     ) {
         if self.resolver(store).is_some() {
-            locks.into_iter().for_each(mark_lock);
+            for lock in locks {
+                mark_lock(lock);
+            }
         }
     }
 
-    /// Checks a timestamp that may raise `max_ts`. [`Ts::MAX`] never does.
+    /// If the caller is limited, checks that the scheduler has reached `ts`, which may raise `max_ts`. [`Ts::MAX`] is
+    /// exempt, because it never raises `max_ts`.
     pub(super) async fn check_ts(&self, store: &TxnStore, ts: Ts) -> Result<()> {
         if self.limited_peer.is_none() || ts == Ts::MAX {
             return Ok(());
         }
-        // Boxed, so that the futures of all calls need no space for it.
+        // Boxed, so that this check does not enlarge the future of every call.
         Box::pin(store.check_issued_strictly(ts)).await
     }
 
-    /// Like [`Call::check_ts`], until the deadline. A lock's start timestamp raises `max_ts` when others check it.
+    /// Runs [`Call::check_ts`] on the timestamps of a write command, within the deadline. That includes the start
+    /// timestamp of its locks, which raises `max_ts` when others check the transaction's status.
     pub(super) async fn check_command(
         &self,
         store: &TxnStore,
@@ -61,6 +69,7 @@ impl Call<'_> {
         if self.limited_peer.is_none() {
             return Ok(());
         }
+
         let ts = command.required_max_ts().max(command.locking_start_ts().unwrap_or(Ts::ZERO));
         self.read(self.check_ts(store, ts)).await
     }
@@ -70,16 +79,22 @@ impl Call<'_> {
         if self.limited_peer.is_none() {
             return ttl_ms;
         }
+
         let now = store.horizon().unwrap_or(start_ts);
-        ttl_ms.min(now.physical_ms().saturating_sub(start_ts.physical_ms()) + REMAINING_TTL_MS_MAX)
+        let txn_age_ms = now.physical_ms().saturating_sub(start_ts.physical_ms());
+        ttl_ms.min(txn_age_ms + REMAINING_TTL_MS_MAX)
     }
 
-    /// Returns a resolver if the caller may have learned the outcomes that it names from forged locks.
+    /// Returns a resolver if the outcomes that the caller reports must be verified, because it may have learned them
+    /// from forged locks.
     pub(super) fn resolver<'a>(&self, store: &'a TxnStore) -> Option<LockResolver<'a>> {
-        store.resolver().filter(|_| store.has_limited_clients() && self.limited_peer.is_none())
+        let resolver = store.resolver()?;
+        let may_be_misled = store.has_limited_clients() && self.limited_peer.is_none();
+        may_be_misled.then_some(resolver)
     }
 
-    /// Runs `read` by `rules`. If it has passed a lock by a wrong outcome, runs it again so that it reports the lock.
+    /// Runs `read` with `rules`. If the read has bypassed a lock because the caller reported a wrong outcome, runs it
+    /// again without the reported outcomes, so that it returns the lock.
     pub(super) async fn read_with_rules<T: MaybeLocked, F: Future<Output = Result<T>>>(
         &self,
         store: &TxnStore,
@@ -87,43 +102,53 @@ impl Call<'_> {
         read: impl Fn(ReadRules) -> F,
     ) -> Result<T> {
         self.check_ts(store, rules.ts).await?;
-        let names_outcomes = !rules.resolved_locks.is_empty() || !rules.committed_locks.is_empty();
-        if let Some(mut resolver) = self.resolver(store).filter(|_| names_outcomes) {
-            let passed = BypassedLocks::default();
-            let answer =
-                read(ReadRules { bypassed_locks: Some(passed.clone()), ..rules.clone() }).await?;
-            let mut is_right = true;
-            for lock in passed.take() {
-                is_right = is_right && Box::pin(resolver.verify_bypass(&rules, &lock)).await;
+
+        let reports_outcomes =
+            !rules.resolved_locks.is_empty() || !rules.committed_locks.is_empty();
+        if let Some(mut resolver) = self.resolver(store)
+            && reports_outcomes
+        {
+            let bypassed = BypassedLocks::default();
+            let output =
+                read(ReadRules { bypassed_locks: Some(bypassed.clone()), ..rules.clone() }).await?;
+
+            let mut all_verified = true;
+            for lock in bypassed.take() {
+                all_verified =
+                    all_verified && Box::pin(resolver.verify_bypass(&rules, &lock)).await;
             }
-            if is_right {
-                return Ok(answer);
+            if all_verified {
+                return Ok(output);
             }
+
             rules.resolved_locks.clear();
             rules.committed_locks.clear();
         }
+
         store
             .contention()
-            .retry_while_locked(rules.ts, || read(rules.clone()), |time| self.backoff(time))
+            .retry_while_locked(rules.ts, || read(rules.clone()), |duration| self.backoff(duration))
             .await
     }
 
-    /// Resolves those `wanted` locks whose transactions have ended: on `keys`, or without any in the whole region.
+    /// Resolves the locks that match `filter` and whose transactions have ended. Looks at `keys`, or at the whole
+    /// region if `keys` is empty.
     pub(super) async fn resolve_checked(
         &self,
         mut resolver: LockResolver<'_>,
         keys: Result<Vec<Key>>,
-        wanted: impl LockFilter,
+        filter: impl LockFilter,
     ) -> Result<()> {
         let keys = self.prefer_region_error(keys).await?;
         let resolve = async {
             if keys.is_empty() {
-                resolver.resolve_region(&self.context, wanted).await
+                resolver.resolve_region(&self.context, filter).await
             } else {
-                resolver.resolve_keys(&self.context, &keys, wanted).await
+                resolver.resolve_keys(&self.context, &keys, filter).await
             }
         };
         self.read(Box::pin(resolve)).await?;
+
         match resolver.failure() {
             Some(_) => Err(primary_unreachable()),
             None => Ok(()),
@@ -131,9 +156,12 @@ impl Call<'_> {
     }
 }
 
+/// Sets [`NON_OWNER_TS`] in a pessimistic lock, and in the pessimistic holders of a shared lock.
 fn mark_lock(lock: &mut LockInfo) {
     if matches!(lock.lock_type(), Op::PessimisticLock | Op::SharedPessimisticLock) {
         lock.lock_for_update_ts = NON_OWNER_TS.get();
     }
-    lock.shared_lock_infos.iter_mut().for_each(mark_lock);
+    for holder in &mut lock.shared_lock_infos {
+        mark_lock(holder);
+    }
 }

@@ -14,8 +14,9 @@ use skerry_storage::mvcc::Key;
 use skerry_storage::txn::error::Error;
 use skerry_storage::txn::lock_waits::LockWaitEdge;
 
+/// The number of waits that are kept.
 const ENTRIES_MAX: usize = 512;
-/// Longer tags are dropped, since clients control their size.
+/// The size limit of a wait's resource group tag. Longer tags are dropped, since clients control their size.
 const TAG_BYTES_MAX: usize = 1_024;
 
 /// A store's lock wait history.
@@ -27,7 +28,7 @@ pub(super) struct LockWaitHistory {
 /// A wait in progress. Dropping it adds the wait to the history.
 pub(super) struct LockWaitGuard {
     edge: LockWaitEdge,
-    since: Duration,
+    started_at: Duration,
     history: Arc<LockWaitHistory>,
 }
 
@@ -36,11 +37,12 @@ impl LockWaitHistory {
     pub(super) fn begin(
         self: &Arc<Self>,
         waiter: Ts,
-        in_the_way: &Error,
+        locked_error: &Error,
         tag: &Bytes,
     ) -> Option<LockWaitGuard> {
-        let Error::Locked { key, lock, .. } = in_the_way else { return None };
-        // A copy, because a slice would keep the whole request in memory.
+        let Error::Locked { key, lock, .. } = locked_error else { return None };
+
+        // Copy the tag, because a slice would keep the whole request in memory.
         let tag =
             if tag.len() > TAG_BYTES_MAX { Bytes::new() } else { Bytes::copy_from_slice(tag) };
         let edge = LockWaitEdge {
@@ -50,7 +52,7 @@ impl LockWaitHistory {
             tag,
             waited_ms: 0,
         };
-        Some(LockWaitGuard { edge, since: SystemClock.monotonic(), history: Arc::clone(self) })
+        Some(LockWaitGuard { edge, started_at: SystemClock.monotonic(), history: Arc::clone(self) })
     }
 
     /// Returns the waits, oldest first.
@@ -61,15 +63,16 @@ impl LockWaitHistory {
 
 impl Drop for LockWaitGuard {
     fn drop(&mut self) {
-        let waited = SystemClock.monotonic().saturating_sub(self.since).as_millis();
-        self.edge.waited_ms = u64::try_from(waited).unwrap_or(u64::MAX);
+        let waited_ms = SystemClock.monotonic().saturating_sub(self.started_at).as_millis();
+        self.edge.waited_ms = u64::try_from(waited_ms).unwrap_or(u64::MAX);
         // Fails only for an invalid key, which cannot have waiters.
         let Ok(entry) = self.edge.to_wire() else { return };
-        let mut ended = self.history.entries.lock();
-        if ended.len() == ENTRIES_MAX {
-            ended.pop_front();
+
+        let mut entries = self.history.entries.lock();
+        if entries.len() == ENTRIES_MAX {
+            entries.pop_front();
         }
-        ended.push_back(entry);
+        entries.push_back(entry);
     }
 }
 
@@ -81,15 +84,17 @@ mod tests {
 
     #[test]
     fn the_newest_are_kept_and_long_tags_are_not() {
-        let past = Arc::<LockWaitHistory>::default();
+        let history = Arc::<LockWaitHistory>::default();
         let lock = Lock::new(LockKind::Put, Bytes::from("k"), Ts::from(7), 1_000);
         let locked = Error::locked(&Key::from_user_key(b"k"), &lock);
         for waiter in 0..ENTRIES_MAX as u64 + 3 {
-            let waiting = past.begin(Ts::from(waiter), &locked, &Bytes::from(vec![1; 2_000]));
+            let waiting = history.begin(Ts::from(waiter), &locked, &Bytes::from(vec![1; 2_000]));
             assert!(waiting.is_some());
         }
-        assert!(past.begin(Ts::from(1), &Error::Invalid(String::new()), &Bytes::new()).is_none());
-        let list = past.list();
+        assert!(
+            history.begin(Ts::from(1), &Error::Invalid(String::new()), &Bytes::new()).is_none()
+        );
+        let list = history.list();
         assert_eq!(list.len(), ENTRIES_MAX);
         let newest = list.last().expect("there are some");
         let expected = (ENTRIES_MAX as u64 + 2, 7, &b"k"[..]);

@@ -1,4 +1,4 @@
-//! `tikvpb.Tikv` on the wire: one short method per call, each the same three steps.
+//! The `tikvpb.Tikv` gRPC service. Each call has one short method, and the raw calls all take the same three steps:
 //!
 //! 1. `Call::open` takes region, version and deadline out of the request.
 //! 2. The call runs on [`RawStore`]; writes first wait for their permit.
@@ -6,9 +6,9 @@
 //!    outcome is unknown. A reply without an `error` field carries the text in its first pair, where clients look for
 //!    it.
 //!
-//! Transactional calls do the same on [`TxnStore`], in `txn`. Region and store calls are in `store`,
-//! those of backups in `backup`, and those of watches in `watch`.
-//! `BatchCommands` streams are handled by `batch`, which calls the methods here.
+//! Transactional calls take the same steps on [`TxnStore`], in `txn`. Region and store calls are in `store`, backup
+//! calls in `backup`, and watch calls in `watch`. `BatchCommands` streams are handled by `batch`, which calls the
+//! methods here.
 //!
 //! Unsupported calls return UNIMPLEMENTED, the default of the generated trait. This module only translates: the
 //! semantics are in [`skerry_storage::raw`] and [`skerry_storage::txn`].
@@ -59,25 +59,19 @@ use txn::TxnHandler;
 pub struct KvService {
     raw: Arc<RawStore>,
     txn: TxnHandler,
-    /// Calls about the store itself.
+    /// Handles the calls about regions and the store itself.
     store: Arc<StoreHandler>,
-    setup: CallEnv,
-    /// In the copy that serves one `BatchCommands` stream: its client, if that has a certificate.
+    env: CallEnv,
+    /// The client of the `BatchCommands` stream that this clone serves, if the client has a certificate.
     caller: Option<Peer>,
 }
 
 impl KvService {
     /// Serves raw calls from `raw`, transactional calls from `txn`, and the rest from `store`.
     pub fn new(raw: Arc<RawStore>, txn: Arc<TxnStore>, store: StoreContext) -> KvService {
-        let home = Arc::new(StoreHandler::new(store, Arc::clone(&txn)));
-        let setup = home.setup.clone();
-        KvService {
-            raw,
-            txn: TxnHandler::new(txn, setup.clone()),
-            store: home,
-            setup,
-            caller: None,
-        }
+        let store = Arc::new(StoreHandler::new(store, Arc::clone(&txn)));
+        let env = store.env.clone();
+        KvService { raw, txn: TxnHandler::new(txn, env.clone()), store, env, caller: None }
     }
 
     /// Returns the regions that have a replica on this store.
@@ -90,21 +84,24 @@ impl KvService {
         self.store.txn.safe_points().enforced()
     }
 
-    /// Returns the copy that serves a `BatchCommands` stream of `peer`.
+    /// Returns a clone that serves a `BatchCommands` stream of `peer`.
     pub(super) fn for_peer(&self, peer: &Peer) -> KvService {
         KvService { caller: peer.has_certificate().then(|| peer.clone()), ..self.clone() }
     }
 
+    /// Returns the size limit of a response.
     pub(super) fn reply_bytes_max(&self) -> usize {
         self.store.txn.response_bytes_max()
     }
 
+    /// Returns the receiver of raft messages and snapshots. Fails in a store without a network.
     pub(super) fn raft_receiver(&self) -> Result<&RaftReceiver, Status> {
         let receiver = self.store.receiver.as_ref();
         receiver.ok_or_else(|| Status::unimplemented("this service receives no raft messages"))
     }
 }
 
+/// The result of a unary gRPC handler.
 type Reply<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
@@ -114,10 +111,10 @@ impl Tikv for KvService {
     }
 
     async fn raw_get(&self, request: Request<RawGetRequest>) -> Reply<RawGetResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
-        let got = call.read(self.raw.get(&call.context, &request.cf, &request.key)).await;
+        let (call, request) = Call::open(&self.env, request)?;
+        let result = call.read(self.raw.get(&call.context, &request.cf, &request.key)).await;
         finish(
-            got,
+            result,
             |value| RawGetResponse {
                 not_found: value.is_none(),
                 value: value.unwrap_or_default(),
@@ -131,7 +128,7 @@ impl Tikv for KvService {
         &self,
         request: Request<RawBatchGetRequest>,
     ) -> Reply<RawBatchGetResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let read = self.raw.batch_get(&call.context, &request.cf, request.keys);
         finish_pairs(call.read(read).await, |region_error, pairs| RawBatchGetResponse {
             region_error,
@@ -140,11 +137,12 @@ impl Tikv for KvService {
     }
 
     async fn raw_put(&self, request: Request<RawPutRequest>) -> Reply<RawPutResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let RawPutRequest { key, value, cf, ttl, for_cas, .. } = request;
         let bytes = key.len() + value.len();
         let puts = vec![Put { key, value, ttl_seconds: ttl }];
         let ordering = WriteOrdering::from_wire(for_cas);
+
         let write = |permit| self.raw.put(&call.context, &cf, puts, ordering, permit);
         finish(
             call.write_raw(&self.raw, bytes, write).await,
@@ -157,10 +155,11 @@ impl Tikv for KvService {
         &self,
         request: Request<RawBatchPutRequest>,
     ) -> Reply<RawBatchPutResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let RawBatchPutRequest { pairs, cf, ttl, ttls, for_cas, .. } = request;
         let bytes = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
         let ordering = WriteOrdering::from_wire(for_cas);
+
         let write = async |permit| {
             let ttls = expand_ttls(&ttls, ttl, pairs.len())?;
             let puts = pairs.into_iter().zip(ttls).map(|(pair, ttl_seconds)| Put {
@@ -170,6 +169,7 @@ impl Tikv for KvService {
             });
             self.raw.put(&call.context, &cf, puts.collect(), ordering, permit).await
         };
+
         finish(
             call.write_raw(&self.raw, bytes, write).await,
             |()| RawBatchPutResponse::default(),
@@ -178,10 +178,11 @@ impl Tikv for KvService {
     }
 
     async fn raw_delete(&self, request: Request<RawDeleteRequest>) -> Reply<RawDeleteResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let RawDeleteRequest { key, cf, for_cas, .. } = request;
         let bytes = key.len();
         let ordering = WriteOrdering::from_wire(for_cas);
+
         let write = |permit| self.raw.delete(&call.context, &cf, vec![key], ordering, permit);
         finish(
             call.write_raw(&self.raw, bytes, write).await,
@@ -194,10 +195,11 @@ impl Tikv for KvService {
         &self,
         request: Request<RawBatchDeleteRequest>,
     ) -> Reply<RawBatchDeleteResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let RawBatchDeleteRequest { keys, cf, for_cas, .. } = request;
         let bytes = keys.iter().map(Bytes::len).sum();
         let ordering = WriteOrdering::from_wire(for_cas);
+
         let write = |permit| self.raw.delete(&call.context, &cf, keys, ordering, permit);
         finish(
             call.write_raw(&self.raw, bytes, write).await,
@@ -207,40 +209,43 @@ impl Tikv for KvService {
     }
 
     async fn raw_scan(&self, request: Request<RawScanRequest>) -> Reply<RawScanResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let scan = Scan {
             ranges: vec![(request.start_key, request.end_key)],
             limit: request.limit,
             key_only: request.key_only,
             reverse: request.reverse,
         };
-        let scanned = call.read(self.raw.scan(&call.context, &request.cf, scan)).await;
-        finish_pairs(scanned, |region_error, kvs| RawScanResponse { region_error, kvs })
+
+        let result = call.read(self.raw.scan(&call.context, &request.cf, scan)).await;
+        finish_pairs(result, |region_error, kvs| RawScanResponse { region_error, kvs })
     }
 
     async fn raw_batch_scan(
         &self,
         request: Request<RawBatchScanRequest>,
     ) -> Reply<RawBatchScanResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let scan = Scan {
             ranges: to_key_pairs(request.ranges),
             limit: request.each_limit,
             key_only: request.key_only,
             reverse: request.reverse,
         };
-        let scanned = call.read(self.raw.scan(&call.context, &request.cf, scan)).await;
-        finish_pairs(scanned, |region_error, kvs| RawBatchScanResponse { region_error, kvs })
+
+        let result = call.read(self.raw.scan(&call.context, &request.cf, scan)).await;
+        finish_pairs(result, |region_error, kvs| RawBatchScanResponse { region_error, kvs })
     }
 
     async fn raw_delete_range(
         &self,
         request: Request<RawDeleteRangeRequest>,
     ) -> Reply<RawDeleteRangeResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let RawDeleteRangeRequest { start_key, end_key, cf, .. } = request;
         let bytes = start_key.len() + end_key.len();
         let range = (&start_key[..], &end_key[..]);
+
         let write = |permit| self.raw.delete_range(&call.context, &cf, range, permit);
         finish(
             call.write_raw(&self.raw, bytes, write).await,
@@ -253,10 +258,10 @@ impl Tikv for KvService {
         &self,
         request: Request<RawGetKeyTtlRequest>,
     ) -> Reply<RawGetKeyTtlResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
-        let got = call.read(self.raw.key_ttl(&call.context, &request.cf, &request.key)).await;
+        let (call, request) = Call::open(&self.env, request)?;
+        let result = call.read(self.raw.key_ttl(&call.context, &request.cf, &request.key)).await;
         finish(
-            got,
+            result,
             |ttl| RawGetKeyTtlResponse {
                 not_found: ttl.is_none(),
                 ttl: ttl.unwrap_or_default(),
@@ -271,10 +276,10 @@ impl Tikv for KvService {
     }
 
     async fn raw_compare_and_swap(&self, request: Request<RawCasRequest>) -> Reply<RawCasResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let RawCasRequest { key, value, cf, ttl, .. } = request;
         let bytes = key.len() + value.len();
-        let expected = (!request.previous_not_exist).then_some(request.previous_value);
+        let expected = if request.previous_not_exist { None } else { Some(request.previous_value) };
         let swap = if request.delete {
             Swap::Delete
         } else if request.keep_ttl {
@@ -282,8 +287,9 @@ impl Tikv for KvService {
         } else {
             Swap::Put { value, ttl_seconds: ttl }
         };
-        let swap = CompareAndSwap { key, expected, swap };
-        let write = |permit| self.raw.compare_and_swap(&call.context, &cf, swap, permit);
+        let command = CompareAndSwap { key, expected, swap };
+
+        let write = |permit| self.raw.compare_and_swap(&call.context, &cf, command, permit);
         finish(
             call.write_raw(&self.raw, bytes, write).await,
             |swapped| RawCasResponse {
@@ -300,11 +306,11 @@ impl Tikv for KvService {
         &self,
         request: Request<RawChecksumRequest>,
     ) -> Reply<RawChecksumResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let ranges = to_key_pairs(request.ranges);
-        let sum = call.read(self.raw.checksum(&call.context, request.algorithm, ranges)).await;
+        let result = call.read(self.raw.checksum(&call.context, request.algorithm, ranges)).await;
         finish(
-            sum,
+            result,
             |sum| RawChecksumResponse {
                 checksum: sum.checksum,
                 total_kvs: sum.total_pairs,
@@ -542,18 +548,25 @@ fn to_key_pairs(ranges: Vec<KeyRange>) -> Vec<(Bytes, Bytes)> {
 /// the application without retrying.
 fn finish_pairs<R>(
     result: skerry_storage::Result<Vec<KvPair>>,
-    form: impl Fn(Option<errorpb::Error>, Vec<KvPair>) -> R,
+    build_response: impl Fn(Option<errorpb::Error>, Vec<KvPair>) -> R,
 ) -> Reply<R> {
     if let Err(error @ Error::ResponseTooLarge { bytes_max }) = &result {
-        let entry_size = *bytes_max as u64;
-        let kind = errorpb::RaftEntryTooLarge { entry_size, ..Default::default() };
-        let message = error.to_string();
-        let raft_entry_too_large = Some(kind);
-        let error = errorpb::Error { message, raft_entry_too_large, ..Default::default() };
-        return Ok(Response::new(form(Some(error), Vec::new())));
+        let error = errorpb::Error {
+            message: error.to_string(),
+            raft_entry_too_large: Some(errorpb::RaftEntryTooLarge {
+                entry_size: *bytes_max as u64,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        return Ok(Response::new(build_response(Some(error), Vec::new())));
     }
-    let refused = |region_error, error| form(region_error, error_pair(error));
-    finish(result, |pairs| form(None, pairs), refused)
+
+    finish(
+        result,
+        |pairs| build_response(None, pairs),
+        |region_error, error| build_response(region_error, error_pair(error)),
+    )
 }
 
 /// Wraps an error text in a pair. Returns no pair if the text is empty.

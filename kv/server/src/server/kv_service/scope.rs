@@ -1,6 +1,7 @@
-//! Keeps a limited client to its keys. `Call::open` accepts only [`Keyed`] requests, so a new call cannot forget it.
+//! Restricts a limited client to the keys in its scope. `Call::open` accepts only [`Keyed`] requests, so a new call
+//! cannot omit the check.
 //!
-//! The primary and the secondary keys of a transaction count too: resolving its locks writes there.
+//! The primary and secondary keys of a transaction are checked too, because resolving its locks writes to them.
 
 use bytes::Bytes;
 use skerry_base::key_scope::KeyScope;
@@ -15,22 +16,25 @@ use skerry_storage::storage::RegionView;
 use skerry_storage::txn::{self, RegionCommand};
 use tonic::{Request, Status};
 
-/// A request that says which keys it uses.
+/// A request, or a part of one, whose keys can be checked against a scope.
 pub(super) trait Keyed {
+    /// Whether `scope` contains every key that the request uses.
     fn is_within(&self, scope: &KeyScope) -> bool;
 }
 
 /// Refuses a request for keys outside the scope of its sender. Returns the sender if it is a limited client.
 pub(super) fn check<T: Keyed>(request: &Request<T>) -> Result<Option<Peer>, Status> {
-    let peer = request.extensions().get::<Peer>();
-    match peer.zip(peer.and_then(Peer::scope)) {
-        Some((peer, scope)) if !request.get_ref().is_within(scope) => Err(peer.refuse_keys()),
-        limited => Ok(limited.map(|(peer, _)| peer.clone())),
+    let Some(peer) = request.extensions().get::<Peer>() else { return Ok(None) };
+    let Some(scope) = peer.scope() else { return Ok(None) };
+
+    if !request.get_ref().is_within(scope) {
+        return Err(peer.refuse_keys());
     }
+    Ok(Some(peer.clone()))
 }
 
 /// Implements [`Keyed`] from rows of: request, and the fields that hold its keys.
-macro_rules! keys {
+macro_rules! keyed_by_fields {
     ($($request:ident: $($field:ident),+;)*) => {$(
         impl Keyed for $request {
             fn is_within(&self, scope: &KeyScope) -> bool {
@@ -41,7 +45,7 @@ macro_rules! keys {
 }
 
 /// Implements [`Keyed`] from rows of: requests, and their condition.
-macro_rules! conditions {
+macro_rules! keyed_by_condition {
     ($($($request:ty),+ => $condition:expr;)*) => {$($(
         impl Keyed for $request {
             fn is_within(&self, scope: &KeyScope) -> bool {
@@ -52,7 +56,7 @@ macro_rules! conditions {
     )+)*};
 }
 
-keys! {
+keyed_by_fields! {
     KvPair: key;
     Mutation: key;
     RawGetRequest: key;
@@ -78,25 +82,32 @@ keys! {
     CheckSecondaryLocksRequest: keys;
     MvccGetByKeyRequest: key;
     ReadIndexRequest: ranges;
-    // Without keys, these two search the region, and leave out the locks of others.
+    // Without keys, these two requests search the whole region, and skip the locks outside the scope.
     ResolveLockRequest: keys;
     PessimisticRollbackRequest: keys;
 }
 
-conditions! {
+keyed_by_condition! {
     Bytes => |key, scope| scope.contains_key(key);
     KeyRange, RawDeleteRangeRequest, DeleteRangeRequest, ScanLockRequest =>
-        |it, scope| scope.contains_range(&it.start_key, &it.end_key);
-    RawScanRequest, ScanRequest => |it, scope| allows_scan(scope, &it.start_key, &it.end_key, it.reverse);
-    RawBatchScanRequest => |it, scope| {
-        it.ranges.iter().all(|range| allows_scan(scope, &range.start_key, &range.end_key, it.reverse))
+        |request, scope| scope.contains_range(&request.start_key, &request.end_key);
+    RawScanRequest, ScanRequest =>
+        |request, scope| allows_scan(scope, &request.start_key, &request.end_key, request.reverse);
+    RawBatchScanRequest => |request, scope| {
+        request.ranges.iter().all(|range| allows_scan(scope, &range.start_key, &range.end_key, request.reverse))
     };
-    SplitRegionRequest => |it, scope| match it.split_keys.is_empty() {
-        true => it.split_key.is_within(scope),
-        false => it.split_keys.is_within(scope),
+    SplitRegionRequest => |request, scope| {
+        if request.split_keys.is_empty() {
+            request.split_key.is_within(scope)
+        } else {
+            request.split_keys.is_within(scope)
+        }
     };
-    RegionsRequest, LogRequest, PageRequest, LocksRequest, DeletionsRequest =>
-        |it, scope| it.subject.as_ref().is_some_and(|it| scope.contains_range(&it.start_key, &it.end_key));
+    RegionsRequest, LogRequest, PageRequest, LocksRequest, DeletionsRequest => |request, scope| {
+        let Some(subject) = &request.subject else { return false };
+        scope.contains_range(&subject.start_key, &subject.end_key)
+    };
+    // Limited clients may never send these requests.
     UnsafeDestroyRangeRequest, MvccGetByStartTsRequest, ExportRequest, CutRequest, JobRequest => |_, _| false;
 }
 
@@ -106,15 +117,16 @@ impl<T: Keyed> Keyed for Vec<T> {
     }
 }
 
-/// A reverse scan starts at its upper bound.
+/// Whether `scope` contains the range of a scan. In a reverse scan, `start` is the upper bound.
 fn allows_scan(scope: &KeyScope, start: &[u8], end: &[u8], is_reverse: bool) -> bool {
     if is_reverse { scope.contains_range(end, start) } else { scope.contains_range(start, end) }
 }
 
-/// A search of a region for locks that leaves out those beyond the caller's scope.
+/// Wraps a search for the locks of a region, and skips the locks outside the caller's scope.
 #[derive(Clone)]
 pub(super) struct ScopedSearch<S: RegionCommand> {
     pub(super) search: S,
+    /// The caller, if it is a limited client.
     pub(super) caller: Option<Peer>,
     /// Returns the keys of a command that the search has yielded.
     pub(super) keys_of: fn(&mut S::Command) -> &mut Vec<Key>,
@@ -124,13 +136,12 @@ impl<S: RegionCommand> RegionCommand for ScopedSearch<S> {
     type Command = S::Command;
 
     fn next_command(&mut self, view: &RegionView) -> txn::Result<Option<S::Command>> {
-        let mut next = self.search.next_command(view)?;
-        if let Some((command, scope)) =
-            next.as_mut().zip(self.caller.as_ref().and_then(Peer::scope))
-        {
-            (self.keys_of)(command)
-                .retain(|key| key.user_key().is_ok_and(|key| scope.contains_key(&key)));
+        let Some(mut command) = self.search.next_command(view)? else { return Ok(None) };
+
+        if let Some(scope) = self.caller.as_ref().and_then(Peer::scope) {
+            let keys = (self.keys_of)(&mut command);
+            keys.retain(|key| key.user_key().is_ok_and(|key| scope.contains_key(&key)));
         }
-        Ok(next)
+        Ok(Some(command))
     }
 }

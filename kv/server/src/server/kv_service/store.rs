@@ -4,8 +4,8 @@
 //! * GetStoreSafeTS returns, and CheckLeader advances, [resolved timestamps](skerry_storage::txn::resolved).
 //! * Health is reported as a [slow score](crate::metrics::slow_score).
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,12 +35,13 @@ use crate::scheduler_client::Fence;
 use crate::scheduler_client::reporter::Reporter;
 use crate::transport::receiver::RaftReceiver;
 
-/// A region without a majority holds up the splits of others for no longer.
+/// The time limit of a split. Splits run one at a time, so this bounds how long a region without a quorum can delay the
+/// splits of other regions.
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The store that a service belongs to.
 pub struct StoreContext {
-    /// 0 serves clients of any cluster.
+    /// The id of the store's cluster, or 0 to serve clients of any cluster.
     pub cluster_id: u64,
     pub store_id: StoreId,
     pub engine: Arc<dyn Engine>,
@@ -53,13 +54,14 @@ pub struct StoreContext {
     pub stopping: watch::Receiver<bool>,
     pub metrics: Arc<Metrics>,
     pub quotas: Arc<Quotas>,
+    /// Says whether the cluster is a standby, or has been replaced by one.
     pub fence: Arc<Fence>,
     /// The simulator's timers. With `None`, calls use tokio's directly, which saves an allocation for each.
     pub runtime: Option<Arc<dyn Runtime>>,
 }
 
 impl StoreContext {
-    /// A context with only the data: it never stops, and its metrics are not exported.
+    /// Creates the context of a store without a network or scheduler. It never stops, and its metrics are not exported.
     pub fn standalone(
         store_id: StoreId,
         engine: Arc<dyn Engine>,
@@ -83,7 +85,7 @@ impl StoreContext {
 
 /// Handles region and store calls.
 pub(super) struct StoreHandler {
-    pub(super) setup: CallEnv,
+    pub(super) env: CallEnv,
     pub(super) store_id: StoreId,
     pub(super) engine: Arc<dyn Engine>,
     pub(super) storage: Arc<dyn Storage>,
@@ -93,16 +95,18 @@ pub(super) struct StoreHandler {
     stopping: watch::Receiver<bool>,
     /// The sequence number of the last health feedback.
     feedback_seq_no: AtomicU64,
-    pub(super) backup_worker: std::sync::OnceLock<super::BackupWorker>,
+    /// Runs backup jobs, if they are enabled.
+    pub(super) backup_worker: OnceLock<super::BackupWorker>,
     /// Reaches the leaders of this store's regions. Not set in a store without ports.
-    pub(super) client: std::sync::OnceLock<skerry_client::Client>,
+    pub(super) client: OnceLock<skerry_client::Client>,
+    /// Serializes the splits that clients request.
     split_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl StoreHandler {
     pub(super) fn new(context: StoreContext, txn: Arc<TxnStore>) -> StoreHandler {
         StoreHandler {
-            setup: CallEnv {
+            env: CallEnv {
                 cluster_id: context.cluster_id,
                 runtime: context.runtime,
                 metrics: context.metrics,
@@ -118,8 +122,8 @@ impl StoreHandler {
             receiver: context.receiver,
             stopping: context.stopping,
             feedback_seq_no: AtomicU64::new(0),
-            backup_worker: Default::default(),
-            client: Default::default(),
+            backup_worker: OnceLock::new(),
+            client: OnceLock::new(),
             split_lock: Arc::default(),
         }
     }
@@ -139,7 +143,7 @@ impl StoreHandler {
         HealthFeedback {
             store_id: self.store_id.get(),
             feedback_seq_no: 1 + self.feedback_seq_no.fetch_add(1, Ordering::Relaxed),
-            slow_score: i32::try_from(score).expect("at most a hundred"),
+            slow_score: i32::try_from(score).expect("a slow score is at most 100"),
         }
     }
 
@@ -147,19 +151,29 @@ impl StoreHandler {
         &self,
         request: Request<SplitRegionRequest>,
     ) -> Reply<SplitRegionResponse> {
-        let (call, mut request) = Call::open(&self.setup, request)?;
+        let (call, mut request) = Call::open(&self.env, request)?;
         if request.split_keys.is_empty() {
             request.split_keys.push(request.split_key);
         }
+
         let version = self.txn.key_codec().version;
-        let is_boundary = request.is_raw_kv && version == ApiVersion::V1;
-        let boundary = |key: Bytes| if is_boundary { key } else { Bytes::from(encode_bytes(&key)) };
+        // Region boundaries are encoded keys, except for the raw keys of API V1.
+        let is_unencoded = request.is_raw_kv && version == ApiVersion::V1;
+        let to_boundary =
+            |key: Bytes| if is_unencoded { key } else { Bytes::from(encode_bytes(&key)) };
         let split = async {
-            request.split_keys.iter().try_for_each(|key| self.check_split_key(&call, key))?;
-            let keys = request.split_keys.into_iter().filter(|key| !key.is_empty());
-            let keys = keys.map(boundary).collect();
+            for key in &request.split_keys {
+                self.check_split_key(&call, key)?;
+            }
+            let keys = request
+                .split_keys
+                .into_iter()
+                .filter(|key| !key.is_empty())
+                .map(to_boundary)
+                .collect();
             self.split(&call.context, keys).await
         };
+
         finish(
             call.read(split).await,
             |regions| {
@@ -179,7 +193,8 @@ impl StoreHandler {
         )
     }
 
-    /// A missing right is an error in the response, not a gRPC status, which clients would take for a broken store.
+    /// Checks that the caller may split at `key`, and that the key is not too long. A missing permission is reported in
+    /// the response, because clients would treat a gRPC status as a sign of a broken store.
     fn check_split_key(&self, call: &Call<'_>, key: &[u8]) -> Result<()> {
         if call.limited_peer.as_ref().is_some_and(|peer| !peer.may_split_at(key)) {
             let reason = "this client may not split regions; that needs split = true in security.limited-clients";
@@ -198,22 +213,30 @@ impl StoreHandler {
         let context = RequestContext { replica_read: false, ..*context };
         // Taking a view checks that the client's region is current and that this store leads it.
         let region = self.storage.async_snapshot(&context).await?.region;
+
         let keys = self.new_boundaries(&region, keys)?;
         if keys.is_empty() {
             return Ok(vec![metapb::Region::clone(&region)]);
         }
-        keys.iter().try_for_each(|key| check_not_reserved(&data_key(key)))?;
+
+        for key in &keys {
+            check_not_reserved(&data_key(key))?;
+        }
         split_limits::check_keys(&keys).map_err(|error| Refusal::Admin(error.to_string()))?;
         let reporter = self.reporter.as_ref().ok_or_else(|| {
             Error::Refused(Refusal::Admin("a split needs a scheduler".to_string()))
         })?;
-        // One at a time, and to its end even if the caller goes, so that each counts the replicas of those before it.
-        let alone = self.split_lock.clone().lock_owned().await;
+
+        // The replica limit must count the replicas of all earlier splits. So splits run one at a time, each in a task
+        // that holds the lock and finishes even if the caller disconnects.
+        let split_guard = self.split_lock.clone().lock_owned().await;
         split_limits::check_replicas(&keys, self.storage.regions().len())
             .map_err(|error| Refusal::Admin(error.to_string()))?;
+
         let reporter = reporter.clone();
         let split = async move {
-            (tokio::time::timeout(SPLIT_TIMEOUT, reporter.split(&region, keys)).await, alone)
+            let result = tokio::time::timeout(SPLIT_TIMEOUT, reporter.split(&region, keys)).await;
+            (result, split_guard)
         };
         let Ok((Ok(parts), _)) = tokio::spawn(split).await else {
             return Err(Error::DeadlineExceeded(
@@ -232,7 +255,8 @@ impl StoreHandler {
         for key in keys {
             let boundary = boundary::for_request(&key, region.bounds(), policy.into())
                 .map_err(|error| Refusal::Admin(error.to_string()))?;
-            // If only the key is inside, it was moved to an end of the region, and there is nothing to do.
+            // If the key is in the region but its boundary is not, the boundary was moved to an end of the region, and
+            // no split is needed.
             if region.contains_key(&boundary) {
                 boundaries.push(boundary);
             } else if !region.contains_key(&key) {
@@ -253,25 +277,27 @@ impl StoreHandler {
         &self,
         request: Request<ReadIndexRequest>,
     ) -> Reply<ReadIndexResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let read = async {
             let rules = txn_wire::read_rules(&request.context, request.start_ts)?;
-            let ranges = request.ranges.into_iter().map(|range| (range.start_key, range.end_key));
-            let ranges: Vec<_> = ranges.into_iter().collect();
+            let ranges = super::to_key_pairs(request.ranges);
             let read =
                 |rules| self.txn.read(&call.context, ReadIndex { rules, ranges: ranges.clone() });
             call.read_with_rules(&self.txn, rules, read).await
         };
+
         finish_txn(
             call.read(read).await,
             |read_index| ReadIndexResponse { read_index, ..Default::default() },
             |region_error, error| {
-                let (locked, words) = error.map(|error| (error.locked, error.abort)).unzip();
-                let locked = locked.flatten();
-                let message = words.unwrap_or_default();
-                // The response has no field for an error text, and without an error it would pass for an index.
-                let with_message = || errorpb::Error { message, ..Default::default() };
-                let region_error = region_error.or_else(|| locked.is_none().then(with_message));
+                let KeyError { locked, abort, .. } = error.unwrap_or_default();
+                // The response has no field for an error text, so the text is sent as a region error. Without any
+                // error, the client would accept the read index.
+                let region_error = if region_error.is_none() && locked.is_none() {
+                    Some(errorpb::Error { message: abort, ..Default::default() })
+                } else {
+                    region_error
+                };
                 ReadIndexResponse { region_error, locked, ..Default::default() }
             },
         )
@@ -282,18 +308,22 @@ impl StoreHandler {
         request: StoreSafeTsRequest,
     ) -> Reply<StoreSafeTsResponse> {
         let KeyRange { start_key, end_key } = request.key_range.unwrap_or_default();
-        let ts = self.txn.resolved_ts().map_or(Ts::ZERO, |it| it.for_range(&start_key, &end_key));
+        let ts = self
+            .txn
+            .resolved_ts()
+            .map_or(Ts::ZERO, |resolved| resolved.for_range(&start_key, &end_key));
         Ok(Response::new(StoreSafeTsResponse { safe_ts: ts.get() }))
     }
 
     pub(super) fn check_leader(&self, request: CheckLeaderRequest) -> Reply<CheckLeaderResponse> {
-        let is_meant =
-            (request.cluster_id, request.store_id) == (self.setup.cluster_id, self.store_id.get());
-        let Some(resolved) = self.txn.resolved_ts().filter(|_| is_meant) else {
-            let reason = format!("this is {} of cluster {}", self.store_id, self.setup.cluster_id);
-            return Err(Status::failed_precondition(reason));
-        };
-        Ok(Response::new(resolved.check_leader(&request)))
+        let is_for_this_store =
+            request.cluster_id == self.env.cluster_id && request.store_id == self.store_id.get();
+        if is_for_this_store && let Some(resolved) = self.txn.resolved_ts() {
+            return Ok(Response::new(resolved.check_leader(&request)));
+        }
+
+        let reason = format!("this is {} of cluster {}", self.store_id, self.env.cluster_id);
+        Err(Status::failed_precondition(reason))
     }
 
     pub(super) fn get_health_feedback(&self) -> Reply<GetHealthFeedbackResponse> {

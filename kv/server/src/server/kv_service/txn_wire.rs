@@ -1,7 +1,7 @@
 //! Converts transactional requests to commands.
 //!
-//! [`TxnKeyCodec`] validates and encodes the keys. Fields that this store does not need are ignored. Invalid requests fail
-//! with [`Error::Invalid`].
+//! [`TxnKeyCodec`] validates and encodes the keys. Fields that this store does not need are ignored. Invalid requests
+//! fail with [`Error::Invalid`].
 
 use std::collections::BTreeMap;
 
@@ -20,17 +20,18 @@ use skerry_storage::txn::key_codec::TxnKeyCodec;
 /// Returns the rules for a read at `version`. Rejects the isolation level RCCheckTS, which requires reporting all newer
 /// versions.
 pub(super) fn read_rules(context: &Option<kvrpcpb::Context>, version: u64) -> Result<ReadRules> {
-    let none = kvrpcpb::Context::default();
-    let context = context.as_ref().unwrap_or(&none);
+    let default_context = kvrpcpb::Context::default();
+    let context = context.as_ref().unwrap_or(&default_context);
     let level = context.isolation_level;
     let isolation = match IsolationLevel::try_from(level) {
         Ok(IsolationLevel::Si) => Isolation::Snapshot,
         Ok(IsolationLevel::Rc) => Isolation::ReadCommitted,
         Ok(IsolationLevel::RcCheckTs) | Err(_) => {
-            let text = format!("isolation level {level} is not served: 0 is SI, 1 is RC");
+            let text = format!("isolation level {level} is not supported: use 0 (SI) or 1 (RC)");
             return Err(Error::Invalid(text));
         }
     };
+
     Ok(ReadRules {
         ts: read_ts(version),
         isolation,
@@ -40,7 +41,8 @@ pub(super) fn read_rules(context: &Option<kvrpcpb::Context>, version: u64) -> Re
     })
 }
 
-/// The largest number asks for the newest version. In Java, which has no unsigned numbers, that is `Long.MAX_VALUE`.
+/// Converts a request's version to a read timestamp. The largest number requests the newest version. In Java, which has
+/// no unsigned numbers, that is `Long.MAX_VALUE`.
 pub(super) fn read_ts(version: u64) -> Ts {
     if version == i64::MAX as u64 { Ts::MAX } else { Ts::from(version) }
 }
@@ -58,12 +60,13 @@ pub(super) fn read_rules_for_get(
     Ok(rules)
 }
 
-/// A reverse scan has its upper bound in `start_key`.
+/// Converts a scan request. A reverse scan has its upper bound in `start_key`.
 pub(super) fn scan(request: kvrpcpb::ScanRequest, reply_bytes_max: usize) -> Result<Scan> {
     let rules = read_rules(&request.context, request.version)?;
     let kvrpcpb::ScanRequest { start_key, end_key, limit, reverse, key_only, sample_step, .. } =
         request;
     let (start, end) = if reverse { (end_key, start_key) } else { (start_key, end_key) };
+
     let mut scan = Scan::new(start, end, limit as usize, rules);
     scan.response_bytes_max = reply_bytes_max;
     scan.reverse = reverse;
@@ -72,45 +75,54 @@ pub(super) fn scan(request: kvrpcpb::ScanRequest, reply_bytes_max: usize) -> Res
     Ok(scan)
 }
 
-pub(super) fn prewrite(keys: TxnKeyCodec, request: kvrpcpb::PrewriteRequest) -> Result<Prewrite> {
+/// Converts a prewrite request, and chooses its commit mode.
+pub(super) fn prewrite(codec: TxnKeyCodec, request: kvrpcpb::PrewriteRequest) -> Result<Prewrite> {
     let constraints = &request.for_update_ts_constraints;
-    let expected: BTreeMap<usize, Ts> = constraints
+    let expected_for_update_ts: BTreeMap<usize, Ts> = constraints
         .iter()
         .map(|constraint| (constraint.index as usize, Ts::from(constraint.expected_for_update_ts)))
         .collect();
+
     let mut mutations = Vec::with_capacity(request.mutations.len());
-    for (index, wire) in request.mutations.into_iter().enumerate() {
+    for (index, mutation) in request.mutations.into_iter().enumerate() {
         let action = request.pessimistic_actions.get(index).copied().unwrap_or_default();
         let pessimistic_action = PessimisticAction::try_from(action)
-            .map_err(|_| Error::Invalid(format!("pessimistic action {action} is not known")))?;
-        let key = keys.encode_key(&wire.key)?;
+            .map_err(|_| Error::Invalid(format!("unknown pessimistic action {action}")))?;
+        let key = codec.encode_key(&mutation.key)?;
         mutations.push(Mutation {
-            assertion: parse_assertion(wire.assertion)?,
+            assertion: parse_assertion(mutation.assertion)?,
             pessimistic_action,
-            expected_for_update_ts: expected.get(&index).copied(),
-            ..Mutation::new(key, parse_change(wire.op, wire.value)?)
+            expected_for_update_ts: expected_for_update_ts.get(&index).copied(),
+            ..Mutation::new(key, parse_mutation_op(mutation.op, mutation.value)?)
         });
     }
+
     let level = request.assertion_level;
     let assertion_level = AssertionLevel::try_from(level)
-        .map_err(|_| Error::Invalid(format!("assertion level {level} is not known")))?;
+        .map_err(|_| Error::Invalid(format!("unknown assertion level {level}")))?;
+
     // Clients send the secondaries even when they do not ask for async commit.
-    let commit_mode = match (request.try_one_pc, request.use_async_commit) {
-        (true, _) => CommitMode::OnePhase,
-        (false, true) => CommitMode::Async(validate_secondaries(keys, request.secondaries)?),
-        (false, false) => CommitMode::TwoPhase,
+    let commit_mode = if request.try_one_pc {
+        CommitMode::OnePhase
+    } else if request.use_async_commit {
+        CommitMode::Async(validate_secondaries(codec, request.secondaries)?)
+    } else {
+        CommitMode::TwoPhase
     };
-    // The Rust clients, which send no `min_commit_ts`, count a key that is only checked among the keys of an async
-    // commit. Without a lock there, a resolver would roll back what they have acknowledged.
+
+    // TiKV's Rust clients, which send no `min_commit_ts`, list a key that is only checked among the keys of an async
+    // commit. Without a lock on that key, a resolver would roll back a transaction that they have acknowledged.
     if matches!(commit_mode, CommitMode::Async(_)) && request.min_commit_ts == 0 {
-        let checks = mutations.iter_mut().filter(|it| it.op == MutationOp::CheckNotExists);
-        for it in checks {
-            it.op = MutationOp::LockIfAbsent;
+        for mutation in &mut mutations {
+            if mutation.op == MutationOp::CheckNotExists {
+                mutation.op = MutationOp::LockIfAbsent;
+            }
         }
     }
+
     Ok(Prewrite {
         mutations,
-        primary: validate_primary(keys, request.primary_lock)?,
+        primary: validate_primary(codec, request.primary_lock)?,
         start_ts: Ts::from(request.start_version),
         ttl_ms: request.lock_ttl,
         txn_size: request.txn_size,
@@ -122,52 +134,56 @@ pub(super) fn prewrite(keys: TxnKeyCodec, request: kvrpcpb::PrewriteRequest) -> 
     })
 }
 
-pub(super) fn flush(keys: TxnKeyCodec, request: kvrpcpb::FlushRequest) -> Result<Prewrite> {
+/// Converts the flush of a pipelined transaction to a prewrite.
+pub(super) fn flush(codec: TxnKeyCodec, request: kvrpcpb::FlushRequest) -> Result<Prewrite> {
     let generation = request.generation;
     if generation == 0 {
         return Err(Error::Invalid("the generation of a flush must be at least 1".to_string()));
     }
+
     let request = kvrpcpb::PrewriteRequest {
         mutations: request.mutations,
         primary_lock: request.primary_key,
         start_version: request.start_ts,
         lock_ttl: request.lock_ttl,
-        // Not known yet. Clients resolve the locks of a large transaction by region instead of by key.
+        // The size is not known yet. A large size makes clients resolve the locks by region instead of by key.
         txn_size: u64::MAX,
-        // Without one, readers could not push the commit above themselves and would wait for it.
+        // Without a `min_commit_ts`, readers could not push the commit above their timestamp and would wait for it.
         min_commit_ts: request.min_commit_ts.max(request.start_ts.saturating_add(1)),
         assertion_level: request.assertion_level,
         ..Default::default()
     };
-    Ok(Prewrite { commit_mode: CommitMode::Pipelined { generation }, ..prewrite(keys, request)? })
+    Ok(Prewrite { commit_mode: CommitMode::Pipelined { generation }, ..prewrite(codec, request)? })
 }
 
+/// Converts a lock request. Its mutations must be either all shared or all exclusive.
 pub(super) fn pessimistic_lock(
-    keys: TxnKeyCodec,
+    codec: TxnKeyCodec,
     request: kvrpcpb::PessimisticLockRequest,
 ) -> Result<PessimisticLock> {
-    let is_shared = |wire: &kvrpcpb::Mutation| wire.op == Op::SharedPessimisticLock as i32;
+    let is_shared = |mutation: &kvrpcpb::Mutation| mutation.op == Op::SharedPessimisticLock as i32;
     let (mode, op) = if request.mutations.first().is_some_and(is_shared) {
         (LockMode::SHARED, Op::SharedPessimisticLock)
     } else {
         (LockMode::Exclusive, Op::PessimisticLock)
     };
-    let mut locked = Vec::with_capacity(request.mutations.len());
-    for wire in &request.mutations {
-        if wire.op != op as i32 {
+
+    let mut keys = Vec::with_capacity(request.mutations.len());
+    for mutation in &request.mutations {
+        if mutation.op != op as i32 {
             return Err(Error::Invalid(format!(
-                "a lock request with a mutation of kind {}: all must be {op:?}",
-                wire.op
+                "invalid mutation of kind {} in a lock request: all must be {op:?}",
+                mutation.op
             )));
         }
-        locked.push((
-            keys.encode_key(&wire.key)?,
-            parse_assertion(wire.assertion)? == Assertion::NotExist,
-        ));
+        let key = codec.encode_key(&mutation.key)?;
+        let must_not_exist = parse_assertion(mutation.assertion)? == Assertion::NotExist;
+        keys.push((key, must_not_exist));
     }
+
     Ok(PessimisticLock {
-        keys: locked,
-        primary: validate_primary(keys, request.primary_lock)?,
+        keys,
+        primary: validate_primary(codec, request.primary_lock)?,
         start_ts: Ts::from(request.start_version),
         ttl_ms: request.lock_ttl,
         for_update_ts: Ts::from(request.for_update_ts),
@@ -182,39 +198,44 @@ pub(super) fn pessimistic_lock(
     })
 }
 
+/// With API V2, removes the list of a shared lock's holders from `error`.
+///
 /// With keyspaces, the Go client does not strip the prefix from the keys in a shared lock's holder list. It would query
 /// a nonexistent primary key and roll back a committed transaction. Without the list it resolves the holders one by
 /// one.
 pub(super) fn strip_shared_lock_holders(
-    keys: TxnKeyCodec,
+    codec: TxnKeyCodec,
     mut error: kvrpcpb::KeyError,
 ) -> kvrpcpb::KeyError {
-    if let Some(locked) = error.locked.as_mut().filter(|_| keys.version == ApiVersion::V2) {
+    if codec.version == ApiVersion::V2
+        && let Some(locked) = &mut error.locked
+    {
         locked.shared_lock_infos.clear();
     }
     error
 }
 
 /// Validates the primary key, which is queried to resolve any of the transaction's locks.
-fn validate_primary(keys: TxnKeyCodec, primary: Bytes) -> Result<Bytes> {
-    keys.encode_key(&primary)?;
+fn validate_primary(codec: TxnKeyCodec, primary: Bytes) -> Result<Bytes> {
+    codec.encode_key(&primary)?;
     Ok(primary)
 }
 
-/// Validates the secondary keys of an async commit, which are queried likewise.
-fn validate_secondaries(keys: TxnKeyCodec, secondaries: Vec<Bytes>) -> Result<Vec<Bytes>> {
+/// Validates the secondary keys of an async commit, which are queried to determine the transaction's outcome.
+fn validate_secondaries(codec: TxnKeyCodec, secondaries: Vec<Bytes>) -> Result<Vec<Bytes>> {
     let bytes = Lock::secondaries_bytes(&secondaries);
     let limit = Lock::SECONDARIES_BYTES_MAX;
     if bytes > limit {
-        // Not every client would notice a fallback to two phases.
+        // Fail instead of falling back to two-phase commit, which not every client would notice.
         return Err(Error::Invalid(format!(
             "secondary keys of {bytes} bytes are over the limit of {limit} bytes: commit without async commit"
         )));
     }
-    secondaries.into_iter().map(|key| validate_primary(keys, key)).collect()
+
+    secondaries.into_iter().map(|key| validate_primary(codec, key)).collect()
 }
 
-fn parse_change(op: i32, value: Bytes) -> Result<MutationOp> {
+fn parse_mutation_op(op: i32, value: Bytes) -> Result<MutationOp> {
     match Op::try_from(op) {
         Ok(Op::Put) => Ok(MutationOp::Put(value)),
         Ok(Op::Insert) => Ok(MutationOp::Insert(value)),
@@ -222,12 +243,13 @@ fn parse_change(op: i32, value: Bytes) -> Result<MutationOp> {
         Ok(Op::Lock) => Ok(MutationOp::Lock),
         Ok(Op::SharedLock) => Ok(MutationOp::SharedLock),
         Ok(Op::CheckNotExists) => Ok(MutationOp::CheckNotExists),
-        _ => Err(Error::Invalid(format!("a prewrite with a mutation of kind {op}"))),
+        _ => Err(Error::Invalid(format!("invalid mutation of kind {op} in a prewrite"))),
     }
 }
 
-fn parse_assertion(wire: i32) -> Result<Assertion> {
-    Assertion::try_from(wire).map_err(|_| Error::Invalid(format!("assertion {wire} is not known")))
+fn parse_assertion(assertion: i32) -> Result<Assertion> {
+    Assertion::try_from(assertion)
+        .map_err(|_| Error::Invalid(format!("unknown assertion {assertion}")))
 }
 
 #[cfg(test)]
@@ -287,8 +309,8 @@ mod tests {
             assertion_level: AssertionLevel::Strict.into(),
             ..Default::default()
         };
-        let made = prewrite(KEYS, request.clone()).expect("all of it is served");
-        let [first, second] = &made.mutations[..] else { panic!("{made:?}") };
+        let command = prewrite(KEYS, request.clone()).expect("all of it is served");
+        let [first, second] = &command.mutations[..] else { panic!("{command:?}") };
         assert_eq!((&first.key, &first.op), (&Key::from_user_key(b"a"), &MutationOp::Delete));
         assert_eq!(
             (&second.key, &second.op),
@@ -300,11 +322,12 @@ mod tests {
         assert_eq!([first.pessimistic_action, second.pessimistic_action], checks);
         let expected = [first.expected_for_update_ts, second.expected_for_update_ts];
         assert_eq!(expected, [None, Some(Ts::from(44))]);
-        assert_eq!((made.start_ts.get(), made.ttl_ms, made.txn_size), (40, 41, 42));
-        let bounds = [made.for_update_ts, made.min_commit_ts, made.max_commit_ts];
+        assert_eq!((command.start_ts.get(), command.ttl_ms, command.txn_size), (40, 41, 42));
+        let bounds = [command.for_update_ts, command.min_commit_ts, command.max_commit_ts];
         assert_eq!(bounds, [43, 45, 46].map(Ts::from));
-        assert_eq!((&made.primary[..], made.assertion_level), (&b"p"[..], AssertionLevel::Strict));
-        assert_eq!(made.commit_mode, CommitMode::Async(vec!["a".into(), "b".into()]));
+        assert_eq!(command.primary, "p");
+        assert_eq!(command.assertion_level, AssertionLevel::Strict);
+        assert_eq!(command.commit_mode, CommitMode::Async(vec!["a".into(), "b".into()]));
         let one_phase = kvrpcpb::PrewriteRequest { try_one_pc: true, ..request };
         assert_eq!(
             prewrite(KEYS, one_phase).expect("it is served").commit_mode,
@@ -323,13 +346,11 @@ mod tests {
             min_commit_ts: 45,
             ..Default::default()
         };
-        let made = pessimistic_lock(KEYS, request).expect("all of it is served");
-        assert_eq!(
-            made.keys,
-            [(Key::from_user_key(b"a"), false), (Key::from_user_key(b"b"), true)]
-        );
-        assert_eq!((&made.primary[..], made.ttl_ms), (&b"p"[..], 41));
-        let times = [made.start_ts, made.for_update_ts, made.min_commit_ts];
+        let command = pessimistic_lock(KEYS, request).expect("all of it is served");
+        let keys = [(Key::from_user_key(b"a"), false), (Key::from_user_key(b"b"), true)];
+        assert_eq!(command.keys, keys);
+        assert_eq!((&command.primary[..], command.ttl_ms), (&b"p"[..], 41));
+        let times = [command.start_ts, command.for_update_ts, command.min_commit_ts];
         assert_eq!(times, [40, 43, 45].map(Ts::from));
     }
 
@@ -358,12 +379,15 @@ mod tests {
             ..Default::default()
         };
         assert!(matches!(flush(KEYS, request(0)), Err(Error::Invalid(_))));
-        let made = flush(KEYS, request(3)).expect("it is served");
+        let command = flush(KEYS, request(3)).expect("it is served");
         assert_eq!(
-            (made.commit_mode, made.assertion_level),
+            (command.commit_mode, command.assertion_level),
             (CommitMode::Pipelined { generation: 3 }, AssertionLevel::Strict)
         );
-        assert_eq!((made.min_commit_ts.get(), made.ttl_ms, made.txn_size), (41, 7, u64::MAX));
+        assert_eq!(
+            (command.min_commit_ts.get(), command.ttl_ms, command.txn_size),
+            (41, 7, u64::MAX)
+        );
     }
 
     /// The reader sees the new value of a committed transaction's lock, and the old value under any other lock.
@@ -375,7 +399,7 @@ mod tests {
             isolation_level: IsolationLevel::Rc.into(),
             ..Default::default()
         };
-        let made = read_rules(&Some(context), 50).expect("it is served");
+        let command = read_rules(&Some(context), 50).expect("it is served");
         let expected = ReadRules {
             ts: Ts::from(50),
             isolation: Isolation::ReadCommitted,
@@ -383,7 +407,7 @@ mod tests {
             committed_locks: [Ts::from(9)].into(),
             bypassed_locks: None,
         };
-        assert_eq!(made, expected);
+        assert_eq!(command, expected);
         assert_eq!(read_rules(&None, 50).expect("it is served"), ReadRules::at(Ts::from(50)));
     }
 }

@@ -1,4 +1,4 @@
-//! The calls of a [watch](skerry_storage::watch).
+//! The calls with which a client runs a [watch](skerry_storage::watch). Each is a read that returns one response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,26 +16,27 @@ use tonic::Request;
 use super::call::{Call, finish_txn};
 use super::{KvService, Reply};
 
-/// The longest wait for a change. It is below the time after which a client repeats a request.
+/// How long `WatchRegions` waits for a change. It is shorter than the timeout after which a client retries.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Turns a result into the reply of a call.
+/// Builds a reply of type `$response` from a result, and charges its memory to the request.
 macro_rules! reply {
     ($response:ident, $result:expr) => {
         finish_txn(
-            $result.and_then(charged),
-            |it| it,
+            $result.and_then(charge_memory),
+            |response| response,
             |region_error, error| $response { region_error, error, ..Default::default() },
         )
     };
 }
 
-fn charged<T: Message>(response: T) -> Result<T> {
+fn charge_memory<T: Message>(response: T) -> Result<T> {
     account::charge(response.encoded_len())?;
     Ok(response)
 }
 
-fn admit(
+/// Checks a request's store, API version and subject. Returns the watched range and the store's resolved timestamps.
+fn validate(
     service: &KvService,
     call: &Call<'_>,
     subject: &Option<Subject>,
@@ -43,101 +44,111 @@ fn admit(
     let txn = &service.store.txn;
     check_store(&call.context, service.store.store_id)?;
     txn.key_codec().version.check(call.context.api_version)?;
-    Ok((
-        WatchRange::new(subject.clone().unwrap_or_default(), txn.key_codec())?,
-        txn.resolved_ts().ok_or_else(watches_unsupported)?.clone(),
-    ))
+
+    let range = WatchRange::new(subject.clone().unwrap_or_default(), txn.key_codec())?;
+    let resolved = txn.resolved_ts().ok_or_else(watches_unsupported)?;
+    Ok((range, Arc::clone(resolved)))
 }
 
 fn watches_unsupported() -> txn::Error {
-    txn::Error::Invalid("this store serves no watches".to_string())
+    txn::Error::Invalid("this store does not support watches".to_string())
 }
 
+/// Handles `WatchRegions`: returns the state of the watched regions, after a long poll if there is nothing new.
 pub(super) async fn regions(
     service: &KvService,
     request: Request<RegionsRequest>,
 ) -> Reply<RegionsResponse> {
-    let (call, request) = Call::open(&service.setup, request)?;
-    let admitted = admit(service, &call, &request.subject);
-    // The call ends here, or every wait would count as a slow read.
+    let (call, request) = Call::open(&service.env, request)?;
+    let validated = validate(service, &call, &request.subject);
+    // End the call before waiting, or every long poll would be recorded as a slow read.
     drop(call);
+
     let read = async {
-        let (keys, resolved) = admitted?;
-        let ask = |may_wait| resolved.region_states(keys.space, keys.bounds(), &request, may_wait);
-        let (mut response, wait) = ask(true);
+        let (range, resolved) = validated?;
+        let region_states =
+            |may_wait| resolved.region_states(range.space, range.bounds(), &request, may_wait);
+        let (mut response, wait) = region_states(true);
         if let Some(wait) = wait {
+            // Do not hold the memory of the outdated response during the wait.
             drop(response);
             tokio::select! {
                 biased;
                 _ = wait => {}
                 () = service.store.stopped() => return Err(txn::Error::from(Error::Stopping)),
-                () = service.setup.sleep(LONG_POLL_TIMEOUT) => {}
+                () = service.env.sleep(LONG_POLL_TIMEOUT) => {}
             }
-            response = ask(false).0;
+            (response, _) = region_states(false);
         }
-        Ok(RegionsResponse { cluster_id: service.setup.cluster_id, ..response })
+        Ok(RegionsResponse { cluster_id: service.env.cluster_id, ..response })
     };
     reply!(RegionsResponse, read.await)
 }
 
+/// Handles `WatchLog`: reads the changes to the watched range from the raft log.
 pub(super) async fn log(service: &KvService, request: Request<LogRequest>) -> Reply<LogResponse> {
-    let (call, request) = Call::open(&service.setup, request)?;
+    let (call, request) = Call::open(&service.env, request)?;
     let read = async {
-        let (keys, resolved) = admit(service, &call, &request.subject)?;
+        let (range, resolved) = validate(service, &call, &request.subject)?;
         let engine = service.store.engine.clone();
-        let read = move || watch::log::read(&**resolved.replicas(), &*engine, &keys, &request);
+        let read = move || watch::log::read(&**resolved.replicas(), &*engine, &range, &request);
         service.store.txn.run_on_read_pool(read).await
     };
     reply!(LogResponse, call.read(read).await)
 }
 
+/// Handles `WatchPage`: reads one page of the watched range from a region's data.
 pub(super) async fn page(
     service: &KvService,
     request: Request<PageRequest>,
 ) -> Reply<PageResponse> {
-    let (call, request) = Call::open(&service.setup, request)?;
+    let (call, request) = Call::open(&service.env, request)?;
     let read = async {
-        let (keys, resolved) = admit(service, &call, &request.subject)?;
+        let (range, resolved) = validate(service, &call, &request.subject)?;
         let now = service.raw.now_seconds();
-        read_at_leader(service, &call, resolved, move |it| {
-            watch::page::read(it, &keys, &request, now)
+        read_at_leader(service, &call, resolved, move |replica| {
+            watch::page::read(replica, &range, &request, now)
         })
         .await
     };
     reply!(PageResponse, call.read(read).await)
 }
 
+/// Handles `WatchLocks`: lists a region's locks in the watched range.
 pub(super) async fn locks(
     service: &KvService,
     request: Request<LocksRequest>,
 ) -> Reply<LocksResponse> {
-    let (call, request) = Call::open(&service.setup, request)?;
+    let (call, request) = Call::open(&service.env, request)?;
     let read = async {
-        let (keys, resolved) = admit(service, &call, &request.subject)?;
-        // Before the view: a lock leaves memory only once new views contain it.
-        let in_memory = service.store.txn.concurrency().locks_in(&keys.data_range(keys.bounds()));
-        read_at_leader(service, &call, resolved, move |it| {
-            watch::locks::read(it, &keys, &request, &in_memory)
+        let (range, resolved) = validate(service, &call, &request.subject)?;
+        // Read the in-memory locks before taking the view. A lock leaves memory only once new views contain it, so this
+        // order misses none.
+        let memory_locks =
+            service.store.txn.concurrency().locks_in(&range.data_range(range.bounds()));
+        read_at_leader(service, &call, resolved, move |replica| {
+            watch::locks::read(replica, &range, &request, &memory_locks)
         })
         .await
     };
     reply!(LocksResponse, call.read(read).await)
 }
 
+/// Handles `WatchDeletions`: lists the range deletions that have affected the watched range since a timestamp.
 pub(super) async fn deletions(
     service: &KvService,
     request: Request<DeletionsRequest>,
 ) -> Reply<DeletionsResponse> {
-    let (call, request) = Call::open(&service.setup, request)?;
+    let (call, request) = Call::open(&service.env, request)?;
     let read = async {
-        let (keys, _) = admit(service, &call, &request.subject)?;
+        let (range, _) = validate(service, &call, &request.subject)?;
         let log = service.store.txn.deletion_log().ok_or_else(watches_unsupported)?;
-        keys.list_deletions(log, request.after_ts.into()).await
+        range.list_deletions(log, request.after_ts.into()).await
     };
     reply!(DeletionsResponse, call.read(read).await)
 }
 
-/// Runs `read` on a view that has all acknowledged writes, and whose position is known.
+/// Runs `read` on a view that has all acknowledged writes, and whose applied index is known.
 async fn read_at_leader<T: Send + 'static>(
     service: &KvService,
     call: &Call<'_>,
@@ -146,10 +157,14 @@ async fn read_at_leader<T: Send + 'static>(
 ) -> Result<T> {
     let txn = &service.store.txn;
     let context = call.context;
+    // This view proves that the replica has applied all acknowledged writes. The one below is at least as new.
     let region = txn.view(&context).await?.region;
+
     txn.run_on_read_pool(move || {
-        let replica =
-            resolved.replicas().replica(context.region_id)?.filter(|it| it.view.region == region);
+        let replica = resolved
+            .replicas()
+            .replica(context.region_id)?
+            .filter(|replica| replica.view.region == region);
         read(&replica.ok_or(Error::Refused(Refusal::Busy("the region has just changed")))?)
     })
     .await

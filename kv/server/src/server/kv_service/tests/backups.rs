@@ -163,7 +163,7 @@ async fn the_history_of_one_key_may_span_pages() {
     let second = export(&world, rest).await;
     assert_eq!(shown(&second), ["a@12=600000 bytes", "b@13=1"]);
     let pairs =
-        |page: &ExportResponse| [page.sum, page.sum_since].map(|it| it.expect("it is set").pairs);
+        |page: &ExportResponse| [page.sum, page.sum_since].map(|sum| sum.expect("it is set").pairs);
     assert_eq!((pairs(&first), pairs(&second)), ([1, 0], [1, 1]), "each key counts once");
 }
 

@@ -37,8 +37,8 @@ impl TestStream {
         let (frames, inbound): (Frames, _) = mpsc::channel(100);
         let encoding =
             Encoding::negotiate(crate::config::ResponseCompression::Gzip, &Default::default());
-        let inbound =
-            ReceiverStream::new(inbound).map(move |frame| frame.map(|it| encoding.encode(&it)));
+        let inbound = ReceiverStream::new(inbound)
+            .map(move |frame| frame.map(|frame| encoding.encode(&frame)));
         let body = tonic::body::Body::new(axum::body::Body::from_stream(inbound));
         let call = admission
             .admit(&AdmissionClient::new(Some(group)), &Default::default(), &Default::default())
@@ -161,7 +161,7 @@ async fn a_frame_that_is_none_ends_its_stream_and_no_other() {
     broken.frames.send(Ok(frame)).await.expect("open");
     let end = broken.end().await.expect("an error");
     assert_eq!(end.code(), Code::InvalidArgument);
-    assert!(end.message().contains("0 commands names 1"), "{end}");
+    assert!(end.message().contains("0 commands but 1"), "{end}");
     assert!(broken.answers.next().await.is_none());
 
     let mut unreadable = TestStream::open(&world.service);
@@ -200,7 +200,7 @@ async fn a_client_that_does_not_read_blocks_no_other_client() {
         ids.extend(silent.next().await.into_iter().map(|(id, _)| id));
     }
     ids.sort_unstable();
-    assert_eq!(ids, Vec::from_iter(0..1_000), "each is answered once");
+    assert_eq!(ids, (0..1_000).collect::<Vec<_>>(), "each is answered once");
 }
 
 #[tokio::test]
@@ -234,7 +234,7 @@ async fn frames_wait_for_the_capacity_of_their_own_group_and_for_no_more_than_th
     let world = World::new();
     let admission = Admission::new(1 << 20, 1 << 20, "a setting");
     let [first, mut second, mut other] =
-        ["a", "a", "b"].map(|it| TestStream::of(it, &world.service, &admission));
+        ["a", "a", "b"].map(|group| TestStream::of(group, &world.service, &admission));
     first.send((0..99).map(|id| (id, raw_put("k", "v")))).await;
     settle().await;
     second.send((0..80).map(|id| (id, nothing(id)))).await;
@@ -253,7 +253,8 @@ async fn frames_wait_for_the_capacity_of_their_own_group_and_for_no_more_than_th
 async fn a_stream_that_has_all_its_answers_holds_no_capacity() {
     let world = World::new();
     let admission = Admission::new(1 << 20, 1 << 20, "a setting");
-    let [mut idle, mut second] = ["a"; 2].map(|it| TestStream::of(it, &world.service, &admission));
+    let [mut idle, mut second] =
+        ["a"; 2].map(|group| TestStream::of(group, &world.service, &admission));
     idle.send((0..99).map(|id| (id, nothing(id)))).await;
     let mut answered = 0;
     while answered < 99 {

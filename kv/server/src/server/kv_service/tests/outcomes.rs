@@ -156,7 +156,7 @@ async fn a_standby_takes_a_commit_from_anybody_but_a_former_writer() {
     served(&mut world, service.kv_prewrite(prewrite("k", "v", 10))).await;
     let standby = world.service_in(|store| store.fence.set(7, false));
     let commit = |standby_writer| {
-        let context = context().map(|it| Context { standby_writer, ..it });
+        let context = context().map(|context| Context { standby_writer, ..context });
         let keys = vec!["k".into()];
         let request = CommitRequest { context, keys, start_version: 10, ..Default::default() };
         standby.kv_commit(Request::new(CommitRequest { commit_version: 20, ..request }))
@@ -315,7 +315,8 @@ async fn without_its_primary_key_only_a_pessimistic_lock_is_ended() {
     }
     let scan = ScanLockRequest { context: context(), max_version: 10, ..Default::default() };
     let left = served(&mut world, service.kv_scan_lock(Request::new(scan))).await.locks;
-    assert_eq!(Vec::from_iter(left.into_iter().map(|lock| lock.key)), ["k", "z"]);
+    let locked_keys: Vec<_> = left.into_iter().map(|lock| lock.key).collect();
+    assert_eq!(locked_keys, ["k", "z"]);
 }
 
 /// Sends a Cleanup for each start timestamp of an async commit, all at once. Returns how many of them get a turn.

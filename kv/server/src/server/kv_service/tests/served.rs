@@ -209,7 +209,7 @@ async fn without_a_scheduler_calls_are_forwarded_to_the_stores_that_raft_knows()
     {
         let mut request = get("k");
         request.metadata_mut().insert("tikv-forwarded-host", target.parse().expect("text"));
-        assert_eq!(served.client.raw_get(request).await.err().map(|it| it.code()), refusal);
+        assert_eq!(served.client.raw_get(request).await.err().map(|status| status.code()), refusal);
     }
 }
 

@@ -1,7 +1,8 @@
-//! The calls that end the locks of a transaction without asking for its outcome: Cleanup, ResolveLock, BatchRollback.
+//! The calls that commit or roll back a transaction's locks on the client's word: Cleanup, ResolveLock, BatchRollback.
 //!
-//! The protocol trusts a client to have found the outcome out. TiKV's Rust clients, and those built on them, can get it
-//! wrong, which would lose an acknowledged transaction or commit a part of one. So the store looks it up itself:
+//! The protocol trusts the client to have determined the transaction's outcome. TiKV's Rust clients, and those built on
+//! them, can get it wrong, which would lose an acknowledged transaction or commit a part of one. So the store looks the
+//! outcome up itself:
 //!
 //! | request | a client overlooks that | so the store |
 //! | --- | --- | --- |
@@ -12,8 +13,8 @@
 //! **Invariant.** These requests end a prewritten lock only as its primary key has ended. Checked by
 //! `the_locks_of_a_region_end_as_their_primary_keys_do`.
 //!
-//! What it does not do: it believes a ResolveLock that names keys, and a BatchRollback of our own client. Their senders
-//! follow the protocol, and need not wait for the region of the primary key.
+//! What it does not do: it does not verify a ResolveLock that names keys, or a BatchRollback from Skerry's client.
+//! Their senders follow the protocol, and need not wait for the region of the primary key.
 
 use std::sync::Arc;
 
@@ -30,85 +31,102 @@ use tonic::Request;
 use super::{Call, Reply, TxnHandler, finish_txn, is_skerry_client, keys_cost};
 
 impl TxnHandler {
+    /// Rolls back a transaction's lock on one key if it has expired, or reports the transaction's commit timestamp.
     pub(crate) async fn cleanup(&self, request: Request<CleanupRequest>) -> Reply<CleanupResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let start_ts = Ts::from(request.start_version);
         let current_ts = Ts::from(request.current_ts);
+
         let cleanup = async {
             let key =
                 call.prefer_region_error(self.store.key_codec().encode_key(&request.key)).await?;
             let command = Cleanup { key: key.clone(), start_ts, current_ts };
             let write = || self.write(&call, request.key.len(), Ok(command.clone()));
             match (write().await, self.store.resolver()) {
+                // The lock has expired, but this key alone does not decide the outcome. Resolve the whole transaction,
+                // then repeat the command to report its outcome.
                 (Err(Error::Locked { lock, .. }), Some(resolver)) if command.has_expired(&lock) => {
-                    let wanted = move |lock: &Lock| lock.start_ts == start_ts;
-                    call.end_transactions(resolver, vec![key], wanted).await?;
+                    let filter = move |lock: &Lock| lock.start_ts == start_ts;
+                    call.end_transactions(resolver, vec![key], filter).await?;
                     write().await
                 }
                 (result, _) => result,
             }
         };
-        let cleaned = match cleanup.await {
+
+        let result = match cleanup.await {
             Ok(()) => Ok(Ts::ZERO),
             // For cleanup, "already committed" is a result, not an error.
             Err(Error::Committed { commit_ts, .. }) => Ok(commit_ts),
             Err(other) => Err(other),
         };
         finish_txn(
-            cleaned,
-            |at| CleanupResponse { commit_version: at.get(), ..Default::default() },
+            result,
+            |commit_ts| CleanupResponse { commit_version: commit_ts.get(), ..Default::default() },
             |region_error, error| CleanupResponse { region_error, error, ..Default::default() },
         )
     }
 
+    /// Commits or rolls back the locks on the given keys, or in the whole region if the request has no keys.
     pub(crate) async fn resolve_lock(
         &self,
         request: Request<ResolveLockRequest>,
     ) -> Reply<ResolveLockResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let start_ts = Ts::from(request.start_version);
         let commit_ts = Ts::from(request.commit_version);
-        let many = request.txn_infos.iter().filter(|_| request.keys.is_empty());
-        let mut outcomes: TxnOutcomes =
-            many.map(|info| (Ts::from(info.txn), Ts::from(info.status))).collect();
+
+        // Only a request for the whole region can list several transactions.
+        let mut outcomes = TxnOutcomes::default();
+        if request.keys.is_empty() {
+            for info in &request.txn_infos {
+                outcomes.insert(Ts::from(info.txn), Ts::from(info.status));
+            }
+        }
         if outcomes.is_empty() {
             outcomes.insert(start_ts, commit_ts);
         }
-        let named = |outcomes: TxnOutcomes| {
+        let lock_filter = |outcomes: TxnOutcomes| {
             let outcomes = Arc::new(outcomes);
             move |lock: &Lock| outcomes.contains_key(&lock.start_ts)
         };
+
         let keys = self.store.key_codec().encode_keys(&request.keys);
-        let done = if let Some(resolver) = call.resolver(&self.store) {
-            call.resolve_checked(resolver, keys, named(outcomes)).await
+        let result = if let Some(resolver) = call.resolver(&self.store) {
+            // A limited client's forged locks may have misled the caller.
+            call.resolve_checked(resolver, keys, lock_filter(outcomes)).await
         } else if !request.keys.is_empty() {
             let command = keys.map(|keys| ResolveLockLite { keys, start_ts, commit_ts });
             self.write(&call, keys_cost(&request.keys), command).await
         } else if let Some(resolver) = self.store.resolver() {
-            call.end_transactions(resolver, Vec::new(), named(outcomes)).await
+            call.end_transactions(resolver, Vec::new(), lock_filter(outcomes)).await
         } else {
-            // A store without ports, which has no other clients than our own.
+            // A store without ports has no resolver, but it serves only Skerry's client, which is trusted.
             call.read(self.store.run_region_command(&call.context, ResolveRegion::new(outcomes)))
                 .await
         };
+
         finish_txn(
-            done,
+            result,
             |()| ResolveLockResponse::default(),
             |region_error, error| ResolveLockResponse { region_error, error, ..Default::default() },
         )
     }
 
+    /// Rolls back a transaction on the given keys. For third-party clients, rolls back its primary key first.
     pub(crate) async fn batch_rollback(
         &self,
         request: Request<BatchRollbackRequest>,
     ) -> Reply<BatchRollbackResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let start_ts = Ts::from(request.start_version);
         let bytes = keys_cost(&request.keys);
+
         let roll_back = async {
             let keys =
                 call.prefer_region_error(self.store.key_codec().encode_keys(&request.keys)).await?;
             let rollback = Rollback { keys, start_ts };
+
             if let Some(resolver) = self.store.resolver()
                 && !is_skerry_client(&request.context)
             {
@@ -124,12 +142,15 @@ impl TxnHandler {
                         // A transaction has one primary key. A lock that names another fails the request.
                         return write(Some(Key::from_user_key(&lock.primary))).await;
                     }
+                    // The primary key is outside the caller's scope, so roll back only the requested keys.
                     Err(Error::Locked { .. }) => {}
                     result => return result,
                 }
             }
+
             self.write(&call, bytes, Ok(rollback)).await
         };
+
         finish_txn(
             roll_back.await,
             |()| BatchRollbackResponse::default(),
@@ -143,21 +164,21 @@ impl TxnHandler {
 }
 
 impl Call<'_> {
-    /// Ends the transactions that hold `wanted` locks, whatever their TTL, and resolves those locks: on `keys`, or
-    /// without any in the whole region.
+    /// Ends the transactions whose locks match `filter`, regardless of their TTL, and resolves those locks. Looks at
+    /// `keys`, or at the whole region if `keys` is empty.
     async fn end_transactions(
         &self,
         resolver: LockResolver<'_>,
         keys: Vec<Key>,
-        wanted: impl LockFilter,
+        filter: impl LockFilter,
     ) -> Result<()> {
         let caller = self.limited_peer.clone();
-        let wanted = move |lock: &Lock| wanted(lock) && may_resolve(caller.as_ref(), lock);
-        self.resolve_checked(resolver.with_forced_expiry(), Ok(keys), wanted).await
+        let filter = move |lock: &Lock| filter(lock) && may_resolve(caller.as_ref(), lock);
+        self.resolve_checked(resolver.with_forced_expiry(), Ok(keys), filter).await
     }
 }
 
-/// Whether the store may write to the primary key of `lock` for this caller, who is `None` if it is not limited.
+/// Whether the store may write to the primary key of `lock` on behalf of `caller`, which is `None` if unrestricted.
 pub(super) fn may_resolve(caller: Option<&Peer>, lock: &Lock) -> bool {
     caller.and_then(Peer::scope).is_none_or(|scope| scope.contains_key(&lock.primary))
 }

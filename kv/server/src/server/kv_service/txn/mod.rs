@@ -4,8 +4,8 @@
 //! Key errors go in the response's `error` or `errors`; other errors are sent as for raw calls. A response with pairs
 //! repeats a request-level error in its first pair, where older clients look for it.
 //!
-//! A blocked lock request is retried on each of its turns, with a new permit each time, until it succeeds or has
-//! waited for as long as its client wants or can ([`skerry_storage::txn::lock_retry`]).
+//! A blocked lock request is retried whenever its turn in the wait queue comes, with a new permit each time, until it
+//! succeeds or reaches its wait timeout or deadline ([`skerry_storage::txn::lock_retry`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,20 +47,21 @@ use super::{Reply, txn_wire as wire};
 
 mod lock_resolution;
 
-/// What a key counts for in a write permit, besides its bytes: its latch, reads and lock take as long as these would.
+/// The fixed cost of a key in a write permit, on top of its length. Its latch, reads and lock take about as long as
+/// writing this many bytes.
 const KEY_COST_BYTES: usize = 1 << 10;
 
 /// Handles transactional calls.
 #[derive(Clone)]
 pub(super) struct TxnHandler {
     store: Arc<TxnStore>,
-    setup: CallEnv,
+    env: CallEnv,
     lock_wait_history: Arc<LockWaitHistory>,
 }
 
 impl TxnHandler {
-    pub(super) fn new(store: Arc<TxnStore>, setup: CallEnv) -> TxnHandler {
-        TxnHandler { store, setup, lock_wait_history: Arc::default() }
+    pub(super) fn new(store: Arc<TxnStore>, env: CallEnv) -> TxnHandler {
+        TxnHandler { store, env, lock_wait_history: Arc::default() }
     }
 
     /// Runs a write command of size `bytes`, or returns the error from building it.
@@ -77,20 +78,22 @@ impl TxnHandler {
     }
 
     pub(super) async fn get(&self, request: Request<GetRequest>) -> Reply<GetResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let version = request.version;
         let need_commit_ts = request.need_commit_ts;
+
         let read = async {
             let rules = wire::read_rules_for_get(&request.context, version, need_commit_ts)?;
             let key = self.store.key_codec().encode_key(&request.key)?;
             let get = |rules| self.store.read(&call.context, Get { key: key.clone(), rules });
             call.read_with_rules(&self.store, rules, get).await
         };
+
         finish_txn(
             call.read(read).await,
-            |gotten| {
-                let not_found = gotten.version.is_none();
-                let Version { value, commit_ts } = gotten.version.unwrap_or_default();
+            |output| {
+                let not_found = output.version.is_none();
+                let Version { value, commit_ts } = output.version.unwrap_or_default();
                 let commit_ts = if need_commit_ts { commit_ts.get() } else { 0 };
                 GetResponse { value, not_found, commit_ts, ..Default::default() }
             },
@@ -102,11 +105,12 @@ impl TxnHandler {
         &self,
         request: Request<BatchGetRequest>,
     ) -> Reply<BatchGetResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let version = request.version;
         let need_commit_ts = request.need_commit_ts;
         let call = &call;
         let request = &request;
+
         let get = |rules| async move {
             let keys = self.store.key_codec().encode_keys(&request.keys)?;
             let is_short = keys.len() <= INLINE_KEYS_MAX;
@@ -120,11 +124,10 @@ impl TxnHandler {
         };
         let read = async {
             let rules = wire::read_rules_for_get(&request.context, version, need_commit_ts)?;
-            to_kv_pairs(
-                call.read_with_rules(&self.store, rules, get).await?.entries,
-                need_commit_ts,
-            )
+            let entries = call.read_with_rules(&self.store, rules, get).await?.entries;
+            to_kv_pairs(entries, need_commit_ts)
         };
+
         finish_txn(
             call.read(read).await,
             |pairs| BatchGetResponse { pairs, ..Default::default() },
@@ -136,8 +139,8 @@ impl TxnHandler {
     }
 
     pub(super) async fn scan(&self, request: Request<ScanRequest>) -> Reply<ScanResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
-        let is_own_client = is_skerry_client(&request.context);
+        let (call, request) = Call::open(&self.env, request)?;
+        let is_from_skerry = is_skerry_client(&request.context);
         let read = async {
             let command = wire::scan(request, self.store.response_bytes_max())?;
             let scan = |rules| {
@@ -145,21 +148,23 @@ impl TxnHandler {
                 command.rules = rules;
                 self.store.scan(&call.context, command)
             };
-            to_kv_pairs(
-                call.read_with_rules(&self.store, command.rules.clone(), scan).await?.entries,
-                false,
-            )
+            let entries =
+                call.read_with_rules(&self.store, command.rules.clone(), scan).await?.entries;
+            to_kv_pairs(entries, false)
         };
-        let scanned = call.read(read).await;
-        // When a scan below the safe point returns, a Go client fails it itself, with an error that lets JuiceFS resume
-        // at a new timestamp. The store's own error would be fatal, so it waits until clients know the safe point.
-        if let Err(Error::TooOld { ts, .. }) = &scanned
-            && !is_own_client
+        let result = call.read(read).await;
+
+        // When a scan below the safe point returns, a Go client that knows the safe point fails the scan itself, with
+        // an error that lets JuiceFS resume at a new timestamp. The store's error would be fatal, so delay the response
+        // until clients know the safe point.
+        if let Err(Error::TooOld { ts, .. }) = &result
+            && !is_from_skerry
         {
             call.sleep(self.store.safe_points().propagation_time_left(*ts)).await;
         }
+
         finish_txn(
-            scanned,
+            result,
             |pairs| ScanResponse { pairs, ..Default::default() },
             |region_error, error| {
                 let pairs = error_pair(&error);
@@ -172,24 +177,27 @@ impl TxnHandler {
         &self,
         request: Request<PrewriteRequest>,
     ) -> Reply<PrewriteResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let bytes = mutations_cost(&request.mutations);
         self.run_prewrite(&call, bytes, wire::prewrite(self.store.key_codec(), request)).await
     }
 
+    /// Runs the command of a prewrite or flush request, whose permit costs `bytes`, and builds the response.
     async fn run_prewrite(
         &self,
         call: &Call<'_>,
         bytes: usize,
         command: Result<Prewrite>,
     ) -> Reply<PrewriteResponse> {
-        let command = call.prefer_region_error(command).await.map(|it| Prewrite {
-            ttl_ms: call.clamp_ttl(&self.store, it.start_ts, it.ttl_ms),
-            ..it
-        });
-        let written = async { self.prewrite_with_waits(call, bytes, &command?).await }.await;
+        let prewrite = async {
+            let mut command = call.prefer_region_error(command).await?;
+            command.ttl_ms = call.clamp_ttl(&self.store, command.start_ts, command.ttl_ms);
+            let result = self.prewrite_with_waits(call, bytes, &command).await?;
+            prewrite_response(self.store.key_codec(), result)
+        };
+
         let mut reply = finish_txn(
-            written.and_then(|it| prewritten_to_wire(self.store.key_codec(), it)),
+            prewrite.await,
             |response| response,
             |region_error, error| {
                 let errors = error.into_iter().collect();
@@ -200,13 +208,14 @@ impl TxnHandler {
         Ok(reply)
     }
 
-    /// Counts the conflicts of a request that takes locks, and prepares them for its caller.
+    /// Counts the conflicts of a request that takes locks, and applies [`Call::mark_locks`] to the conflicting locks.
     fn report_conflicts(&self, call: &Call<'_>, errors: &mut [KeyError]) {
-        self.setup.metrics.count_conflict(errors);
+        self.env.metrics.count_conflict(errors);
         call.mark_locks(&self.store, errors.iter_mut().filter_map(|error| error.locked.as_mut()));
     }
 
-    /// Runs a prewrite with the waits of [`skerry_storage::txn::contention`].
+    /// Runs a prewrite. Under [contention](skerry_storage::txn::contention), waits briefly for conflicting locks, and
+    /// delays a write conflict to throttle the client's retries.
     async fn prewrite_with_waits(
         &self,
         call: &Call<'_>,
@@ -214,41 +223,49 @@ impl TxnHandler {
         command: &Prewrite,
     ) -> Result<PrewriteResult> {
         call.check_command(&self.store, command).await?;
+
         let contention = self.store.contention();
-        let pause = |time| call.backoff(time);
+        let backoff = |duration| call.backoff(duration);
         let write = |permit| self.store.write(&call.context, command, permit);
         let attempt = || call.write(self.store.permits(), bytes, write);
-        let result = contention.retry_while_locked(command.start_ts, attempt, pause).await;
+        let result = contention.retry_while_locked(command.start_ts, attempt, backoff).await;
+
         if let Err(Error::WriteConflict(conflict)) = &result
             && command.is_likely_whole_txn()
         {
             let _waiting = call.stage_timer.span(Stage::Lock);
             contention
-                .throttle_conflict(Key::from_user_key(&conflict.key), command.start_ts, pause)
+                .throttle_conflict(Key::from_user_key(&conflict.key), command.start_ts, backoff)
                 .await;
         }
         result
     }
 
+    /// Prewrites one batch of a [pipelined transaction](skerry_storage::txn::commands::pipelined).
     pub(super) async fn flush(&self, request: Request<FlushRequest>) -> Reply<FlushResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let bytes = mutations_cost(&request.mutations);
         let reply =
             self.run_prewrite(&call, bytes, wire::flush(self.store.key_codec(), request)).await?;
-        Ok(reply.map(|it| FlushResponse { region_error: it.region_error, errors: it.errors }))
+        Ok(reply.map(|response| FlushResponse {
+            region_error: response.region_error,
+            errors: response.errors,
+        }))
     }
 
+    /// Reads values that a pipelined transaction has flushed but not yet committed.
     pub(super) async fn buffer_batch_get(
         &self,
         request: Request<BufferBatchGetRequest>,
     ) -> Reply<BufferBatchGetResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let read = async {
             let command = BufferBatchGet {
                 keys: self.store.key_codec().encode_keys(&request.keys)?,
                 start_ts: Ts::from(request.version),
                 response_bytes_max: self.store.response_bytes_max(),
             };
+
             let mut pairs = Vec::new();
             for (key, value) in self.store.read_long(&call.context, command).await? {
                 let key = key.user_key()?;
@@ -257,6 +274,7 @@ impl TxnHandler {
             }
             Ok(pairs)
         };
+
         finish_txn(
             call.read(read).await,
             |pairs| BufferBatchGetResponse { pairs, ..Default::default() },
@@ -268,29 +286,32 @@ impl TxnHandler {
         &self,
         request: Request<PessimisticLockRequest>,
     ) -> Reply<PessimisticLockResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
-        let longest = self.store.lock_wait_timeout();
-        let patience = match request.wait_timeout {
-            0 => longest,
-            wait => Duration::from_millis(wait.max(0).unsigned_abs()).min(longest),
+        let (call, request) = Call::open(&self.env, request)?;
+        let timeout_max = self.store.lock_wait_timeout();
+        // In the protocol, 0 selects the store's default, and a negative value means not to wait.
+        let timeout = match request.wait_timeout {
+            0 => timeout_max,
+            millis => Duration::from_millis(millis.max(0).unsigned_abs()).min(timeout_max),
         };
         let tag = request.context.as_ref().map(|context| context.resource_group_tag.clone());
-        let failed = failed_results(&request);
+        let results_on_error = failed_results(&request);
+
         let mut lock_age = LockAge::default();
-        let locked = match wire::pessimistic_lock(self.store.key_codec(), request) {
+        let result = match wire::pessimistic_lock(self.store.key_codec(), request) {
             Ok(mut command) => {
                 command.ttl_ms = call.clamp_ttl(&self.store, command.start_ts, command.ttl_ms);
                 let tag = tag.unwrap_or_default();
-                let results = self.lock(&call, &command, &tag, patience, &mut lock_age).await;
-                results.map(|results| locked_to_wire(&command, results))
+                let results = self.lock(&call, &command, &tag, timeout, &mut lock_age).await;
+                results.map(|results| lock_response(&command, results))
             }
             Err(error) => call.prefer_region_error(Err(error)).await,
         };
+
         let mut reply = finish_txn(
-            locked,
+            result,
             |response| response,
             |region_error, error| {
-                let results = if error.is_some() { failed } else { Vec::new() };
+                let results = if error.is_some() { results_on_error } else { Vec::new() };
                 let error = error
                     .map(|error| wire::strip_shared_lock_holders(self.store.key_codec(), error));
                 let errors = error.into_iter().map(|error| lock_age.add_to(error)).collect();
@@ -307,24 +328,25 @@ impl TxnHandler {
         call: &Call<'_>,
         command: &PessimisticLock,
         tag: &bytes::Bytes,
-        patience: Duration,
+        timeout: Duration,
         lock_age: &mut LockAge,
     ) -> Result<Vec<KeyLockResult>> {
         call.check_command(&self.store, command).await?;
+
         let bytes = command.keys.iter().map(|(key, _)| key.as_bytes().len()).sum();
-        let ask = |turn: Option<LockTurn>| async move {
+        let attempt = |turn: Option<LockTurn>| async move {
             let lock = |permit| self.store.lock_tagged(&call.context, command, tag, turn, permit);
             call.write(self.store.permits(), bytes, lock).await
         };
-        let patience = call.sleep(patience);
-        let waits = |locked: &Error| {
+        let timeout = call.sleep(timeout);
+        let on_wait = |locked: &Error| {
             lock_age.observe(locked);
-            (
-                call.stage_timer.span(Stage::Lock),
-                self.lock_wait_history.begin(command.start_ts, locked, tag),
-            )
+            // Both guards are held for the duration of the wait.
+            let span = call.stage_timer.span(Stage::Lock);
+            let history_guard = self.lock_wait_history.begin(command.start_ts, locked, tag);
+            (span, history_guard)
         };
-        retry_until_locked(ask, patience, waits).await
+        retry_until_locked(attempt, timeout, on_wait).await
     }
 
     pub(super) fn get_lock_wait_history(&self) -> Reply<GetLockWaitHistoryResponse> {
@@ -336,32 +358,36 @@ impl TxnHandler {
         &self,
         request: Request<PessimisticRollbackRequest>,
     ) -> Reply<PessimisticRollbackResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let start_ts = Ts::from(request.start_version);
         let for_update_ts = Ts::from(request.for_update_ts);
+
         // A transaction that releases its own locks names their keys, and its own `for_update_ts`.
         let is_owner = !request.keys.is_empty() && for_update_ts != NON_OWNER_TS;
-        let resolver = call.resolver(&self.store).filter(|_| !is_owner);
-        let done = if let Some(resolver) = resolver {
+        let result = if let Some(resolver) = call.resolver(&self.store)
+            && !is_owner
+        {
+            // Forged locks may have misled the caller, so verify that the transaction has ended.
             let command = PessimisticRollback { keys: Vec::new(), start_ts, for_update_ts };
             let keys = self.store.key_codec().encode_keys(&request.keys);
             call.resolve_checked(resolver, keys, move |lock: &Lock| command.should_release(lock))
                 .await
         } else if request.keys.is_empty() {
             let search = PessimisticRollbackRegion::new(start_ts, for_update_ts);
-            let steps = ScopedSearch {
+            let scoped_search = ScopedSearch {
                 search,
                 caller: call.limited_peer.clone(),
-                keys_of: |it| &mut it.keys,
+                keys_of: |command| &mut command.keys,
             };
-            call.read(self.store.run_region_command(&call.context, steps)).await
+            call.read(self.store.run_region_command(&call.context, scoped_search)).await
         } else {
             let keys = self.store.key_codec().encode_keys(&request.keys);
             let command = keys.map(|keys| PessimisticRollback { keys, start_ts, for_update_ts });
             self.write(&call, keys_cost(&request.keys), command).await
         };
+
         finish_txn(
-            done,
+            result,
             |()| PessimisticRollbackResponse::default(),
             |region_error, error| {
                 let errors = error.into_iter().collect();
@@ -371,14 +397,15 @@ impl TxnHandler {
     }
 
     pub(super) async fn commit(&self, request: Request<CommitRequest>) -> Reply<CommitResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let start_ts = Ts::from(request.start_version);
         let commit_ts = Ts::from(request.commit_version);
         let keys = self.store.key_codec().encode_keys(&request.keys);
         let command = keys.map(|keys| Commit { keys, start_ts, commit_ts });
+
         finish_txn(
             self.write(&call, keys_cost(&request.keys), command).await,
-            |at| CommitResponse { commit_version: at.get(), ..Default::default() },
+            |commit_ts| CommitResponse { commit_version: commit_ts.get(), ..Default::default() },
             |region_error, error| CommitResponse { region_error, error, ..Default::default() },
         )
     }
@@ -387,7 +414,7 @@ impl TxnHandler {
         &self,
         request: Request<TxnHeartBeatRequest>,
     ) -> Reply<TxnHeartBeatResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let command =
             self.store.key_codec().encode_key(&request.primary_lock).map(|primary| TxnHeartBeat {
                 primary,
@@ -399,6 +426,7 @@ impl TxnHandler {
                 ),
                 min_commit_ts: Ts::from(request.min_commit_ts),
             });
+
         finish_txn(
             self.write(&call, request.primary_lock.len(), command).await,
             |lock_ttl| TxnHeartBeatResponse { lock_ttl, ..Default::default() },
@@ -414,10 +442,11 @@ impl TxnHandler {
         &self,
         request: Request<CheckTxnStatusRequest>,
     ) -> Reply<CheckTxnStatusResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         self.store.contention().on_status_check(request.lock_ts.into());
         let primary = self.store.key_codec().encode_key(&request.primary_key);
         let command = primary.map(|primary| CheckTxnStatus::from_request(primary, &request));
+
         finish_txn(
             self.write(&call, request.primary_key.len(), command).await,
             |status| status.to_wire(&request.primary_key),
@@ -433,19 +462,21 @@ impl TxnHandler {
         &self,
         request: Request<CheckSecondaryLocksRequest>,
     ) -> Reply<CheckSecondaryLocksResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let start_ts = Ts::from(request.start_version);
         let keys = self.store.key_codec().encode_keys(&request.keys);
         let command = keys.map(|keys| CheckSecondaryLocks { keys, start_ts });
-        let checked = self.write(&call, keys_cost(&request.keys), command).await;
+        let result = self.write(&call, keys_cost(&request.keys), command).await;
+
         finish_txn(
-            checked.and_then(|checked| checked.to_wire()),
+            result.and_then(|status| status.to_wire()),
             |response| response,
             |region_error, error| {
-                // The Go client takes an answer without locks for a rollback, whatever `error` says.
-                let as_region_error =
-                    |it: KeyError| errorpb::Error { message: it.abort, ..Default::default() };
-                let region_error = region_error.or(error.map(as_region_error));
+                // The Go client treats a response without locks as a rollback, whatever `error` says. So report key
+                // errors as region errors.
+                let error = error
+                    .map(|error| errorpb::Error { message: error.abort, ..Default::default() });
+                let region_error = region_error.or(error);
                 CheckSecondaryLocksResponse { region_error, ..Default::default() }
             },
         )
@@ -455,17 +486,19 @@ impl TxnHandler {
         &self,
         request: Request<ScanLockRequest>,
     ) -> Reply<ScanLockResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let ScanLockRequest { max_version, start_key, end_key, limit, .. } = request;
         let max_ts = wire::read_ts(max_version);
         let command = ScanLock::new(max_ts, start_key, end_key, limit as usize);
+
         let read = async {
             call.check_ts(&self.store, max_ts).await?;
-            let found = self.store.read_long(&call.context, command).await?;
-            let mut locks = lock_infos(&found)?;
+            let entries = self.store.read_long(&call.context, command).await?;
+            let mut locks = lock_infos(&entries)?;
             call.mark_locks(&self.store, &mut locks);
             Ok(locks)
         };
+
         finish_txn(
             call.read(read).await,
             |locks| ScanLockResponse { locks, ..Default::default() },
@@ -473,31 +506,32 @@ impl TxnHandler {
         )
     }
 
+    /// Deletes a range of transactional keys in one region, after ending the transactions that have locks in it.
     pub(super) async fn delete_range(
         &self,
         request: Request<DeleteRangeRequest>,
         raw: &RawStore,
     ) -> Reply<DeleteRangeResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
-        let start = request.start_key;
-        let end = request.end_key;
-        let bytes = start.len() + end.len();
-        let command = DeleteRange { start, end };
+        let (call, request) = Call::open(&self.env, request)?;
+        let bytes = request.start_key.len() + request.end_key.len();
+        let command = DeleteRange { start: request.start_key, end: request.end_key };
+
         let delete = async {
             call.wait_until_deletions_allowed(raw).await?;
 
             let caller = call.limited_peer.clone();
-            let wanted = move |lock: &Lock| lock_resolution::may_resolve(caller.as_ref(), lock);
-            call.read(self.store.end_transactions_in(&call.context, &command, wanted.clone()))
+            let filter = move |lock: &Lock| lock_resolution::may_resolve(caller.as_ref(), lock);
+            call.read(self.store.end_transactions_in(&call.context, &command, filter.clone()))
                 .await?;
 
             let write =
-                |permit| self.store.delete_range_ending(&call.context, &command, wanted, permit);
+                |permit| self.store.delete_range_ending(&call.context, &command, filter, permit);
             call.write(self.store.permits(), bytes, write).await
         };
-        let done = if request.notify_only { Ok(()) } else { Box::pin(delete).await };
+
+        let result = if request.notify_only { Ok(()) } else { Box::pin(delete).await };
         finish_encoded(
-            done.map_err(into_storage_error),
+            result.map_err(into_storage_error),
             |()| DeleteRangeResponse::default(),
             |region_error, error| DeleteRangeResponse { region_error, error },
         )
@@ -507,11 +541,12 @@ impl TxnHandler {
         &self,
         request: Request<MvccGetByKeyRequest>,
     ) -> Reply<MvccGetByKeyResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let read = async {
             let key = self.store.key_codec().encode_key(&request.key)?;
             self.store.mvcc_by_key(&call.context, &key).await
         };
+
         finish_encoded(
             call.read(read).await.map_err(into_storage_error),
             |info| MvccGetByKeyResponse { info: Some(info), ..Default::default() },
@@ -527,20 +562,20 @@ impl TxnHandler {
         &self,
         request: Request<MvccGetByStartTsRequest>,
     ) -> Reply<MvccGetByStartTsResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
+        let (call, request) = Call::open(&self.env, request)?;
         let read = async {
-            let found =
-                self.store.mvcc_by_start_ts(&call.context, Ts::from(request.start_ts)).await?;
-            let named = found.map(|(key, info)| Ok::<_, Error>((key.user_key()?, info)));
-            named.transpose()
+            let start_ts = Ts::from(request.start_ts);
+            let mut response = MvccGetByStartTsResponse::default();
+            if let Some((key, info)) = self.store.mvcc_by_start_ts(&call.context, start_ts).await? {
+                response.key = key.user_key()?;
+                response.info = Some(info);
+            }
+            Ok::<_, Error>(response)
         };
+
         finish_encoded(
             call.read(read).await.map_err(into_storage_error),
-            |found| {
-                let (key, info) =
-                    found.map_or_else(Default::default, |(key, info)| (key, Some(info)));
-                MvccGetByStartTsResponse { key, info, ..Default::default() }
-            },
+            |response| response,
             |region_error, error| MvccGetByStartTsResponse {
                 region_error,
                 error,
@@ -554,26 +589,27 @@ impl TxnHandler {
 /// or renewed.
 #[derive(Default)]
 struct LockAge {
-    seen: Option<(Ts, Duration)>,
+    /// The start timestamp of the blocking transaction, and when its lock was first seen.
+    blocker: Option<(Ts, Duration)>,
 }
 
 impl LockAge {
     /// Records the blocking lock. Restarts the timer if the holder has changed.
     fn observe(&mut self, locked: &Error) {
         if let Error::Locked { lock, .. } = locked
-            && self.seen.is_none_or(|(holder, _)| holder != lock.start_ts)
+            && self.blocker.is_none_or(|(holder, _)| holder != lock.start_ts)
         {
-            self.seen = Some((lock.start_ts, SystemClock.monotonic()));
+            self.blocker = Some((lock.start_ts, SystemClock.monotonic()));
         }
     }
 
     /// Adds the lock's age to `error`, if it is about the same lock.
     fn add_to(&self, mut error: KeyError) -> KeyError {
-        if let (Some(locked), Some((holder, since))) = (&mut error.locked, self.seen)
+        if let (Some(locked), Some((holder, since))) = (&mut error.locked, self.blocker)
             && locked.lock_version == holder.get()
         {
-            let lasting = SystemClock.monotonic().saturating_sub(since).as_millis();
-            locked.duration_to_last_update_ms = u64::try_from(lasting).unwrap_or(u64::MAX);
+            let age_ms = SystemClock.monotonic().saturating_sub(since).as_millis();
+            locked.duration_to_last_update_ms = u64::try_from(age_ms).unwrap_or(u64::MAX);
         }
         error
     }
@@ -583,27 +619,33 @@ impl LockAge {
 pub(super) fn into_storage_error(error: Error) -> skerry_storage::Error {
     match error {
         Error::Other(error) => *error,
-        about_key => Refusal::Admin(about_key.to_string()).into(),
+        key_error => Refusal::Admin(key_error.to_string()).into(),
     }
 }
 
+/// Whether a request comes from Skerry's own client rather than from one of TiKV's.
 fn is_skerry_client(context: &Option<Context>) -> bool {
-    context.as_ref().is_some_and(|it| it.request_source == REQUEST_SOURCE)
+    context.as_ref().is_some_and(|context| context.request_source == REQUEST_SOURCE)
 }
 
+/// Returns the size of the write permit that a command on `keys` needs.
 fn keys_cost(keys: &[bytes::Bytes]) -> usize {
     keys.iter().map(|key| KEY_COST_BYTES + key.len()).sum()
 }
 
+/// Returns the size of the write permit that `mutations` need.
 fn mutations_cost(mutations: &[Mutation]) -> usize {
-    mutations.iter().map(|one| KEY_COST_BYTES + one.key.len() + one.value.len()).sum()
+    mutations
+        .iter()
+        .map(|mutation| KEY_COST_BYTES + mutation.key.len() + mutation.value.len())
+        .sum()
 }
 
 /// Converts read results to pairs, each with a value or a lock error.
-fn to_kv_pairs(found: Vec<(Key, Result<Version>)>, need_commit_ts: bool) -> Result<Vec<KvPair>> {
-    let pair = |(key, answer): (Key, Result<Version>)| {
+fn to_kv_pairs(entries: Vec<(Key, Result<Version>)>, need_commit_ts: bool) -> Result<Vec<KvPair>> {
+    let to_pair = |(key, result): (Key, Result<Version>)| {
         let key = key.user_key()?;
-        match answer {
+        match result {
             Ok(Version { value, commit_ts }) => {
                 let commit_ts = if need_commit_ts { commit_ts.get() } else { 0 };
                 Ok(KvPair { key, value, commit_ts, ..Default::default() })
@@ -614,33 +656,33 @@ fn to_kv_pairs(found: Vec<(Key, Result<Version>)>, need_commit_ts: bool) -> Resu
             }
         }
     };
-    found.into_iter().map(pair).collect()
+    entries.into_iter().map(to_pair).collect()
 }
 
 /// Converts a key error to its wire form. Returns any other error as `Err`.
 fn to_key_error(error: Error) -> Result<KeyError> {
     match error {
         Error::Other(error) => Err(Error::Other(error)),
-        about_key => Ok(about_key.to_wire().expect("only the variant above has no such form")),
+        key_error => Ok(key_error.to_wire().expect("every key error has a wire form")),
     }
 }
 
+/// Wraps a request-level error in a pair, where older clients look for it. Returns no pair if there is no error.
 fn error_pair(error: &Option<KeyError>) -> Vec<KvPair> {
-    let pair =
-        |error: &KeyError| KvPair { error: Some(Box::new(error.clone())), ..Default::default() };
-    error.iter().map(pair).collect()
+    let Some(error) = error else { return Vec::new() };
+    vec![KvPair { error: Some(Box::new(error.clone())), ..Default::default() }]
 }
 
-fn prewritten_to_wire(keys: TxnKeyCodec, prewritten: PrewriteResult) -> Result<PrewriteResponse> {
-    match prewritten {
+fn prewrite_response(codec: TxnKeyCodec, result: PrewriteResult) -> Result<PrewriteResponse> {
+    match result {
         PrewriteResult::Done { min_commit_ts, one_phase_commit_ts } => Ok(PrewriteResponse {
             min_commit_ts: min_commit_ts.get(),
             one_pc_commit_ts: one_phase_commit_ts.get(),
             ..Default::default()
         }),
-        PrewriteResult::Locked(in_the_way) => {
-            let to_wire = |error| Ok(wire::strip_shared_lock_holders(keys, to_key_error(error)?));
-            let errors = in_the_way.into_iter().map(to_wire).collect::<Result<_>>()?;
+        PrewriteResult::Locked(lock_errors) => {
+            let to_wire = |error| Ok(wire::strip_shared_lock_holders(codec, to_key_error(error)?));
+            let errors = lock_errors.into_iter().map(to_wire).collect::<Result<_>>()?;
             Ok(PrewriteResponse { errors, ..Default::default() })
         }
     }
@@ -649,20 +691,22 @@ fn prewritten_to_wire(keys: TxnKeyCodec, prewritten: PrewriteResult) -> Result<P
 /// Returns the per-key results that clients expect with the error of a force-lock request.
 fn failed_results(request: &PessimisticLockRequest) -> Vec<PessimisticLockKeyResult> {
     let force = PessimisticLockWakeUpMode::WakeUpModeForceLock as i32;
-    let keys = if request.wake_up_mode == force { request.mutations.len() } else { 0 };
+    let key_count = if request.wake_up_mode == force { request.mutations.len() } else { 0 };
     let kind = PessimisticLockKeyResultType::LockResultFailed.into();
-    vec![PessimisticLockKeyResult { r#type: kind, ..Default::default() }; keys]
+    vec![PessimisticLockKeyResult { r#type: kind, ..Default::default() }; key_count]
 }
 
-/// Each list is empty or has one entry per key. Only force-lock requests get `results`.
-fn locked_to_wire(
+/// Builds the response to a successful lock request. Each of its lists is empty or has one entry per key. Only
+/// force-lock requests get `results`.
+fn lock_response(
     command: &PessimisticLock,
-    locked: Vec<KeyLockResult>,
+    results: Vec<KeyLockResult>,
 ) -> PessimisticLockResponse {
     let mut response = PessimisticLockResponse::default();
-    for KeyLockResult { value, exists, locked_with_conflict_ts } in locked {
+    for KeyLockResult { value, exists, locked_with_conflict_ts } in results {
         let exists = exists.unwrap_or_default();
         let value = value.unwrap_or_default();
+
         if command.force {
             let kind = match locked_with_conflict_ts {
                 Ts::ZERO => PessimisticLockKeyResultType::LockResultNormal,
@@ -677,6 +721,7 @@ fn locked_to_wire(
             });
             continue;
         }
+
         if command.return_values {
             response.values.push(value);
         }
