@@ -25,10 +25,10 @@ const QUEUED_RESPONSES_MAX: usize = 1_024;
 /// Whether this store is the detector now.
 pub(crate) type IsDetector = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// Serves the streams. Clones share state.
+/// The gRPC service of the deadlock detector. Clones share one wait-for graph.
 #[derive(Clone)]
 pub struct DeadlockService {
-    /// Never held across an await.
+    /// The wait-for graph. The lock is never held across an await.
     detector: Arc<Mutex<Detector>>,
     is_detector: IsDetector,
     /// True when this store stops.
@@ -41,7 +41,7 @@ impl DeadlockService {
         DeadlockService { detector: Arc::default(), is_detector, stopping }
     }
 
-    /// Keeps the waits at the keys of limited clients apart.
+    /// Gives the detector the key scopes of limited clients, so that it keeps the waits in different scopes apart.
     pub fn with_scopes(self, scopes: KeyScopes) -> DeadlockService {
         DeadlockService { detector: Arc::new(Mutex::new(Detector::new(scopes))), ..self }
     }
@@ -52,8 +52,9 @@ impl DeadlockService {
         if (self.is_detector)() {
             return Ok(detector);
         }
+
         detector.clear();
-        Err(Status::failed_precondition("this store does not lead the region of the empty key"))
+        Err(Status::failed_precondition("this store is not the deadlock detector"))
     }
 
     /// Handles one message and returns its response, if any.
@@ -78,10 +79,11 @@ impl Deadlock for DeadlockService {
     ) -> Result<Response<BoxStream<DeadlockResponse>>, Status> {
         // Fail at once if this store is not the detector.
         drop(self.detector()?);
+
         let service = self.clone();
         let mut requests = request.into_inner();
         let mut stopping = self.stopping.clone();
-        let (answers, outgoing) = mpsc::channel(QUEUED_RESPONSES_MAX);
+        let (responses, outgoing) = mpsc::channel(QUEUED_RESPONSES_MAX);
         tokio::spawn(async move {
             loop {
                 let request = tokio::select! {
@@ -90,19 +92,17 @@ impl Deadlock for DeadlockService {
                     _ = stopping.wait_for(|stopping| *stopping) => return,
                 };
                 let Ok(Some(request)) = request else { return };
-                let answer = match service.handle_request(request) {
-                    Ok(None) => continue,
-                    Ok(Some(answer)) => Ok(answer),
-                    Err(status) => Err(status),
-                };
-                let is_over = answer.is_err();
+
+                let Some(response) = service.handle_request(request).transpose() else { continue };
+                let ends_stream = response.is_err();
                 // If the queue is full, drop the response: the store reports the same waits again.
-                let _ = answers.try_send(answer);
-                if is_over {
+                let _ = responses.try_send(response);
+                if ends_stream {
                     return;
                 }
             }
         });
+
         Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))
     }
 }
@@ -122,7 +122,7 @@ mod tests {
     use crate::fixtures::bind_free_port;
 
     /// Serves a store that is the detector while `leads` is true. Returns a client and the stop signal.
-    async fn served(leads: &Arc<AtomicBool>) -> (DeadlockClient, watch::Sender<bool>) {
+    async fn start_server(leads: &Arc<AtomicBool>) -> (DeadlockClient, watch::Sender<bool>) {
         let (listener, address) = bind_free_port().await;
         let (stop, stopping) = watch::channel(false);
         let leads = Arc::clone(leads);
@@ -134,7 +134,7 @@ mod tests {
         (client.expect("it listens"), stop)
     }
 
-    /// A transaction waits for another one.
+    /// Returns the report that `txn` waits for `wait_for_txn`.
     fn wait(txn: u64, wait_for_txn: u64) -> DeadlockRequest {
         let entry = WaitForEntry { txn, wait_for_txn, key: "k".into(), ..Default::default() };
         DeadlockRequest { entry: Some(entry), ..Default::default() }
@@ -144,39 +144,39 @@ mod tests {
     #[tokio::test]
     async fn a_store_that_is_the_detector_no_longer_says_so_and_forgets_what_it_knew() {
         let leads = Arc::new(AtomicBool::new(true));
-        let (mut client, _stop) = served(&leads).await;
+        let (mut client, _stop) = start_server(&leads).await;
         let mut entries = client.clone();
-        let mut known = async || {
+        let mut entry_count = async || {
             let entries = entries.get_wait_for_entries(WaitForEntriesRequest {}).await;
             entries.map(|entries| entries.into_inner().entries.len())
         };
-        let (words, outgoing) = mpsc::channel(9);
-        let mut answers =
+        let (requests, outgoing) = mpsc::channel(9);
+        let mut responses =
             client.detect(ReceiverStream::new(outgoing)).await.expect("it is").into_inner();
-        words.try_send(wait(1, 2)).expect("there is space");
-        words.try_send(wait(2, 1)).expect("there is space");
-        let cycle = answers.message().await.expect("it is open").expect("a cycle");
+        requests.try_send(wait(1, 2)).expect("there is space");
+        requests.try_send(wait(2, 1)).expect("there is space");
+        let cycle = responses.message().await.expect("it is open").expect("a cycle");
         assert_eq!(cycle.entry.map(|entry| entry.txn), Some(2));
-        assert_eq!(known().await.expect("it is the detector"), 1);
+        assert_eq!(entry_count().await.expect("it is the detector"), 1);
 
         leads.store(false, Ordering::Relaxed);
-        words.try_send(wait(3, 4)).expect("there is space");
-        let refused = answers.message().await.expect_err("it cannot know");
+        requests.try_send(wait(3, 4)).expect("there is space");
+        let refused = responses.message().await.expect_err("it cannot know");
         assert_eq!(refused.code(), Code::FailedPrecondition);
         let again = client.detect(tokio_stream::empty()).await.expect_err("it is not");
         assert_eq!(again.code(), Code::FailedPrecondition);
         leads.store(true, Ordering::Relaxed);
-        assert_eq!(known().await.expect("it is again"), 0);
+        assert_eq!(entry_count().await.expect("it is again"), 0);
     }
 
     #[tokio::test]
     async fn a_store_that_stops_waits_for_none_that_tells_it_of_waits() {
-        let (mut client, stop) = served(&Arc::new(AtomicBool::new(true))).await;
-        let (_words, outgoing) = mpsc::channel(1);
-        let answers = client.detect(ReceiverStream::new(outgoing)).await;
-        let mut answers = answers.expect("it is the detector").into_inner();
+        let (mut client, stop) = start_server(&Arc::new(AtomicBool::new(true))).await;
+        let (_requests, outgoing) = mpsc::channel(1);
+        let responses = client.detect(ReceiverStream::new(outgoing)).await;
+        let mut responses = responses.expect("it is the detector").into_inner();
         stop.send_replace(true);
-        let end = tokio::time::timeout(std::time::Duration::from_secs(10), answers.message());
+        let end = tokio::time::timeout(std::time::Duration::from_secs(10), responses.message());
         assert!(end.await.expect("it ends").expect("it ends well").is_none());
     }
 }

@@ -1,4 +1,5 @@
-//! `/diagnostics`: what a store or scheduler contributes to `skerry ctl diagnose`. It needs no other process.
+//! The `/diagnostics` page, which `skerry ctl diagnose` collects from every store and scheduler. A process builds the
+//! page without contacting any other.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -6,26 +7,31 @@ use skerry_proto::redaction::Redaction;
 
 use crate::logging;
 
+/// The contents of the page.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Diagnostics {
+    /// The output of [`version`].
     pub version: Value,
+    /// The effective configuration.
     pub config: Value,
-    /// Whether keys in this process's texts are hidden or marked.
+    /// Whether this process hides or marks user keys in its logs and messages.
     pub redacts: bool,
+    /// The most recent log lines.
     pub log: Vec<Value>,
-    /// From a scheduler's own rows: the addresses of the schedulers, and the status addresses of the stores.
+    /// The addresses of all schedulers. Only a scheduler fills this in, from its local data.
     pub schedulers: Vec<String>,
+    /// The status addresses of all stores. Only a scheduler fills this in, from its local data.
     pub stores: Vec<String>,
 }
 
 impl Diagnostics {
+    /// Collects the fields that stores and schedulers have in common.
     pub(crate) fn new(config: Value) -> Diagnostics {
-        let redacts = Redaction::current() != Redaction::Shown;
         Diagnostics {
             version: version(),
             config,
-            redacts,
+            redacts: Redaction::current() != Redaction::Shown,
             log: logging::recent_lines(),
             ..Diagnostics::default()
         }

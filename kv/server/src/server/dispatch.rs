@@ -1,9 +1,10 @@
 //! Takes a call from its connection to its handler, and the response back.
 //!
 //! 1. The caller's role is checked, and [`Admission`] reads the request. Calls between nodes go straight to the router.
-//! 2. The handler runs within the memory of its resource group (`memory_retry`). The most frequent ones, the *hot
-//!    calls*, get their message where it has arrived, past tonic's router, layers and codec. So does `BatchCommands`.
-//! 3. The response keeps its memory until it is sent.
+//! 2. The handler runs within the memory budget of its resource group (`memory_retry`). The most frequent calls, the
+//!    *hot calls*, bypass tonic's router, layers and codec: their message is decoded from the buffer in which it
+//!    arrived. `BatchCommands` bypasses them too.
+//! 3. The memory of the response stays reserved until the response is sent.
 //!
 //! **Invariant.** A client cannot tell which way its call took: handlers, errors and metrics are the same. No hot call
 //! is audited. Checked by `hot_and_routed_calls_fail_and_count_alike` and `no_hot_call_is_audited`.
@@ -11,6 +12,7 @@
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::request::Parts;
 use axum::http::{Request, Response};
@@ -39,11 +41,15 @@ use crate::config::ResponseCompression;
 use crate::metrics::Metrics;
 
 const BATCH_COMMANDS: &str = "/tikvpb.Tikv/BatchCommands";
-/// How the paths of all calls of a watch begin.
+/// The common prefix of the paths of all watch calls.
 const WATCH_PREFIX: &str = "/tikvpb.Tikv/Watch";
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
-/// The gRPC status code for an unknown method or service.
+
+/// gRPC status codes, as they appear in the `grpc-status` header.
+const OK: &str = "0";
+const UNKNOWN: &str = "2";
 const UNIMPLEMENTED: &str = "12";
+
 const IMPORT_UNSUPPORTED: &str =
     "import_sstpb.ImportSST is not served: load with batch puts, or with `skerry ctl import`";
 
@@ -53,6 +59,7 @@ type Call = (Arc<AdmittedCall>, RequestReader);
 /// Generates [`HotCall`] from rows of: method, handler.
 macro_rules! hot_calls {
     ($($method:ident $handler:ident;)*) => {
+        /// A frequent unary call that bypasses tonic's router.
         #[derive(Clone, Copy)]
         enum HotCall { $($method,)* }
 
@@ -63,7 +70,7 @@ macro_rules! hot_calls {
         }
 
         impl HotCall {
-            fn of(path: &str) -> Option<HotCall> {
+            fn from_path(path: &str) -> Option<HotCall> {
                 match path.strip_prefix("/tikvpb.Tikv/")? {
                     $(stringify!($method) => Some(HotCall::$method),)*
                     _ => None,
@@ -79,7 +86,7 @@ macro_rules! hot_calls {
             ) -> Result<Bytes, Status> {
                 match self {
                     $(HotCall::$method => {
-                        let handling = service.$handler(decoded(request)?);
+                        let handling = service.$handler(decode_request(request)?);
                         Ok(encoding.encode(handling.await?.get_ref()))
                     })*
                 }
@@ -103,13 +110,14 @@ hot_calls! {
     KvCommit kv_commit;
 }
 
+/// The entry point of all gRPC calls on a store's port.
 pub(super) struct Dispatcher {
     pub(super) security: Security,
     pub(super) forwarder: Forwarder,
     pub(super) admission: Arc<Admission>,
     pub(super) service: KvService,
     pub(super) etcd: Option<Arc<EtcdService>>,
-    /// All services, behind the guard.
+    /// tonic's router for all services, behind the authorization layer.
     pub(super) router: BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>,
     pub(super) compression: ResponseCompression,
     pub(super) metrics: Arc<Metrics>,
@@ -123,18 +131,25 @@ impl Dispatcher {
         upstreams: &Upstreams,
         request: Request<Body>,
     ) -> Response<Body> {
-        let began = SystemClock.monotonic();
+        let started_at = SystemClock.monotonic();
         let (mut head, body) = request.into_parts();
+
+        // A call that another store has forwarded runs with the rights of the original client.
         let caller = match self.security.impersonated_caller(peer, &mut head.headers) {
             Ok(caller) => caller,
             Err(status) => return status.into_http(),
         };
         let peer = caller.as_ref().unwrap_or(peer);
-        if let Some(etcd) = self.etcd.as_ref().filter(|_| is_etcd_call(head.uri.path())) {
+
+        if let Some(etcd) = &self.etcd
+            && is_etcd_call(head.uri.path())
+        {
             return Box::pin(etcd.serve_relayed(peer, &head, body))
                 .await
                 .unwrap_or_else(Status::into_http);
         }
+
+        // Only the calls of clients have a shape and go through admission.
         let response = match Admission::shape_of(head.uri.path()) {
             Some(shape) => {
                 match (self.admit(peer, shape, &head, body), forwarding::target(&head)) {
@@ -142,7 +157,7 @@ impl Dispatcher {
                     (Ok(call), None) => {
                         self.handle(peer, &head, call).await.unwrap_or_else(Status::into_http)
                     }
-                    // Boxed, so that the task of a hot call needs no space for it.
+                    // Boxed to keep the future of a hot call small.
                     (Ok(call), Some(target)) => {
                         return Box::pin(self.forward(target, peer, upstreams, &head, call)).await;
                     }
@@ -153,26 +168,40 @@ impl Dispatcher {
             }
             None => self.route(peer, &head, body).await,
         };
-        let code =
-            response.headers().get("grpc-status").map_or("0", |code| code.to_str().unwrap_or("2"));
-        // Clients must not create label values.
-        let is_known = code != UNIMPLEMENTED && Shape::for_method(head.uri.path()).is_some();
-        let method = head.uri.path().rsplit('/').next().filter(|_| is_known).unwrap_or("other");
-        self.metrics.record_rpc(method, code, SystemClock.monotonic().saturating_sub(began));
+
+        self.record_metrics(head.uri.path(), &response, started_at);
         response
     }
 
+    fn record_metrics(&self, path: &str, response: &Response<Body>, started_at: Duration) {
+        let code = match response.headers().get("grpc-status") {
+            Some(code) => code.to_str().unwrap_or(UNKNOWN),
+            None => OK,
+        };
+
+        // Unknown methods share one label, so that clients cannot create label values.
+        let is_known = code != UNIMPLEMENTED && Shape::for_method(path).is_some();
+        let method = match path.rsplit('/').next() {
+            Some(method) if is_known => method,
+            _ => "other",
+        };
+        self.metrics.record_rpc(method, code, SystemClock.monotonic().saturating_sub(started_at));
+    }
+
+    /// Checks the caller's role, and admits the call if there is capacity for it.
     fn admit(&self, peer: &Peer, shape: Shape, head: &Parts, body: Body) -> Result<Call, Status> {
         peer.check_command(head.uri.path())?;
         let call = self.admission.admit(peer.admission_client(), &head.uri, &head.headers)?;
         if head.uri.path().starts_with(WATCH_PREFIX) {
             call.mark_as_watch();
         }
+
         let requests = RequestReader::new(&call, shape, &head.headers, body);
         Ok((call, requests))
     }
 
-    /// The target counts the call as a request, so here it has a counter of its own.
+    /// Forwards a call to the store at `target`. That store counts the call as a request, so this one counts it only as
+    /// a forwarded call.
     async fn forward(
         &self,
         target: &HeaderValue,
@@ -191,10 +220,12 @@ impl Dispatcher {
                 }
             }
         };
+
         self.metrics.forwarded.with_label_values(&[result]).inc();
         response
     }
 
+    /// Runs an admitted call on this store.
     async fn handle(
         &self,
         peer: &Peer,
@@ -213,13 +244,16 @@ impl Dispatcher {
             });
             return Ok(encoding.response(encoded));
         }
+
         if requests.is_stream() {
-            return Err(Status::unimplemented("a store has no such stream"));
+            return Err(Status::unimplemented("this streaming call is not supported"));
         }
+
         let serving = pin!(async {
             let message = requests.read_unary().await?;
             let attempt = || self.attempt(peer, head, &message, encoding);
-            let (memory, bytes_max) = (call.response_memory(), self.service.reply_bytes_max());
+            let memory = call.response_memory();
+            let bytes_max = self.service.reply_bytes_max();
             let (response, memory) =
                 memory_retry::run(memory, bytes_max, message.decoded_bytes, attempt).await;
             Ok(call.clone().track_response(response?, memory))
@@ -227,6 +261,7 @@ impl Dispatcher {
         call.time_slices().run(serving).await
     }
 
+    /// Runs the handler of a unary call once. The caller repeats this if the response needs more memory.
     async fn attempt(
         &self,
         peer: &Peer,
@@ -234,33 +269,38 @@ impl Dispatcher {
         message: &ReceivedMessage,
         encoding: Encoding,
     ) -> Result<Response<Body>, Status> {
-        let Some(call) = HotCall::of(head.uri.path()) else {
+        let Some(hot_call) = HotCall::from_path(head.uri.path()) else {
             return Ok(self.route(peer, head, message.body()).await);
         };
+
         // Handlers read no other header.
         let timeout =
             head.headers.get(&GRPC_TIMEOUT).map(|value| (GRPC_TIMEOUT.clone(), value.clone()));
         let metadata = MetadataMap::from_headers(timeout.into_iter().collect());
         let mut request =
             tonic::Request::from_parts(metadata, Default::default(), message.bytes.clone());
+
         // Handlers need the peer only to check its scope, and an extension costs an allocation.
         if peer.scope().is_some() {
             request.extensions_mut().insert(peer.clone());
         }
-        let response = call.run(&self.service, request, encoding).await?;
+
+        let response = hot_call.run(&self.service, request, encoding).await?;
         Ok(encoding.response(stream::iter([Ok(response)])))
     }
 
+    /// Passes a call to tonic's router.
     async fn route(&self, peer: &Peer, head: &Parts, body: Body) -> Response<Body> {
         let mut request = Request::from_parts(head.clone(), body);
         request.extensions_mut().insert(peer.clone());
-        // Boxed, so that the task of a hot call needs no space for it.
+
+        // Boxed to keep the future of a hot call small.
         let Ok(response) = Box::pin(self.router.clone().oneshot(request)).await;
         response
     }
 }
 
-fn decoded<T: Message + Default>(
+fn decode_request<T: Message + Default>(
     request: tonic::Request<Bytes>,
 ) -> Result<tonic::Request<T>, Status> {
     let (metadata, extensions, bytes) = request.into_parts();

@@ -1,5 +1,5 @@
 //! Encodes gRPC responses without tonic. Each message gets a buffer of its own size, which is freed once it is sent;
-//! tonic would keep the largest for as long as its stream lives.
+//! tonic would keep a buffer of the largest message's size for as long as the stream lives.
 
 use std::io::Write as _;
 use std::pin::Pin;
@@ -19,6 +19,9 @@ use tonic::metadata::GRPC_CONTENT_TYPE;
 
 use crate::config::ResponseCompression;
 
+/// The first byte of a message's gRPC header if the message is compressed. The other four bytes hold its length.
+const COMPRESSED_FLAG: u8 = 1;
+
 /// How the responses of one call are encoded.
 #[derive(Clone, Copy)]
 pub(super) struct Encoding {
@@ -28,12 +31,9 @@ pub(super) struct Encoding {
 impl Encoding {
     pub(super) const PLAIN: Encoding = Encoding { is_gzip: false };
 
-    pub(super) fn negotiate(wanted: ResponseCompression, request: &HeaderMap) -> Encoding {
-        let accepted = || request.get("grpc-accept-encoding")?.to_str().ok();
-        let has_gzip = |names: &str| names.split(',').any(|name| name.trim() == "gzip");
-        Encoding {
-            is_gzip: wanted == ResponseCompression::Gzip && accepted().is_some_and(has_gzip),
-        }
+    /// Chooses gzip if it is configured and the request's `headers` say that the client accepts it.
+    pub(super) fn negotiate(configured: ResponseCompression, headers: &HeaderMap) -> Encoding {
+        Encoding { is_gzip: configured == ResponseCompression::Gzip && accepts_gzip(headers) }
     }
 
     /// Encodes a message with its gRPC header.
@@ -44,22 +44,24 @@ impl Encoding {
         self.finish(bytes)
     }
 
+    /// Compresses the message in `bytes` if needed, and fills in the header for which `bytes` has left space.
     fn finish(self, mut bytes: Vec<u8>) -> Bytes {
         if self.is_gzip {
-            let mut packer =
-                GzEncoder::new(vec![1; GRPC_HEADER_BYTES], flate2::Compression::default());
-            bytes = packer
+            let header = vec![COMPRESSED_FLAG; GRPC_HEADER_BYTES];
+            let mut encoder = GzEncoder::new(header, flate2::Compression::default());
+            encoder
                 .write_all(&bytes[GRPC_HEADER_BYTES..])
-                .and_then(|()| packer.finish())
-                .expect("a vector has space");
+                .expect("writing to a vector cannot fail");
+            bytes = encoder.finish().expect("writing to a vector cannot fail");
         }
+
         let length = u32::try_from(bytes.len() - GRPC_HEADER_BYTES)
             .expect("storage.response-size-max is at most 1 GiB");
         bytes[1..GRPC_HEADER_BYTES].copy_from_slice(&length.to_be_bytes());
         bytes.into()
     }
 
-    /// Returns the response that has these encoded messages, up to the first error, and then the status.
+    /// Builds a response that sends the encoded `messages` up to the first error, followed by the gRPC status.
     pub(super) fn response(
         self,
         messages: impl Stream<Item = Result<Bytes, Status>> + Send + Unpin + 'static,
@@ -73,15 +75,23 @@ impl Encoding {
     }
 }
 
-/// Returns the body that has these bytes, up to the first error, and then the status.
+fn accepts_gzip(headers: &HeaderMap) -> bool {
+    let Some(encodings) = headers.get("grpc-accept-encoding") else { return false };
+    encodings.to_str().is_ok_and(|names| names.split(',').any(|name| name.trim() == "gzip"))
+}
+
+/// Builds a body that sends `bytes` up to the first error, followed by the gRPC status.
 pub(super) fn body(
     bytes: impl Stream<Item = Result<Bytes, Status>> + Send + Unpin + 'static,
 ) -> Body {
-    Body::new(GrpcBody(Some(bytes)))
+    Body::new(GrpcBody { messages: Some(bytes) })
 }
 
-/// `None` after the status.
-struct GrpcBody<S>(Option<S>);
+/// A response body that ends with the gRPC status in its trailers.
+struct GrpcBody<S> {
+    /// The messages that remain to be sent, or `None` once the status has been sent.
+    messages: Option<S>,
+}
 
 impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> hyper::body::Body for GrpcBody<S> {
     type Data = Bytes;
@@ -89,16 +99,20 @@ impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> hyper::body::Body for Grpc
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Some(messages) = &mut self.0 else { return Poll::Ready(None) };
+        let Some(messages) = &mut self.messages else { return Poll::Ready(None) };
+
         let mut trailers = HeaderMap::new();
-        match ready!(messages.poll_next_unpin(task)) {
+        match ready!(messages.poll_next_unpin(context)) {
             Some(Ok(message)) => return Poll::Ready(Some(Ok(Frame::data(message)))),
             Some(Err(status)) => status.add_header(&mut trailers)?,
-            None => drop(trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"))),
+            None => {
+                trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
+            }
         }
-        self.0 = None;
+
+        self.messages = None;
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
 }

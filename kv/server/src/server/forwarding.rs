@@ -1,9 +1,11 @@
 //! Forwards the calls of a client that cannot reach a store, as TiKV does for the header `tikv-forwarded-host`.
 //!
 //! 1. `dispatch` admits the call like any other, so its messages count against the caller's memory here too.
-//! 2. The target must be on the scheduler's list of stores. Without a list, the addresses that raft knows serve.
-//! 3. The messages go on undecoded, with the caller's identity ([`CALLER_HEADER`]). The target checks keys and quotas.
-//! 4. Responses come back piece by piece, as fast as the client reads them.
+//! 2. The target must be on the scheduler's list of stores. If that list is unavailable, the target must be an address
+//!    that the raft transport knows.
+//! 3. The messages are passed on undecoded, with the caller's identity ([`CALLER_HEADER`]). The target checks keys and
+//!    quotas.
+//! 4. Responses are passed back in chunks, as fast as the client reads them.
 //!
 //! Each connection of a client has its own [`Upstreams`]. So a client that does not read holds up no other, and when
 //! its certificate is revoked its streams end with its connection.
@@ -14,7 +16,7 @@
 //! **Invariant.** A forwarded call has the rights of its client.
 //! Checked by `a_forwarded_call_has_the_rights_of_its_client_until_that_is_revoked`.
 //!
-//! What it does not do: it never retries or chooses a target. Health checks and the calls between nodes are answered
+//! What it does not do: it never retries or chooses a target. Health checks and the calls between nodes are served
 //! here, whatever their headers.
 
 use std::pin::pin;
@@ -43,38 +45,43 @@ use tonic::transport::Channel;
 use super::encoding;
 use crate::transport::resolver::AddressResolver;
 
-/// No other header of the client goes on.
+/// The only headers of the client that are passed on to the target.
 const FORWARDED_HEADERS: [&str; 4] = ["content-type", "te", "grpc-timeout", "grpc-accept-encoding"];
-/// What a target may send ahead of a client's reading. A connection reserves twice that, for its buffers.
+/// The HTTP/2 window: how much a target may send that the client has not read yet. A connection reserves twice this
+/// amount for its buffers.
 const WINDOW_BYTES: u32 = 128 << 10;
-/// While calls are forwarded, the scheduler is asked for its stores this often.
+/// How often the list of stores is fetched from the scheduler while calls are being forwarded.
 const STORE_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the address that a call is to be forwarded to.
+/// Returns the address to which the client wants its call forwarded, if any.
 pub(super) fn target(head: &Parts) -> Option<&HeaderValue> {
     let target = head.headers.get(FORWARDED_HOST_HEADER)?;
-    (!target.is_empty() && head.uri.path().starts_with("/tikvpb.Tikv/")).then_some(target)
+    let is_forwarded = !target.is_empty() && head.uri.path().starts_with("/tikvpb.Tikv/");
+    is_forwarded.then_some(target)
 }
 
 /// The connections that carry the forwarded calls of one client's connection, by address.
 pub(super) type Upstreams = ConnectionPool<String, (Channel, Reservation)>;
 
-/// See the module docs.
+/// Forwards calls to other stores of the cluster.
 pub(super) struct Forwarder {
     pub(super) resolver: Arc<AddressResolver>,
     pub(super) dialer: Dialer,
+    /// Becomes true at shutdown, which ends all forwarded streams.
     pub(super) stopping: watch::Receiver<bool>,
     pub(super) stores: Arc<Mutex<StoreList>>,
 }
 
+/// A cached copy of the scheduler's list of stores.
 #[derive(Default)]
 pub(super) struct StoreList {
-    /// `None` unless the scheduler has answered the last request.
+    /// The addresses of all stores. `None` before the first refresh, and after a refresh has failed.
     addresses: Option<Vec<String>>,
+    /// When the list is due for a refresh, on the monotonic clock.
     next_refresh: Duration,
 }
 
-/// Why this store has stopped reading a stream. The client learns it after the target's last response.
+/// Why this store has stopped reading a client's stream. The client gets this status after the target's last response.
 type AbortReason = Arc<OnceLock<Status>>;
 
 impl Forwarder {
@@ -89,20 +96,21 @@ impl Forwarder {
         if peer.is_impersonated() {
             return Err(Status::invalid_argument("a call is forwarded only once"));
         }
+
         let address = target.to_str().unwrap_or_default();
-        let no_store = || {
+        let invalid_target = || {
             Status::invalid_argument(format!(
                 "{FORWARDED_HOST_HEADER} names no store of this cluster"
             ))
         };
         if !self.is_store(address).await {
-            return Err(no_store());
+            return Err(invalid_target());
         }
 
         let pooled = upstreams.get_or_connect(address, address, |address| {
             let memory =
                 call.reserve(2 * WINDOW_BYTES as usize, "a connection to another store")?;
-            let endpoint = endpoint(address).map_err(|_| no_store())?;
+            let endpoint = endpoint(address).map_err(|_| invalid_target())?;
             let channel =
                 self.dialer.connect_lazy(&endpoint.initial_connection_window_size(WINDOW_BYTES));
             Ok::<_, Status>((channel, memory))
@@ -111,34 +119,41 @@ impl Forwarder {
         Ok(channel.clone())
     }
 
-    /// Waits for the scheduler only if the address is unknown: clients give a forwarded call little time.
+    /// Whether `address` belongs to a store of this cluster. Waits for a refresh of the list only if the address is
+    /// unknown, because clients give a forwarded call little time.
     async fn is_store(&self, address: &str) -> bool {
         let is_known = || match &self.stores.lock().addresses {
-            Some(addresses) => addresses.iter().any(|it| it == address),
+            Some(addresses) => addresses.iter().any(|known| known == address),
             None => self.resolver.has_address(address),
         };
-        if let Some(update) = self.update_stores().filter(|_| !is_known()) {
-            // It fails only when the runtime stops.
-            let _ = update.await;
+
+        if let Some(refresh) = self.refresh_stores_if_due()
+            && !is_known()
+        {
+            // The task fails only when the runtime stops.
+            let _ = refresh.await;
         }
         is_known()
     }
 
-    fn update_stores(&self) -> Option<tokio::task::JoinHandle<()>> {
+    /// Spawns a task that refreshes the list of stores, unless one was spawned recently.
+    fn refresh_stores_if_due(&self) -> Option<tokio::task::JoinHandle<()>> {
         let mut list = self.stores.lock();
         let now = SystemClock.monotonic();
-        (now >= list.next_refresh).then(|| {
-            list.next_refresh = now + STORE_REFRESH_INTERVAL;
-            let resolver = self.resolver.clone();
-            let stores = self.stores.clone();
-            tokio::spawn(async move {
-                let addresses = resolver.fetch_all().await;
-                stores.lock().addresses = addresses;
-            })
-        })
+        if now < list.next_refresh {
+            return None;
+        }
+        list.next_refresh = now + STORE_REFRESH_INTERVAL;
+
+        let resolver = self.resolver.clone();
+        let stores = self.stores.clone();
+        Some(tokio::spawn(async move {
+            let addresses = resolver.fetch_all().await;
+            stores.lock().addresses = addresses;
+        }))
     }
 
-    /// Steps 3 and 4.
+    /// Sends a call over `channel` on behalf of `peer`, and returns a response that streams the target's response.
     pub(super) async fn forward(
         &self,
         channel: Channel,
@@ -147,12 +162,13 @@ impl Forwarder {
         head: &Parts,
         requests: RequestReader,
     ) -> Result<Response<Body>, Status> {
-        let interruption = AbortReason::default();
+        let abort_reason = AbortReason::default();
         let body = if requests.is_stream() {
-            self.stream(call.clone(), requests, interruption.clone())
+            self.streaming_body(call.clone(), requests, abort_reason.clone())
         } else {
             call.time_slices().run(pin!(requests.read_unary())).await?.body()
         };
+
         let mut request =
             Request::post(head.uri.path()).header(CALLER_HEADER, peer.identity().as_bytes());
         for name in FORWARDED_HEADERS {
@@ -160,24 +176,26 @@ impl Forwarder {
                 request = request.header(name, value);
             }
         }
-        let request = request.body(body).expect("its parts are those of a request");
+        let request = request.body(body).expect("the parts come from a valid request");
+
         let response = proxy::send(channel, request).await.map_err(ProxyError::into_status)?;
         let response = response.map(|body| {
             if body.is_end_stream() {
                 Body::empty()
             } else {
-                encoding::body(Box::pin(response_chunks(body, interruption)))
+                encoding::body(Box::pin(response_chunks(body, abort_reason)))
             }
         });
         Ok(call.clone().track_response(response, call.response_memory()))
     }
 
-    /// Returns the body with a stream's messages. It always ends well, so that the target answers all that it has got.
-    fn stream(
+    /// Returns a request body that carries the messages of a client's stream. The body always ends without an error, so
+    /// that the target responds to everything it has received. An error is saved in `abort_reason` instead.
+    fn streaming_body(
         &self,
         call: Arc<AdmittedCall>,
         requests: RequestReader,
-        interruption: AbortReason,
+        abort_reason: AbortReason,
     ) -> Body {
         let (sender, messages) = mpsc::channel(1);
         let mut stopping = self.stopping.clone();
@@ -190,15 +208,17 @@ impl Forwarder {
                 }
                 Ok(())
             });
-            let ended = tokio::select! {
-                ended = call.time_slices().run(copy) => ended,
+
+            let result = tokio::select! {
+                result = call.time_slices().run(copy) => result,
                 () = sender.closed() => Ok(()),
-                _ = stopping.wait_for(|it| *it) => Err(Status::unavailable("the store is stopping")),
+                _ = stopping.wait_for(|stopping| *stopping) => Err(Status::unavailable("the store is stopping")),
             };
-            if let Err(status) = ended {
-                interruption.get_or_init(|| status);
+            if let Err(status) = result {
+                abort_reason.get_or_init(|| status);
             }
         });
+
         Body::new(axum::body::Body::from_stream(ReceiverStream::new(messages).flatten()))
     }
 }
@@ -206,13 +226,13 @@ impl Forwarder {
 /// Returns the bytes of the target's responses, and then the call's status unless it is OK.
 fn response_chunks(
     body: Body,
-    interruption: AbortReason,
+    abort_reason: AbortReason,
 ) -> impl Stream<Item = Result<Bytes, Status>> {
     let mut chunks = ResponseChunks::new(body);
-    stream::poll_fn(move |task| {
-        chunks.poll_chunk(task).map(|chunk| match chunk {
+    stream::poll_fn(move |context| {
+        chunks.poll_chunk(context).map(|chunk| match chunk {
             Ok(Some(bytes)) => Some(Ok(bytes)),
-            Ok(None) => interruption.get().cloned().map(Err),
+            Ok(None) => abort_reason.get().cloned().map(Err),
             Err(error) => Some(Err(error.into_status())),
         })
     })

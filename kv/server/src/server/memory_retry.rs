@@ -1,4 +1,5 @@
-//! Runs a request on an [`RequestAccount`], and again with more memory if that has run short.
+//! Runs a request with a [`RequestAccount`] that tracks its memory, and runs it again with a larger reservation if it
+//! has run out.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -10,31 +11,35 @@ use tokio::task::block_in_place;
 
 use crate::response_budget::{Attempt, ResponseBudget};
 
-/// A request may build twice `storage.response-size-max`, because pairs take more in memory than on the wire. A lower
-/// setting than this is not meant for writes, which build their locks.
+/// The lower bound on `storage.response-size-max` when it is used to limit a request's memory. A lower setting is not
+/// meant to restrict writes, which need memory for their locks.
 const REPLY_BYTES_MIN: usize = 64 << 20;
 /// A request that decodes to more than this has thousands of keys, and computes for tens of milliseconds or more.
 const INLINE_BYTES_MAX: usize = 4 << 20;
 
-/// Returns the last attempt's response, with its memory. At the deadline that response is `ServerIsBusy`.
+/// Calls `attempt` until it has enough memory, and returns its last response with the reservation for it. If no memory
+/// becomes available before the deadline, that response is `ServerIsBusy`.
+///
+/// `decoded_bytes` is the size of the request in memory.
 pub(super) async fn run<F: Future>(
     memory: Reservation,
     reply_bytes_max: usize,
     decoded_bytes: usize,
     attempt: impl Fn() -> F,
 ) -> (F::Output, Reservation) {
-    let blocks = decoded_bytes > INLINE_BYTES_MAX
+    let should_block = decoded_bytes > INLINE_BYTES_MAX
         && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
+    // Pairs take more space in memory than on the wire, hence the factor of two.
     let bytes_max = 2 * reply_bytes_max.max(REPLY_BYTES_MIN);
     let attempt = &attempt;
 
     let attempt_on_account = move |mut budget: ResponseBudget<Reservation>| async move {
         let account = RequestAccount::new(budget.memory, bytes_max, budget.deadline);
         let mut work = pin!(attempt());
-        let response = poll_fn(|task| {
-            let mut poll = || account.enter(|| work.as_mut().poll(task));
-            // Another thread takes over this one's connections meanwhile.
-            if blocks { block_in_place(poll) } else { poll() }
+        let response = poll_fn(|context| {
+            let mut poll = || account.enter(|| work.as_mut().poll(context));
+            // While a large request computes, another thread takes over this thread's connections.
+            if should_block { block_in_place(poll) } else { poll() }
         })
         .await;
 
@@ -48,6 +53,7 @@ pub(super) async fn run<F: Future>(
             }
         }
     };
+
     ResponseBudget::new(memory, 0).run(attempt_on_account).await
 }
 

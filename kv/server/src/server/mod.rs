@@ -1,13 +1,13 @@
 //! A store's servers: the gRPC service with its limits, and the status pages.
 //!
 //! 1. [`listen`] binds a port before any data is touched, so a port conflict only costs an error message.
-//! 2. [`serve`] runs the gRPC service on an [`HttpServer`]. `dispatch` checks a call's role, has its memory
-//!    reserved ([`Admission`]), and hands it to [`kv_service`] (handlers). [`HealthService`] reports liveness and
-//!    shutdown, and [`deadlocks`] receives the lock waits of all stores. [`repair`] compares and rebuilds replicas.
+//! 2. [`serve`] runs the gRPC services on an [`HttpServer`]. `dispatch` checks the caller's role, reserves memory for
+//!    the call ([`Admission`]), and passes it to a handler in [`kv_service`]. [`HealthService`] reports liveness and
+//!    shutdown, [`deadlocks`] receives the lock waits of all stores, and [`repair`] compares and rebuilds replicas.
 //!    Raft connections on the same port go to [`crate::transport::receiver`], and calls for other stores to
 //!    `forwarding`.
-//! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on its own port, and [`probes`] has another.
-//! 4. [`etcd`] serves etcd's API on a further port.
+//! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on a separate port.
+//! 4. [`probes`] serves liveness and readiness probes, and [`etcd`] serves etcd's API, each on its own port.
 //!
 //! **Invariant.** Bad input ends only its own work: invalid HTTP/2 closes its connection, an undecodable message fails
 //! its call, and memory is reserved within its resource group's share. `docs/operate/tenants.md` says what is not
@@ -63,18 +63,18 @@ use repair::RepairService;
 /// The size limit of a lock wait report: a key plus the client's tag.
 const DEADLOCK_REQUEST_BYTES_MAX: usize = 128 << 10;
 
-/// With a smaller budget, a few hundred small calls would be refused.
+/// The minimum memory budget for requests in flight. With less, even a few hundred small calls would be refused.
 const BUDGET_BYTES_MIN: usize = 16 << 20;
 
 /// The minimum size limit for messages from other stores, whatever the limit for clients.
 const REPLICATION_BYTES_MIN: usize = 64 << 20;
-/// The allowance for overhead around the largest entry in such a message.
+/// The allowance for overhead around the largest log entry in a message from another store.
 const REPLICATION_OVERHEAD_BYTES: usize = 8 << 20;
 
 /// Binds `address`, and replaces port 0 in it with the assigned port. `flag` ends the error message: it is the flag
 /// that sets the address, optionally followed by advice.
 pub async fn listen(address: &mut String, flag: &str) -> Result<TcpListener> {
-    let bound = TcpListener::bind(address.as_str()).await.map_err(|source| {
+    let listener = TcpListener::bind(address.as_str()).await.map_err(|source| {
         let flag = match source.kind() {
             std::io::ErrorKind::AddrInUse => flag,
             // The advice after the flag applies only to port conflicts.
@@ -82,18 +82,19 @@ pub async fn listen(address: &mut String, flag: &str) -> Result<TcpListener> {
         };
         Error::Listen { address: address.clone(), flag: flag.to_string(), source }
     })?;
-    fill_in_port(address, &bound)?;
-    Ok(bound)
+
+    fill_in_port(address, &listener)?;
+    Ok(listener)
 }
 
-/// Replaces port 0 in `address` with the port of `bound`.
-pub fn fill_in_port(address: &mut String, bound: &TcpListener) -> Result<()> {
+/// Replaces port 0 in `address` with the port of `listener`.
+pub fn fill_in_port(address: &mut String, listener: &TcpListener) -> Result<()> {
     if let Some(host) = address.strip_suffix(":0") {
-        let local = bound.local_addr().map_err(|source| Error::Io {
+        let local_address = listener.local_addr().map_err(|source| Error::Io {
             action: "read the listener's port".to_string(),
             source,
         })?;
-        *address = format!("{host}:{}", local.port());
+        *address = format!("{host}:{}", local_address.port());
     }
     Ok(())
 }
@@ -105,11 +106,12 @@ pub struct Services {
     pub repair: RepairService,
     /// Knows the stores that calls may be forwarded to.
     pub resolver: Arc<AddressResolver>,
+    /// Limits the memory of requests in flight.
     pub admission: Arc<Admission>,
     pub etcd: Option<Arc<EtcdService>>,
 }
 
-/// Returns the memory that the store's port and its etcd port share.
+/// Creates the admission control, whose memory budget the store's port and its etcd port share.
 pub fn admission(config: &ServerConfig) -> Arc<Admission> {
     let budget = config.requests_in_flight_size_max.as_usize().max(BUDGET_BYTES_MIN);
     Admission::new(config.request_size_max.as_usize(), budget, "server.requests-in-flight-size-max")
@@ -125,21 +127,25 @@ pub async fn serve(
     stop: impl Future<Output = ()> + Send,
 ) {
     let Services { store: service, deadlocks, repair, resolver, admission, etcd } = services;
+
     let request_size_max = config.request_size_max.as_usize();
-    // A log entry is smaller than the request size limit.
-    let between_stores = request_size_max.max(REPLICATION_BYTES_MIN) + REPLICATION_OVERHEAD_BYTES;
+    // A message between stores must hold any log entry, and an entry is smaller than the request size limit.
+    let replication_bytes_max =
+        request_size_max.max(REPLICATION_BYTES_MIN) + REPLICATION_OVERHEAD_BYTES;
     let receiver = service.raft_receiver().ok().cloned();
-    let incoming = divert_raft_connections(security.accept(listener), between_stores, move || {
-        receiver.clone()
-    });
-    // Admission has the lower limit for clients: replication must work with any value of it.
+    let connections = security.accept(listener);
+    let incoming =
+        divert_raft_connections(connections, replication_bytes_max, move || receiver.clone());
+
+    // Admission enforces the lower size limit for clients. Replication must work however low that limit is set.
     let mut store = TikvServer::new(service.clone())
-        .max_decoding_message_size(between_stores)
+        .max_decoding_message_size(replication_bytes_max)
         .accept_compressed(CompressionEncoding::Gzip);
     let compression = config.response_compression;
     if compression == ResponseCompression::Gzip {
         store = store.send_compressed(CompressionEncoding::Gzip);
     }
+
     let (stopping, stopped) = tokio::sync::watch::channel(false);
     let mut routes = Routes::new(store)
         .add_service(HealthServer::new(HealthService::new(&["tikvpb.Tikv"], stopped)))
@@ -150,25 +156,37 @@ pub async fn serve(
     if let Some(etcd) = etcd.clone() {
         routes = routes.add_service(BackupServer::new(ExportService::new(etcd.clone())));
         routes = routes.add_service(
-            EtcdServer::new(ForwardService(etcd)).max_decoding_message_size(between_stores),
+            EtcdServer::new(ForwardService(etcd)).max_decoding_message_size(replication_bytes_max),
         );
     }
     let router = BoxCloneSyncService::new(security.auth_layer().layer(routes.prepare()));
-    let security = security.clone();
-    let dialer = security.impersonating_dialer();
-    let stores = Arc::default();
-    let forwarder = Forwarder { resolver, dialer, stores, stopping: stopping.subscribe() };
-    let dispatch =
-        Dispatcher { security, forwarder, admission, service, etcd, router, compression, metrics };
-    let dispatch = Arc::new(dispatch);
 
+    let forwarder = Forwarder {
+        resolver,
+        dialer: security.impersonating_dialer(),
+        stores: Arc::default(),
+        stopping: stopping.subscribe(),
+    };
+    let dispatcher = Arc::new(Dispatcher {
+        security: security.clone(),
+        forwarder,
+        admission,
+        service,
+        etcd,
+        router,
+        compression,
+        metrics,
+    });
+
+    // All calls of a connection share its peer's identity and its connections to forwarding targets.
     let handler_for = |connection: &Connection| {
-        let caller = Arc::new((dispatch.clone(), connection.connect_info(), Upstreams::default()));
+        let connection_state =
+            Arc::new((dispatcher.clone(), connection.connect_info(), Upstreams::default()));
         move |request| {
-            let caller = Arc::clone(&caller);
+            let connection_state = Arc::clone(&connection_state);
             async move {
-                let (dispatch, peer, upstreams) = &*caller;
-                Ok(dispatch.serve(peer, upstreams, request).await)
+                let (dispatcher, peer, upstreams) = &*connection_state;
+                Ok(dispatcher.serve(peer, upstreams, request).await)
             }
         }
     };

@@ -10,18 +10,21 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::service::Routes;
 
-/// Strangers may take only a few files, and a single one cannot lock the supervisor out.
+/// Limits the file descriptors that unauthenticated clients can use up.
 const CONNECTIONS_MAX: u32 = 256;
+/// Keeps a single client from taking all connections and locking the supervisor out.
 const CONNECTIONS_PER_ADDRESS_MAX: u32 = 8;
 
-/// Serves until the future is dropped. `/livez` succeeds while the process responds.
+/// Serves probes until the future is dropped. `/livez` succeeds as long as the process responds, and `/readyz` while
+/// `is_ready` is true.
 pub async fn serve(listener: TcpListener, is_ready: watch::Receiver<bool>, logger: Logger) {
     let limits = SecurityConfig {
         connections_max: CONNECTIONS_MAX,
         connections_per_address_max: CONNECTIONS_PER_ADDRESS_MAX,
         ..SecurityConfig::default()
     };
-    let plain = Security::open(&limits, &[], logger).expect("it names no file");
+    let security = Security::open(&limits, &[], logger).expect("there are no TLS files to load");
+
     let readyz = move || {
         std::future::ready(if *is_ready.borrow() {
             (StatusCode::OK, "ok\n")
@@ -30,7 +33,8 @@ pub async fn serve(listener: TcpListener, is_ready: watch::Receiver<bool>, logge
         })
     };
     let router = Router::new().route("/livez", get(async || "ok\n")).route("/readyz", get(readyz));
+
     HttpServer::default()
-        .serve(plain.accept(listener), Routes::from(router), std::future::pending())
+        .serve(security.accept(listener), Routes::from(router), std::future::pending())
         .await;
 }

@@ -1,11 +1,12 @@
-//! The service for repairs: digests for the background checks of other stores, and the two calls of `ctl recover`.
+//! The gRPC service for repairs. It computes digests for the scrubbers of other stores, and lists and rebuilds replicas
+//! for `skerry ctl recover`.
 
 use std::sync::Arc;
 
 use skerry_proto::repairpb::order::Kind;
 use skerry_proto::repairpb::repair_server::Repair;
 use skerry_proto::repairpb::{
-    DigestRequest, DigestResponse, Inventory, RebuildRequest, RebuildResponse, Receiver,
+    DigestRequest, DigestResponse, Inventory, Order, RebuildRequest, RebuildResponse, Receiver,
 };
 use skerry_raftstore::store::threads::StoreHandle;
 use tonic::{Request, Response, Status};
@@ -13,7 +14,9 @@ use tonic::{Request, Response, Status};
 use crate::scheduler_client::SchedulerClient;
 use crate::tasks::scrub::hash;
 
+/// Serves the `Repair` calls of one store.
 pub struct RepairService {
+    /// The ids of this store and its cluster, which every request must name.
     identity: Receiver,
     store: StoreHandle,
     scheduler: Arc<SchedulerClient>,
@@ -40,13 +43,32 @@ impl RepairService {
                 "this is store {store_id} of cluster {cluster_id}"
             )));
         }
+
         let store = self.store.clone();
         match tokio::task::spawn_blocking(move || work(&store)).await {
-            Ok(done) => {
-                done.map(Response::new).map_err(|error| Status::internal(error.to_string()))
-            }
-            Err(_) => Err(Status::unavailable("the store stops")),
+            Ok(Ok(response)) => Ok(Response::new(response)),
+            Ok(Err(error)) => Err(Status::internal(error.to_string())),
+            Err(_) => Err(Status::unavailable("the store is stopping")),
         }
+    }
+
+    /// Records a range deletion with the scheduler for each region that `orders` create. As after a real deletion, the
+    /// new regions may lack commits that watches and backups have already seen.
+    async fn record_range_deletions(&self, orders: &[Order]) -> tonic::Result<()> {
+        for order in orders {
+            let regions = match &order.kind {
+                Some(Kind::Replace(replacement)) => &replacement.successors[..],
+                Some(Kind::Create(region)) => std::slice::from_ref(region),
+                Some(Kind::Bury(_)) | None => &[],
+            };
+            for region in regions {
+                self.scheduler
+                    .record_range_deletion(region.bounds())
+                    .await
+                    .map_err(|error| Status::unavailable(error.to_string()))?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -59,6 +81,7 @@ impl Repair for RepairService {
         let request = request.into_inner();
         let receiver = request.receiver;
         let hash = move |store: &StoreHandle| {
+            // Without the replica, the digest has applied index 0, which tells the caller not to compare it.
             Ok(hash::digest(&*store.stored_replicas(), &request)?.unwrap_or_default())
         };
         self.run(receiver, hash).await
@@ -76,24 +99,18 @@ impl Repair for RepairService {
         request: Request<RebuildRequest>,
     ) -> tonic::Result<Response<RebuildResponse>> {
         let RebuildRequest { receiver, orders } = request.into_inner();
-        // The new regions may lack commits that watches and backups have seen, as after a range deletion.
-        for order in orders.iter().filter(|_| receiver == Some(self.identity)) {
-            let regions = match &order.kind {
-                Some(Kind::Replace(replacement)) => &replacement.successors[..],
-                Some(Kind::Create(region)) => std::slice::from_ref(region),
-                Some(Kind::Bury(_)) | None => &[],
-            };
-            for region in regions {
-                let recorded = self.scheduler.record_range_deletion(region.bounds()).await;
-                recorded.map_err(|failure| Status::unavailable(failure.to_string()))?;
-            }
+
+        // A request for another store must have no effect. `run` rejects it below.
+        if receiver == Some(self.identity) {
+            self.record_range_deletions(&orders).await?;
         }
-        let start = move |store: &StoreHandle| {
-            orders
-                .into_iter()
-                .try_for_each(|order| store.rebuild(order))
-                .map(|()| RebuildResponse {})
-        };
-        self.run(receiver, start).await
+
+        self.run(receiver, move |store| {
+            for order in orders {
+                store.rebuild(order)?;
+            }
+            Ok(RebuildResponse {})
+        })
+        .await
     }
 }

@@ -24,20 +24,20 @@ use super::diagnostics::Diagnostics;
 use crate::config::Config;
 use crate::metrics::Metrics;
 
-/// The contents of the pages.
+/// The state from which the status pages are built.
 #[derive(Clone)]
 pub(crate) struct StatusState {
-    /// For `/metrics`.
+    /// The metrics that `/metrics` exports.
     pub metrics: Arc<Metrics>,
-    /// Guards the port, and adds to `/metrics`.
+    /// Authorizes requests to the port. Its own metrics are appended to `/metrics`.
     pub security: Security,
     /// Builds `/status` on demand.
     pub status: Arc<dyn Fn() -> Value + Send + Sync>,
-    /// `/config`: the effective configuration.
+    /// The current configuration, for `/config`.
     pub config: watch::Receiver<Config>,
     /// The advertised address of the pages.
     pub address: String,
-    /// Further host names under which browsers may read them.
+    /// Additional host names under which browsers may read the pages.
     pub allowed_hosts: Vec<String>,
 }
 
@@ -63,7 +63,8 @@ pub(crate) fn config_json(config: &Config) -> Value {
         "region-split-keys": raftstore.split_keys,
         "enable-region-bucket": false,
     });
-    // Their bounds are keys of users.
+
+    // Show only the number of limited clients, because their key ranges contain user keys.
     page["security"]["limited-clients"] = json!(config.security.limited_clients.len());
     page["storage"]["engine"] = json!("raft-kv");
     page["storage"]["enable-ttl"] = json!(true);
@@ -73,44 +74,44 @@ pub(crate) fn config_json(config: &Config) -> Value {
 /// Serves the pages on `listener` until `stop` is ready.
 pub(crate) async fn serve(
     listener: TcpListener,
-    pages: StatusState,
+    state: StatusState,
     stop: impl Future<Output = ()> + Send + 'static,
 ) {
-    let security = pages.security.clone();
-    let service = security.auth_layer().layer(Routes::from(router(pages)));
+    let security = state.security.clone();
+    let service = security.auth_layer().layer(Routes::from(router(state)));
     HttpServer::default().serve(security.accept(listener), service, stop).await;
 }
 
-fn router(pages: StatusState) -> Router {
+fn router(state: StatusState) -> Router {
     let router = Router::new()
         .route("/metrics", get(metrics))
         .route("/status", get(status))
         .route("/config", get(config))
         .route(paths::DIAGNOSTICS, get(diagnostics))
         .fallback(not_found)
-        .with_state(pages.clone());
-    with_cross_site_guard(router, &pages.address, &pages.allowed_hosts)
+        .with_state(state.clone());
+    with_cross_site_guard(router, &state.address, &state.allowed_hosts)
 }
 
-async fn metrics(State(pages): State<StatusState>) -> Response {
-    let kind = (header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8");
-    ([kind], pages.metrics.render() + &pages.security.metrics()).into_response()
+async fn metrics(State(state): State<StatusState>) -> Response {
+    let content_type = (header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8");
+    ([content_type], state.metrics.render() + &state.security.metrics()).into_response()
 }
 
-async fn status(State(pages): State<StatusState>) -> Json<Value> {
-    Json((pages.status)())
+async fn status(State(state): State<StatusState>) -> Json<Value> {
+    Json((state.status)())
 }
 
-async fn config(State(pages): State<StatusState>) -> Json<Value> {
-    Json(config_json(&pages.effective_config()))
+async fn config(State(state): State<StatusState>) -> Json<Value> {
+    Json(config_json(&state.effective_config()))
 }
 
-async fn diagnostics(State(pages): State<StatusState>) -> Json<Diagnostics> {
-    let config = config_json(&pages.effective_config());
+async fn diagnostics(State(state): State<StatusState>) -> Json<Diagnostics> {
+    let config = config_json(&state.effective_config());
     Json(Diagnostics::new(config))
 }
 
 async fn not_found() -> Response {
-    let answer = json!({ "error": "no such page; try /metrics, /status and /config" });
-    (StatusCode::NOT_FOUND, Json(answer)).into_response()
+    let body = json!({ "error": "no such page; try /metrics, /status and /config" });
+    (StatusCode::NOT_FOUND, Json(body)).into_response()
 }
