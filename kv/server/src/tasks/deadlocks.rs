@@ -36,19 +36,19 @@ const KEEP_ALIVE: Duration = Duration::from_millis(500);
 
 /// Spawns the streaming task on the current runtime. It exits when the last clone of the reporter is dropped.
 pub(crate) fn start(scheduler: Arc<SchedulerClient>, logger: Logger) -> DeadlockReporter {
-    let (queue, waiting) = mpsc::channel(QUEUED_MAX);
-    let telling =
-        DeadlockReporter::new(Arc::new(DetectorQueue { queue }), Arc::new(TokioRuntime::current()));
-    let resolver = AddressResolver::new(scheduler.clone());
+    let (sender, receiver) = mpsc::channel(QUEUED_MAX);
+    let transport = Arc::new(DetectorQueue { queue: sender });
+    let reporter = DeadlockReporter::new(transport, Arc::new(TokioRuntime::current()));
+
     let task = StreamTask {
+        resolver: AddressResolver::new(scheduler.clone()),
         scheduler,
-        resolver,
-        queue: waiting,
-        reported_waits: telling.reported_waits(),
+        queue: receiver,
+        reported_waits: reporter.reported_waits(),
         logger,
     };
     tokio::spawn(task.run());
-    telling
+    reporter
 }
 
 /// Queues messages for the streaming task.
@@ -78,7 +78,7 @@ enum StreamError {
     #[error("the first region has no leader")]
     NoLeader,
 
-    #[error("the detector has closed it")]
+    #[error("the detector closed the stream")]
     Closed,
 }
 
@@ -87,6 +87,7 @@ struct StreamTask {
     scheduler: Arc<SchedulerClient>,
     resolver: AddressResolver,
     queue: mpsc::Receiver<DeadlockRequest>,
+    /// The waits that this store has reported. They are notified of the deadlocks that the detector finds.
     reported_waits: Arc<ReportedWaits>,
     logger: Logger,
 }
@@ -98,46 +99,52 @@ impl StreamTask {
             if let Err(reason) = self.stream(first).await {
                 debug!(self.logger, "no connection to the deadlock detector"; "reason" => %reason);
                 tokio::time::sleep(RECONNECT_DELAY).await;
+                // Discard the backlog. Waits that still exist are reported again.
                 while self.queue.try_recv().is_ok() {}
             }
         }
     }
 
-    /// Sends until the stream breaks or the queue closes.
+    /// Opens a stream and sends `first`, then the queued messages, until the stream breaks or the queue closes.
     async fn stream(&mut self, first: DeadlockRequest) -> Result<(), StreamError> {
         let mut client = self.connect().await?;
         let (requests, outgoing) = mpsc::channel(QUEUED_MAX);
         let _ = requests.try_send(first);
-        let answers = client.detect(ReceiverStream::new(outgoing)).await;
-        let mut answers = answers?.into_inner();
+        let mut responses = client.detect(ReceiverStream::new(outgoing)).await?.into_inner();
+
         loop {
             tokio::select! {
-                answer = answers.message() => match answer? {
+                response = responses.message() => match response? {
                     None => return Err(StreamError::Closed),
-                    Some(answer) => self.reported_waits.on_deadlock(&answer),
+                    Some(response) => self.reported_waits.on_deadlock(&response),
                 },
                 request = self.queue.recv() => match request {
                     None => return Ok(()),
                     // If the stream is full, drop the message: waits are reported again.
-                    Some(request) => drop(requests.try_send(request)),
+                    Some(request) => {
+                        let _ = requests.try_send(request);
+                    }
                 },
             }
         }
     }
 
+    /// Connects to the store that currently leads the first region.
     async fn connect(&self) -> Result<DeadlockClient, StreamError> {
-        let found = self.scheduler.region(b"").await?;
-        let leader = found.leader.ok_or(StreamError::NoLeader)?.store();
+        let first_region = self.scheduler.region(b"").await?;
+        let leader = first_region.leader.ok_or(StreamError::NoLeader)?.store();
+
         // Refresh the address, in case the store has moved.
         self.resolver.invalidate(leader);
         let address = self.resolver.address(leader).await?;
+
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?
             .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .tcp_nodelay(true);
-        let channel = self.scheduler.dialer().connect(&endpoint).await;
-        Ok(DeadlockClient::new(channel?))
+        let channel = self.scheduler.dialer().connect(&endpoint).await?;
+        Ok(DeadlockClient::new(channel))
     }
 }
 
@@ -158,7 +165,7 @@ mod tests {
         scheduler.state().stores.insert(1, Store { id: 1, address, ..Default::default() });
         let scheduler = scheduler.client().await;
         let resolver = AddressResolver::new(scheduler.clone());
-        let (_words, queue) = mpsc::channel(1);
+        let (_sender, queue) = mpsc::channel(1);
         StreamTask {
             scheduler,
             resolver,
@@ -172,10 +179,10 @@ mod tests {
     #[tokio::test]
     async fn a_detector_that_falls_silent_is_left_within_seconds() {
         let (_silent, address) = bind_free_port().await;
-        let mut connection = task_for(&FakeScheduler::default(), address).await;
+        let mut task = task_for(&FakeScheduler::default(), address).await;
         let time = PausedTime::new();
         tokio::select! {
-            ended = connection.stream(DeadlockRequest::default()) => drop(ended.expect_err("it is not responding")),
+            ended = task.stream(DeadlockRequest::default()) => drop(ended.expect_err("it is not responding")),
             () = time.advance(Duration::from_secs(4)) => panic!("it is still waited for"),
         }
     }
@@ -185,10 +192,10 @@ mod tests {
         let scheduler = FakeScheduler::default();
         let (gone, address) = bind_free_port().await;
         drop(gone);
-        let connection = task_for(&scheduler, address).await;
-        connection.connect().await.expect_err("the port is closed");
+        let task = task_for(&scheduler, address).await;
+        task.connect().await.expect_err("the port is closed");
         let (_there, address) = bind_free_port().await;
         scheduler.state().stores.insert(1, Store { id: 1, address, ..Default::default() });
-        connection.connect().await.expect("it is there");
+        task.connect().await.expect("it is there");
     }
 }

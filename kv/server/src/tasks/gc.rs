@@ -2,10 +2,11 @@
 //!
 //! It runs two loops concurrently:
 //!
-//! * **It reports** to the scheduler, every few seconds and whenever it makes progress: its safe point, the ranges that
-//!   are free of locks, and how far it has collected. The response gives the timestamps up to which to enforce the safe
-//!   point, resolve locks and collect.
-//! * **It works** on the regions that it leads, pass after pass ([`GcWorker`]), within a limit of bytes a second.
+//! * The **report loop** sends the scheduler the store's safe point, the ranges that are free of locks, and how far the
+//!   store has collected. It does so every few seconds and after any progress. The response gives the timestamps up to
+//!   which to enforce the safe point, resolve locks and collect.
+//! * The **collect loop** makes repeated passes over the regions that the store leads ([`GcWorker`]), at a limited I/O
+//!   rate.
 //!
 //! A scheduler without this service is a PD. Its cluster has its own GC driver, a client that resolves locks before
 //! raising the safe point. The store then polls that safe point, enforces it and collects up to it.
@@ -42,11 +43,13 @@ pub(crate) struct GcTask {
     scheduler: Arc<SchedulerClient>,
     worker: GcWorker,
     config: watch::Receiver<Config>,
+    /// Enforces `gc.io-bytes-per-second`.
     rate: RateLimiter,
     /// Notified when there is progress to report.
     progress_made: Arc<Notify>,
     /// Notified when there is new work.
     work_available: Notify,
+    /// Counts the collected records.
     dropped: IntCounter,
     logger: Logger,
 }
@@ -67,7 +70,7 @@ pub(crate) struct GcTaskDeps {
 }
 
 impl GcTask {
-    pub(crate) fn new(parts: GcTaskDeps) -> GcTask {
+    pub(crate) fn new(deps: GcTaskDeps) -> GcTask {
         let GcTaskDeps {
             scheduler,
             store_id,
@@ -78,24 +81,26 @@ impl GcTask {
             config,
             dropped,
             logger,
-        } = parts;
-        let led = move || {
+        } = deps;
+
+        let led_regions = move || {
             let mut regions = storage.regions();
             regions.retain(|region| is_leader(region.region_id()));
             regions
         };
         let progress_made = Arc::new(Notify::new());
         let notifier = Arc::clone(&progress_made);
-        let means = GcDeps {
+        let worker_deps = GcDeps {
             store_id,
             txn,
-            led_regions: Box::new(led),
+            led_regions: Box::new(led_regions),
             client,
             on_progress: Box::new(move || notifier.notify_one()),
         };
+
         GcTask {
             scheduler,
-            worker: GcWorker::new(means),
+            worker: GcWorker::new(worker_deps),
             config,
             rate: RateLimiter::new(0),
             progress_made,
@@ -110,70 +115,83 @@ impl GcTask {
         tokio::join!(self.report_loop(), self.collect_loop());
     }
 
+    /// Reports progress to the scheduler, and fetches new work.
     async fn report_loop(&self) {
         loop {
             let request =
                 ReportRequest { header: self.scheduler.header(), ..self.worker.build_report() };
-            let asked_at = SystemClock.monotonic();
+            let sent_at = SystemClock.monotonic();
             let poll_ms = self.config.borrow().gc.poll_interval_ms;
-            let pause = match self.send_report(&request, asked_at).await {
+            let pause = match self.send_report(&request, sent_at).await {
                 Ok(()) if self.worker.enforced_safe_point() == request.enforced => {
                     Duration::from_millis(poll_ms)
                 }
+                // The response has moved the enforced safe point, which is progress to report.
                 Ok(()) => FAST_REPORT_INTERVAL,
-                Err(failure) => {
-                    debug!(self.logger, "could not poll the scheduler for GC work"; "reason" => %failure);
+                Err(error) => {
+                    debug!(self.logger, "could not poll the scheduler for GC work"; "reason" => %error);
                     self.worker.on_report_lost();
                     FAST_REPORT_INTERVAL
                 }
             };
+
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                () = setting_changed(&self.config, |it| it.gc.poll_interval_ms, poll_ms) => {}
-                () = self.progress_made.notified() => tokio::time::sleep(FAST_REPORT_INTERVAL.min(pause)).await,
+                () = setting_changed(&self.config, |config| config.gc.poll_interval_ms, poll_ms) => {}
+                () = self.progress_made.notified() => {
+                    tokio::time::sleep(FAST_REPORT_INTERVAL.min(pause)).await;
+                }
             }
         }
     }
 
-    async fn send_report(
-        &self,
-        request: &ReportRequest,
-        asked_at: Duration,
-    ) -> SchedulerResult<()> {
-        let (order, lease) = match self.scheduler.report_gc(request).await? {
-            Some(order) => (order.clone(), Some(Duration::from_millis(order.lease_ms))),
+    /// Sends one report, and passes the response to the worker. The lease on the safe point counts from `sent_at`.
+    async fn send_report(&self, request: &ReportRequest, sent_at: Duration) -> SchedulerResult<()> {
+        let (response, lease) = match self.scheduler.report_gc(request).await? {
+            Some(response) => {
+                let lease = Duration::from_millis(response.lease_ms);
+                (response, Some(lease))
+            }
+            // The scheduler is a PD, which only provides a safe point.
             None => {
                 let safe_point = self.scheduler.gc_safe_point().await?;
-                let collect_to = safe_point;
-                (ReportResponse { safe_point, collect_to, ..Default::default() }, None)
+                (ReportResponse { safe_point, collect_to: safe_point, ..Default::default() }, None)
             }
         };
-        if self.worker.on_response(order, asked_at, lease) {
+
+        if self.worker.on_response(response, sent_at, lease) {
             self.work_available.notify_one();
         }
         Ok(())
     }
 
+    /// Runs passes over the regions that this store leads.
     async fn collect_loop(&self) {
         loop {
-            let pace = |bytes| {
+            let throttle = |bytes| {
                 let rate = self.config.borrow().gc.io_bytes_per_second;
                 self.rate.set_rate(rate.bytes());
                 let pause = self.rate.take(SystemClock.monotonic(), bytes);
-                // Even a sleep of no time lasts until the timer's next millisecond.
                 async move {
+                    // Even a sleep of zero length would last until the timer's next millisecond.
                     if !pause.is_zero() {
-                        let changed =
-                            setting_changed(&self.config, |it| it.gc.io_bytes_per_second, rate);
+                        // A new rate takes effect at once.
+                        let changed = setting_changed(
+                            &self.config,
+                            |config| config.gc.io_bytes_per_second,
+                            rate,
+                        );
                         let _ = tokio::time::timeout(pause, changed).await;
                     }
                 }
             };
-            let dropped = self.worker.run_pass(pace).await;
+
+            let dropped = self.worker.run_pass(throttle).await;
             if dropped > 0 {
                 self.dropped.inc_by(dropped);
-                info!(self.logger, "old versions are dropped"; "records" => dropped);
+                info!(self.logger, "garbage collection removed old versions"; "records" => dropped);
             }
+
             tokio::select! {
                 () = tokio::time::sleep(PASS_INTERVAL) => {}
                 () = self.work_available.notified() => {}
@@ -219,7 +237,7 @@ mod tests {
         let reads = raw.read_pool().clone();
         let safe_points = SafePoints::new(Arc::new(SystemClock));
         let txn = TxnStore::new(storage.clone(), VERSION, limits, timestamps, reads);
-        let parts = GcTaskDeps {
+        let deps = GcTaskDeps {
             dropped: crate::metrics::Metrics::new(None).gc_dropped.clone(),
             scheduler: scheduler.client().await,
             store_id,
@@ -233,7 +251,7 @@ mod tests {
             config: watch::channel(Config::default()).1,
             logger: discard_logger(),
         };
-        (GcTask::new(parts), safe_points)
+        (GcTask::new(deps), safe_points)
     }
 
     /// After the lease expires, other stores may have dropped versions that this store would still serve.
@@ -241,18 +259,18 @@ mod tests {
     async fn what_a_store_was_told_counts_from_when_it_asked_and_not_for_ever() {
         let scheduler = FakeScheduler::default();
         let (collector, safe_points) = collector(&scheduler).await;
-        let ask = async || {
-            let asked_at = SystemClock.monotonic();
+        let report = async || {
+            let sent_at = SystemClock.monotonic();
             let request = collector.worker.build_report();
-            collector.send_report(&request, asked_at).await.expect("an answer");
+            collector.send_report(&request, sent_at).await.expect("an answer");
             safe_points.check_read(Ts::from(9)).expect("it is not below the safe point")
         };
-        let order = |lease_ms| ReportResponse { safe_point: 9, lease_ms, ..Default::default() };
+        let response = |lease_ms| ReportResponse { safe_point: 9, lease_ms, ..Default::default() };
         scheduler.state().gc_response_delay = Duration::from_millis(25);
-        scheduler.state().gc_response = order(20);
-        assert!(!ask().await, "it was over before it came");
-        scheduler.state().gc_response = order(60_000);
-        assert!(ask().await);
+        scheduler.state().gc_response = response(20);
+        assert!(!report().await, "it was over before it came");
+        scheduler.state().gc_response = response(60_000);
+        assert!(report().await);
         assert_eq!(safe_points.announced(), Ts::from(9));
         safe_points.check_read(Ts::from(8)).expect_err("what it would see may be gone");
     }

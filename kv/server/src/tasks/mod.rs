@@ -1,11 +1,11 @@
-//! The background tasks of a store. Each gives a timer and the network to logic that needs neither.
+//! The background tasks of a store. Each connects logic that does no I/O of its own to timers and the network.
 //!
 //! | module | purpose |
 //! | --- | --- |
 //! | `gc` | runs garbage collection |
 //! | `resolved_ts` | advances resolved timestamps |
 //! | `deadlocks` | reports lock waits to the cluster's deadlock detector |
-//! | `scrub` | reads all data once in a while, and compares it with the other replicas |
+//! | `scrub` | periodically reads all data, and compares it with the other replicas |
 
 pub(crate) mod deadlocks;
 pub(crate) mod gc;
@@ -26,11 +26,13 @@ async fn setting_changed<T: PartialEq>(
     old: T,
 ) {
     if config.clone().wait_for(|config| setting(config) != old).await.is_err() {
+        // The sender is gone, so the setting can no longer change.
         pending().await
     }
 }
 
-/// Runs `task` with its interval, unless that is 0, and starts it anew whenever the interval changes.
+/// Runs `task` with the interval that `setting` selects, and restarts it whenever the interval changes. An interval of
+/// 0 disables the task.
 async fn with_interval<F: Future>(
     config: &watch::Receiver<Config>,
     setting: fn(&Config) -> Duration,

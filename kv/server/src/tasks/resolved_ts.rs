@@ -1,8 +1,8 @@
-//! The task that advances a store's resolved timestamps ([`skerry_storage::txn::resolved_ts`]) and reports them to the
+//! The task that advances a store's resolved timestamps ([`skerry_storage::txn::resolved`]) and reports them to the
 //! scheduler.
 //!
-//! A round comes at the configured interval, and at once when a watch waits for one. The pause between two grows with
-//! the writes: a lone write is delivered within milliseconds, and many share a round.
+//! A round starts at the configured interval, or at once when a watch waits for one. The pause between rounds grows
+//! with the write rate: a single write is delivered within milliseconds, while many writes share a round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -23,19 +23,21 @@ use tokio::time::{sleep, timeout};
 use crate::config::Config;
 use crate::scheduler_client::SchedulerClient;
 
-/// The first rounds come quickly: a store that has just started has no resolved timestamp at all.
+/// The initial interval between rounds. It is short, because a store that has just started has no resolved timestamp.
 const FIRST_INTERVAL: Duration = Duration::from_millis(50);
-/// While a watch waits: the longest interval, and the first after a round that has left a region behind.
+/// The longest interval between rounds while a watch waits.
 const WATCHED_INTERVAL: Duration = Duration::from_secs(1);
+/// The initial delay after a round that has left a region behind while a watch waits.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// How long a round waits for another store, or for a timestamp.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest pause between two requests to a store that fails.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// The pause after a round, for each entry since the round before, and at most.
+/// The pause after a round, for each entry that was applied since the previous round.
 const DELAY_PER_ENTRY: Duration = Duration::from_millis(1);
+/// The upper bound on the pause after a successful round.
 const ROUND_DELAY_MAX: Duration = Duration::from_millis(25);
-/// The least time between two reports to the scheduler.
+/// The minimum time between two reports to the scheduler.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// The task that advances resolved timestamps.
@@ -50,13 +52,16 @@ pub(crate) struct ResolvedTsAdvancer {
     pub logger: Logger,
 }
 
-/// The requests to other stores, one for each at most. A round ends with its majority, so they may outlive it.
+/// The `CheckLeader` requests in flight, at most one per store. A round ends as soon as it has a quorum, so a request
+/// may outlive its round.
 #[derive(Default)]
 struct LeaderChecks {
-    /// Each returns whether its store has responded.
+    /// Each task returns its store, and whether that store has responded.
     tasks: JoinSet<(StoreId, bool)>,
+    /// The stores with a request in flight.
     running: BTreeSet<StoreId>,
-    /// No round waits for these. A region without a majority would otherwise slow down all others.
+    /// The stores whose last request failed. No round waits for them, or a region without a quorum would slow down all
+    /// other regions.
     failed: BTreeMap<StoreId, Backoff>,
 }
 
@@ -71,7 +76,8 @@ impl LeaderChecks {
         }
     }
 
-    /// The pause after a further failure. At the address of a wiped store, each try costs a handshake.
+    /// Returns how long to pause if the next request to `store` fails. At the address of a wiped store, each attempt
+    /// costs a handshake.
     fn backoff(&self, store: StoreId) -> Duration {
         self.failed.get(&store).map_or(FIRST_INTERVAL, Backoff::peek)
     }
@@ -80,41 +86,49 @@ impl LeaderChecks {
 impl ResolvedTsAdvancer {
     /// Runs until the future is dropped.
     pub(crate) async fn run(self) {
-        let (Some(resolved), advanced) = (self.txn.resolved_ts(), Notify::new()) else { return };
+        let Some(resolved) = self.txn.resolved_ts() else { return };
+        let advanced = Notify::new();
         tokio::join!(self.advance(resolved, &advanced), self.report(resolved, &advanced));
     }
 
+    /// Runs rounds forever, and notifies `advanced` after each.
     async fn advance(&self, resolved: &Arc<ResolvedTs>, advanced: &Notify) {
         let setting =
-            |it: &Config| Duration::from_millis(it.storage.resolved_ts_interval_ms.into());
+            |config: &Config| Duration::from_millis(config.storage.resolved_ts_interval_ms.into());
         let mut checks = LeaderChecks::default();
-        let mut now = None;
-        let mut at_start = Backoff::exponential(FIRST_INTERVAL, Duration::MAX);
-        let mut retry = Backoff::exponential(FIRST_RETRY_DELAY, WATCHED_INTERVAL);
+        let mut latest_ts = None;
+        let mut startup_backoff = Backoff::exponential(FIRST_INTERVAL, Duration::MAX);
+        let mut retry_backoff = Backoff::exponential(FIRST_RETRY_DELAY, WATCHED_INTERVAL);
+
         loop {
-            let usual = setting(&self.config.borrow());
-            let regular = async {
-                if usual.is_zero() {
+            let interval = setting(&self.config.borrow());
+            let regular_timer = async {
+                if interval.is_zero() {
                     pending().await
                 } else {
-                    sleep(usual.min(at_start.peek())).await
+                    sleep(interval.min(startup_backoff.peek())).await
                 }
             };
-            let watched = async {
-                sleep(if resolved.has_pending() { retry.peek() } else { WATCHED_INTERVAL }).await;
+            let watch_timer = async {
+                sleep(if resolved.has_pending() { retry_backoff.peek() } else { WATCHED_INTERVAL })
+                    .await;
                 resolved.wait_for_watcher().await;
             };
             tokio::select! {
-                () = super::setting_changed(&self.config, setting, usual) => continue,
-                () = regular => at_start.advance(),
-                () = watched => retry.advance(),
-                () = resolved.wait_for_demand() => retry.reset(),
+                () = super::setting_changed(&self.config, setting, interval) => continue,
+                () = regular_timer => startup_backoff.advance(),
+                () = watch_timer => retry_backoff.advance(),
+                () = resolved.wait_for_demand() => retry_backoff.reset(),
             }
+
             // Without a scheduler, a round at the old timestamp still brings raw writes to their watches.
-            now = timeout(RESPONSE_TIMEOUT, self.txn.fetch_ts()).await.ok().or(now);
-            let Some(now) = now else { continue };
+            if let Ok(ts) = timeout(RESPONSE_TIMEOUT, self.txn.fetch_ts()).await {
+                latest_ts = Some(ts);
+            }
+            let Some(now) = latest_ts else { continue };
+
             let pause = self.run_round(resolved, now, &mut checks).await.unwrap_or_else(|error| {
-                warn!(self.logger, "resolved timestamps do not advance"; "reason" => %error);
+                warn!(self.logger, "failed to advance resolved timestamps"; "reason" => %error);
                 WATCHED_INTERVAL
             });
             advanced.notify_one();
@@ -122,7 +136,8 @@ impl ResolvedTsAdvancer {
         }
     }
 
-    /// Returns the least time until the next round.
+    /// Has the other stores confirm this store's leaders, and advances their regions towards `now`. Returns the minimum
+    /// pause before the next round.
     async fn run_round(
         &self,
         resolved: &Arc<ResolvedTs>,
@@ -132,27 +147,38 @@ impl ResolvedTsAdvancer {
         let leader = Arc::clone(resolved);
         let mut round =
             self.txn.read_pool().run_uncached(move || leader.begin_round(now)).await??;
+
         loop {
-            while let Some(Ok(ended)) = checks.tasks.try_join_next() {
-                checks.on_finished(ended);
+            while let Some(Ok(outcome)) = checks.tasks.try_join_next() {
+                checks.on_finished(outcome);
             }
-            let free = round.requests.extract_if(.., |it, _| checks.running.insert(*it));
-            for (store, request) in free.into_iter().collect::<Vec<_>>() {
+
+            // A store that is still busy with an earlier request gets this round's request once that has finished.
+            let sendable: Vec<_> =
+                round.requests.extract_if(.., |store, _| !checks.running.contains(store)).collect();
+            for (store, request) in sendable {
+                checks.running.insert(store);
                 let backoff = checks.backoff(store);
                 checks.tasks.spawn(self.check_leader(resolved.clone(), store, request, backoff));
             }
-            let is_hopeless = checks.running.iter().all(|it| checks.failed.contains_key(it));
-            if resolved.is_confirmed() || is_hopeless {
+
+            let only_failed_remain =
+                checks.running.iter().all(|store| checks.failed.contains_key(store));
+            if resolved.is_confirmed() || only_failed_remain {
                 break;
             }
-            let Some(Ok(ended)) = checks.tasks.join_next().await else { break };
-            checks.on_finished(ended);
+            let Some(Ok(outcome)) = checks.tasks.join_next().await else { break };
+            checks.on_finished(outcome);
         }
-        let entries = round.applied_entries.and_then(|it| it.try_into().ok()).unwrap_or(u32::MAX);
+
+        let entries =
+            round.applied_entries.and_then(|count| count.try_into().ok()).unwrap_or(u32::MAX);
         resolved.finish_round(round);
         Ok(DELAY_PER_ENTRY.saturating_mul(entries).min(ROUND_DELAY_MAX))
     }
 
+    /// Returns the task that sends `request` to `store`. After a failure the task sleeps for `backoff` before it ends,
+    /// which delays the next request to that store.
     fn check_leader(
         &self,
         resolved: Arc<ResolvedTs>,
@@ -163,6 +189,7 @@ impl ResolvedTsAdvancer {
         let stores = self.stores.clone();
         let logger = self.logger.clone();
         let request = CheckLeaderRequest { cluster_id: self.cluster_id, ..request };
+
         async move {
             let call = async {
                 let mut connection =
@@ -178,8 +205,9 @@ impl ResolvedTsAdvancer {
                     return (store, true);
                 }
                 Ok(Err(reason)) => reason,
-                Err(_) => "no response in time".to_string(),
+                Err(_) => "the request timed out".to_string(),
             };
+
             debug!(logger, "a store did not confirm leaders"; "store" => store.get(), "reason" => reason);
             // The store may have moved, or the connection may be open at this end only.
             stores.disconnect(store);
@@ -188,13 +216,14 @@ impl ResolvedTsAdvancer {
         }
     }
 
+    /// Reports the store's minimum resolved timestamp to the scheduler whenever `advanced` is notified.
     async fn report(&self, resolved: &ResolvedTs, advanced: &Notify) {
         loop {
             advanced.notified().await;
             let report =
                 self.scheduler.report_min_resolved_ts(self.store_id, resolved.for_range(b"", b""));
-            if let Err(failure) = report.await {
-                debug!(self.logger, "the resolved timestamp was not reported"; "reason" => %failure);
+            if let Err(error) = report.await {
+                debug!(self.logger, "failed to report the resolved timestamp"; "reason" => %error);
             }
             sleep(REPORT_INTERVAL_MIN).await;
         }

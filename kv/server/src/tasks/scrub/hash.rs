@@ -1,12 +1,12 @@
-//! Hashes a replica piece by piece, and judges whether it differs from the others. [`crate::tasks::scrub`] drives this.
+//! Hashes a replica in chunks, and decides whether it differs from the others. [`crate::tasks::scrub`] drives this.
 //!
-//! Replicas are never read at the same moment, and nothing is written to the log to make them. So a difference counts
-//! only if it *stands still*: round after round the own hash is the same, the others all have one other hash, and the
-//! applied indexes show that each replica has caught up with the others' previous reads. A piece that changes meanwhile
-//! proves nothing, and is compared in the next pass.
+//! Replicas are never read at the same moment, and nothing is written to the raft log to synchronize the reads. So a
+//! difference counts only if it is *stable*: in every round the local hash is the same, the other replicas agree on a
+//! different hash, and the applied indexes show that each replica has caught up with the previous round's reads. A
+//! chunk that changes in the meantime proves nothing, and is compared in the next pass.
 //!
-//! `UnsafeDestroyRange` reaches each store by itself, so replicas may differ for a good reason. A store that has
-//! executed one leaves its range out of comparisons for a day, which gives the client time to reach the others.
+//! `UnsafeDestroyRange` reaches each store separately, so replicas may differ for a good reason. A store that has
+//! executed one leaves its range out of comparisons for a day, which gives the client time to reach the other stores.
 
 use std::sync::Arc;
 
@@ -23,39 +23,49 @@ use skerry_raftstore::store::stored::StoredReplicas;
 use skerry_storage::raw::value::expiry_of;
 use skerry_storage::storage::destroyed_ranges::recently_destroyed;
 
-/// For how many rounds a difference must stand still. A key that is set and deleted in turns could fake a few.
+/// The number of rounds for which a difference must be stable. A key that is alternately set and deleted could look
+/// like a stable difference for a few rounds.
 pub(crate) const CONFIRMATION_ROUNDS: usize = 8;
 
-/// The most that a digest reads. The piece of a healthy replica is much smaller, so a cut one just fails to match.
+/// The most bytes that a digest reads. A healthy replica's chunk is much smaller, so a truncated digest simply fails to
+/// match.
 const DIGEST_BYTES_MAX: u64 = 64 << 20;
 
-/// A hashed piece of a replica.
+/// A hashed key range of a replica.
 pub(crate) struct HashedChunk {
-    /// Has the applied index 0 if it must not be compared.
+    /// The hash and the applied index. An applied index of 0 means that the hash must not be compared.
     pub digest: DigestResponse,
-    /// Where it ends: where the request does, unless it has become too large or met a destroyed range before.
+    /// The chunk's end key. It is the request's end, unless the size limit or a bound of a destroyed range came first.
     pub end: Bytes,
+    /// The size of the keys and values that were read.
     pub bytes: u64,
 }
 
-/// The requests that together cover all data of a region.
+/// Returns the requests that together cover all data of a region. Raw pairs that expire before `expiry_min` are left
+/// out of the hashes.
 pub(crate) fn digest_requests(region: &Arc<Region>, expiry_min: u64) -> Vec<DigestRequest> {
-    let request = |family: ColumnFamily, space: DataSpace| {
-        let (start, end) = space.range(&region.start_key, &region.end_key);
-        let region_id = region.id;
-        let version = region.epoch().version;
-        let family = family.name().to_string();
-        DigestRequest { receiver: None, region_id, version, family, start, end, expiry_min }
-    };
-    let spaces = |family| match family {
-        ColumnFamily::Raw if TenantId::from_region(region).is_some() => &DataSpace::ALL[..],
-        ColumnFamily::Raw => &DataSpace::RAW,
-        _ => &[DataSpace::Main],
-    };
-    ColumnFamily::DATA
-        .into_iter()
-        .flat_map(|it| spaces(it).iter().map(move |space| request(it, *space)))
-        .collect()
+    let mut requests = Vec::new();
+    for family in ColumnFamily::DATA {
+        let spaces: &[DataSpace] = match family {
+            ColumnFamily::Raw if TenantId::from_region(region).is_some() => &DataSpace::ALL,
+            ColumnFamily::Raw => &DataSpace::RAW,
+            _ => &[DataSpace::Main],
+        };
+
+        for space in spaces {
+            let (start, end) = space.range(&region.start_key, &region.end_key);
+            requests.push(DigestRequest {
+                receiver: None,
+                region_id: region.id,
+                version: region.epoch().version,
+                family: family.name().to_string(),
+                start,
+                end,
+                expiry_min,
+            });
+        }
+    }
+    requests
 }
 
 /// Hashes exactly the requested range. Returns `None` if this store has no such replica. Blocks on the disk.
@@ -63,16 +73,16 @@ pub(crate) fn digest(
     replicas: &dyn StoredReplicas,
     request: &DigestRequest,
 ) -> Result<Option<DigestResponse>> {
-    let Some(mut piece) = hash_chunk(replicas, request, DIGEST_BYTES_MAX)? else { return Ok(None) };
-    if piece.end != request.end && piece.bytes < DIGEST_BYTES_MAX {
-        // A part of the range was destroyed here.
-        piece.digest.applied_index = 0;
+    let Some(mut chunk) = hash_chunk(replicas, request, DIGEST_BYTES_MAX)? else { return Ok(None) };
+    if chunk.end != request.end && chunk.bytes < DIGEST_BYTES_MAX {
+        // The chunk ended early below the size limit, so this store has destroyed a part of the range.
+        chunk.digest.applied_index = 0;
     }
-    Ok(Some(piece.digest))
+    Ok(Some(chunk.digest))
 }
 
-/// Like [`digest`], for the first piece of the range. That has about `bytes_max` at most, and lies either inside or
-/// outside the recently destroyed ranges.
+/// Hashes the first chunk of the requested range. The chunk has at most about `bytes_max`, and lies entirely inside or
+/// entirely outside the recently destroyed ranges. Returns `None` if this store has no such replica.
 pub(crate) fn hash_chunk(
     replicas: &dyn StoredReplicas,
     request: &DigestRequest,
@@ -80,9 +90,10 @@ pub(crate) fn hash_chunk(
 ) -> Result<Option<HashedChunk>> {
     let family = ColumnFamily::DATA.into_iter().find(|family| family.name() == request.family);
     let replica = replicas.replica(RegionId::new(request.region_id))?;
-    let replica = replica.filter(|it| it.view.region.epoch().version == request.version);
+    let replica = replica.filter(|replica| replica.view.region.epoch().version == request.version);
     let Some((family, replica)) = family.zip(replica) else { return Ok(None) };
 
+    // End the chunk at the first bound of a destroyed range.
     let mut range = KeyRange { start: request.start.clone(), end: request.end.clone() };
     let destroyed = recently_destroyed(&*replica.view.view, now_seconds(&SystemClock))?;
     let mut is_destroyed = false;
@@ -102,16 +113,22 @@ pub(crate) fn hash_chunk(
     while is_valid && bytes < bytes_max {
         let key = cursor.key();
         let value = cursor.value();
-        let expires = family == ColumnFamily::Raw
+
+        // Other stores may already have dropped a pair that is about to expire. Reserved rows have no expiry.
+        let expires_soon = family == ColumnFamily::Raw
             && !DataSpace::Reserved.contains(key)
-            && expiry_of(value).is_some_and(|at| at < request.expiry_min);
-        for part in [key, value].into_iter().filter(|_| !expires) {
-            hash.write(&(part.len() as u64).to_le_bytes());
-            hash.write(part);
+            && expiry_of(value).is_some_and(|expiry| expiry < request.expiry_min);
+        if !expires_soon {
+            for part in [key, value] {
+                hash.write(&(part.len() as u64).to_le_bytes());
+                hash.write(part);
+            }
         }
+
         bytes += (key.len() + value.len()) as u64;
         is_valid = cursor.next()?;
     }
+
     let end = if is_valid { Bytes::copy_from_slice(cursor.key()) } else { range.end };
     let applied_index = if is_destroyed { 0 } else { replica.applied_index };
     Ok(Some(HashedChunk {
@@ -121,28 +138,29 @@ pub(crate) fn hash_chunk(
     }))
 }
 
-/// Whether the first replica of each round is the odd one out, as the module documentation describes it. Needs at least
-/// two others: of two replicas that differ, either may be wrong.
+/// Whether the local replica [`differs`] from the others, while those agree. That takes at least two others: of two
+/// replicas that differ, either may be wrong.
 pub(crate) fn is_outvoted(rounds: &[Vec<DigestResponse>]) -> bool {
-    differs(rounds)
-        && rounds[0].len() > 2
-        && rounds[0][2..].iter().all(|it| it.hash == rounds[0][1].hash)
+    let Some([_local, other, rest @ ..]) = rounds.first().map(Vec::as_slice) else { return false };
+    let others_agree = !rest.is_empty() && rest.iter().all(|digest| digest.hash == other.hash);
+    others_agree && differs(rounds)
 }
 
-/// Whether the first replica of each round differs from the second for another reason than lag.
+/// Whether the local replica differs from the next one for a reason other than lag. Each round has one digest per
+/// replica, beginning with the local one.
 pub(crate) fn differs(rounds: &[Vec<DigestResponse>]) -> bool {
-    let Some([own, other, ..]) = rounds.first().map(Vec::as_slice) else { return false };
-    let stands_still = |round: &Vec<DigestResponse>| {
-        round.iter().map(|it| it.hash).eq(rounds[0].iter().map(|it| it.hash))
-    };
-    let has_caught_up = |pair: &[Vec<DigestResponse>]| {
-        let [before, after] =
-            [&pair[0], &pair[1]].map(|round| round.iter().map(|it| it.applied_index));
-        after.min() >= before.max()
-    };
-    own.hash != other.hash
-        && rounds.iter().all(stands_still)
-        && rounds.windows(2).all(has_caught_up)
+    let Some([local, other, ..]) = rounds.first().map(Vec::as_slice) else { return false };
+    local.hash != other.hash && rounds.windows(2).all(|pair| is_stable(&pair[0], &pair[1]))
+}
+
+/// Whether no hash has changed between two rounds, although every replica has applied all entries that any replica had
+/// applied in the earlier round.
+fn is_stable(earlier: &[DigestResponse], later: &[DigestResponse]) -> bool {
+    let earlier_hashes = earlier.iter().map(|digest| digest.hash);
+    let later_hashes = later.iter().map(|digest| digest.hash);
+    let earlier_index_max = earlier.iter().map(|digest| digest.applied_index).max();
+    let later_index_min = later.iter().map(|digest| digest.applied_index).min();
+    earlier_hashes.eq(later_hashes) && later_index_min >= earlier_index_max
 }
 
 #[cfg(test)]
@@ -162,7 +180,7 @@ mod tests {
         let tenant = TenantId(1);
         let parts = crate::fixtures::store_parts(home.path());
         let [start_key, end_key] =
-            [tenant.start_key(), tenant.end_key()].map(|it| it.to_vec().into());
+            [tenant.start_key(), tenant.end_key()].map(|key| key.to_vec().into());
         let peers = vec![Peer { id: 3, store_id: parts.store_id.get(), ..Peer::default() }];
         let region = Arc::new(Region { id: 2, start_key, end_key, peers, ..Region::default() });
         bootstrap(&*parts.engine, &*parts.log, &region).unwrap();
@@ -174,7 +192,9 @@ mod tests {
         parts.engine.write(batch, Durability::Buffered).unwrap();
         let stored = Store::open(parts).unwrap().handle().stored_replicas();
         let mut counted = digest_requests(&region, 100);
-        counted.retain(|it| hash_chunk(&*stored, it, u64::MAX).unwrap().unwrap().digest.hash != 0);
+        counted.retain(|request| {
+            hash_chunk(&*stored, request, u64::MAX).unwrap().unwrap().digest.hash != 0
+        });
         assert!(matches!(&counted[..], [only] if DataSpace::Reserved.contains(&only.start)));
     }
 
@@ -191,16 +211,16 @@ mod tests {
 
         let mut left_out = Vec::new();
         for mut request in digest_requests(&region, 0) {
-            // Another store, which has destroyed nothing yet, may ask for a wider piece.
+            // Another store, which has destroyed nothing yet, may request a wider chunk.
             let overlaps = request.family == "raw" && request.start == "z";
             assert_eq!(digest(&*stored, &request).unwrap().unwrap().applied_index == 0, overlaps);
 
             while request.start != request.end {
-                let piece = hash_chunk(&*stored, &request, u64::MAX).unwrap().unwrap();
-                if piece.digest.applied_index == 0 {
-                    left_out.push(KeyRange::new(request.start, piece.end.clone()));
+                let chunk = hash_chunk(&*stored, &request, u64::MAX).unwrap().unwrap();
+                if chunk.digest.applied_index == 0 {
+                    left_out.push(KeyRange::new(request.start, chunk.end.clone()));
                 }
-                request.start = piece.end;
+                request.start = chunk.end;
             }
         }
         assert_eq!(left_out, destroyed);
@@ -219,11 +239,11 @@ mod tests {
         let first: &[_] = &[(10, 1), (11, 2), (12, 2)];
         assert!(
             is_odd(&[first, &[(12, 1), (15, 2), (14, 2)]]),
-            "writes to other pieces do not matter"
+            "writes to other chunks do not matter"
         );
         assert!(!is_odd(&[first, &[(11, 1), (15, 2), (14, 2)]]), "this replica only lags");
         assert!(!is_odd(&[first, &[(12, 1), (11, 2), (14, 2)]]), "another one lags");
-        assert!(!is_odd(&[first, &[(12, 3), (15, 2), (14, 2)]]), "the piece is being written");
+        assert!(!is_odd(&[first, &[(12, 3), (15, 2), (14, 2)]]), "the chunk is being written");
         assert!(!is_odd(&[&[(10, 1), (10, 2), (10, 3)]]), "the others disagree");
         assert!(!is_odd(&[&[(10, 1), (10, 2)]]), "either may be wrong");
         assert!(!is_odd(&[&[(10, 1), (10, 1), (10, 1)]]));
