@@ -10,9 +10,10 @@ use super::{Db, Error, Result, Transaction};
 const TTL_MAX: Duration = Duration::from_secs(7 * 86_400);
 
 /// Holds garbage collection back until it is dropped or expires. See [`Db::keep`].
-#[must_use = "dropping it lets old versions go"]
+#[must_use = "dropping the barrier allows old versions to be collected"]
 pub struct Barrier<'db> {
     db: &'db Db,
+    /// The unique name under which the scheduler stores the barrier.
     name: String,
 }
 
@@ -21,16 +22,20 @@ impl Db {
     /// collected. Returns [`Error::TooOld`] if the safe point has already reached its start.
     pub fn keep(&self, txn: &Transaction, time: Duration) -> Result<Barrier<'_>> {
         if time > TTL_MAX {
-            return Err(Error::Invalid("a transaction is kept for a week at most".into()));
+            return Err(Error::Invalid("a transaction can be kept for a week at most".into()));
         }
+
         let barrier = Barrier { db: self, name: format!("library-{}", self.timestamp()?) };
-        // Just below its start: a transaction that began at the safe point may read, but not commit.
+        // The barrier goes just below the start timestamp: a transaction that began at the safe point may read, but not
+        // commit.
         let ts = txn.start_ts().previous().get();
-        let seconds = i64::try_from(time.as_millis().div_ceil(1_000)).expect("at most a week");
-        let lowest = barrier.set(ts, seconds)?;
-        if lowest > ts {
+        let seconds =
+            i64::try_from(time.as_millis().div_ceil(1_000)).expect("the TTL is at most a week");
+
+        let safe_point = barrier.set(ts, seconds)?;
+        if safe_point > ts {
             let reason = format!(
-                "the transaction cannot be kept: the safe point {lowest} has reached its start"
+                "the transaction cannot be kept: the safe point {safe_point} has reached its start"
             );
             return Err(Error::TooOld(reason.into()));
         }

@@ -2,8 +2,8 @@
 //! Several talk gRPC to each other, as in a playground, and TiKV clients can connect too.
 //!
 //! 1. A dedicated thread owns their runtime. It binds all ports, opens the scheduler, starts the stores
-//!    ([`skerry_server::node::multi_store`]) and waits until every region has its replicas and a leader. The database is
-//!    then open.
+//!    ([`skerry_server::node::multi_store`]) and waits until every region has its replicas and a leader.
+//!    The database is then open.
 //! 2. The library calls the stores directly. Any of them may lead a region.
 //! 3. On shutdown the thread stops the stores, then the scheduler, and exits.
 //!
@@ -66,16 +66,18 @@ const NO_ADDRESS: &str = "in-process:0";
 pub(super) struct EmbeddedCluster {
     pub(super) scheduler: Arc<SchedulerClient>,
     pub(super) transport: Arc<InProcessTransport>,
+    /// Tells the thread to shut the servers down.
     stop: oneshot::Sender<()>,
     thread: JoinHandle<skerry_server::Result<()>>,
 }
 
 /// Describes the servers to start.
 pub(super) struct ClusterSpec {
-    /// One per store; the first also configures the scheduler.
+    /// The configuration of each store. The first also configures the scheduler.
     pub(super) stores: Vec<Config>,
     /// The source of timestamps.
     pub(super) clock: Arc<dyn Clock>,
+    /// Whether to start even if the clock is behind the saved time.
     trust_clock: bool,
     path: PathBuf,
     logger: Logger,
@@ -85,36 +87,36 @@ pub(super) struct ClusterSpec {
 fn check_server_count(path: &Path, count: u16) -> Result<()> {
     if path.join(store_name(count + 1)).exists() {
         let path = path.display();
-        return Err(Error::Open(
-            format!(
-                "{path} has the data of more than {count} servers: open it with as many as before"
-            )
-            .into(),
-        ));
+        let message = format!(
+            "{path} has the data of more than {count} servers: open it with as many as before"
+        );
+        return Err(Error::Open(message.into()));
     }
     Ok(())
 }
 
+/// Returns the name of a store's directory. Stores are numbered from 1.
 fn store_name(number: u16) -> String {
     format!("store-{number}")
 }
 
 impl EmbeddedCluster {
     /// Starts all servers and returns them with a client.
-    pub(super) fn open(plan: ClusterSpec) -> Result<(EmbeddedCluster, Client)> {
-        let (started, running) = bounded(1);
+    pub(super) fn open(spec: ClusterSpec) -> Result<(EmbeddedCluster, Client)> {
+        let (started, startup) = bounded(1);
         let (stop, stopped) = oneshot::channel();
-        let thread = time::spawn("skerry-fleet", move || run_thread(&plan, &started, stopped));
-        match running.recv() {
+        let thread = time::spawn("skerry-fleet", move || run_thread(&spec, &started, stopped));
+
+        match startup.recv() {
             Ok(stores) => {
                 let scheduler = Arc::clone(&stores.scheduler);
                 let (transport, client) = InProcessTransport::open(stores);
                 Ok((EmbeddedCluster { scheduler, transport, stop, thread }, client))
             }
             // The thread exited during startup; its result has the reason.
-            Err(_ended) => Err(match thread.join() {
+            Err(_disconnected) => Err(match thread.join() {
                 Ok(Err(error)) => from_server_error(error),
-                _ => Error::Open("the servers ended while they were started".into()),
+                _ => Error::Open("the servers exited during startup".into()),
             }),
         }
     }
@@ -125,125 +127,134 @@ impl EmbeddedCluster {
         // Sending fails if the thread has already exited; `join` returns the reason.
         let _ = self.stop.send(());
         match self.thread.join() {
-            Ok(ended) => ended.map_err(from_server_error),
-            Err(_) => Err(Error::Open("the servers ended by a panic".into())),
+            Ok(result) => result.map_err(from_server_error),
+            Err(_) => Err(Error::Open("the server thread panicked".into())),
         }
     }
 }
 
 impl ClusterSpec {
+    /// Checks the data directory, and derives the configuration of each server from `settings`.
     pub(super) fn from_settings(settings: &Settings, logger: Logger) -> Result<ClusterSpec> {
         check_server_count(&settings.path, settings.servers)?;
         data_dir::check_single_process_cluster(&settings.path, &logger)
             .map_err(from_server_error)?;
+
         let Settings { servers, address, port, path, .. } = settings;
         let scheduler = settings.scheduler_config();
-        let at = |offset: u16| match port {
+        let address_at = |offset: u16| match port {
             _ if *servers == 1 => NO_ADDRESS.to_string(),
             0 => format!("{address}:0"),
             port => format!("{address}:{}", port + offset),
         };
-        let store = |number: u16| {
+        let store_config = |index: u16| {
             let mut config = Config::default();
             config.security.insecure = settings.insecure;
-            config.server.addr = at(number);
-            config.server.status_addr = at(servers + 1 + number);
+            config.server.addr = address_at(index);
+            config.server.status_addr = address_at(servers + 1 + index);
             config.server.etcd_addr = skerry_server::config::sections::OFF.to_string();
             // Reserve no space: the disk belongs to the application.
             config.storage.disk_reserve_size = ByteSize(0);
             config.storage.disk_free_min = ByteSize::mib(512);
             if *servers == 1 {
-                // No other store could take over from a hung one, and none serves stale reads.
+                // No other store could take over from a hung one, and there are no followers to serve stale reads.
                 config.raftstore.hang_ticks_max = 0;
                 config.storage.resolved_ts_interval_ms = 0;
             }
-            config.scheduler = SchedulerConfig { addr: at(*servers), ..scheduler.clone() };
+            config.scheduler = SchedulerConfig { addr: address_at(*servers), ..scheduler.clone() };
             config
         };
-        let stores: Vec<Config> = (0..*servers).map(store).collect();
-        let problems: Vec<String> = stores.iter().flat_map(Config::problems).collect();
-        match problems.first() {
-            Some(problem) => Err(Error::Open(problem.clone().into())),
-            None => Ok(ClusterSpec {
-                stores,
-                clock: Arc::new(ClusterClock::new(Arc::new(SystemClock))),
-                trust_clock: settings.trust_clock,
-                path: path.clone(),
-                logger,
-            }),
+
+        let stores: Vec<Config> = (0..*servers).map(store_config).collect();
+        if let Some(problem) = stores.iter().flat_map(Config::problems).next() {
+            return Err(Error::Open(problem.into()));
         }
+
+        Ok(ClusterSpec {
+            stores,
+            clock: Arc::new(ClusterClock::new(Arc::new(SystemClock))),
+            trust_clock: settings.trust_clock,
+            path: path.clone(),
+            logger,
+        })
     }
 }
 
-/// The thread's main function.
+/// Runs the servers on a new runtime. Sends the stores to `started` once the database is open.
 fn run_thread(
-    plan: &ClusterSpec,
+    spec: &ClusterSpec,
     started: &Sender<LocalStores>,
     stopped: oneshot::Receiver<()>,
 ) -> skerry_server::Result<()> {
-    let built = Builder::new_multi_thread()
+    let runtime = Builder::new_multi_thread()
         .worker_threads(WORKER_THREADS)
         .thread_name("skerry-edge")
         .enable_all()
-        .build();
-    let runtime = built
+        .build()
         .map_err(|error| ServerError::Startup(format!("the runtime cannot be started: {error}")))?;
-    let lived = runtime.block_on(serve(plan, started, stopped));
+
+    let result = runtime.block_on(serve(spec, started, stopped));
     runtime.shutdown_timeout(RUNTIME_STOP_TIMEOUT);
-    lived
+    result
 }
 
 /// Runs the servers until `stopped`. The scheduler starts first and stops last.
 async fn serve(
-    plan: &ClusterSpec,
+    spec: &ClusterSpec,
     started: &Sender<LocalStores>,
     stopped: oneshot::Receiver<()>,
 ) -> skerry_server::Result<()> {
-    let mut config = plan.stores[0].scheduler.clone();
-    let (port, members) = bind_ports(plan, &mut config).await?;
-    let opened = EmbeddedScheduler::open(
+    let mut config = spec.stores[0].scheduler.clone();
+    let (listener, store_specs) = bind_ports(spec, &mut config).await?;
+    let embedded_scheduler = EmbeddedScheduler::open(
         &config,
-        &plan.path.join("scheduler"),
-        plan.clock.clone(),
-        plan.logger.clone(),
+        &spec.path.join("scheduler"),
+        spec.clock.clone(),
+        spec.logger.clone(),
     )?;
-    if !plan.trust_clock {
-        opened.check_clock()?;
+    if !spec.trust_clock {
+        embedded_scheduler.check_clock()?;
     }
-    opened.scheduler.leader_state.save_trusted_time().await?;
+    embedded_scheduler.scheduler.leader_state.save_trusted_time().await?;
 
-    let handle = opened.scheduler.clone();
+    let handle = embedded_scheduler.scheduler.clone();
     let leader_state = Arc::downgrade(&handle.leader_state);
-    let has_ports = matches!(port, SchedulerListener::Tcp(_));
+    let has_ports = matches!(listener, SchedulerListener::Tcp(_));
     let (stop, stop_scheduler) = oneshot::channel::<()>();
     let mut scheduler = tokio::spawn(async {
         // An error means that the sender was dropped, which is also a shutdown.
-        opened.serve(port, async { stop_scheduler.await.unwrap_or_default() }).await
+        embedded_scheduler.serve(listener, async { stop_scheduler.await.unwrap_or_default() }).await
     });
+
     let mut nodes = Vec::new();
-    let starting = tokio::select! {
-        starting = start_stores(handle, members, &mut nodes) => starting,
-        // The stores would wait for it for ever. Without ports, it ends because its store has failed, and that
-        // store has the reason.
-        ended = &mut scheduler, if has_ports => return scheduler_result(ended).and(multi_store::stop(nodes).await),
+    let start_result = tokio::select! {
+        start_result = start_stores(handle, store_specs, &mut nodes) => start_result,
+        // The stores would wait forever for a scheduler that has failed. Without ports, the scheduler exits because its
+        // store has failed, so the store's error is the one to report.
+        result = &mut scheduler, if has_ports => {
+            return scheduler_result(result).and(multi_store::stop(nodes).await);
+        }
     };
-    let served = match starting {
-        Ok(running) => {
-            // Only a cluster with ports can be given a schedule.
-            for node in nodes.iter().filter(|_| has_ports) {
-                node.enable_backup_jobs(skerry_admin::worker::start);
+
+    let serve_result = match start_result {
+        Ok(stores) => {
+            // Only a cluster with ports can be given a backup schedule.
+            if has_ports {
+                for node in &nodes {
+                    node.enable_backup_jobs(skerry_admin::worker::start);
+                }
             }
             let backups = BackupService {
                 address: local_dial_address(&config.addr),
                 dialer: Dialer::default(),
-                logger: plan.logger.clone(),
+                logger: spec.logger.clone(),
             };
 
             // An error on either channel means that the library dropped its end, so shut down.
-            if started.send(running).is_ok() {
+            if started.send(stores).is_ok() {
                 tokio::select! {
                     _ = stopped => {}
-                    never = keep_saving_time(&leader_state, &plan.logger) => match never {},
+                    never = keep_saving_time(&leader_state, &spec.logger) => match never {},
                     never = backups.run(|| leader_state.upgrade()), if has_ports => match never {},
                 }
             }
@@ -251,38 +262,42 @@ async fn serve(
         }
         Err(error) => Err(error),
     };
-    let stopping = multi_store::stop(nodes).await;
+
+    // Stop everything even after a failure, and report the first error.
+    let stop_result = multi_store::stop(nodes).await;
     let _ = stop.send(());
-    served.and(stopping).and(scheduler_result(scheduler.await))
+    serve_result.and(stop_result).and(scheduler_result(scheduler.await))
 }
 
+/// Returns the result of the scheduler's task, treating a panic as an error.
 fn scheduler_result(
-    ended: std::result::Result<skerry_server::Result<()>, JoinError>,
+    result: std::result::Result<skerry_server::Result<()>, JoinError>,
 ) -> skerry_server::Result<()> {
-    ended.map_err(|error| ServerError::Startup(format!("the scheduler failed: {error}")))?
+    result.map_err(|error| ServerError::Startup(format!("the scheduler failed: {error}")))?
 }
 
-/// Binds the ports of all servers, unless there is only one.
+/// Binds the ports of the scheduler and all stores. A single store needs none: it reaches its scheduler in memory.
 async fn bind_ports(
-    plan: &ClusterSpec,
+    spec: &ClusterSpec,
     scheduler: &mut SchedulerConfig,
 ) -> skerry_server::Result<(SchedulerListener, Vec<StoreSpec>)> {
-    let member = |number, config, connectivity| StoreSpec {
+    let store_spec = |number, config, connectivity| StoreSpec {
         config,
-        directory: plan.path.join(store_name(number)),
+        directory: spec.path.join(store_name(number)),
         connectivity,
-        logger: plan.logger.new(slog::o!("server" => number)),
+        logger: spec.logger.new(slog::o!("server" => number)),
     };
-    if let [only] = &plan.stores[..] {
-        let (port, channel) = in_process_listener();
-        return Ok((port, vec![member(1, only.clone(), Connectivity::InProcess(channel))]));
+    if let [only] = &spec.stores[..] {
+        let (listener, channel) = in_process_listener();
+        return Ok((listener, vec![store_spec(1, only.clone(), Connectivity::InProcess(channel))]));
     }
+
     let listener = bind_scheduler(scheduler, PORT_HINT).await?;
-    check_exposure(plan, &listener)?;
-    let port = SchedulerListener::Tcp(listener);
-    let mut members = Vec::new();
+    check_exposure(spec, &listener)?;
+
+    let mut store_specs = Vec::new();
     let security = Security::default();
-    for (mut config, number) in plan.stores.iter().cloned().zip(1..) {
+    for (mut config, number) in spec.stores.iter().cloned().zip(1..) {
         config.server.scheduler_addr = local_dial_address(&scheduler.addr);
         let listeners = Listeners::bind(
             &mut config,
@@ -290,43 +305,45 @@ async fn bind_ports(
             &security,
         )
         .await?;
-        members.push(member(number, config, Connectivity::Network(listeners)));
+        store_specs.push(store_spec(number, config, Connectivity::Network(listeners)));
     }
-    Ok((port, members))
+    Ok((SchedulerListener::Tcp(listener), store_specs))
 }
 
 /// Refuses to serve a new database to a network unless `insecure` is set. An existing one gets a warning, so that an
 /// upgrade stops no application. All ports are on the host of `listener`.
 pub(super) fn check_exposure(
-    plan: &ClusterSpec,
+    spec: &ClusterSpec,
     listener: &TcpListener,
 ) -> skerry_server::Result<()> {
     let Ok(address) = listener.local_addr() else { return Ok(()) };
-    if address.ip().to_canonical().is_loopback() || plan.stores[0].security.insecure {
+    if address.ip().to_canonical().is_loopback() || spec.stores[0].security.insecure {
         return Ok(());
     }
 
-    let danger = format!(
+    let warning = format!(
         "{address} is open to the network without TLS, so any machine there can read and destroy all data; listen on \
          127.0.0.1, or set `insecure: true`"
     );
-    if !plan.path.join(data_dir::SCHEDULER_DIR).join(MANIFEST).exists() {
-        return Err(ServerError::Startup(danger));
+    let is_new_database = !spec.path.join(data_dir::SCHEDULER_DIR).join(MANIFEST).exists();
+    if is_new_database {
+        return Err(ServerError::Startup(warning));
     }
-    slog::warn!(plan.logger, "{danger}");
+    slog::warn!(spec.logger, "{warning}");
     Ok(())
 }
 
 /// Starts the stores and waits for replication. Started stores are left in `nodes`, even on an error.
 async fn start_stores(
     scheduler: Scheduler,
-    members: Vec<StoreSpec>,
+    store_specs: Vec<StoreSpec>,
     nodes: &mut Vec<Node>,
 ) -> skerry_server::Result<LocalStores> {
     // Startup is never cancelled: the caller blocks until the database is open.
-    let (_halt, cancelled) = watch::channel(false);
+    let (_cancel, cancelled) = watch::channel(false);
     let options = StartOptions { api_version: Some(API_VERSION), cancelled };
-    multi_store::start(multi_store::open(members).await?, &options, nodes).await?;
+    multi_store::start(multi_store::open(store_specs).await?, &options, nodes).await?;
+
     let client = nodes[0].scheduler();
     let replicated = async {
         while multi_store::not_ready_reason(&client, nodes, API_VERSION, nodes.len())
@@ -339,6 +356,7 @@ async fn start_stores(
     // On a timeout, replication continues in the background and calls wait as needed.
     let _ = tokio::time::timeout(REPLICAS_TIMEOUT, replicated).await;
     scheduler.request_initial_gc()?;
+
     // Without ports, all earlier transactions died with their process. Clients on a network outlive a restart.
     let dead_before = if nodes.len() == 1 { scheduler.timestamp().await } else { Ts::ZERO };
     let services =

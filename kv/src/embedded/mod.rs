@@ -9,7 +9,7 @@
 //! assert_eq!(db.get("apple")?, Some(b"red".to_vec()));
 //! assert!(!db.update("pear", "green")?, "there is no pear to change");
 //!
-//! // All of it or nothing; run again if another transaction was faster.
+//! // The transaction is atomic, and is retried if it conflicts with another one.
 //! db.transaction(|txn| {
 //!     let motto = txn.get("draft")?.unwrap_or_default();
 //!     txn.delete("draft")?;
@@ -25,7 +25,7 @@
 //!
 //! # Guarantees
 //!
-//! 1. A write that has returned survives the death of the process and of the machine.
+//! 1. A write that has returned survives a crash of the process or the machine.
 //! 2. Raw operations on one key are linearizable. Transactions have snapshot isolation.
 //! 3. A transaction may last as long as old versions live: ten minutes, unless [`Settings`] or [`Db::keep`] say
 //!    otherwise. After that it fails with [`Error::TooOld`].
@@ -36,7 +36,7 @@
 //! | --- | --- |
 //! | [`settings`] | the YAML file |
 //! | `cluster` | the stores and their scheduler, on their own runtime |
-//! | `scheduler` | that scheduler, and its port without a socket |
+//! | `scheduler` | the embedded scheduler, and in-process connections to it |
 //! | `barrier` | keeps old versions for longer |
 
 #![warn(missing_docs)]
@@ -97,19 +97,21 @@ impl Db {
         settings
             .check()
             .map_err(|error| Error::Invalid(ErrorDetails::from_source(ErrorKind::Other, error)))?;
-        let logging = settings
-            .debug
-            .then(|| logging::start(&LogConfig { level: LogLevel::Debug, ..LogConfig::default() }));
-        let logger = logging
-            .as_ref()
-            .map_or_else(|| Logger::root(Discard, o!()), |logging| logging.logger.clone());
-        Db::start(ClusterSpec::from_settings(settings, logger)?, logging)
+
+        if !settings.debug {
+            let logger = Logger::root(Discard, o!());
+            return Db::start(ClusterSpec::from_settings(settings, logger)?, None);
+        }
+
+        let logging = logging::start(&LogConfig { level: LogLevel::Debug, ..LogConfig::default() });
+        let spec = ClusterSpec::from_settings(settings, logging.logger.clone())?;
+        Db::start(spec, Some(logging))
     }
 
-    fn start(plan: ClusterSpec, logging: Option<Logging>) -> Result<Db> {
-        let (fleet, client) = EmbeddedCluster::open(plan)?;
-        let scheduler = Arc::clone(&fleet.scheduler);
-        Ok(Db { client: client.into(), scheduler, cluster: Some(fleet), _logging: logging })
+    fn start(spec: ClusterSpec, logging: Option<Logging>) -> Result<Db> {
+        let (cluster, client) = EmbeddedCluster::open(spec)?;
+        let scheduler = Arc::clone(&cluster.scheduler);
+        Ok(Db { client: client.into(), scheduler, cluster: Some(cluster), _logging: logging })
     }
 
     /// Connects to a running cluster: `HOST:PORT` of its scheduler, or several separated by commas.
@@ -128,11 +130,12 @@ impl Db {
         Ok(Db { client: client.into(), scheduler, cluster: None, _logging: None })
     }
 
-    /// Finishes the requests in progress and releases the directory. Its watches end with [`Error::Open`].
+    /// Finishes the requests in progress and releases the directory. Open watches end with [`Error::Open`].
     pub fn close(mut self) -> Result<()> {
         self.stop()
     }
 
+    /// Stops the servers, if they run in this process and have not stopped yet.
     fn stop(&mut self) -> Result<()> {
         self.cluster.take().map_or(Ok(()), EmbeddedCluster::stop)
     }

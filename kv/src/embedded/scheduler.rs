@@ -29,7 +29,7 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
-/// The buffer of an in-process connection.
+/// The buffer size of an in-process connection.
 const PIPE_BYTES: usize = 64 << 10;
 /// How often the saved time is brought up to date.
 const SAVE_TIME_INTERVAL: Duration = Duration::from_secs(60);
@@ -37,24 +37,24 @@ const SAVE_TIME_INTERVAL: Duration = Duration::from_secs(60);
 /// The source of a scheduler's connections.
 pub(super) enum SchedulerListener {
     Tcp(TcpListener),
+    /// Receives the server's end of each in-memory connection.
     InProcess(mpsc::Receiver<DuplexStream>),
 }
 
-/// Returns a port without a socket, and a channel to it.
+/// Returns a listener that needs no socket, and a channel that connects to it.
 pub(super) fn in_process_listener() -> (SchedulerListener, Channel) {
-    let (connect, accept) = mpsc::channel(1);
+    let (sender, receiver) = mpsc::channel(1);
     let connector = tower::service_fn(move |_| {
-        let connect = connect.clone();
+        let sender = sender.clone();
         let (client, server) = duplex(PIPE_BYTES);
-        async move { connect.send(server).await.map(|()| TokioIo::new(client)) }
+        async move { sender.send(server).await.map(|()| TokioIo::new(client)) }
     });
-    (
-        SchedulerListener::InProcess(accept),
-        Endpoint::from_static("http://scheduler").connect_with_connector_lazy(connector),
-    )
+
+    let channel = Endpoint::from_static("http://scheduler").connect_with_connector_lazy(connector);
+    (SchedulerListener::InProcess(receiver), channel)
 }
 
-/// Timestamps straight from the scheduler in this process, without a request.
+/// Takes timestamps directly from the scheduler in this process, without an RPC.
 pub(super) struct LocalTimestamps(pub(super) Scheduler);
 
 impl TimestampSource for LocalTimestamps {
@@ -71,7 +71,7 @@ impl TimestampSource for LocalTimestamps {
 pub(super) struct EmbeddedScheduler {
     pub(super) scheduler: Scheduler,
     engine: Arc<RocksEngine>,
-    /// Released last: the lock must outlive the engine.
+    /// Holds the directory's lock. It is dropped last, because the lock must outlive the engine.
     _directory: DataDirectory,
 }
 
@@ -90,8 +90,9 @@ impl EmbeddedScheduler {
                 "{path} belongs to one of several schedulers; run them, and use Db::connect"
             )));
         }
-        let shared = Arc::clone(&engine) as Arc<dyn Engine>;
-        let scheduler = Scheduler::open(config.clone(), shared, clock, logger)?;
+
+        let shared_engine = Arc::clone(&engine) as Arc<dyn Engine>;
+        let scheduler = Scheduler::open(config.clone(), shared_engine, clock, logger)?;
         let cluster_id = Some(scheduler.cluster_id().get());
         directory
             .ensure_identity(DirectoryIdentity { cluster_id, ..DirectoryIdentity::default() })?;
@@ -115,10 +116,10 @@ impl EmbeddedScheduler {
     /// Serves until `stop` is ready, then closes the engine.
     pub(super) async fn serve(
         self,
-        port: SchedulerListener,
+        listener: SchedulerListener,
         stop: impl Future<Output = ()> + Send,
     ) -> Result<()> {
-        match port {
+        match listener {
             SchedulerListener::Tcp(listener) => self.scheduler.serve(listener, stop).await?,
             SchedulerListener::InProcess(pipes) => {
                 let incoming = ReceiverStream::new(pipes).map(Connection::in_process).map(Ok);
@@ -139,7 +140,7 @@ pub(super) async fn keep_saving_time(
         if let Some(leader_state) = leader_state.upgrade()
             && let Err(error) = leader_state.save_trusted_time().await
         {
-            warn!(logger, "the time could not be saved: {}", error);
+            warn!(logger, "failed to save the current time: {}", error);
         }
     }
 }

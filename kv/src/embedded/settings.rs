@@ -1,14 +1,14 @@
-//! The YAML file of [`Db::from_config`](super::Db::from_config): eight keys, of which all but `mode` have a default.
+//! The YAML file of [`Db::from_config`](super::Db::from_config): every key except `mode` has a default.
 //!
 //! ```yaml
 //! mode: config              # default: the built-in values; config: those of this file
 //! serversNum: 3             # 1, 3 or 5
 //! address: 127.0.0.1        # where the servers listen, if there are several
-//! port: 20160               # of the first server; 0: any free ports
+//! port: 20160               # the first server's port; 0 picks free ports
 //! insecure: false           # whether a new database may listen beyond loopback, where it has no TLS
-//! persistPath: ./data       # made if it is not there
+//! persistPath: ./data       # the data directory; created if it does not exist
 //! debug: false              # whether every change of state is logged on stderr
-//! gcLifeTime: 10m           # for how long old versions can be read: the longest life of a transaction
+//! gcLifeTime: 10m           # how long old versions stay readable, which limits the length of a transaction
 //! trustClock: false         # whether to open with a clock that is behind the saved time
 //! ```
 //!
@@ -125,7 +125,7 @@ struct SettingsFile {
 }
 
 impl Settings {
-    /// One server with its data in `path`.
+    /// Returns the default settings, for one server, with the data in `path`.
     pub fn at(path: impl Into<PathBuf>) -> Settings {
         Settings { path: path.into(), ..Settings::default() }
     }
@@ -195,17 +195,19 @@ impl Settings {
             (None, millis) => millis.map(ReadableDuration::from_millis),
         };
 
-        let built_in = Settings::default();
+        let defaults = Settings::default();
         let settings = Settings {
-            servers: file.servers_num.unwrap_or(built_in.servers),
-            address: file.address.map_or(built_in.address, |address| normalize_address(&address)),
-            port: file.port.unwrap_or(built_in.port),
-            insecure: file.insecure.unwrap_or(built_in.insecure),
-            path: file.persist_path.unwrap_or(built_in.path),
-            debug: file.debug.unwrap_or(built_in.debug),
-            gc_life_time: gc_life_time.map_or(built_in.gc_life_time, Duration::from),
-            trust_clock: file.trust_clock.unwrap_or(built_in.trust_clock),
+            servers: file.servers_num.unwrap_or(defaults.servers),
+            address: file.address.map_or(defaults.address, |address| normalize_address(&address)),
+            port: file.port.unwrap_or(defaults.port),
+            insecure: file.insecure.unwrap_or(defaults.insecure),
+            path: file.persist_path.unwrap_or(defaults.path),
+            debug: file.debug.unwrap_or(defaults.debug),
+            gc_life_time: gc_life_time.map_or(defaults.gc_life_time, Duration::from),
+            trust_clock: file.trust_clock.unwrap_or(defaults.trust_clock),
         };
+
+        // Invalid values are rejected even if the mode ignores them.
         settings.check()?;
         Ok(match file.mode {
             Mode::Default => Settings::default(),
@@ -224,12 +226,12 @@ impl Settings {
         if self.path.as_os_str().is_empty() {
             return Err(SettingsError::EmptyPath);
         }
+
         let ports = self.port_count();
         if self.port.checked_add(ports - 1).is_none() {
-            let port = self.port;
-            let last = u16::MAX - ports + 1;
-            return Err(SettingsError::Port { port, last, ports });
+            return Err(SettingsError::Port { port: self.port, last: u16::MAX - ports + 1, ports });
         }
+
         if self.gc_life_time_ms() > LIFE_TIME_MS_MAX {
             let life_time = ReadableDuration::from_millis(self.gc_life_time_ms());
             return Err(SettingsError::GcLifeTimeTooLong(life_time));
@@ -247,17 +249,18 @@ impl Settings {
         SchedulerConfig { replicas_max, gc_life_time_ms, gc_interval_ms, ..default }
     }
 
-    /// The life time in milliseconds. Rounds up, because 0 means forever.
+    /// Returns the lifetime of old versions in milliseconds. Rounds up, because 0 means forever.
     fn gc_life_time_ms(&self) -> u64 {
         u64::try_from(self.gc_life_time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
     }
 
-    /// How many ports are used, from `port` on.
+    /// Returns the number of consecutive ports in use: two per server, and one for the scheduler.
     fn port_count(&self) -> u16 {
         2 * self.servers + 1
     }
 }
 
+/// Joins the lines of a parser's message with commas.
 fn one_line(message: &str) -> String {
     message.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(", ")
 }
@@ -286,7 +289,7 @@ mod tests {
         let text = text.replace("mode: config", "mode: default");
         assert_eq!(Settings::parse(&text), Ok(Settings::default()));
         let short = Settings::parse("mode: config\npersistPath: here\n");
-        assert_eq!(short, Ok(Settings::at("here")), "what is not said is built in");
+        assert_eq!(short, Ok(Settings::at("here")), "omitted keys have their defaults");
     }
 
     #[test]

@@ -275,7 +275,9 @@ fn prewrite_as(
         secondaries,
         ..Default::default()
     };
-    assert!(matches!(send(db, request.into()), Response::Prewrite(it) if it.errors.is_empty()));
+    assert!(
+        matches!(send(db, request.into()), Response::Prewrite(response) if response.errors.is_empty())
+    );
 }
 
 fn fleet(db: &Db) -> &EmbeddedCluster {
@@ -356,7 +358,9 @@ fn a_lock_of_a_statement_that_was_given_up_goes_while_its_transaction_lives() {
         lock_ttl: 3_600_000,
         ..Default::default()
     };
-    assert!(matches!(send(&db, left.into()), Response::Lock(it) if it.errors.is_empty()));
+    assert!(
+        matches!(send(&db, left.into()), Response::Lock(response) if response.errors.is_empty())
+    );
     prewrite_as(&db, start_ts, "a", &["a", "b"], 3_600_000, Vec::new());
     db.transaction(|txn| txn.put("c", "new")).expect("the key is no longer locked");
     assert_eq!(db.begin().unwrap().get("c"), Ok(value("new")));
@@ -368,7 +372,11 @@ fn a_counter_of_many_threads_counts_every_step() {
     let db = open(&home);
     thread::scope(|scope| {
         for _ in 0..4 {
-            scope.spawn(|| (0..25).for_each(|_| count_up(&db)));
+            scope.spawn(|| {
+                for _ in 0..25 {
+                    count_up(&db);
+                }
+            });
         }
     });
     assert_eq!(db.begin().unwrap().get("count"), Ok(value("100")));

@@ -13,7 +13,7 @@ fn compare(model: &BTreeMap<Vec<u8>, Vec<u8>>, run: impl Fn(&Scan) -> Result<Vec
     let bounds = [Vec::new(), vec![0], key(3), key(1_499), key(1_500), key(2_990)];
     for (start, end) in bounds.iter().flat_map(|start| bounds.iter().map(move |end| (start, end))) {
         for (reverse, limit) in
-            [None, Some(0), Some(2)].map(|it| [(false, it), (true, it)]).concat()
+            [None, Some(0), Some(2)].map(|limit| [(false, limit), (true, limit)]).concat()
         {
             let mut expected: Vec<Pair> = model.clone().into_iter().collect();
             expected.retain(|(key, _)| key >= start && (end.is_empty() || key < end));
@@ -31,8 +31,10 @@ fn compare(model: &BTreeMap<Vec<u8>, Vec<u8>>, run: impl Fn(&Scan) -> Result<Vec
 fn scans_cross_pages_and_regions_in_both_directions_and_include_own_writes() {
     let home = home();
     let db = open(&home);
-    let mut model: BTreeMap<_, _> =
-        (0..3_000).filter(|it| it % 7 > 0).map(|it| (key(it), key(it))).collect();
+    let mut model: BTreeMap<_, _> = (0..3_000)
+        .filter(|number| number % 7 > 0)
+        .map(|number| (key(number), key(number)))
+        .collect();
     model.insert(Vec::new(), b"of the empty key".to_vec());
     db.put_many(model.clone()).unwrap();
     compare(&model, |scan| db.iter(scan).collect());
