@@ -1,40 +1,110 @@
 //! One call of a tenant, from its admission to its last response. `methods` has what differs between calls.
 
-use std::pin::pin;
+use std::net::IpAddr;
 use std::sync::Arc;
-use std::task::Poll;
-use std::time::Duration;
 
-use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
-use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, stream};
 use prost::Message;
 use skerry_etcd::{Error, Request, Response, Result, TenantId};
+use skerry_net::Peer;
 use skerry_net::admission::{
-    AdmittedCall, GRPC_HEADER_BYTES, ReceivedMessage, RequestReader, Reservation, ResourceGroup,
+    AdmissionClient, AdmittedCall, GRPC_HEADER_BYTES, Reservation, ResourceGroup,
     UNACCOUNTED_BYTES_MAX,
 };
+use skerry_proto::etcdserverpb::ResponseHeader;
 use skerry_proto::shape::Shape;
 use tonic::Code;
-use tonic::body::Body;
 
-use super::caller::Session;
+use super::EtcdService;
+use super::activity::TenantActivity;
 use super::memory::ResponseMemory;
-use super::methods::{MethodKind, unsupported_method};
-use super::watch::{OBSERVE_PATH, WATCH_PATH};
-use super::{EtcdService, STOPPED, from_status, to_status};
 use crate::server::encoding::Encoding;
 
-/// A message may exceed the limit of a request by this much before gRPC itself refuses it, as in etcd.
-const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
-/// How often a call that requires a leader looks for one.
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
+pub(super) const REQUIRE_LEADER_HEADER: &str = "hasleader";
+const VERSION_HEADER: &str = "client-api-version";
+const INVALID_VERSION: Error =
+    Error::new(Code::InvalidArgument as i32, "etcdserver: invalid client api version");
+/// Only a faulty store responds to one command with the response of another.
+pub(super) const UNEXPECTED_RESPONSE: Error =
+    Error::new(Code::Internal as i32, "skerry: the leader has sent another kind of response");
 
 /// Encoded messages. Requests are bare, and each response has gRPC's header. Those of a watch may share an item,
 /// and any large response spans several.
 pub(super) type MessageStream = BoxStream<'static, Result<Bytes>>;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum MethodKind {
+    Unary,
+    Stream,
+    /// Watches, or may wait as long as a stream. Only a store with a replica serves it.
+    NeedsReplica,
+}
+
+impl MethodKind {
+    /// Returns `None` if `path` is no method of this port.
+    pub(super) fn from_path(path: &str) -> Option<MethodKind> {
+        Shape::for_method(path).filter(|_| skerry_proto::etcd::is_etcd_call(path))?;
+        Some(match path {
+            "/etcdserverpb.KV/RangeStream" | "/etcdserverpb.Lease/LeaseKeepAlive" => {
+                MethodKind::Stream
+            }
+            "/etcdserverpb.Watch/Watch" => MethodKind::NeedsReplica,
+            _ if path.starts_with("/v3") => MethodKind::NeedsReplica,
+            _ => MethodKind::Unary,
+        })
+    }
+}
+
+/// What the calls of one tenant on one connection have in common.
+pub(super) struct Session {
+    pub(super) tenant: TenantId,
+    pub(super) client: Arc<AdmissionClient>,
+    pub(super) activity: Arc<TenantActivity>,
+    pub(super) ip: IpAddr,
+    /// The authority of the requests, if that has named the tenant.
+    pub(super) authority: Option<String>,
+    pub(super) is_relayed: bool,
+}
+
+impl Session {
+    pub(super) fn relayed(service: &EtcdService, peer: &Peer, tenant: TenantId) -> Session {
+        let client = peer.admission_client().for_resource_group(ResourceGroup::Etcd(tenant.0));
+        let activity = service.activities.get_or_create(tenant);
+        Session { tenant, client, activity, ip: peer.ip(), authority: None, is_relayed: true }
+    }
+
+    pub(super) fn open_call(
+        self: Arc<Self>,
+        service: &Arc<EtcdService>,
+        head: &Parts,
+    ) -> Result<EtcdCall> {
+        let Parts { uri, headers, .. } = head;
+        if headers.get(VERSION_HEADER).is_some_and(|it| str::from_utf8(it.as_bytes()).is_err()) {
+            return Err(INVALID_VERSION);
+        }
+        let admitted = match MethodKind::from_path(uri.path()) {
+            Some(MethodKind::Unary) => service.admission.admit(&self.client, uri, headers),
+            _ => service.admission.admit_with_budget(
+                &service.stream_budget,
+                &self.client,
+                uri,
+                headers,
+            ),
+        };
+        Ok(EtcdCall {
+            admitted: admitted
+                .or(Err(Error::TOO_MANY_REQUESTS))
+                .inspect_err(|error| self.activity.record_call(error.code))?,
+            requires_leader: headers.get(REQUIRE_LEADER_HEADER).is_some_and(|it| it == "true"),
+            service: service.clone(),
+            tenant: self.tenant,
+            session: self,
+        })
+    }
+}
 
 #[derive(Clone)]
 pub(super) struct EtcdCall {
@@ -47,105 +117,6 @@ pub(super) struct EtcdCall {
 }
 
 impl EtcdCall {
-    pub(super) async fn serve_grpc(
-        self,
-        head: &Parts,
-        body: Body,
-    ) -> Result<axum::http::Response<Body>> {
-        let path = head.uri.path();
-        let requests = self.requests(path, &head.headers, body)?;
-        let bare = |message: tonic::Result<ReceivedMessage>| {
-            message.map(|it| it.bytes).map_err(from_status)
-        };
-        let requests = if requests.is_stream() {
-            requests.into_stream().map(bare).boxed()
-        } else {
-            requests.read_unary().map(bare).into_stream().boxed()
-        };
-        Ok(Encoding::PLAIN.response(self.serve(path, requests).await?.map_err(to_status)))
-    }
-
-    pub(super) fn requests(
-        &self,
-        path: &str,
-        headers: &HeaderMap,
-        body: Body,
-    ) -> Result<RequestReader> {
-        let shape = Shape::for_method(path).ok_or_else(|| unsupported_method(path))?;
-        let bytes_max = self.service.host.config.request_bytes_max + GRPC_OVERHEAD_BYTES;
-        Ok(RequestReader::new(&self.admitted, shape, headers, body).with_etcd_size_limit(bytes_max))
-    }
-
-    /// Serves the gRPC method at `path`, and counts the call.
-    pub(super) async fn serve(self, path: &str, requests: MessageStream) -> Result<MessageStream> {
-        let kind = MethodKind::from_path(path).ok_or_else(|| unsupported_method(path))?;
-        let activity = &self.session.activity;
-        let runtime = &self.service.host.runtime;
-        let began = runtime.now();
-        let serving = pin!(async {
-            if self.requires_leader && self.service.is_leaderless(self.tenant) {
-                Box::pin(self.wait_for_leader()).await?;
-            }
-            match kind {
-                MethodKind::Unary => self.serve_unary(path, unary_request(requests).await?).await,
-                // Boxed, so that the futures of unary calls need no space for it.
-                _ => Box::pin(self.open_stream(kind, path, requests)).await,
-            }
-        });
-        let responses = self.admitted.time_slices().run(serving).await;
-        let code = responses.as_ref().map_or_else(|error| error.code, |_| 0);
-        activity.record_call(code);
-        let method = path.rsplit('/').next().unwrap_or_default();
-        self.service.metrics.record_rpc(
-            method,
-            &code.to_string(),
-            runtime.now().saturating_sub(began),
-        );
-        responses
-    }
-
-    /// The balancer moves leaders at any time. The moment without one must not fail a call.
-    async fn wait_for_leader(&self) -> Result<()> {
-        let elected = async {
-            while self.service.is_leaderless(self.tenant) {
-                tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-            }
-        };
-        let patience = self.service.host.config.election_timeout / 2;
-        tokio::time::timeout(patience, elected).await.or(Err(Error::NO_LEADER))
-    }
-
-    async fn open_stream(
-        &self,
-        kind: MethodKind,
-        path: &str,
-        requests: MessageStream,
-    ) -> Result<MessageStream> {
-        let end = Box::pin(self.session.activity.wait_for_stream_end(self.requires_leader));
-        // `wait_for_stream_end` sees only later changes.
-        self.service.tenant_record(self.tenant)?;
-        if *self.service.stopping.borrow() {
-            return Err(STOPPED);
-        }
-        if [WATCH_PATH, OBSERVE_PATH].contains(&path) {
-            self.admitted.mark_as_watch();
-        }
-        let relay = if kind == MethodKind::NeedsReplica { self.relay(path).await? } else { None };
-        let responses = match relay {
-            Some(relay) => relay.serve(requests),
-            None => self.clone().serve_stream(path, requests)?,
-        };
-        let mut open = Some((end, responses));
-        Ok(Box::pin(stream::poll_fn(move |task| {
-            let Some((end, responses)) = &mut open else { return Poll::Ready(None) };
-            let Poll::Ready(error) = end.poll_unpin(task) else {
-                return responses.poll_next_unpin(task);
-            };
-            open = None;
-            Poll::Ready(Some(Err(error)))
-        })))
-    }
-
     /// Returns the response with its memory.
     pub(super) async fn execute(&self, request: Request) -> Result<(Response, Reservation)> {
         // These two name the cause in etcd.
@@ -163,6 +134,13 @@ impl EtcdCall {
         if lacks_leader { Error::NO_LEADER } else { error }
     }
 
+    pub(super) async fn header(&self) -> Result<Option<ResponseHeader>> {
+        match self.execute(Request::Status(Default::default())).await?.0 {
+            Response::Status(status) => Ok(status.header),
+            _ => Err(UNEXPECTED_RESPONSE),
+        }
+    }
+
     /// Waits for the memory of a stream's next response, and encodes it.
     pub(super) async fn reserve_and_encode(&self, message: &impl Message) -> Bytes {
         let memory =
@@ -177,6 +155,35 @@ impl EtcdCall {
         let _resized =
             memory.try_resize(if bytes.len() > UNACCOUNTED_BYTES_MAX { bytes.len() } else { 0 });
         self.admitted.track_outgoing(bytes, memory)
+    }
+
+    pub(super) fn encode_response(&self, response: &Response, memory: Reservation) -> Bytes {
+        match response {
+            Response::Range(it) => self.encode(it, memory),
+            Response::Put(it) => self.encode(it, memory),
+            Response::DeleteRange(it) => self.encode(it, memory),
+            Response::Txn(it) => self.encode(it, memory),
+            Response::Compact(it) => self.encode(it, memory),
+            Response::LeaseGrant(it) => self.encode(it, memory),
+            Response::LeaseRevoke(it) => self.encode(it, memory),
+            Response::LeaseKeepAlive(it) => self.encode(it, memory),
+            Response::LeaseTimeToLive(it) => self.encode(it, memory),
+            Response::LeaseLeases(it) => self.encode(it, memory),
+            Response::Alarm(it) => self.encode(it, memory),
+            Response::Status(it) => self.encode(it, memory),
+            Response::Defragment(it) => self.encode(it, memory),
+            Response::HashKv(it) => self.encode(it, memory),
+            Response::Load(it) => self.encode(it, memory),
+        }
+    }
+
+    /// Waits for memory that the call holds until the end of its response.
+    pub(super) async fn reserve_buffer(&self, bytes: usize) -> Reservation {
+        self.service
+            .buffer_budget
+            .empty_reservation(ResourceGroup::Etcd(self.tenant.0))
+            .resize(bytes)
+            .await
     }
 }
 
@@ -194,6 +201,11 @@ impl EtcdService {
         let attempt = |allowance| self.etcd.execute(tenant, request.clone(), allowance);
         self.response_memory(tenant).run(self.host.config.request_timeout, attempt).await
     }
+}
+
+/// Returns the bytes before an uncompressed message of this length.
+pub(super) fn grpc_header(length: usize) -> Vec<u8> {
+    [&[0][..], &(length as u32).to_be_bytes()].concat()
 }
 
 pub(super) fn single_message(bytes: Bytes) -> MessageStream {

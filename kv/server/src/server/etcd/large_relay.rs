@@ -15,9 +15,8 @@ use skerry_proto::etcdserverpb::ResponseHeader;
 use skerry_proto::types::StoreId;
 use tonic::transport::{Channel, Endpoint};
 
-use super::call::{EtcdCall, MessageStream, single_message};
+use super::call::{EtcdCall, MessageStream, grpc_header, single_message};
 use super::from_status;
-use super::large_response::grpc_header;
 use super::relay::{PING_INTERVAL, stream_error};
 
 /// What the leader may send ahead of the client's reading.

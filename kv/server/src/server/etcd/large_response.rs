@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::EtcdService;
-use super::call::{EtcdCall, MessageStream, single_message};
+use super::call::{EtcdCall, MessageStream, grpc_header, single_message};
 use super::memory::ResponseMemory;
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -162,15 +162,6 @@ impl EtcdCall {
         }
         Ok(())
     }
-
-    /// Waits for memory that the call holds until the end of its response.
-    pub(super) async fn reserve_buffer(&self, bytes: usize) -> Reservation {
-        self.service
-            .buffer_budget
-            .empty_reservation(ResourceGroup::Etcd(self.tenant.0))
-            .resize(bytes)
-            .await
-    }
 }
 
 impl EtcdService {
@@ -179,11 +170,6 @@ impl EtcdService {
         let [received, _] = self.admission.empty_reservations(ResourceGroup::Etcd(tenant.0));
         ResponseMemory::new(received, self.evaluation_bytes_max)
     }
-}
-
-/// Returns the bytes before an uncompressed message of this length.
-pub(super) fn grpc_header(length: usize) -> Vec<u8> {
-    [&[0][..], &(length as u32).to_be_bytes()].concat()
 }
 
 /// Converts the response of [`EtcdCall::serve_any_size`] to a Range into one message of a RangeStream.

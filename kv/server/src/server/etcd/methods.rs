@@ -1,52 +1,140 @@
 //! The methods of etcd's API by their paths, and the refusals of those that are left out.
 
+use std::pin::pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use axum::http::HeaderMap;
+use axum::http::request::Parts;
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
 use skerry_etcd::concurrency::ConcurrencyService;
 use skerry_etcd::{Error, Etcd, Request, Response, Result};
-use skerry_net::admission::Reservation;
+use skerry_net::admission::{ReceivedMessage, RequestReader};
 use skerry_proto::etcdserverpb::{
     AuthDisableResponse, AuthStatusResponse, HashResponse, RangeRequest, RangeStreamResponse,
-    ResponseHeader,
 };
 use skerry_proto::shape::Shape;
 use tonic::Code;
+use tonic::body::Body;
 
-use super::call::{EtcdCall, MessageStream, decode, single_message, unary_request};
+use super::call::{
+    EtcdCall, MessageStream, MethodKind, UNEXPECTED_RESPONSE, decode, single_message, unary_request,
+};
 use super::large_response::into_stream_chunk;
+use super::watch::{OBSERVE_PATH, WATCH_PATH};
+use super::{STOPPED, from_status, to_status};
+use crate::server::encoding::Encoding;
 
+/// A message may exceed the limit of a request by this much before gRPC itself refuses it, as in etcd.
+const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
+/// How often a call that requires a leader looks for one.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The keep-alives of one stream that are in progress at a time.
 const KEEP_ALIVES_MAX: usize = 64;
 /// The memory of one of them.
 const KEEP_ALIVE_BYTES: usize = 4 << 10;
-/// Only a faulty store responds to one command with the response of another.
-const UNEXPECTED_RESPONSE: Error =
-    Error::new(Code::Internal as i32, "skerry: the leader has sent another kind of response");
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum MethodKind {
-    Unary,
-    Stream,
-    /// Watches, or may wait as long as a stream. Only a store with a replica serves it.
-    NeedsReplica,
-}
-
-impl MethodKind {
-    /// Returns `None` if `path` is no method of this port.
-    pub(super) fn from_path(path: &str) -> Option<MethodKind> {
-        Shape::for_method(path).filter(|_| skerry_proto::etcd::is_etcd_call(path))?;
-        Some(match path {
-            "/etcdserverpb.KV/RangeStream" | "/etcdserverpb.Lease/LeaseKeepAlive" => {
-                MethodKind::Stream
-            }
-            "/etcdserverpb.Watch/Watch" => MethodKind::NeedsReplica,
-            _ if path.starts_with("/v3") => MethodKind::NeedsReplica,
-            _ => MethodKind::Unary,
-        })
-    }
-}
 
 impl EtcdCall {
+    pub(super) async fn serve_grpc(
+        self,
+        head: &Parts,
+        body: Body,
+    ) -> Result<axum::http::Response<Body>> {
+        let path = head.uri.path();
+        let requests = self.requests(path, &head.headers, body)?;
+        let bare = |message: tonic::Result<ReceivedMessage>| {
+            message.map(|it| it.bytes).map_err(from_status)
+        };
+        let requests = if requests.is_stream() {
+            requests.into_stream().map(bare).boxed()
+        } else {
+            requests.read_unary().map(bare).into_stream().boxed()
+        };
+        Ok(Encoding::PLAIN.response(self.serve(path, requests).await?.map_err(to_status)))
+    }
+
+    pub(super) fn requests(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+        body: Body,
+    ) -> Result<RequestReader> {
+        let shape = Shape::for_method(path).ok_or_else(|| unsupported_method(path))?;
+        let bytes_max = self.service.host.config.request_bytes_max + GRPC_OVERHEAD_BYTES;
+        Ok(RequestReader::new(&self.admitted, shape, headers, body).with_etcd_size_limit(bytes_max))
+    }
+
+    /// Serves the gRPC method at `path`, and counts the call.
+    pub(super) async fn serve(self, path: &str, requests: MessageStream) -> Result<MessageStream> {
+        let kind = MethodKind::from_path(path).ok_or_else(|| unsupported_method(path))?;
+        let activity = &self.session.activity;
+        let runtime = &self.service.host.runtime;
+        let began = runtime.now();
+        let serving = pin!(async {
+            if self.requires_leader && self.service.is_leaderless(self.tenant) {
+                Box::pin(self.wait_for_leader()).await?;
+            }
+            match kind {
+                MethodKind::Unary => self.serve_unary(path, unary_request(requests).await?).await,
+                // Boxed, so that the futures of unary calls need no space for it.
+                _ => Box::pin(self.open_stream(kind, path, requests)).await,
+            }
+        });
+        let responses = self.admitted.time_slices().run(serving).await;
+        let code = responses.as_ref().map_or_else(|error| error.code, |_| 0);
+        activity.record_call(code);
+        let method = path.rsplit('/').next().unwrap_or_default();
+        self.service.metrics.record_rpc(
+            method,
+            &code.to_string(),
+            runtime.now().saturating_sub(began),
+        );
+        responses
+    }
+
+    /// The balancer moves leaders at any time. The moment without one must not fail a call.
+    async fn wait_for_leader(&self) -> Result<()> {
+        let elected = async {
+            while self.service.is_leaderless(self.tenant) {
+                tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+            }
+        };
+        let patience = self.service.host.config.election_timeout / 2;
+        tokio::time::timeout(patience, elected).await.or(Err(Error::NO_LEADER))
+    }
+
+    async fn open_stream(
+        &self,
+        kind: MethodKind,
+        path: &str,
+        requests: MessageStream,
+    ) -> Result<MessageStream> {
+        let end = Box::pin(self.session.activity.wait_for_stream_end(self.requires_leader));
+        // `wait_for_stream_end` sees only later changes.
+        self.service.tenant_record(self.tenant)?;
+        if *self.service.stopping.borrow() {
+            return Err(STOPPED);
+        }
+        if [WATCH_PATH, OBSERVE_PATH].contains(&path) {
+            self.admitted.mark_as_watch();
+        }
+        let relay = if kind == MethodKind::NeedsReplica { self.relay(path).await? } else { None };
+        let responses = match relay {
+            Some(relay) => relay.serve(requests),
+            None => self.clone().serve_stream(path, requests)?,
+        };
+        let mut open = Some((end, responses));
+        Ok(Box::pin(stream::poll_fn(move |task| {
+            let Some((end, responses)) = &mut open else { return Poll::Ready(None) };
+            let Poll::Ready(error) = end.poll_unpin(task) else {
+                return responses.poll_next_unpin(task);
+            };
+            open = None;
+            Poll::Ready(Some(Err(error)))
+        })))
+    }
+
     pub(super) async fn serve_unary(&self, path: &str, request: Bytes) -> Result<MessageStream> {
         // The clone keeps the request's memory reserved.
         let bytes = request.clone();
@@ -142,13 +230,6 @@ impl EtcdCall {
         })
     }
 
-    pub(super) async fn header(&self) -> Result<Option<ResponseHeader>> {
-        match self.execute(Request::Status(Default::default())).await?.0 {
-            Response::Status(status) => Ok(status.header),
-            _ => Err(UNEXPECTED_RESPONSE),
-        }
-    }
-
     async fn range_stream(self, requests: MessageStream) -> Result<MessageStream> {
         let request = unary_request(requests).await?;
         let range = decode(request.clone())?;
@@ -205,26 +286,6 @@ impl EtcdCall {
             })
         });
         renewals.try_buffered(KEEP_ALIVES_MAX).boxed()
-    }
-
-    pub(super) fn encode_response(&self, response: &Response, memory: Reservation) -> Bytes {
-        match response {
-            Response::Range(it) => self.encode(it, memory),
-            Response::Put(it) => self.encode(it, memory),
-            Response::DeleteRange(it) => self.encode(it, memory),
-            Response::Txn(it) => self.encode(it, memory),
-            Response::Compact(it) => self.encode(it, memory),
-            Response::LeaseGrant(it) => self.encode(it, memory),
-            Response::LeaseRevoke(it) => self.encode(it, memory),
-            Response::LeaseKeepAlive(it) => self.encode(it, memory),
-            Response::LeaseTimeToLive(it) => self.encode(it, memory),
-            Response::LeaseLeases(it) => self.encode(it, memory),
-            Response::Alarm(it) => self.encode(it, memory),
-            Response::Status(it) => self.encode(it, memory),
-            Response::Defragment(it) => self.encode(it, memory),
-            Response::HashKv(it) => self.encode(it, memory),
-            Response::Load(it) => self.encode(it, memory),
-        }
     }
 }
 

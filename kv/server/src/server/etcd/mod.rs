@@ -19,8 +19,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skerry_etcd::watch::Watches;
-use skerry_etcd::{Error, Etcd, Host, TenantId, host};
+use skerry_etcd::{Error, Etcd, Host, Result, TenantId, host};
 use skerry_net::admission::{Admission, Budget};
+use skerry_proto::etcdpb::Tenant;
 use skerry_proto::repairpb::Receiver;
 use skerry_proto::types::StoreId;
 use skerry_storage::storage::ReadPool;
@@ -167,6 +168,11 @@ impl EtcdService {
         service.host.runtime.spawn(Box::pin(service.clone().check_leaders()));
         service.host.runtime.spawn(Box::pin(service.clone().refresh_stores()));
         service
+    }
+
+    /// Fails if a tenant that this store has known is deleted.
+    fn tenant_record(&self, tenant: TenantId) -> Result<Arc<Tenant>> {
+        self.tenants.get(tenant).filter(|it| !it.is_deleted).ok_or(Error::TENANT_DELETED)
     }
 
     fn on_record_change(&self, tenant: TenantId) {

@@ -19,8 +19,7 @@ use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::call::decode;
-use super::caller::Session;
+use super::call::{Session, decode};
 use super::memory::ResponseMemory;
 use super::relay::TENANT_HEADER;
 use super::{EtcdService, STOPPED, to_status};

@@ -22,8 +22,7 @@ use tonic::body::Body;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::transport::Endpoint;
 
-use super::call::{EtcdCall, MessageStream};
-use super::caller::REQUIRE_LEADER_HEADER;
+use super::call::{EtcdCall, MessageStream, REQUIRE_LEADER_HEADER};
 use super::watch::WATCH_PATH;
 use super::{from_status, to_status};
 

@@ -37,8 +37,8 @@ use tonic::body::Body;
 
 use self::printer::JsonPrinter;
 use self::schema::SCHEMA;
-use super::call::{EtcdCall, MessageStream, single_message};
-use super::caller::{Caller, REQUIRE_LEADER_HEADER};
+use super::call::{EtcdCall, MessageStream, REQUIRE_LEADER_HEADER, single_message};
+use super::caller::Caller;
 use super::from_status;
 use super::methods::unsupported_method;
 
