@@ -1,6 +1,7 @@
-//! What a store keeps for each tenant that has called it: counters, and the signal that ends its streams.
+//! Tracks each tenant that has called this store: its metrics, and the signal that ends its streams.
 //!
-//! Only admins create tenants, and a deleted one is forgotten. So a client cannot create a series of `/metrics`.
+//! Only admins create tenants, and the entry of a deleted tenant is removed. A client therefore cannot add series to
+//! `/metrics`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,29 +18,35 @@ use crate::metrics::MetricSample;
 
 /// Streams that require a leader end after this many election timeouts without one, as in etcd.
 const LEADERLESS_CHECKS_MAX: u32 = 3;
-/// How often a store with clients asks the scheduler for all stores.
+/// How often a store with etcd clients fetches the list of stores from the scheduler.
 const STORE_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The state of a tenant on this store, which determines whether its streams may stay open.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum TenantStatus {
     #[default]
     Serving,
+    /// The local replica has had no leader for [`LEADERLESS_CHECKS_MAX`] checks in a row.
     Leaderless,
     Deleted,
+    /// This store is shutting down.
     Stopping,
 }
 
+/// The counters and open streams of one tenant on this store.
 #[derive(Default)]
 pub(super) struct TenantActivity {
     requests: AtomicU64,
+    /// The calls that failed for lack of a leader, memory or space.
     failures: AtomicU64,
-    /// Has a receiver for each stream.
+    /// Each open stream holds one receiver, so the number of receivers is the number of streams.
     status: watch::Sender<TenantStatus>,
+    /// How many consecutive checks have found no leader.
     leaderless_checks: AtomicU32,
 }
 
 impl TenantActivity {
-    /// Counts a call that has ended, or a stream that has begun, with this code.
+    /// Counts a finished call or a newly opened stream. `code` is its gRPC status code.
     pub(super) fn record_call(&self, code: i32) {
         self.requests.fetch_add(1, Relaxed);
         if matches!(code.into(), Code::Unavailable | Code::ResourceExhausted) {
@@ -47,15 +54,16 @@ impl TenantActivity {
         }
     }
 
-    /// Resolves when a stream that is open now must end.
+    /// Returns a future that resolves with the error that must end a stream. It sees only the status changes that
+    /// happen after this call.
     pub(super) fn wait_for_stream_end(
         &self,
         needs_leader: bool,
     ) -> impl Future<Output = Error> + Send + use<> {
-        let mut condition = self.status.subscribe();
+        let mut status = self.status.subscribe();
         async move {
-            while condition.changed().await.is_ok() {
-                match *condition.borrow() {
+            while status.changed().await.is_ok() {
+                match *status.borrow() {
                     TenantStatus::Leaderless if needs_leader => return Error::NO_LEADER,
                     TenantStatus::Serving | TenantStatus::Leaderless => {}
                     TenantStatus::Deleted => return Error::TENANT_DELETED,
@@ -67,16 +75,22 @@ impl TenantActivity {
     }
 }
 
+/// The activity of all tenants that have called this store.
 #[derive(Default)]
-pub(super) struct ActivityRegistry(Mutex<BTreeMap<TenantId, Arc<TenantActivity>>>);
+pub(super) struct ActivityRegistry {
+    tenants: Mutex<BTreeMap<TenantId, Arc<TenantActivity>>>,
+}
 
 impl ActivityRegistry {
     pub(super) fn get_or_create(&self, tenant: TenantId) -> Arc<TenantActivity> {
-        self.0.lock().entry(tenant).or_default().clone()
+        self.tenants.lock().entry(tenant).or_default().clone()
     }
 
-    pub(super) fn end_streams(&self, tenant: TenantId, condition: TenantStatus) {
-        self.0.lock().remove(&tenant).map(|it| it.status.send_replace(condition));
+    /// Removes the tenant's entry, and ends its streams with the error for `status`.
+    pub(super) fn end_streams(&self, tenant: TenantId, status: TenantStatus) {
+        if let Some(activity) = self.tenants.lock().remove(&tenant) {
+            activity.status.send_replace(status);
+        }
     }
 
     pub(super) fn end_all_streams(&self) {
@@ -86,71 +100,88 @@ impl ActivityRegistry {
     }
 
     fn all(&self) -> BTreeMap<TenantId, Arc<TenantActivity>> {
-        self.0.lock().clone()
+        self.tenants.lock().clone()
     }
 }
 
 impl EtcdService {
-    /// Ends the streams that require a leader, at replicas that have long known none. Runs until it is dropped.
+    /// Periodically ends the streams that require a leader, if the local replica has had none for too long. Runs until
+    /// it is dropped.
     pub(super) async fn check_leaders(self: Arc<Self>) {
         loop {
             tokio::time::sleep(self.host.config.election_timeout).await;
-            // Under the lock, so that this never replaces a final condition.
-            for (tenant, activity) in self.activities.0.lock().iter() {
+
+            // The lock is held throughout, so that `Leaderless` never overwrites `Deleted` or `Stopping`.
+            for (tenant, activity) in self.activities.tenants.lock().iter() {
                 if !self.is_leaderless(*tenant) {
                     activity.leaderless_checks.store(0, Relaxed);
-                } else if activity.leaderless_checks.fetch_add(1, Relaxed) + 1
-                    >= LEADERLESS_CHECKS_MAX
-                {
+                    continue;
+                }
+
+                let failed_checks = activity.leaderless_checks.fetch_add(1, Relaxed) + 1;
+                if failed_checks >= LEADERLESS_CHECKS_MAX {
                     activity.status.send_replace(TenantStatus::Leaderless);
                 }
             }
         }
     }
 
-    /// Whether there is a replica here, which knows no leader.
+    /// Returns whether this store has a replica of the tenant, and that replica knows no leader.
     pub(super) fn is_leaderless(&self, tenant: TenantId) -> bool {
         self.host.replicas.status(tenant).is_some_and(|status| status.leader.is_none())
     }
 
-    /// Keeps the addresses of all stores at hand, for a time without schedulers. Runs until it is dropped.
+    /// Caches the addresses of all stores, so that forwarding works while the schedulers are down. Runs until it is
+    /// dropped.
     pub(super) async fn refresh_stores(self: Arc<Self>) {
         loop {
             self.leaders.stores.list().await;
             tokio::time::sleep(STORE_REFRESH_INTERVAL).await;
-            while self.activities.0.lock().is_empty() {
+            while self.activities.tenants.lock().is_empty() {
                 tokio::time::sleep(STORE_REFRESH_INTERVAL).await;
             }
         }
     }
 
-    pub(super) fn readings(&self) -> Vec<MetricSample> {
-        let named = |(tenant, activity)| Some((self.tenant_record(tenant).ok()?, activity));
-        let all: Vec<(_, Arc<TenantActivity>)> =
-            self.activities.all().into_iter().filter_map(named).collect();
-        let mut readings = Vec::new();
-        let mut add = |name, help, value: fn(&TenantActivity) -> u64| {
-            for (record, activity) in &all {
-                readings.push(
-                    MetricSample::new(name, help, value(activity))
-                        .with_label("tenant", &record.name),
-                );
+    /// Returns the current metrics of all active tenants.
+    pub(super) fn metric_samples(&self) -> Vec<MetricSample> {
+        let mut tenants = Vec::new();
+        for (tenant, activity) in self.activities.all() {
+            if let Ok(record) = self.tenant_record(tenant) {
+                tenants.push((record, activity));
+            }
+        }
+
+        let mut samples = Vec::new();
+        let mut add_metric = |name, help, value_of: fn(&TenantActivity) -> u64| {
+            for (record, activity) in &tenants {
+                let sample = MetricSample::new(name, help, value_of(activity));
+                samples.push(sample.with_label("tenant", &record.name));
             }
         };
-        add("skerry_etcd_requests_total", "Calls of etcd's API.", |it| it.requests.load(Relaxed));
-        let help = "Calls of etcd's API that failed for want of a leader, of memory or of space.";
-        add("skerry_etcd_failures_total", help, |it| it.failures.load(Relaxed));
-        let help = "Open streams of etcd's API, and calls that wait for a lock.";
-        add("skerry_etcd_streams", help, |it| it.status.receiver_count() as u64);
-        for (record, _) in &all {
+        add_metric("skerry_etcd_requests_total", "Calls of etcd's API.", |activity| {
+            activity.requests.load(Relaxed)
+        });
+        add_metric(
+            "skerry_etcd_failures_total",
+            "Calls of etcd's API that failed for lack of a leader, memory or space.",
+            |activity| activity.failures.load(Relaxed),
+        );
+        add_metric(
+            "skerry_etcd_streams",
+            "Open streams of etcd's API, and calls that wait for a lock.",
+            |activity| activity.status.receiver_count() as u64,
+        );
+
+        for (record, _) in &tenants {
             let count = self.watches.watcher_count(TenantId(record.id)) as u64;
-            let reading = MetricSample::new(
+            let sample = MetricSample::new(
                 "skerry_etcd_watchers",
                 "Watchers that this store serves.",
                 count,
             );
-            readings.push(reading.with_label("tenant", &record.name));
+            samples.push(sample.with_label("tenant", &record.name));
         }
-        readings
+        samples
     }
 }

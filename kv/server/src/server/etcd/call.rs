@@ -1,4 +1,7 @@
-//! One call of a tenant, from its admission to its last response. `methods` has what differs between calls.
+//! The context of one call to etcd's API, and the operations that all methods share.
+//!
+//! A [`Session`] admits a request and returns an [`EtcdCall`], which executes commands and encodes responses within the
+//! tenant's share of memory. `methods` dispatches the call by its gRPC path.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -23,30 +26,39 @@ use super::activity::TenantActivity;
 use super::memory::ResponseMemory;
 use crate::server::encoding::Encoding;
 
+/// etcd's clients set this header to `true` for a call that must fail if the member has no leader.
 pub(super) const REQUIRE_LEADER_HEADER: &str = "hasleader";
 const VERSION_HEADER: &str = "client-api-version";
 const INVALID_VERSION: Error =
     Error::new(Code::InvalidArgument as i32, "etcdserver: invalid client api version");
-/// Only a faulty store responds to one command with the response of another.
+/// The response does not match the type of the command, which only a faulty store can cause.
 pub(super) const UNEXPECTED_RESPONSE: Error =
-    Error::new(Code::Internal as i32, "skerry: the leader has sent another kind of response");
+    Error::new(Code::Internal as i32, "skerry: unexpected response type from the leader");
 
-/// Encoded messages. Requests are bare, and each response has gRPC's header. Those of a watch may share an item,
-/// and any large response spans several.
+/// A stream of encoded requests or responses.
+///
+/// Each request is one item, without the gRPC message header. Responses include that header. Several watch responses
+/// may share an item, and a large response spans several items.
 pub(super) type MessageStream = BoxStream<'static, Result<Bytes>>;
 
+/// Determines how a method is admitted, and which stores can serve it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum MethodKind {
+    /// A method with one request and one response.
     Unary,
+    /// A streaming method that any store can serve.
     Stream,
-    /// Watches, or may wait as long as a stream. Only a store with a replica serves it.
+    /// A Watch, Lock or Election method. It may stay open as long as a stream, and needs a local replica.
     NeedsReplica,
 }
 
 impl MethodKind {
-    /// Returns `None` if `path` is no method of this port.
+    /// Returns `None` if `path` is not a method of etcd's API.
     pub(super) fn from_path(path: &str) -> Option<MethodKind> {
-        Shape::for_method(path).filter(|_| skerry_proto::etcd::is_etcd_call(path))?;
+        if Shape::for_method(path).is_none() || !skerry_proto::etcd::is_etcd_call(path) {
+            return None;
+        }
+
         Some(match path {
             "/etcdserverpb.KV/RangeStream" | "/etcdserverpb.Lease/LeaseKeepAlive" => {
                 MethodKind::Stream
@@ -58,33 +70,55 @@ impl MethodKind {
     }
 }
 
-/// What the calls of one tenant on one connection have in common.
+/// The state that the calls of one tenant on one connection share.
 pub(super) struct Session {
     pub(super) tenant: TenantId,
-    pub(super) client: Arc<AdmissionClient>,
+    client: Arc<AdmissionClient>,
     pub(super) activity: Arc<TenantActivity>,
     pub(super) ip: IpAddr,
-    /// The authority of the requests, if that has named the tenant.
+    /// The HTTP authority (host and port) of the requests, if it was used to select the tenant.
     pub(super) authority: Option<String>,
+    /// Whether the calls come from another store. Such calls are never relayed a second time.
     pub(super) is_relayed: bool,
 }
 
 impl Session {
-    pub(super) fn relayed(service: &EtcdService, peer: &Peer, tenant: TenantId) -> Session {
-        let client = peer.admission_client().for_resource_group(ResourceGroup::Etcd(tenant.0));
-        let activity = service.activities.get_or_create(tenant);
-        Session { tenant, client, activity, ip: peer.ip(), authority: None, is_relayed: true }
+    /// Creates the session of a client that is connected to this store's etcd port.
+    pub(super) fn direct(
+        service: &EtcdService,
+        peer: &Peer,
+        tenant: TenantId,
+        authority: Option<&str>,
+    ) -> Session {
+        Session {
+            tenant,
+            client: peer.admission_client().for_resource_group(ResourceGroup::Etcd(tenant.0)),
+            activity: service.activities.get_or_create(tenant),
+            ip: peer.ip(),
+            authority: authority.map(String::from),
+            is_relayed: false,
+        }
     }
 
+    /// Creates the session of a call that another store has relayed.
+    pub(super) fn relayed(service: &EtcdService, peer: &Peer, tenant: TenantId) -> Session {
+        Session { is_relayed: true, ..Session::direct(service, peer, tenant, None) }
+    }
+
+    /// Admits a request. Streams and long-waiting calls count against a separate budget from unary calls.
     pub(super) fn open_call(
         self: Arc<Self>,
         service: &Arc<EtcdService>,
         head: &Parts,
     ) -> Result<EtcdCall> {
         let Parts { uri, headers, .. } = head;
-        if headers.get(VERSION_HEADER).is_some_and(|it| str::from_utf8(it.as_bytes()).is_err()) {
+        if headers
+            .get(VERSION_HEADER)
+            .is_some_and(|value| str::from_utf8(value.as_bytes()).is_err())
+        {
             return Err(INVALID_VERSION);
         }
+
         let admitted = match MethodKind::from_path(uri.path()) {
             Some(MethodKind::Unary) => service.admission.admit(&self.client, uri, headers),
             _ => service.admission.admit_with_budget(
@@ -94,11 +128,16 @@ impl Session {
                 headers,
             ),
         };
+
+        let admitted = admitted
+            .or(Err(Error::TOO_MANY_REQUESTS))
+            .inspect_err(|error| self.activity.record_call(error.code))?;
+
         Ok(EtcdCall {
-            admitted: admitted
-                .or(Err(Error::TOO_MANY_REQUESTS))
-                .inspect_err(|error| self.activity.record_call(error.code))?,
-            requires_leader: headers.get(REQUIRE_LEADER_HEADER).is_some_and(|it| it == "true"),
+            admitted,
+            requires_leader: headers
+                .get(REQUIRE_LEADER_HEADER)
+                .is_some_and(|value| value == "true"),
             service: service.clone(),
             tenant: self.tenant,
             session: self,
@@ -106,26 +145,28 @@ impl Session {
     }
 }
 
+/// An admitted call of one tenant.
 #[derive(Clone)]
 pub(super) struct EtcdCall {
     pub(super) service: Arc<EtcdService>,
     pub(super) tenant: TenantId,
     pub(super) session: Arc<Session>,
+    /// The handle through which the call reserves memory and CPU time.
     pub(super) admitted: Arc<AdmittedCall>,
-    /// The client would rather fail than wait at a member without a leader.
+    /// Whether the client prefers an error to waiting while this member has no leader.
     pub(super) requires_leader: bool,
 }
 
 impl EtcdCall {
-    /// Returns the response with its memory.
+    /// Executes a command, and returns its response with the memory reserved for it.
     pub(super) async fn execute(&self, request: Request) -> Result<(Response, Reservation)> {
-        // These two name the cause in etcd.
-        let names_cause =
+        // For these two requests, etcd reports a missing leader instead of a timeout.
+        let reports_no_leader =
             matches!(request, Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_));
-        self.service
-            .execute(self.tenant, request)
-            .await
-            .map_err(|error| if names_cause { self.explain_timeout(error) } else { error })
+        match self.service.execute(self.tenant, request).await {
+            Err(error) if reports_no_leader => Err(self.explain_timeout(error)),
+            result => result,
+        }
     }
 
     /// Replaces a timeout with [`Error::NO_LEADER`] if the tenant has no leader.
@@ -134,14 +175,16 @@ impl EtcdCall {
         if lacks_leader { Error::NO_LEADER } else { error }
     }
 
+    /// Returns a current response header, for a method that executes no command of its own.
     pub(super) async fn header(&self) -> Result<Option<ResponseHeader>> {
-        match self.execute(Request::Status(Default::default())).await?.0 {
+        let (response, _) = self.execute(Request::Status(Default::default())).await?;
+        match response {
             Response::Status(status) => Ok(status.header),
             _ => Err(UNEXPECTED_RESPONSE),
         }
     }
 
-    /// Waits for the memory of a stream's next response, and encodes it.
+    /// Waits until memory is reserved for a response, and then encodes it.
     pub(super) async fn reserve_and_encode(&self, message: &impl Message) -> Bytes {
         let memory =
             self.admitted.response_memory().resize(GRPC_HEADER_BYTES + message.encoded_len()).await;
@@ -151,29 +194,32 @@ impl EtcdCall {
     /// Encodes a response that was built within `memory`.
     pub(super) fn encode(&self, message: &impl Message, mut memory: Reservation) -> Bytes {
         let bytes = Encoding::PLAIN.encode(message);
-        // It nearly always shrinks. The command is done, so its response is sent in any case.
-        let _resized =
-            memory.try_resize(if bytes.len() > UNACCOUNTED_BYTES_MAX { bytes.len() } else { 0 });
+        let accounted_bytes = if bytes.len() > UNACCOUNTED_BYTES_MAX { bytes.len() } else { 0 };
+
+        // The reservation nearly always shrinks. If it cannot grow, the response is still sent, because the command has
+        // already run.
+        let _ = memory.try_resize(accounted_bytes);
         self.admitted.track_outgoing(bytes, memory)
     }
 
+    /// Encodes the etcd message inside `response`, which was built within `memory`.
     pub(super) fn encode_response(&self, response: &Response, memory: Reservation) -> Bytes {
         match response {
-            Response::Range(it) => self.encode(it, memory),
-            Response::Put(it) => self.encode(it, memory),
-            Response::DeleteRange(it) => self.encode(it, memory),
-            Response::Txn(it) => self.encode(it, memory),
-            Response::Compact(it) => self.encode(it, memory),
-            Response::LeaseGrant(it) => self.encode(it, memory),
-            Response::LeaseRevoke(it) => self.encode(it, memory),
-            Response::LeaseKeepAlive(it) => self.encode(it, memory),
-            Response::LeaseTimeToLive(it) => self.encode(it, memory),
-            Response::LeaseLeases(it) => self.encode(it, memory),
-            Response::Alarm(it) => self.encode(it, memory),
-            Response::Status(it) => self.encode(it, memory),
-            Response::Defragment(it) => self.encode(it, memory),
-            Response::HashKv(it) => self.encode(it, memory),
-            Response::Load(it) => self.encode(it, memory),
+            Response::Range(message) => self.encode(message, memory),
+            Response::Put(message) => self.encode(message, memory),
+            Response::DeleteRange(message) => self.encode(message, memory),
+            Response::Txn(message) => self.encode(message, memory),
+            Response::Compact(message) => self.encode(message, memory),
+            Response::LeaseGrant(message) => self.encode(message, memory),
+            Response::LeaseRevoke(message) => self.encode(message, memory),
+            Response::LeaseKeepAlive(message) => self.encode(message, memory),
+            Response::LeaseTimeToLive(message) => self.encode(message, memory),
+            Response::LeaseLeases(message) => self.encode(message, memory),
+            Response::Alarm(message) => self.encode(message, memory),
+            Response::Status(message) => self.encode(message, memory),
+            Response::Defragment(message) => self.encode(message, memory),
+            Response::HashKv(message) => self.encode(message, memory),
+            Response::Load(message) => self.encode(message, memory),
         }
     }
 
@@ -188,11 +234,13 @@ impl EtcdCall {
 }
 
 impl EtcdService {
+    /// Returns an empty reservation for building a response, which can grow within the tenant's share.
     pub(super) fn response_memory(&self, tenant: TenantId) -> ResponseMemory {
         let [_, reserved] = self.admission.empty_reservations(ResourceGroup::Etcd(tenant.0));
         ResponseMemory::new(reserved, self.response_bytes_max)
     }
 
+    /// Executes a command, retrying if it has to wait for memory. Returns the response with its reservation.
     pub(super) async fn execute(
         &self,
         tenant: TenantId,
@@ -203,16 +251,17 @@ impl EtcdService {
     }
 }
 
-/// Returns the bytes before an uncompressed message of this length.
+/// Returns the gRPC header of an uncompressed message: a zero flag byte, and the length.
 pub(super) fn grpc_header(length: usize) -> Vec<u8> {
     [&[0][..], &(length as u32).to_be_bytes()].concat()
 }
 
+/// Returns a stream whose only item is `bytes`.
 pub(super) fn single_message(bytes: Bytes) -> MessageStream {
     stream::iter([Ok(bytes)]).boxed()
 }
 
-/// Returns the request of a call that has one.
+/// Reads the request of a method that takes exactly one.
 pub(super) async fn unary_request(mut requests: MessageStream) -> Result<Bytes> {
     requests
         .next()
@@ -220,6 +269,7 @@ pub(super) async fn unary_request(mut requests: MessageStream) -> Result<Bytes> 
         .unwrap_or(Err(Error::new(Code::Internal as i32, "the call has no request")))
 }
 
+/// Decodes a protobuf message. A malformed message fails with the gRPC code `Internal`.
 pub(super) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M> {
     M::decode(bytes)
         .map_err(|error| Error { code: Code::Internal.into(), message: error.to_string().into() })

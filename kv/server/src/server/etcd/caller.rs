@@ -21,11 +21,12 @@ use super::call::{EtcdCall, Session};
 use super::{EtcdService, from_status};
 use crate::config::address::host_of;
 
-/// The client's end of one connection.
+/// The client of one connection to the etcd port.
 pub(super) struct Caller {
     service: Arc<EtcdService>,
     pub(super) peer: Peer,
-    /// That of the last request. Only a proxy sends those of several tenants on one connection.
+    /// The session of the previous request. One is enough, because only a proxy sends requests for several tenants on
+    /// one connection.
     session: Mutex<Option<Arc<Session>>>,
 }
 
@@ -34,49 +35,53 @@ impl Caller {
         Caller { service, peer, session: Mutex::default() }
     }
 
+    /// Determines the tenant of a request, and admits the request as a call of that tenant.
     pub(super) async fn open_call(&self, head: &Parts) -> Result<EtcdCall> {
-        // Finding the tenant may take a call to the scheduler.
-        let _unadmitted = self.peer.admission_client().pending_call_guard();
+        // Finding the tenant may need a request to the scheduler, so the call counts as pending until it is admitted.
+        let _pending_call = self.peer.admission_client().pending_call_guard();
         let (tenant, authority) = self.resolve_tenant(head).await?;
-        let mut last = self.session.lock();
-        last.take_if(|it| (it.tenant, it.authority.as_deref()) != (tenant, authority));
-        let new = || {
-            let session = Session::relayed(&self.service, &self.peer, tenant);
-            Arc::new(Session {
-                authority: authority.map(String::from),
-                is_relayed: false,
-                ..session
-            })
-        };
-        last.get_or_insert_with(new).clone().open_call(&self.service, head)
+
+        let mut cached_session = self.session.lock();
+        cached_session.take_if(|session| {
+            session.tenant != tenant || session.authority.as_deref() != authority
+        });
+        let session = cached_session.get_or_insert_with(|| {
+            Arc::new(Session::direct(&self.service, &self.peer, tenant, authority))
+        });
+        session.clone().open_call(&self.service, head)
     }
 
-    /// Also returns the request's authority, if that names the tenant.
+    /// Returns the tenant of a request, and also the request's authority if that selected the tenant.
     async fn resolve_tenant<'a>(&self, head: &'a Parts) -> Result<(TenantId, Option<&'a str>)> {
         let tenants = &self.service.tenants;
         if let Some((name, id)) = self.peer.etcd_tenant() {
             let record = tenants.find_by_certificate(name, id).await?;
             return Ok((TenantId(record.id), None));
         }
+
         self.peer.require(Access::UnlimitedClient).map_err(from_status)?;
-        let host = || head.headers.get(HOST)?.to_str().ok();
-        let authority = head.uri.authority().map(|it| it.as_str()).or_else(host);
-        // The store's own name may happen to look like a tenant's.
+        let host_header = || head.headers.get(HOST)?.to_str().ok();
+        let authority =
+            head.uri.authority().map(|authority| authority.as_str()).or_else(host_header);
+        // Only admins may select a tenant by host name. The store's own address never selects one, even if it happens
+        // to look like a tenant's host name.
         let authority = authority.filter(|_| {
             self.peer.has_access(Access::Admin) && authority != self.service.address.as_deref()
         });
+
         let name = authority.and_then(parse_tenant_name);
         let record = tenants.find_by_name(name.as_deref().unwrap_or(DEFAULT_NAME)).await?;
         Ok((TenantId(record.id), name.and(authority)))
     }
 }
 
+/// Extracts `NAME` from a host of the form `NAME.etcd.ANYTHING` or `NAME.localhost`.
 fn parse_tenant_name(authority: &str) -> Option<String> {
     let mut labels = host_of(authority).trim_end_matches('.').split('.');
     let name = labels.next()?;
-    let second = labels.next()?;
-    let marker = if labels.next().is_some() { "etcd" } else { "localhost" };
-    second.eq_ignore_ascii_case(marker).then(|| name.to_ascii_lowercase())
+    let second_label = labels.next()?;
+    let expected_label = if labels.next().is_some() { "etcd" } else { "localhost" };
+    second_label.eq_ignore_ascii_case(expected_label).then(|| name.to_ascii_lowercase())
 }
 
 #[cfg(test)]

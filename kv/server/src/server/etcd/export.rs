@@ -1,7 +1,8 @@
-//! `etcdpb.Backup`: sends a tenant to a backup.
+//! The `etcdpb.Backup` service, which exports a tenant's keys and leases for backups.
 //!
-//! All is read from one view, so neither a compaction nor a change of leader disturbs it. The keys themselves decide
-//! where a part ends. A write therefore changes only the part around it, and the others are not sent again.
+//! An export reads from a single view, so neither a compaction nor a leader change disturbs it. It is split into parts,
+//! whose boundaries depend on the hashes of the keys. A write therefore changes only the part that contains it, and an
+//! incremental backup does not transfer the other parts again.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -25,15 +26,17 @@ use tonic::{Request, Response};
 
 use super::{EtcdService, STOPPED, to_status};
 
-/// The mean size of a part, and the size at which it ends in any case.
+/// The average size of a part.
 const PART_BYTES: u64 = 1 << 20;
+/// The size at which a part ends even if no key has marked a boundary.
 const PART_BYTES_MAX: u64 = 4 * PART_BYTES;
 const PART_LEASES_MAX: usize = 32_768;
-/// Each export holds a view, and a few parts.
+/// The limit on concurrent exports, each of which holds a view and a few parts.
 const EXPORTS_MAX: usize = 4;
-/// A caller that takes no part for this long loses its view.
+/// An export fails, and releases its view, if the client reads no part for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Serves `etcdpb.Backup` on the store's main port.
 pub(crate) struct ExportService {
     service: Arc<EtcdService>,
     permits: Arc<Semaphore>,
@@ -54,6 +57,7 @@ impl Backup for ExportService {
         let request = request.into_inner();
         let host = &self.service.host;
         let tenant = TenantId(request.tenant_id);
+
         let changes = async {
             let record = self.service.tenants.find(tenant).await?;
             let view = host.replicas.view(tenant, Consistency::Linearizable).await?.view;
@@ -73,84 +77,104 @@ impl Backup for ExportService {
     ) -> tonic::Result<Response<BoxStream<ExportResponse>>> {
         let permit = self.permits.clone().acquire_owned().await;
         let ExportRequest { tenant_id, known } = request.into_inner();
-        let (parts, received) = mpsc::channel(1);
-        let (end, ended) = oneshot::channel();
+        let (parts, part_receiver) = mpsc::channel(1);
+        let (result_sender, result_receiver) = oneshot::channel();
         let export = Export {
             tenant: TenantId(tenant_id),
             known_digests: known.into_iter().collect(),
             parts,
         };
+
         let service = self.service.clone();
-        // A task, so that the view is dropped even if the response is never polled again.
+        // The export runs in a task, so that its view is dropped even if the response is never polled again.
         self.service.host.runtime.spawn(Box::pin(async move {
             let _permit = permit;
             tokio::select! {
-                result = export.run(&service) => drop(end.send(result)),
+                result = export.run(&service) => {
+                    let _ = result_sender.send(result);
+                }
                 () = export.parts.closed() => {}
                 () = service.stopped() => {}
             }
         }));
-        let last =
-            futures_util::stream::once(ended).filter_map(|it| match it.unwrap_or(Err(STOPPED)) {
+
+        // For a tenant that is deleted or still loading, the stream ends without a final response.
+        let final_response = futures_util::stream::once(result_receiver).filter_map(|result| {
+            match result.unwrap_or(Err(STOPPED)) {
                 Err(error) if [Error::TENANT_DELETED, Error::TENANT_LOADING].contains(&error) => {
                     None
                 }
                 result => Some(result.map_err(to_status)),
-            });
-        Ok(Response::new(Box::pin(ReceiverStream::new(received).map(Ok).chain(last))))
+            }
+        });
+        let responses = ReceiverStream::new(part_receiver).map(Ok).chain(final_response);
+        Ok(Response::new(Box::pin(responses)))
     }
 }
 
+/// One export in progress.
 struct Export {
     tenant: TenantId,
+    /// The digests of the parts, and of the whole exports, that the backup already has.
     known_digests: BTreeSet<Bytes>,
     parts: mpsc::Sender<ExportResponse>,
 }
 
 impl Export {
-    /// Sends the parts, and returns the last response.
+    /// Sends all parts, and returns the final response, which has the revision and the digest of the whole export.
     async fn run(&self, service: &EtcdService) -> Result<ExportResponse> {
         let host = &service.host;
         let tenant = self.tenant;
         let record = service.tenants.find(tenant).await?;
         let view = host.replicas.view(tenant, Consistency::Linearizable).await?.view;
+
         let open = move || {
             let reader = TenantReader::new(view, tenant)?;
             reader.check_open(Some(&record))?;
-            // Leases start anew after a restore. Their remaining times would make an idle tenant look changed.
+
+            // Leases restart with their full TTL after a restore. Exporting the remaining times would make an idle
+            // tenant look changed.
             let mut leases = reader.leases()?;
-            for lease in leases.iter_mut() {
+            for lease in &mut leases {
                 lease.remaining_s = lease.ttl_s;
             }
-            let whole = Load { leases, revision: reader.state.revision, ..Load::default() };
-            // After a forced recovery, a revision may come again with other changes.
-            let mut summary = whole.encode_to_vec();
+            let metadata = Load { leases, revision: reader.state.revision, ..Load::default() };
+
+            // After a forced recovery, a revision number may be reused for different changes. The digest therefore also
+            // covers the first change of the latest revision.
+            let mut summary = metadata.encode_to_vec();
             reader.scan_changes(
-                LogPosition { revision: whole.revision, ordinal: 0 },
+                LogPosition { revision: metadata.revision, ordinal: 0 },
                 |change| {
                     summary.extend(change.kv.encode_to_vec());
                     Ok(ControlFlow::Break(()))
                 },
             )?;
-            Ok((reader, whole, digest_of(&summary)))
+            Ok((reader, metadata, digest_of(&summary)))
         };
-        let (mut reader, whole, digest) = host.read_blocking(tenant, Lane::Scans, open).await?;
+        let (mut reader, metadata, digest) = host.read_blocking(tenant, Lane::Scans, open).await?;
+
+        // A known digest means that the tenant has not changed, so no part needs to be read.
         if !self.known_digests.contains(&digest) {
-            for leases in whole.leases.chunks(PART_LEASES_MAX) {
+            for leases in metadata.leases.chunks(PART_LEASES_MAX) {
                 self.send(encode_part(&Load { leases: leases.to_vec(), ..Load::default() }))
                     .await?;
             }
-            let mut next = Some(Bytes::from_static(b"\0"));
-            while let Some(start) = next {
+
+            let mut next_start = Some(Bytes::from_static(b"\0"));
+            while let Some(start) = next_start {
                 let part;
                 let read = move || Ok((read_part(&reader, &start)?, reader));
-                ((part, next), reader) = host.read_blocking(tenant, Lane::Scans, read).await?;
+                ((part, next_start), reader) =
+                    host.read_blocking(tenant, Lane::Scans, read).await?;
                 self.send(part).await?;
             }
         }
-        Ok(ExportResponse { digest, revision: whole.revision, ..ExportResponse::default() })
+
+        Ok(ExportResponse { digest, revision: metadata.revision, ..ExportResponse::default() })
     }
 
+    /// Sends a non-empty part. Its content is omitted if the backup already has it.
     async fn send(&self, mut response: ExportResponse) -> Result<()> {
         if response.part.is_empty() {
             return Ok(());
@@ -162,25 +186,33 @@ impl Export {
     }
 }
 
-/// Also returns the start of the next part.
+/// Reads the part that begins at `start`. Also returns the start of the next part, or `None` at the end of the keys.
 fn read_part(reader: &TenantReader, start: &Bytes) -> Result<(ExportResponse, Option<Bytes>)> {
     let mut load = Load::default();
     let mut bytes = 0;
-    let mut next = None;
+    let mut next_start = None;
+
     reader.scan_keys(
         &key_range(start, &Bytes::from_static(b"\0")),
         reader.state.revision,
         |kv| {
             let size = (size_of_val(&kv) + kv.key.len() + kv.value.len()) as u64;
             bytes += size;
-            if farmhash::fingerprint64(&kv.key) % PART_BYTES < size || bytes >= PART_BYTES_MAX {
-                next = Some([&kv.key[..], b"\0"].concat().into());
+
+            // A key is a boundary with a probability proportional to its size, so parts average `PART_BYTES`.
+            let is_boundary = farmhash::fingerprint64(&kv.key) % PART_BYTES < size;
+            if is_boundary || bytes >= PART_BYTES_MAX {
+                next_start = Some([&kv.key[..], b"\0"].concat().into());
             }
             load.kvs.push(kv);
-            Ok(if next.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            Ok(if next_start.is_some() {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            })
         },
     )?;
-    Ok((encode_part(&load), next))
+    Ok((encode_part(&load), next_start))
 }
 
 fn encode_part(load: &Load) -> ExportResponse {

@@ -1,10 +1,10 @@
-//! Sends commands to the stores that lead their tenants: the [`Cluster`] of a server.
+//! Forwards commands to the store that leads their tenant. This is the server's implementation of [`Cluster`].
 //!
-//! 1. The memory for a reply is reserved before its command is sent, because a write cannot be taken back. If the reply
-//!    would be larger, the leader does nothing, and the command is sent again with more.
-//! 2. Small commands of all tenants share one stream to each store, where those that are ready together go in one
-//!    frame. A large command or reply gets a stream of its own on another connection, so it holds up no small one.
-//! 3. The wait ends when the stream breaks, or soon after another leader is known.
+//! 1. Memory for the reply is reserved before the command is sent, because a write cannot be undone. If the reply
+//!    would exceed the reservation, the leader does nothing, and the command is sent again with a larger one.
+//! 2. Small commands of all tenants share one stream to each store, and are batched into frames. A large command or
+//!    reply gets its own stream on another connection, so that it does not delay small ones.
+//! 3. A command stops waiting for its reply when the stream breaks, or soon after a new leader is known.
 //!
 //! **Invariant.** The result is [`Error::REFUSED`] only if the leader has certainly not begun the command. Checked by
 //! `a_write_to_a_paused_leader_has_an_unknown_outcome_and_is_not_repeated`.
@@ -38,14 +38,16 @@ use crate::scheduler_client::etcd::EtcdTenants;
 
 /// The largest command, and the largest reply, on the stream that all tenants share.
 const SHARED_BYTES_MAX: usize = 32 << 10;
-/// Each further attempt allows this many times the reply.
+/// The factor by which the limit on the reply's size grows with each retry.
 const GROWTH_FACTOR: usize = 8;
-/// The commands that wait to be written to a stream. Further ones wait for a place, and are not sent yet.
+/// How many commands can be queued for a stream. Further commands wait for capacity, and count as not sent.
 const QUEUE_LENGTH: usize = 256;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A stream that is open or being opened. It resolves to `None` if opening has failed.
 type StreamFuture = Shared<BoxFuture<'static, Option<Arc<ForwardStream>>>>;
 
+/// Sends the commands that this store cannot execute itself to their leaders.
 pub(super) struct CommandForwarder {
     tenants: Arc<EtcdTenants>,
     leaders: Arc<LeaderCache>,
@@ -83,7 +85,7 @@ impl Cluster for CommandForwarder {
     }
 }
 
-/// The memory that the caller allows for a reply. It grows at once or not at all: the caller does the waiting.
+/// The memory that the caller allows for a reply. Growing it never waits: if it fails, the caller waits and retries.
 struct CallerMemory(MemoryAllowance);
 
 impl ReservedMemory for CallerMemory {
@@ -92,6 +94,7 @@ impl ReservedMemory for CallerMemory {
     }
 }
 
+/// Returns the memory to reserve for the reply in the first attempt.
 fn expected_reply_bytes(request: &Request) -> usize {
     match request {
         Request::Put(put) if !put.prev_kv => UNACCOUNTED_BYTES_MAX,
@@ -109,7 +112,8 @@ impl CommandForwarder {
         CommandForwarder { tenants, leaders, reply_bytes_max, shared_streams: Mutex::default() }
     }
 
-    /// Sends the command once, and asks for a larger budget if the leader has refused it for the size of its reply.
+    /// Sends the command once, and requests a larger budget if the leader has refused it because the reply would not
+    /// fit.
     async fn attempt_within(
         &self,
         tenant: TenantId,
@@ -126,23 +130,28 @@ impl CommandForwarder {
         }
     }
 
+    /// Sends the command once to the current leader, and returns the encoded reply of at most `reply_bytes`.
     async fn attempt(&self, tenant: TenantId, command: Bytes, reply_bytes: usize) -> Result<Bytes> {
         let leader = self.leaders.leader(tenant).await.ok_or(Error::REFUSED)?;
         let is_sent = AtomicBool::new(false);
+
         let exchange = async {
-            let link = if command.len().max(reply_bytes) <= SHARED_BYTES_MAX {
+            let stream = if command.len().max(reply_bytes) <= SHARED_BYTES_MAX {
                 self.shared_stream(leader).await
             } else {
                 self.open(leader, false).await
             };
             let request = ForwardRequest {
+                // `ForwardStream::call` assigns the id.
                 id: 0,
                 tenant_id: tenant.0,
                 command,
                 reply_bytes_max: reply_bytes as u64,
             };
-            link.ok_or(Error::REFUSED)?.call(request, &is_sent).await
+            stream.ok_or(Error::REFUSED)?.call(request, &is_sent).await
         };
+
+        // A reply takes priority over a leader change, which leaves the outcome of a sent command unknown.
         let reply = tokio::select! {
             biased;
             reply = exchange => reply,
@@ -150,23 +159,30 @@ impl CommandForwarder {
                 return Err(if is_sent.load(Relaxed) { Error::TIMEOUT } else { Error::REFUSED });
             }
         };
+
         if reply.as_ref().is_err_and(|error| [Error::REFUSED, Error::TIMEOUT].contains(error)) {
             self.leaders.invalidate(tenant);
         }
         reply
     }
 
+    /// Returns the shared stream to `store`. Opens a new one if there is none, or if the previous one has failed.
     fn shared_stream(&self, store: StoreId) -> StreamFuture {
-        let is_open = |link: &Option<Arc<ForwardStream>>| {
-            link.as_ref().is_some_and(|it| it.pending.lock().is_some())
-        };
-        let mut shared = self.shared_streams.lock();
-        if !shared.get(&store).is_some_and(|opening| opening.peek().is_none_or(is_open)) {
-            shared.insert(store, self.open(store, true).shared());
+        let mut streams = self.shared_streams.lock();
+        let is_usable = streams.get(&store).is_some_and(|opening| match opening.peek() {
+            // The stream is still being opened.
+            None => true,
+            Some(None) => false,
+            Some(Some(stream)) => stream.pending.lock().is_some(),
+        });
+
+        if !is_usable {
+            streams.insert(store, self.open(store, true).shared());
         }
-        shared[&store].clone()
+        streams[&store].clone()
     }
 
+    /// Opens a stream within [`OPEN_TIMEOUT`]. A failure invalidates the store's cached address.
     fn open(
         &self,
         store: StoreId,
@@ -175,24 +191,24 @@ impl CommandForwarder {
         let leaders = self.leaders.clone();
         Box::pin(async move {
             let opening = ForwardStream::open(&leaders.stores, store, is_shared);
-            let link = tokio::time::timeout(OPEN_TIMEOUT, opening).await.ok().flatten();
-            if link.is_none() {
+            let stream = tokio::time::timeout(OPEN_TIMEOUT, opening).await.ok().flatten();
+            if stream.is_none() {
                 leaders.stores.invalidate(store);
             }
-            link.map(Arc::new)
+            stream.map(Arc::new)
         })
     }
 }
 
-/// The commands without a response, by id. `None` once the stream has ended.
+/// The reply channels of the commands in flight, by command id. It is `None` once the stream has ended.
 type PendingCommands = Mutex<Option<BTreeMap<u64, oneshot::Sender<Result<Bytes>>>>>;
 
-/// One stream of commands.
+/// A gRPC stream that carries commands to one store, and their replies back in any order.
 struct ForwardStream {
     requests: mpsc::Sender<ForwardRequest>,
     pending: Arc<PendingCommands>,
     next_id: AtomicU64,
-    /// Dropping it closes the stream.
+    /// The task that runs [`dispatch_responses`]. Dropping it closes the stream.
     _reader: JoinSet<()>,
 }
 
@@ -204,44 +220,53 @@ impl ForwardStream {
         } else {
             stores.client(store).await?
         };
+
         let (requests, queue) = mpsc::channel(QUEUE_LENGTH);
         let request = stores.request(store, ReceiverStream::new(queue));
         let responses = client.max_decoding_message_size(usize::MAX).forward(request).await.ok()?;
+
         let pending = Arc::new(Mutex::new(Some(BTreeMap::new())));
-        let _reader: JoinSet<_> =
-            [dispatch_responses(responses.into_inner(), pending.clone())].into_iter().collect();
-        Some(ForwardStream { requests, pending, next_id: 0.into(), _reader })
+        let mut reader = JoinSet::new();
+        reader.spawn(dispatch_responses(responses.into_inner(), pending.clone()));
+        Some(ForwardStream { requests, pending, next_id: AtomicU64::new(0), _reader: reader })
     }
 
+    /// Sends a command and waits for its reply. Sets `is_sent` as soon as the command may reach the leader, so that a
+    /// caller who cancels the wait knows whether a retry is safe.
     async fn call(&self, request: ForwardRequest, is_sent: &AtomicBool) -> Result<Bytes> {
-        let place = self.requests.reserve().await.or(Err(Error::REFUSED))?;
+        let permit = self.requests.reserve().await.or(Err(Error::REFUSED))?;
         let id = self.next_id.fetch_add(1, Relaxed);
         let (sender, reply) = oneshot::channel();
         self.pending.lock().as_mut().ok_or(Error::REFUSED)?.insert(id, sender);
+
         is_sent.store(true, Relaxed);
-        place.send(ForwardRequest { id, ..request });
+        permit.send(ForwardRequest { id, ..request });
         reply.await.unwrap_or(Err(Error::TIMEOUT))
     }
 }
 
+/// Passes each response to the command that waits for it. When the stream ends, fails all remaining commands.
 async fn dispatch_responses(
     mut responses: Streaming<ForwardResponse>,
-    waiting: Arc<PendingCommands>,
+    pending: Arc<PendingCommands>,
 ) {
-    let end = loop {
+    let stream_error = loop {
         let ForwardResponse { id, code, message, reply } = match responses.message().await {
             Ok(Some(response)) => response,
-            end => break end.err().map(from_status),
+            Ok(None) => break None,
+            Err(status) => break Some(from_status(status)),
         };
         let result =
             if code == 0 { Ok(reply) } else { Err(Error { code, message: message.into() }) };
-        if let Some(sender) = waiting.lock().as_mut().and_then(|all| all.remove(&id)) {
+        if let Some(sender) = pending.lock().as_mut().and_then(|commands| commands.remove(&id)) {
             let _ = sender.send(result);
         }
     };
-    // A store that stops responds to every command that it has begun, before it says so.
-    let error = if end == Some(STOPPED) { Error::REFUSED } else { Error::TIMEOUT };
-    for (_, sender) in waiting.lock().take().into_iter().flatten() {
+
+    // A stopping store responds to every command that it has begun before it sends `STOPPED`. The remaining commands
+    // have therefore not run, and are safe to retry.
+    let error = if stream_error == Some(STOPPED) { Error::REFUSED } else { Error::TIMEOUT };
+    for (_, sender) in pending.lock().take().into_iter().flatten() {
         let _ = sender.send(Err(error.clone()));
     }
 }
@@ -254,12 +279,14 @@ mod tests {
     fn a_command_that_waits_for_a_place_in_the_queue_is_not_sent() {
         let (requests, queue) = mpsc::channel(2);
         let pending = Arc::new(Mutex::new(Some(BTreeMap::new())));
-        let link = ForwardStream { requests, pending, next_id: 0.into(), _reader: JoinSet::new() };
+        let stream =
+            ForwardStream { requests, pending, next_id: 0.into(), _reader: JoinSet::new() };
         let sent = [false; 3].map(AtomicBool::new);
-        let mut calls = sent.each_ref().map(|it| link.call(ForwardRequest::default(), it).boxed());
+        let mut calls =
+            sent.each_ref().map(|is_sent| stream.call(ForwardRequest::default(), is_sent).boxed());
         assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
-        assert_eq!(sent.each_ref().map(|it| it.load(Relaxed)), [true, true, false]);
-        drop((queue, link.pending.lock().take()));
+        assert_eq!(sent.each_ref().map(|is_sent| is_sent.load(Relaxed)), [true, true, false]);
+        drop((queue, stream.pending.lock().take()));
         let errors = calls.map(|call| call.now_or_never().unwrap().unwrap_err());
         assert_eq!(errors, [Error::TIMEOUT, Error::TIMEOUT, Error::REFUSED]);
     }

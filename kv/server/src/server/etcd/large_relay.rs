@@ -1,8 +1,8 @@
-//! Passes a call with a large response to the tenant's leader, for `large_response`: a read at a store without a replica, or a
-//! write at any store that does not lead.
+//! Relays a call with a large response to the tenant's leader. `large_response` needs this for a read on a store
+//! without a replica, and for a write on any store but the leader.
 //!
-//! The response comes back undecoded, as fast as the client reads it. Each call has a connection of its own, so it
-//! holds up no watch and no other response.
+//! The response is passed back undecoded, as fast as the client reads it. Each call has its own connection, so it
+//! delays neither watches nor other responses.
 
 use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, stream};
@@ -19,13 +19,14 @@ use super::call::{EtcdCall, MessageStream, grpc_header, single_message};
 use super::from_status;
 use super::relay::{PING_INTERVAL, stream_error};
 
-/// What the leader may send ahead of the client's reading.
+/// The HTTP/2 flow control window: how far the leader may send ahead of what the client has read.
 const WINDOW_BYTES: u32 = 512 << 10;
-/// Every response of etcd's API begins with its header, in this field.
+/// The field number of the header with which every etcd response begins.
 const HEADER_TAG: u32 = 1;
 
 impl EtcdCall {
-    /// Makes one attempt. Fails with [`Error::REFUSED`] if another attempt is safe.
+    /// Makes one attempt to relay `request`, the encoded form of `command`. Fails with [`Error::REFUSED`] if a retry is
+    /// safe.
     pub(super) async fn relay_large(
         &self,
         path: &str,
@@ -39,7 +40,7 @@ impl EtcdCall {
             let mut upstream = self.call_leader(leader, path, request, window).await?;
             Ok((upstream.read_prefix(command).await?, upstream))
         };
-        let (beginning, upstream) = opening.await.map_err(|error: Error| {
+        let (prefix, upstream) = opening.await.map_err(|error: Error| {
             let may_be_written = error == Error::TIMEOUT && is_write(command);
             if error.code == Error::REFUSED.code && !may_be_written {
                 Error::REFUSED
@@ -47,9 +48,10 @@ impl EtcdCall {
                 error
             }
         })?;
-        Ok(single_message(beginning).chain(stream::try_unfold(upstream, Upstream::next)).boxed())
+        Ok(single_message(prefix).chain(stream::try_unfold(upstream, Upstream::next)).boxed())
     }
 
+    /// Sends the request on a new connection, and returns once the leader has accepted the call.
     async fn call_leader(
         &self,
         leader: StoreId,
@@ -81,11 +83,12 @@ impl EtcdCall {
     }
 }
 
-/// The leader's response.
+/// The response that is being received from the leader.
 struct Upstream {
     call: EtcdCall,
     chunks: ResponseChunks,
     _channel: Channel,
+    /// The memory for the data that the connection may buffer.
     _window: Reservation,
 }
 
@@ -98,29 +101,29 @@ impl Upstream {
             let Some((mut header, rest_length, rest)) = split_header(&received) else { continue };
             self.call.service.etcd.on_forwarded_response(self.call.tenant, command, &mut header);
 
-            let mut beginning =
-                grpc_header(message::encoded_len(HEADER_TAG, &header) + rest_length);
-            message::encode(HEADER_TAG, &header, &mut beginning);
-            beginning.extend_from_slice(rest);
-            return Ok(self.call.admitted.track_outgoing(beginning, ()));
+            let mut prefix = grpc_header(message::encoded_len(HEADER_TAG, &header) + rest_length);
+            message::encode(HEADER_TAG, &header, &mut prefix);
+            prefix.extend_from_slice(rest);
+            return Ok(self.call.admitted.track_outgoing(prefix, ()));
         }
         Err(Error::TIMEOUT)
     }
 
+    /// Returns the next frame once memory is reserved for it, in the form that `try_unfold` expects.
     async fn next(mut self) -> Result<Option<(Bytes, Upstream)>> {
         let Some(frame) = self.read_frame().await? else { return Ok(None) };
         let memory = self.call.admitted.response_memory().resize(frame.len()).await;
         Ok(Some((self.call.admitted.track_outgoing(frame, memory), self)))
     }
 
-    /// Returns `None` only if the leader has ended the call without an error.
+    /// Reads the next frame. Returns `None` only if the leader has ended the call without an error.
     async fn read_frame(&mut self) -> Result<Option<Bytes>> {
         self.chunks.next_chunk().await.map_err(stream_error)
     }
 }
 
-/// Splits the beginning of a gRPC message into etcd's header, the length of all that follows it, and the part of that
-/// which is in `received`. Returns `None` if the header is incomplete.
+/// Parses the beginning of a gRPC message. Returns etcd's response header, the total length of the fields after it, and
+/// the bytes of those fields received so far. Returns `None` if the header is incomplete.
 fn split_header(received: &[u8]) -> Option<(ResponseHeader, usize, &[u8])> {
     let length = received.get(1..GRPC_HEADER_BYTES)?.get_u32() as usize;
     let mut rest = &received[GRPC_HEADER_BYTES..];

@@ -1,13 +1,14 @@
-//! Serves the calls whose one response may be larger than the store's memory, for `methods`.
+//! Serves the unary calls whose response may be larger than the store's memory.
 //!
-//! A small response is built as usual. A large one is still one gRPC message, but is sent in pieces:
+//! A small response is built in memory. A large one is still a single gRPC message, but is sent in chunks:
 //!
-//! * If this store has the view, a task reads each piece after the connection has taken the previous one. A piece waits
-//!   for its memory in the tenant's queue, so concurrent responses take turns.
-//! * Otherwise `large_relay` passes the call to the leader.
+//! * If this store has a view of the data, a task reads each chunk after the connection has sent the previous one.
+//!   Each chunk waits for memory in the tenant's queue, so concurrent responses take turns.
+//! * Otherwise, `large_relay` relays the call to the leader.
 //!
-//! A response reserves from three budgets, always in this order, so responses cannot deadlock: that of requests for
-//! what its evaluation has left, [`EtcdService::buffer_budget`] for sorting, and that of responses for a piece.
+//! To avoid deadlocks, a response always reserves from three budgets in the same order: the request budget for the
+//! state retained from evaluating the command, [`EtcdService::buffer_budget`] for sorting, and the response budget for
+//! a chunk.
 
 use std::time::Duration;
 
@@ -31,7 +32,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 const RANGE_RESPONSE_TAG: u32 = 1;
 
 impl EtcdCall {
-    /// Serves `command`, which was decoded from `request`. An error before the first byte is returned here.
+    /// Serves `command`, which was decoded from `request`. An error before the first byte of the response is returned
+    /// directly, and a later one ends the stream.
     pub(super) async fn serve_any_size(
         &self,
         path: &str,
@@ -43,7 +45,7 @@ impl EtcdCall {
         let may_relay = !self.session.is_relayed;
 
         loop {
-            // A forwarded read may have timed out only because it is long.
+            // A forwarded read may have timed out only because it reads many keys, so it is relayed too.
             let is_remote_read =
                 || !is_write(&command) && host.replicas.status(self.tenant).is_none();
             match self.serve_locally(&command).await {
@@ -59,6 +61,7 @@ impl EtcdCall {
                 }
                 result => return result,
             }
+
             if host.runtime.now() >= deadline {
                 return Err(Error::TIMEOUT);
             }
@@ -66,26 +69,33 @@ impl EtcdCall {
         }
     }
 
+    /// Executes `command` without a relay. Fails with [`Error::NEEDS_RELAY`] if only the leader can stream the
+    /// response.
     async fn serve_locally(&self, command: &Request) -> Result<MessageStream> {
         let service = &self.service;
-        // As in etcd, a read that has waited for a lost leader says so. The balancer's transfers fail nothing.
-        let has_failed_over = matches!(command, Request::Range(range) if !range.serializable)
-            .then(|| service.leaders.replicas.failover_check(self.tenant));
+        // As in etcd, a linearizable read fails if the leader was lost while it waited. A leader transfer by the
+        // balancer does not count as a loss.
+        let failover_check = match command {
+            Request::Range(range) if !range.serializable => {
+                Some(service.leaders.replicas.failover_check(self.tenant))
+            }
+            _ => None,
+        };
 
-        let kept = service.evaluation_memory(self.tenant);
+        let evaluation_memory = service.evaluation_memory(self.tenant);
         let attempt = |allowance| {
             service.etcd.execute_streaming(
                 self.tenant,
                 command.clone(),
                 allowance,
-                kept.allowance(),
+                evaluation_memory.allowance(),
             )
         };
         let (outcome, memory) = service
             .response_memory(self.tenant)
             .run(service.host.config.request_timeout, attempt)
             .await?;
-        if has_failed_over.is_some_and(|check| check()) {
+        if failover_check.is_some_and(|has_failed_over| has_failed_over()) {
             return Err(Error::REFUSED);
         }
 
@@ -94,39 +104,45 @@ impl EtcdCall {
                 Ok(single_message(self.encode_response(&response, memory)))
             }
             Outcome::Large(response) => {
-                // The pieces wait for the same budget.
+                // Release the reservation first, because the chunks wait for memory from the same budget.
                 drop(memory);
-                let mut pieces = self.spawn_sender(*response, kept.take());
-                let first = pieces.try_next().await?;
-                Ok(stream::iter(first.map(Ok)).chain(pieces).boxed())
+                let mut chunks = self.spawn_sender(*response, evaluation_memory.take());
+                let first = chunks.try_next().await?;
+                Ok(stream::iter(first.map(Ok)).chain(chunks).boxed())
             }
         }
     }
 
-    /// A task owns the view, so that it is dropped in time even if the pieces are never polled again.
-    fn spawn_sender(&self, response: LargeResponse, kept: Reservation) -> MessageStream {
+    /// Spawns a task that reads the response, and returns its chunks. The task owns the view, so the view is dropped in
+    /// time even if the stream is never polled again.
+    fn spawn_sender(
+        &self,
+        response: LargeResponse,
+        evaluation_memory: Reservation,
+    ) -> MessageStream {
         let has_written = response.has_written();
-        let (sender, pieces) = mpsc::channel(1);
-        let (end, ended) = oneshot::channel();
+        let (sender, chunks) = mpsc::channel(1);
+        let (result_sender, result_receiver) = oneshot::channel();
 
         let call = self.clone();
         self.service.host.runtime.spawn(Box::pin(async move {
-            let _kept = kept;
+            let _evaluation_memory = evaluation_memory;
             tokio::select! {
                 result = timeout(READ_TIME_MAX, call.send_chunks(response, &sender)) => {
-                    let _ = end.send(result.unwrap_or(Err(Error::TIMEOUT)));
+                    let _ = result_sender.send(result.unwrap_or(Err(Error::TIMEOUT)));
                 }
                 () = sender.closed() => {}
             }
         }));
 
-        let failure = stream::once(ended).filter_map(move |result| async move {
+        let failure = stream::once(result_receiver).filter_map(move |result| async move {
             let error = result.unwrap_or(Err(Error::TIMEOUT)).err()?;
             Some(Err(if has_written { error.after_write() } else { error }))
         });
-        ReceiverStream::new(pieces).map(Ok).chain(failure).boxed()
+        ReceiverStream::new(chunks).map(Ok).chain(failure).boxed()
     }
 
+    /// Measures the response, because the gRPC header must state its length, and then sends it chunk by chunk.
     async fn send_chunks(
         &self,
         response: LargeResponse,
@@ -135,47 +151,49 @@ impl EtcdCall {
         let has_written = response.has_written();
         let counted = response.count().await?;
         let _sort_memory = self.reserve_buffer(counted.sort_bytes()).await;
-        let mut pieces = counted.measure().await?;
+        let mut chunks = counted.measure().await?;
 
-        // Until its first byte a read can be refused, like any other whose tenant has used up its share.
+        // Until its first byte is sent, a read can be refused if its tenant has no memory left. A write has already
+        // been applied, so it waits for as long as possible.
         let reserve = |bytes| self.admitted.response_memory().resize(bytes);
         let wait_max =
             if has_written { READ_TIME_MAX } else { self.service.host.config.request_timeout };
-        let mut memory = timeout(wait_max, reserve(pieces.chunk_bytes()))
+        let mut memory = timeout(wait_max, reserve(chunks.chunk_bytes()))
             .await
             .or(Err(Error::TOO_MANY_REQUESTS))?;
-        sender.send(grpc_header(pieces.bytes_left()).into()).await.or(Err(Error::TIMEOUT))?;
+        sender.send(grpc_header(chunks.bytes_left()).into()).await.or(Err(Error::TIMEOUT))?;
 
-        while pieces.bytes_left() > 0 {
-            let piece;
-            (pieces, piece) = pieces.read_chunk().await?;
-            if piece.is_empty() {
+        while chunks.bytes_left() > 0 {
+            let chunk;
+            (chunks, chunk) = chunks.read_chunk().await?;
+            if chunk.is_empty() {
                 continue;
             }
 
-            // HTTP/2 would take several pieces ahead of a client that does not read.
-            let (unsent, sent) = oneshot::channel::<()>();
-            let piece = self.admitted.track_outgoing(piece, (memory, unsent));
-            sender.send(piece).await.or(Err(Error::TIMEOUT))?;
-            let _dropped = sent.await;
-            memory = reserve(pieces.chunk_bytes()).await;
+            // Wait until the connection has dropped the chunk. Otherwise, HTTP/2 would buffer several chunks for a
+            // client that does not read.
+            let (drop_guard, chunk_dropped) = oneshot::channel::<()>();
+            let chunk = self.admitted.track_outgoing(chunk, (memory, drop_guard));
+            sender.send(chunk).await.or(Err(Error::TIMEOUT))?;
+            let _ = chunk_dropped.await;
+            memory = reserve(chunks.chunk_bytes()).await;
         }
         Ok(())
     }
 }
 
 impl EtcdService {
-    /// Returns the memory for what a large response keeps of its evaluation.
+    /// Returns the memory for the state that a large response retains from evaluating its command.
     fn evaluation_memory(&self, tenant: TenantId) -> ResponseMemory {
         let [received, _] = self.admission.empty_reservations(ResourceGroup::Etcd(tenant.0));
         ResponseMemory::new(received, self.evaluation_bytes_max)
     }
 }
 
-/// Converts the response of [`EtcdCall::serve_any_size`] to a Range into one message of a RangeStream.
-pub(super) async fn into_stream_chunk(mut pieces: MessageStream) -> Result<MessageStream> {
-    // The first piece always has all of gRPC's header: the compression flag, and the length.
-    let mut first = pieces.try_next().await?.ok_or(Error::TIMEOUT)?;
+/// Wraps a Range response from [`EtcdCall::serve_any_size`] in one RangeStream message, without decoding it.
+pub(super) async fn into_stream_chunk(mut chunks: MessageStream) -> Result<MessageStream> {
+    // The first chunk always contains the whole gRPC header: the compression flag and the length.
+    let mut first = chunks.try_next().await?.ok_or(Error::TIMEOUT)?;
     first.advance(1);
     let length = first.get_u32();
 
@@ -186,7 +204,7 @@ pub(super) async fn into_stream_chunk(mut pieces: MessageStream) -> Result<Messa
     prefix.extend(field);
 
     let rest = (!first.is_empty()).then_some(Ok(first));
-    Ok(single_message(prefix.into()).chain(stream::iter(rest)).chain(pieces).boxed())
+    Ok(single_message(prefix.into()).chain(stream::iter(rest)).chain(chunks).boxed())
 }
 
 #[cfg(test)]
@@ -203,10 +221,9 @@ mod tests {
         let encoded = Encoding::PLAIN.encode(&range);
         let expected = Encoding::PLAIN.encode(&RangeStreamResponse { range_response: Some(range) });
 
-        for piece_bytes in [5, 64, encoded.len()] {
-            let pieces: Vec<_> =
-                encoded.chunks(piece_bytes).map(Bytes::copy_from_slice).into_iter().collect();
-            let chunk = into_stream_chunk(stream::iter(pieces).map(Ok).boxed()).await.unwrap();
+        for chunk_bytes in [5, 64, encoded.len()] {
+            let chunks: Vec<_> = encoded.chunks(chunk_bytes).map(Bytes::copy_from_slice).collect();
+            let chunk = into_stream_chunk(stream::iter(chunks).map(Ok).boxed()).await.unwrap();
             let received: Vec<Bytes> = chunk.try_collect().await.unwrap();
             assert_eq!(received.concat(), expected);
         }

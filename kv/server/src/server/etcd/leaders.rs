@@ -1,7 +1,7 @@
-//! Finds the store that leads a tenant, for `forward` and `relay`.
+//! Finds the store that leads a tenant, so that calls can be forwarded or relayed to it.
 //!
-//! A replica on this store knows it. Without one, the scheduler is asked, and if that is down, all stores. The result
-//! is kept until a request to that leader fails or is late.
+//! If this store has a replica, the replica knows the leader. Otherwise, the store queries the scheduler or, if that
+//! fails, all stores. The result is cached until a request to that leader fails or is slow.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,22 +22,25 @@ use tonic::Code;
 
 use super::stores::{LOOKUP_INTERVAL, LOOKUP_TIMEOUT, StoreClients};
 
-/// How often a request that is late looks for a new leader.
+/// The store id in a [`Location`] whose leader is unknown.
+const UNKNOWN_LEADER: u64 = 0;
+/// How often a request that is still waiting checks for a new leader.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a former leader has to respond. After a transfer it is alive, and still knows the outcome.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
+/// Looks up and caches the leaders of tenants.
 pub(super) struct LeaderCache {
     pub(super) replicas: Arc<EtcdReplicas>,
     pub(super) stores: StoreClients,
     remote: Mutex<BTreeMap<TenantId, RemoteTenant>>,
 }
 
-/// A tenant without a replica here.
+/// The cached location of a tenant that has no replica on this store.
 #[derive(Default)]
 struct RemoteTenant {
     location: Location,
-    /// The time from which to look again. Locked during a lookup, so that all callers share one.
+    /// The earliest time of the next lookup. It is locked during a lookup, so that concurrent callers share the result.
     next_lookup: Arc<tokio::sync::Mutex<Duration>>,
 }
 
@@ -48,81 +51,104 @@ impl LeaderCache {
 
     /// Returns the leader, if it is known and is another store.
     pub(super) async fn leader(&self, tenant: TenantId) -> Option<StoreId> {
-        let known = match self.replicas.status(tenant) {
+        let cached_leader = match self.replicas.status(tenant) {
             Some(status) => status.leader?.get(),
-            None => self.remote.lock().get(&tenant).map_or(0, |it| it.location.leader),
+            None => self
+                .remote
+                .lock()
+                .get(&tenant)
+                .map_or(UNKNOWN_LEADER, |remote| remote.location.leader),
         };
-        let other = |id| (id != 0 && id != self.stores.identity.store_id).then(|| StoreId::new(id));
-        match other(known) {
-            // Boxed, so that the futures of all requests need no space for this rare step.
-            None => other(Box::pin(self.locate(tenant)).await.leader),
-            known => known,
+        if let Some(leader) = self.other_store(cached_leader) {
+            return Some(leader);
         }
+
+        // Boxed, so that this rare step does not enlarge the future of every request.
+        let location = Box::pin(self.locate(tenant)).await;
+        self.other_store(location.leader)
     }
 
-    /// Has the next request look for the leader again.
+    /// Returns `leader` as a store id, unless it is unknown or is this store.
+    fn other_store(&self, leader: u64) -> Option<StoreId> {
+        if leader == UNKNOWN_LEADER || leader == self.stores.identity.store_id {
+            return None;
+        }
+        Some(StoreId::new(leader))
+    }
+
+    /// Forgets the cached leader, so that the next request looks it up again.
     pub(super) fn invalidate(&self, tenant: TenantId) {
-        self.remote.lock().entry(tenant).and_modify(|remote| remote.location.leader = 0);
+        self.remote
+            .lock()
+            .entry(tenant)
+            .and_modify(|remote| remote.location.leader = UNKNOWN_LEADER);
     }
 
     pub(super) fn remove(&self, tenant: TenantId) {
         self.remote.lock().remove(&tenant);
     }
 
-    /// Resolves a while after another store than `leader` is known to lead.
+    /// Resolves [`GRACE_PERIOD`] after a store other than `leader` is found to lead the tenant.
     pub(super) async fn wait_for_leader_change(&self, tenant: TenantId, leader: StoreId) {
         loop {
             sleep(CHECK_INTERVAL).await;
-            if ![0, leader.get()].contains(&Box::pin(self.locate(tenant)).await.leader) {
+            let current_leader = Box::pin(self.locate(tenant)).await.leader;
+            if current_leader != UNKNOWN_LEADER && current_leader != leader.get() {
                 return sleep(GRACE_PERIOD).await;
             }
         }
     }
 
-    /// Returns what the replica on this store knows.
+    /// Returns the leader and voters according to the local replica, or `None` if there is no such replica.
     pub(super) fn local_location(&self, tenant: TenantId) -> Option<Location> {
-        let leader = self.replicas.status(tenant)?.leader.map_or(0, StoreId::get);
+        let leader = self.replicas.status(tenant)?.leader.map_or(UNKNOWN_LEADER, StoreId::get);
         Some(location(&*self.replicas.region(tenant)?, leader))
     }
 
-    /// Returns a recent location, or the last one if there is none to be had.
+    /// Returns the tenant's leader and voters. If the lookup fails, returns the last known location.
     pub(super) async fn locate(&self, tenant: TenantId) -> Location {
         if let Some(location) = self.local_location(tenant) {
             return location;
         }
+
         let next_lookup = self.remote.lock().entry(tenant).or_default().next_lookup.clone();
         let mut next_lookup = next_lookup.lock().await;
         if SystemClock.monotonic() >= *next_lookup {
-            let found = match timeout(LOOKUP_TIMEOUT, self.query_scheduler(tenant)).await {
-                Ok(Some(found)) => Ok(Some(found)),
+            let lookup = match timeout(LOOKUP_TIMEOUT, self.query_scheduler(tenant)).await {
+                Ok(Some(location)) => Ok(Some(location)),
                 _ => timeout(LOOKUP_TIMEOUT, self.query_stores(tenant)).await,
             };
-            if let Ok(Some(found)) = found {
-                self.remote.lock().entry(tenant).and_modify(|remote| remote.location = found);
+            if let Ok(Some(location)) = lookup {
+                self.remote.lock().entry(tenant).and_modify(|remote| remote.location = location);
             }
             *next_lookup = SystemClock.monotonic() + LOOKUP_INTERVAL;
         }
-        self.remote.lock().get(&tenant).map(|it| it.location.clone()).unwrap_or_default()
+
+        self.remote.lock().get(&tenant).map(|remote| remote.location.clone()).unwrap_or_default()
     }
 
     async fn query_scheduler(&self, tenant: TenantId) -> Option<Location> {
-        let found = self.stores.scheduler.region(&tenant.start_key()).await.ok()?;
-        let region = found.region.filter(|region| TenantId::from_region(region) == Some(tenant))?;
-        Some(location(&region, found.leader?.store_id)).filter(|it| it.leader != 0)
+        let response = self.stores.scheduler.region(&tenant.start_key()).await.ok()?;
+        let region =
+            response.region.filter(|region| TenantId::from_region(region) == Some(tenant))?;
+        Some(location(&region, response.leader?.store_id))
+            .filter(|location| location.leader != UNKNOWN_LEADER)
     }
 
+    /// Queries all known stores concurrently. Only a store that leads the tenant returns a location.
     async fn query_stores(&self, tenant: TenantId) -> Option<Location> {
-        let ask = |store| async move {
+        let query_store = |store| async move {
             let request = self.stores.request(store, LocateRequest { tenant_id: tenant.0 });
-            let found = self.stores.client(store).await?.locate(request).await;
-            if found.as_ref().is_err_and(|status| status.code() != Code::NotFound) {
+            let response = self.stores.client(store).await?.locate(request).await;
+            if response.as_ref().is_err_and(|status| status.code() != Code::NotFound) {
                 self.stores.invalidate(store);
             }
-            Some(found.ok()?.into_inner())
+            Some(response.ok()?.into_inner())
         };
-        let answers: FuturesUnordered<_> =
-            self.stores.resolver.stores().into_iter().map(ask).collect();
-        answers.filter_map(std::future::ready).next().await
+
+        let responses: FuturesUnordered<_> =
+            self.stores.resolver.stores().into_iter().map(query_store).collect();
+        responses.filter_map(std::future::ready).next().await
     }
 }
 

@@ -1,4 +1,5 @@
-//! The methods about members. A tenant's members are the stores with its voters, and have the ids of those stores.
+//! Serves MemberList and MoveLeader. A tenant's etcd members are the stores that hold its voters, and a member's id is
+//! its store id.
 
 use std::time::Duration;
 
@@ -16,10 +17,11 @@ use crate::config::address::{host_of, is_loopback, port_of};
 const NOT_LEADER: Error = Error::new(Code::FailedPrecondition as i32, "etcdserver: not leader");
 const BAD_TRANSFEREE: Error =
     Error::new(Code::FailedPrecondition as i32, "etcdserver: bad leader transferee");
-/// How often a transfer is asked for until it is done. A leader refuses one to a follower that lags.
+/// How often a leader transfer is requested again. A leader refuses to transfer to a follower that lags.
 const TRANSFER_INTERVAL: Duration = Duration::from_millis(100);
 
 impl EtcdCall {
+    /// Lists the tenant's members, with client URLs at which this caller reaches the same tenant.
     pub(super) async fn member_list(
         &self,
         request: MemberListRequest,
@@ -28,42 +30,55 @@ impl EtcdCall {
             let read = RangeRequest { key: "\0".into(), count_only: true, ..Default::default() };
             self.execute(Request::Range(read)).await?;
         }
+
         let service = &self.service;
         let header = self.header().await?;
         let mut ids = service.leaders.locate(self.tenant).await.voters;
         let stores = service.leaders.stores.list().await;
-        let own = service.host.store_id.get();
-        let urls = |address: Option<&String>| {
-            address.map(|it| format!("{}://{it}", service.scheme)).into_iter().collect::<Vec<_>>()
-        };
-        let member = |&id: &u64| {
+        let local_id = service.host.store_id.get();
+
+        let to_url = |address: &str| format!("{}://{address}", service.scheme);
+        let to_member = |&id: &u64| {
             let store = stores.iter().find(|store| store.id == id);
-            let address =
-                if id == own { service.address.as_ref() } else { store.map(|it| &it.etcd_address) };
-            let address = address.filter(|it| !it.is_empty()).map(|it| self.address_for_caller(it));
-            let client_ur_ls = urls(address.as_ref());
-            let peer_ur_ls = urls(store.map(|it| &it.address));
-            Member { id, name: format!("store-{id}"), peer_ur_ls, client_ur_ls, is_learner: false }
+            let etcd_address = if id == local_id {
+                service.address.as_ref()
+            } else {
+                store.map(|store| &store.etcd_address)
+            };
+            let client_url = etcd_address
+                .filter(|address| !address.is_empty())
+                .map(|address| to_url(&self.address_for_caller(address)));
+            let peer_url = store.map(|store| to_url(&store.address));
+            Member {
+                id,
+                name: format!("store-{id}"),
+                peer_ur_ls: peer_url.into_iter().collect(),
+                client_ur_ls: client_url.into_iter().collect(),
+                is_learner: false,
+            }
         };
-        // Clients replace their endpoints with these, so one must have an address.
-        if ids.iter().all(|id| member(id).client_ur_ls.is_empty()) {
-            ids.push(own);
+
+        // Clients replace their endpoints with this list, so at least one member must have a client URL.
+        if ids.iter().all(|id| to_member(id).client_ur_ls.is_empty()) {
+            ids.push(local_id);
         }
         ids.sort_unstable();
-        Ok(MemberListResponse { header, members: ids.iter().map(member).collect() })
+        Ok(MemberListResponse { header, members: ids.iter().map(to_member).collect() })
     }
 
-    /// A caller that has named its tenant by a host would reach `default` under a store's own address.
+    /// Adapts a store's etcd address to this caller. A caller that selected its tenant by host name must keep using
+    /// that name, because the store's own address leads to the tenant `default`.
     fn address_for_caller(&self, address: &str) -> String {
         match &self.session.authority {
             None => address.to_string(),
-            Some(named) if is_loopback(host_of(address)) => {
-                format!("{}:{}", host_of(named), port_of(address))
+            Some(authority) if is_loopback(host_of(address)) => {
+                format!("{}:{}", host_of(authority), port_of(address))
             }
-            Some(named) => named.clone(),
+            Some(authority) => authority.clone(),
         }
     }
 
+    /// Transfers leadership to another voter, and waits until that voter leads. Only the leader accepts this call.
     pub(super) async fn move_leader(
         &self,
         request: MoveLeaderRequest,
@@ -73,15 +88,21 @@ impl EtcdCall {
         let region = self.service.leaders.replicas.region(self.tenant);
         let region = region.filter(|_| host.is_leader(self.tenant)).ok_or(NOT_LEADER)?;
         let from = *region.peer_on_store(host.store_id).ok_or(NOT_LEADER)?;
-        let to =
-            *region.peer_on_store(target).filter(|it| !it.is_learner()).ok_or(BAD_TRANSFEREE)?;
-        let moved = async {
-            while host.replicas.status(self.tenant).and_then(|it| it.leader) != Some(target) {
+        let to = *region
+            .peer_on_store(target)
+            .filter(|peer| !peer.is_learner())
+            .ok_or(BAD_TRANSFEREE)?;
+
+        let transfer = async {
+            while host.replicas.status(self.tenant).and_then(|status| status.leader) != Some(target)
+            {
                 self.service.reporter.transfer_leader(&region, from, to);
                 tokio::time::sleep(TRANSFER_INTERVAL).await;
             }
         };
-        tokio::time::timeout(host.config.request_timeout, moved).await.or(Err(Error::TIMEOUT))?;
+        tokio::time::timeout(host.config.request_timeout, transfer)
+            .await
+            .or(Err(Error::TIMEOUT))?;
         Ok(MoveLeaderResponse { header: self.header().await? })
     }
 }

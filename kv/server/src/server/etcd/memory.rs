@@ -1,7 +1,7 @@
-//! The memory of a response that is being built, as an [`MemoryAllowance`].
+//! Accounts for the memory of a response while it is being built, through a [`MemoryAllowance`].
 //!
-//! Code that reads cannot wait. So a command whose tenant has used up its share fails without an effect, waits for
-//! more than it had built, and runs again.
+//! Code that reads from storage cannot wait for memory. If the tenant has used up its share, the command therefore
+//! fails without any effect, waits for a larger reservation, and runs again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,17 +16,18 @@ use skerry_net::admission::{Reservation, UNACCOUNTED_BYTES_MAX};
 
 use crate::response_budget::{Attempt, ReservedMemory, ResponseBudget};
 
-/// A command that has run short asks for this many times what it had built, so that it starts over only a few times.
+/// A command that ran out of memory waits for this multiple of the refused size, so that it needs few retries.
 const GROWTH_FACTOR: usize = 4;
 
-/// Clones share it.
+/// A growing reservation for one response. Clones share the same reservation.
 #[derive(Clone)]
 pub(super) struct ResponseMemory(Arc<Mutex<State>>);
 
 struct State {
     reserved: Reservation,
+    /// The size beyond which the response is refused, however much memory is free.
     bytes_max: usize,
-    /// The size that was last refused, if a wait could bring it.
+    /// The size to reserve before a retry. It is set only if waiting could resolve the last refusal.
     retry_bytes: Option<usize>,
 }
 
@@ -35,6 +36,7 @@ impl ResponseMemory {
         ResponseMemory(Arc::new(Mutex::new(State { reserved, bytes_max, retry_bytes: None })))
     }
 
+    /// Returns the callback with which a command grows the reservation. The callback never waits for memory.
     pub(super) fn allowance(&self) -> MemoryAllowance {
         let state = self.0.clone();
         Arc::new(move |bytes| bytes <= UNACCOUNTED_BYTES_MAX || state.lock().try_grow(bytes))
@@ -46,12 +48,14 @@ impl ResponseMemory {
         self.0.lock().reserved = reserved;
     }
 
+    /// Takes the reservation, and leaves an empty one behind.
     pub(super) fn take(&self) -> Reservation {
         let reserved = &mut self.0.lock().reserved;
         std::mem::replace(reserved, reserved.empty_reservation(reserved.resource_group()))
     }
 
-    /// Repeats `attempt` while it lacks memory that comes within `timeout`.
+    /// Runs `attempt`, and retries it with a larger reservation whenever it runs out of memory. Fails with
+    /// [`Error::TOO_MANY_REQUESTS`] if the memory does not become available within `timeout`.
     pub(super) async fn run<T, F: Future<Output = Result<T>>>(
         self,
         timeout: Duration,
@@ -62,16 +66,18 @@ impl ResponseMemory {
                 let Some(bytes) = budget.memory.take_retry_bytes(&result) else {
                     return (Attempt::Done(result), budget);
                 };
+
                 // The timeout counts from the first shortage, so most commands read no clock.
                 budget.deadline = budget.deadline.min(SystemClock.monotonic() + timeout);
                 (Attempt::NeedsMemory { bytes, refusal: Err(Error::TOO_MANY_REQUESTS) }, budget)
             })
         });
+
         let (result, memory) = attempts.await;
         Ok((result?, memory.take()))
     }
 
-    /// Returns the size for another attempt, if `result` has failed for lack of memory that a wait could bring.
+    /// Returns the size to reserve for a retry, if `result` is a memory shortage that waiting could resolve.
     fn take_retry_bytes<T>(&self, result: &Result<T>) -> Option<usize> {
         match result {
             Err(error) if *error == Error::RESPONSE_TOO_LARGE => self.0.lock().retry_bytes.take(),
@@ -90,12 +96,14 @@ impl ReservedMemory for ResponseMemory {
 }
 
 impl State {
+    /// Grows the reservation to at least `bytes` without waiting, and returns whether it succeeded.
     fn try_grow(&mut self, bytes: usize) -> bool {
         if bytes > self.bytes_max {
             self.retry_bytes = None;
             return false;
         }
-        // The further eighth spares most calls the budget's mutex.
+
+        // Reserve an extra eighth, so that most calls do not need to lock the budget.
         let fits = bytes <= self.reserved.bytes() || self.reserved.try_resize(bytes + bytes / 8);
         if !fits {
             self.retry_bytes = Some((GROWTH_FACTOR * bytes).min(self.bytes_max));

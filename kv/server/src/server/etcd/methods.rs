@@ -1,4 +1,4 @@
-//! The methods of etcd's API by their paths, and the refusals of those that are left out.
+//! Dispatches a call to the method of etcd's API that its gRPC path names, and rejects unsupported methods.
 
 use std::pin::pin;
 use std::task::Poll;
@@ -28,33 +28,37 @@ use crate::server::encoding::Encoding;
 
 /// A message may exceed the limit of a request by this much before gRPC itself refuses it, as in etcd.
 const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
-/// How often a call that requires a leader looks for one.
+/// How often a call that requires a leader checks whether one has been elected.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The keep-alives of one stream that are in progress at a time.
+/// How many keep-alive requests of one stream are processed concurrently.
 const KEEP_ALIVES_MAX: usize = 64;
-/// The memory of one of them.
+/// The memory reserved for each keep-alive request in progress.
 const KEEP_ALIVE_BYTES: usize = 4 << 10;
 
 impl EtcdCall {
+    /// Serves a call that has arrived over gRPC, from a client or from a relaying store.
     pub(super) async fn serve_grpc(
         self,
         head: &Parts,
         body: Body,
     ) -> Result<axum::http::Response<Body>> {
         let path = head.uri.path();
-        let requests = self.requests(path, &head.headers, body)?;
-        let bare = |message: tonic::Result<ReceivedMessage>| {
-            message.map(|it| it.bytes).map_err(from_status)
+        let reader = self.request_reader(path, &head.headers, body)?;
+        let into_bytes = |result: tonic::Result<ReceivedMessage>| {
+            result.map(|message| message.bytes).map_err(from_status)
         };
-        let requests = if requests.is_stream() {
-            requests.into_stream().map(bare).boxed()
+        let requests = if reader.is_stream() {
+            reader.into_stream().map(into_bytes).boxed()
         } else {
-            requests.read_unary().map(bare).into_stream().boxed()
+            reader.read_unary().map(into_bytes).into_stream().boxed()
         };
-        Ok(Encoding::PLAIN.response(self.serve(path, requests).await?.map_err(to_status)))
+
+        let responses = self.serve(path, requests).await?;
+        Ok(Encoding::PLAIN.response(responses.map_err(to_status)))
     }
 
-    pub(super) fn requests(
+    /// Returns a reader for the request messages in `body`, which enforces etcd's size limit.
+    pub(super) fn request_reader(
         &self,
         path: &str,
         headers: &HeaderMap,
@@ -65,12 +69,13 @@ impl EtcdCall {
         Ok(RequestReader::new(&self.admitted, shape, headers, body).with_etcd_size_limit(bytes_max))
     }
 
-    /// Serves the gRPC method at `path`, and counts the call.
+    /// Serves the gRPC method at `path`, and records the call in the metrics.
     pub(super) async fn serve(self, path: &str, requests: MessageStream) -> Result<MessageStream> {
         let kind = MethodKind::from_path(path).ok_or_else(|| unsupported_method(path))?;
         let activity = &self.session.activity;
         let runtime = &self.service.host.runtime;
-        let began = runtime.now();
+        let started_at = runtime.now();
+
         let serving = pin!(async {
             if self.requires_leader && self.service.is_leaderless(self.tenant) {
                 Box::pin(self.wait_for_leader()).await?;
@@ -82,40 +87,45 @@ impl EtcdCall {
             }
         });
         let responses = self.admitted.time_slices().run(serving).await;
-        let code = responses.as_ref().map_or_else(|error| error.code, |_| 0);
+
+        let code = responses.as_ref().map_or_else(|error| error.code, |_| Code::Ok as i32);
         activity.record_call(code);
         let method = path.rsplit('/').next().unwrap_or_default();
         self.service.metrics.record_rpc(
             method,
             &code.to_string(),
-            runtime.now().saturating_sub(began),
+            runtime.now().saturating_sub(started_at),
         );
         responses
     }
 
-    /// The balancer moves leaders at any time. The moment without one must not fail a call.
+    /// Waits briefly for a leader. The balancer may transfer leadership at any time, and the short gap without a leader
+    /// must not fail a call.
     async fn wait_for_leader(&self) -> Result<()> {
         let elected = async {
             while self.service.is_leaderless(self.tenant) {
                 tokio::time::sleep(LEADER_POLL_INTERVAL).await;
             }
         };
-        let patience = self.service.host.config.election_timeout / 2;
-        tokio::time::timeout(patience, elected).await.or(Err(Error::NO_LEADER))
+        let timeout = self.service.host.config.election_timeout / 2;
+        tokio::time::timeout(timeout, elected).await.or(Err(Error::NO_LEADER))
     }
 
+    /// Starts a streaming or long-waiting call, locally or through a relay. Its responses end with an error if the
+    /// tenant is deleted, the store stops, or a required leader is lost.
     async fn open_stream(
         &self,
         kind: MethodKind,
         path: &str,
         requests: MessageStream,
     ) -> Result<MessageStream> {
+        // Subscribe before checking the current state, because the subscription sees only later changes.
         let end = Box::pin(self.session.activity.wait_for_stream_end(self.requires_leader));
-        // `wait_for_stream_end` sees only later changes.
         self.service.tenant_record(self.tenant)?;
         if *self.service.stopping.borrow() {
             return Err(STOPPED);
         }
+
         if [WATCH_PATH, OBSERVE_PATH].contains(&path) {
             self.admitted.mark_as_watch();
         }
@@ -124,19 +134,22 @@ impl EtcdCall {
             Some(relay) => relay.serve(requests),
             None => self.clone().serve_stream(path, requests)?,
         };
-        let mut open = Some((end, responses));
-        Ok(Box::pin(stream::poll_fn(move |task| {
-            let Some((end, responses)) = &mut open else { return Poll::Ready(None) };
-            let Poll::Ready(error) = end.poll_unpin(task) else {
-                return responses.poll_next_unpin(task);
+
+        // The end signal is polled first, so that a busy stream cannot delay it.
+        let mut state = Some((end, responses));
+        Ok(Box::pin(stream::poll_fn(move |context| {
+            let Some((end, responses)) = &mut state else { return Poll::Ready(None) };
+            let Poll::Ready(error) = end.poll_unpin(context) else {
+                return responses.poll_next_unpin(context);
             };
-            open = None;
+            state = None;
             Poll::Ready(Some(Err(error)))
         })))
     }
 
-    pub(super) async fn serve_unary(&self, path: &str, request: Bytes) -> Result<MessageStream> {
-        // The clone keeps the request's memory reserved.
+    /// Serves a method of the kind [`MethodKind::Unary`].
+    async fn serve_unary(&self, path: &str, request: Bytes) -> Result<MessageStream> {
+        // Decode a clone, so that `request` keeps its memory reserved while the command runs.
         let bytes = request.clone();
         let command = match path {
             "/etcdserverpb.KV/Range" => Request::Range(decode(bytes)?),
@@ -155,6 +168,8 @@ impl EtcdCall {
             // Boxed, so that the futures of the frequent calls need no space for it.
             _ => return Box::pin(self.serve_rare_unary(path, bytes)).await.map(single_message),
         };
+
+        // These commands may cover any number of keys.
         if matches!(
             command,
             Request::Range(_) | Request::Txn(_) | Request::DeleteRange(_) | Request::HashKv(_)
@@ -162,45 +177,46 @@ impl EtcdCall {
             return self.serve_any_size(path, &request, command).await;
         }
         if matches!(&command, Request::LeaseTimeToLive(lease) if lease.keys) {
-            let served = self.serve_any_size(path, &request, command).await;
-            return served.map_err(|error| self.explain_timeout(error));
+            let result = self.serve_any_size(path, &request, command).await;
+            return result.map_err(|error| self.explain_timeout(error));
         }
+
         let (response, memory) = self.execute(command).await?;
         Ok(single_message(self.encode_response(&response, memory)))
     }
 
+    /// Serves the unary methods that have no [`Request`] variant of their own.
     async fn serve_rare_unary(&self, path: &str, request: Bytes) -> Result<Bytes> {
         Ok(match path {
             "/etcdserverpb.Cluster/MemberList" => {
-                self.reserve_and_encode(&self.member_list(decode(request)?).await?).await
+                let response = self.member_list(decode(request)?).await?;
+                self.reserve_and_encode(&response).await
             }
             "/etcdserverpb.Maintenance/MoveLeader" => {
-                self.reserve_and_encode(&self.move_leader(decode(request)?).await?).await
+                let response = self.move_leader(decode(request)?).await?;
+                self.reserve_and_encode(&response).await
             }
             "/etcdserverpb.Maintenance/Hash" => {
-                let hashed = self.execute(Request::HashKv(Default::default())).await?.0;
-                let Response::HashKv(hashed) = hashed else { return Err(UNEXPECTED_RESPONSE) };
-                self.reserve_and_encode(&HashResponse { header: hashed.header, hash: hashed.hash })
-                    .await
+                let (response, _) = self.execute(Request::HashKv(Default::default())).await?;
+                let Response::HashKv(hash_kv) = response else { return Err(UNEXPECTED_RESPONSE) };
+                let response = HashResponse { header: hash_kv.header, hash: hash_kv.hash };
+                self.reserve_and_encode(&response).await
             }
             "/etcdserverpb.Auth/AuthDisable" => {
                 self.reserve_and_encode(&AuthDisableResponse { header: self.header().await? }).await
             }
             "/etcdserverpb.Auth/AuthStatus" => {
                 let header = self.header().await?;
-                self.reserve_and_encode(&AuthStatusResponse {
-                    header,
-                    enabled: false,
-                    auth_revision: 1,
-                })
-                .await
+                let response = AuthStatusResponse { header, enabled: false, auth_revision: 1 };
+                self.reserve_and_encode(&response).await
             }
             _ => return Err(unsupported_method(path)),
         })
     }
 
-    /// Reads no request before the responses are polled: a store that relays sends none until the call is accepted.
-    pub(super) fn serve_stream(self, path: &str, requests: MessageStream) -> Result<MessageStream> {
+    /// Serves a streaming or long-waiting method on this store. No request is read until the responses are polled,
+    /// because a relaying store sends none until the call is accepted.
+    fn serve_stream(self, path: &str, requests: MessageStream) -> Result<MessageStream> {
         Ok(match path {
             "/etcdserverpb.KV/RangeStream" => {
                 self.range_stream(requests).try_flatten_stream().boxed()
@@ -230,6 +246,7 @@ impl EtcdCall {
         })
     }
 
+    /// Serves RangeStream, which returns a range as a sequence of messages.
     async fn range_stream(self, requests: MessageStream) -> Result<MessageStream> {
         let request = unary_request(requests).await?;
         let range = decode(request.clone())?;
@@ -238,6 +255,7 @@ impl EtcdCall {
             let response = self.serve_any_size("/etcdserverpb.KV/Range", &request, command).await?;
             return into_stream_chunk(response).await;
         }
+
         let mut chunks = self.clone().range_chunks(range);
 
         // The first chunk counts the whole range, which may take longer than a forwarded command can.
@@ -250,25 +268,30 @@ impl EtcdCall {
         Ok(stream::iter(first).chain(chunks).boxed())
     }
 
+    /// Reads a range chunk by chunk, and encodes each chunk as one message.
     fn range_chunks(self, request: RangeRequest) -> MessageStream {
         let memory = self.service.response_memory(self.tenant);
         let allowance = memory.allowance();
         let chunks =
             self.service.etcd.clone().range_stream(self.tenant, request, move || allowance.clone());
+
         Box::pin(stream::try_unfold(
             (self, chunks, memory),
             |(call, mut chunks, memory)| async move {
-                // A chunk is not read again, so it waits for its memory first. Its last key may be of the largest size.
+                // Reading a chunk cannot be retried, so reserve for the worst case first:
+                // its last key-value pair may be as large as a request.
                 let config = call.service.host.config;
                 memory.reserve(2 * config.batch_bytes + config.request_bytes_max).await;
+
                 let Some(chunk) = chunks.try_next().await? else { return Ok(None) };
-                let bytes = call
-                    .encode(&RangeStreamResponse { range_response: Some(chunk) }, memory.take());
+                let response = RangeStreamResponse { range_response: Some(chunk) };
+                let bytes = call.encode(&response, memory.take());
                 Ok(Some((bytes, (call, chunks, memory))))
             },
         ))
     }
 
+    /// Serves LeaseKeepAlive. Leases are renewed concurrently, and the responses keep the order of the requests.
     fn keep_alive(self, requests: MessageStream) -> MessageStream {
         self.admitted.mark_as_keep_alive();
         let admitted = self.admitted.clone();
@@ -276,9 +299,10 @@ impl EtcdCall {
             let memory = admitted.response_memory();
             async { Ok((decode(request)?, memory.resize(KEEP_ALIVE_BYTES).await)) }
         });
+
         let renewals = requests.map_ok(move |(request, memory)| {
             let call = self.clone();
-            // Boxed, because even an idle stream has the space for one.
+            // Boxed, because even an idle stream would otherwise hold the space for one such future.
             Box::pin(async move {
                 let (response, _) = call.execute(Request::LeaseKeepAlive(request)).await?;
                 let bytes = call.encode_response(&response, call.admitted.response_memory());
@@ -289,10 +313,13 @@ impl EtcdCall {
     }
 }
 
-/// Returns the error for a method that is not served.
+/// Returns the error for an unsupported method, which tells the user what to use instead.
 pub(super) fn unsupported_method(path: &str) -> Error {
-    let sentence = match path.strip_prefix("/etcdserverpb.").and_then(|it| it.split_once('/')) {
-        // A client with a password goes on without it, after exactly this error.
+    let message = match path
+        .strip_prefix("/etcdserverpb.")
+        .and_then(|method| method.split_once('/'))
+    {
+        // After exactly this error, a client that has a password continues without authentication.
         Some(("Auth", "Authenticate")) => {
             return Error::new(
                 Code::FailedPrecondition as i32,
@@ -317,5 +344,5 @@ pub(super) fn unsupported_method(path: &str) -> Error {
             "skerry: etcd's API has no such method; TiKV's clients and `skerry ctl` use the scheduler's port"
         }
     };
-    Error::new(Code::Unimplemented as i32, sentence)
+    Error::new(Code::Unimplemented as i32, message)
 }

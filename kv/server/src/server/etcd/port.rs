@@ -1,6 +1,7 @@
 //! The etcd port: gRPC, and HTTP/1.1 or HTTP/2 for the JSON gateway.
 //!
-//! Most connections idle for days, so their tasks keep nothing that only a request or another protocol needs.
+//! Most connections are idle for days, so a connection's task holds no state that only a request or another protocol
+//! needs.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,15 +25,16 @@ use super::{EtcdService, gateway, to_status};
 use crate::config::Config;
 use crate::server::http_server;
 
-/// The buffer of an HTTP/1 connection, and so the longest head of a request.
+/// The buffer size of an HTTP/1 connection, which also limits the size of a request's headers.
 const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 
+/// Routes each request to the JSON gateway, the gRPC health service, or etcd's gRPC API.
 struct EtcdRouter {
     health: AdmissionLayer<HealthServer>,
     gateway: Router,
 }
 
-/// Serves `listener` until [`EtcdService::end_streams`], and then the calls in progress.
+/// Serves `listener` until [`EtcdService::end_streams`] is called, and then finishes the calls in progress.
 pub(crate) async fn serve(
     listener: TcpListener,
     security: Security,
@@ -42,7 +44,7 @@ pub(crate) async fn serve(
     let health = HealthServer::new(HealthService::new(&[], service.stopping.subscribe()));
     let address = service.address.as_deref();
     let hosts = &config.scheduler.allowed_hosts;
-    let port = Arc::new(EtcdRouter {
+    let router = Arc::new(EtcdRouter {
         health: service.admission.clone().layer().layer(health),
         gateway: with_cross_site_guard(
             Router::new().fallback(gateway::serve),
@@ -53,8 +55,8 @@ pub(crate) async fn serve(
 
     let handler_for = |connection: &Connection| {
         let caller = Arc::new(Caller::new(service.clone(), connection.connect_info()));
-        let port = port.clone();
-        move |request| port.route(caller.clone(), request)
+        let router = router.clone();
+        move |request| router.route(caller.clone(), request)
     };
     let server =
         HttpServer { http1_buffer_bytes: Some(HTTP1_BUFFER_BYTES), ..http_server(&config.server) };
@@ -62,31 +64,34 @@ pub(crate) async fn serve(
 }
 
 impl EtcdRouter {
-    /// Boxed, because a stream's task keeps the space of this future for as long as it lives.
+    /// Serves one request. The future is boxed, because a stream's task would otherwise hold its space for as long as
+    /// the stream is open.
     fn route(
         &self,
         caller: Arc<Caller>,
         mut request: Request<Body>,
     ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
-        let kind =
-            request.headers().get(CONTENT_TYPE).filter(|_| request.version() == Version::HTTP_2);
-        if !kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+        if !is_grpc(&request) {
             request.extensions_mut().insert(caller);
-            return self
-                .gateway
-                .clone()
-                .oneshot(request)
-                .map(|response| Ok(response?.map(Body::new)))
-                .boxed();
+            let serving = self.gateway.clone().oneshot(request);
+            return serving.map(|response| Ok(response?.map(Body::new))).boxed();
         }
+
         if request.uri().path().starts_with("/grpc.health.") {
             request.extensions_mut().insert(caller.peer.clone());
             return self.health.clone().oneshot(request).boxed();
         }
+
         let (head, body) = request.into_parts();
         let serving = async move { caller.open_call(&head).await?.serve_grpc(&head, body).await };
         serving
             .map(|response| Ok(response.unwrap_or_else(|error| to_status(error).into_http())))
             .boxed()
     }
+}
+
+fn is_grpc(request: &Request<Body>) -> bool {
+    let content_type = request.headers().get(CONTENT_TYPE);
+    request.version() == Version::HTTP_2
+        && content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
 }

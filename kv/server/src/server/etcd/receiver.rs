@@ -1,4 +1,5 @@
-//! The calls for etcd's tenants on a store's main port: those of `forward`, `relay` and `leaders`, and those of admins.
+//! Handles the etcd traffic on a store's main port: forwarded commands, relayed calls and leader lookups from other
+//! stores, and commands from admins.
 
 use std::sync::Arc;
 
@@ -24,33 +25,39 @@ use super::memory::ResponseMemory;
 use super::relay::TENANT_HEADER;
 use super::{EtcdService, STOPPED, to_status};
 
-/// Counted for each forwarded command besides its bytes. So the tenant's share also bounds their number.
+/// The memory charged for each forwarded command on top of its size, so that a tenant's share also limits the number of
+/// its commands.
 const COMMAND_OVERHEAD_BYTES: usize = 2 << 10;
 const UNKNOWN_COMMAND: Error =
     Error::new(Code::InvalidArgument as i32, "skerry: this store does not know the command");
 
-/// The service `etcdpb.Etcd`.
+/// Implements the internal gRPC service `etcdpb.Etcd`.
 pub(crate) struct ForwardService(pub(crate) Arc<EtcdService>);
 
 #[tonic::async_trait]
 impl etcd_server::Etcd for ForwardService {
+    /// Executes an admin's command for the tenant with the given id.
     async fn execute(&self, request: Request<ExecuteRequest>) -> tonic::Result<Response<Reply>> {
         let service = &self.0;
         let ExecuteRequest { tenant_id, command } = request.into_inner();
         let executing = async {
-            let request = command.and_then(|it| it.request).ok_or(UNKNOWN_COMMAND)?;
+            let request = command.and_then(|command| command.request).ok_or(UNKNOWN_COMMAND)?;
             let tenant = TenantId(service.tenants.find(TenantId(tenant_id)).await?.id);
             service.execute(tenant, request).await
         };
-        Ok(Response::new(Reply { response: Some(executing.await.map_err(to_status)?.0) }))
+
+        let (response, _memory) = executing.await.map_err(to_status)?;
+        Ok(Response::new(Reply { response: Some(response) }))
     }
 
+    /// Executes the commands that another store forwards, concurrently, and responds to each as it finishes.
     async fn forward(
         &self,
         request: Request<Streaming<ForwardRequest>>,
     ) -> tonic::Result<Response<BoxStream<ForwardResponse>>> {
         let service = self.0.clone();
         service.leaders.stores.check_receiver(request.metadata())?;
+
         let requests = request.into_inner().take_until(service.stopped());
         let responses = requests.map_ok(move |request| {
             let service = service.clone();
@@ -64,43 +71,56 @@ impl etcd_server::Etcd for ForwardService {
                 })
             }
         });
-        // A limit here would let one tenant's slow commands hold up all others.
+
+        // Concurrency is unlimited, because a limit would let one tenant's slow commands delay all other tenants.
         let responses = responses.try_buffer_unordered(usize::MAX);
+        // `STOPPED` follows the last response, so the sender knows that its remaining commands have not run.
         Ok(Response::new(Box::pin(responses.chain(stream::iter([Err(to_status(STOPPED))])))))
     }
 
+    /// Returns a tenant's location if this store is its leader.
     async fn locate(&self, request: Request<LocateRequest>) -> tonic::Result<Response<Location>> {
         let leaders = &self.0.leaders;
         leaders.stores.check_receiver(request.metadata())?;
+
         let location = leaders.local_location(TenantId(request.get_ref().tenant_id));
-        let led = location.filter(|location| location.leader == leaders.stores.identity.store_id);
-        led.map(Response::new)
-            .ok_or_else(|| Status::not_found("this store does not lead the tenant"))
+        match location {
+            Some(location) if location.leader == leaders.stores.identity.store_id => {
+                Ok(Response::new(location))
+            }
+            _ => Err(Status::not_found("this store does not lead the tenant")),
+        }
     }
 }
 
 impl EtcdService {
+    /// Executes a forwarded command without forwarding it again, and returns the encoded reply.
     async fn execute_forwarded(&self, forwarded: ForwardRequest) -> Result<Bytes> {
         let ForwardRequest { tenant_id, command, reply_bytes_max, .. } = forwarded;
-        let [mut received, reserved] =
+        let [mut request_memory, reply_memory] =
             self.admission.empty_reservations(ResourceGroup::Etcd(tenant_id));
-        if !received.try_resize(COMMAND_OVERHEAD_BYTES + command.len()) {
+        if !request_memory.try_resize(COMMAND_OVERHEAD_BYTES + command.len()) {
             return Err(Error::REFUSED);
         }
+
         let request = decode::<Command>(command)?.request.ok_or(UNKNOWN_COMMAND)?;
         let tenant = TenantId(tenant_id);
-        let patience = self.host.config.request_timeout;
+        let timeout = self.host.config.request_timeout;
         self.tenants.find(tenant).await?;
-        let memory =
-            ResponseMemory::new(reserved, self.response_bytes_max.min(reply_bytes_max as usize));
-        let executing = memory.run(patience, |allowance| {
+
+        let memory = ResponseMemory::new(
+            reply_memory,
+            self.response_bytes_max.min(reply_bytes_max as usize),
+        );
+        let executing = memory.run(timeout, |allowance| {
             self.etcd.execute_locally(tenant, request.clone(), allowance)
         });
         let (response, _memory) = executing.await?;
         Ok(Reply { response: Some(response) }.encode_to_vec().into())
     }
 
-    /// Serves a call of etcd's own API, if another store relays it.
+    /// Serves a call of etcd's public API that another store has relayed. A client that has connected to the main port
+    /// by mistake gets an error with the address of the etcd port.
     pub(crate) async fn serve_relayed(
         self: &Arc<Self>,
         peer: &Peer,
@@ -114,14 +134,15 @@ impl EtcdService {
                 "skerry: this is the port for TiKV's clients; etcd's API is at {address}"
             )));
         };
+
+        // The header can name any tenant, so ordinary clients must not be able to use it.
         peer.require(Access::Node)?;
         self.leaders.stores.check_receiver(&MetadataMap::from_headers(head.headers.clone()))?;
+
         let serving = async {
             self.tenants.find(tenant).await?;
-            Arc::new(Session::relayed(self, peer, tenant))
-                .open_call(self, head)?
-                .serve_grpc(head, body)
-                .await
+            let call = Arc::new(Session::relayed(self, peer, tenant)).open_call(self, head)?;
+            call.serve_grpc(head, body).await
         };
         serving.await.map_err(to_status)
     }

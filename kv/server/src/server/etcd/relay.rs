@@ -1,7 +1,7 @@
-//! Passes a call that needs a replica, such as a watch, from a store without one to the tenant's leader.
+//! Relays a call that needs a replica, such as a watch, from a store without one to the tenant's leader.
 //!
-//! Messages go on undecoded, and come back as fast as the client reads them. The streams of one tenant from one host
-//! share connections, whose windows are large enough that a client that does not read holds up no other.
+//! Messages are not decoded, and responses flow only as fast as the client reads them. The streams of one tenant from
+//! one client host share connections. The connection window is large enough that a stalled client delays no other.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -26,23 +26,24 @@ use super::call::{EtcdCall, MessageStream, REQUIRE_LEADER_HEADER};
 use super::watch::WATCH_PATH;
 use super::{from_status, to_status};
 
-/// Has the id of the tenant that a relayed call is for.
+/// The header that carries the tenant id of a relayed call.
 pub(super) const TENANT_HEADER: &str = "skerry-etcd-tenant";
-/// The streams of one control plane fit one connection.
+/// The limit on streams per connection. The streams of one Kubernetes control plane fit on one connection.
 const STREAMS_MAX: u32 = 64;
-/// What the leader may send ahead of the clients' reading: for a stream, and for a connection.
+/// The HTTP/2 window of a stream: how far the leader may send ahead of what the client has read.
 const STREAM_WINDOW_BYTES: u32 = 32 << 10;
+/// The HTTP/2 window of a connection, which stalled streams can fill only halfway.
 const WINDOW_BYTES: u32 = 2 * STREAMS_MAX * STREAM_WINDOW_BYTES;
 /// A large watch response is passed on in parts, each of which ends with the first event beyond this size.
 const WATCH_PART_BYTES: usize = 128 << 10;
-/// The longest tag and length of a field.
+/// The maximum size of a protobuf field's key and length.
 const FIELD_HEAD_BYTES_MAX: usize = 15;
-/// A leader that hangs sends nothing, just like a quiet watch. Without a response to a ping its streams end, and their
-/// clients resume them at its successor.
+/// How often the leader is pinged. A hung leader is otherwise indistinguishable from a quiet watch. If a ping gets no
+/// response, the streams end, and their clients resume them at the new leader.
 pub(super) const PING_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// The connections of each tenant and host to each store.
+/// The relay connections, by tenant, client address and destination store.
 pub(super) type RelayPool = ConnectionPool<(TenantId, IpAddr, StoreId)>;
 
 /// Returns the pool for stores that accept `streams_max` streams on a connection.
@@ -50,14 +51,16 @@ pub(super) fn new_pool(streams_max: u32) -> RelayPool {
     ConnectionPool::for_streams(streams_max.min(STREAMS_MAX) as usize)
 }
 
-/// A call that the leader has accepted. It has got no request yet, so the attempts before it have used up none.
+/// A call that the leader has accepted. The client's requests are attached only afterwards, so that failed attempts to
+/// open the call consume none of them.
 pub(super) struct Relay {
     requests: oneshot::Sender<MessageStream>,
     responses: RelayedResponses,
 }
 
 impl EtcdCall {
-    /// Returns `None` if there is a replica here after all: that of a new tenant may come in a moment.
+    /// Opens the call at the leader, retrying until the request timeout. Returns `None` if this store has a replica, or
+    /// gets one meanwhile, as can happen for a new tenant.
     pub(super) async fn relay(&self, path: &str) -> Result<Option<Relay>> {
         let host = &self.service.host;
         let leaders = &self.service.leaders;
@@ -66,6 +69,7 @@ impl EtcdCall {
                 if self.session.is_relayed {
                     return Err(Error::REFUSED);
                 }
+
                 if let Some(leader) = leaders.leader(self.tenant).await {
                     let relay = tokio::select! {
                         relay = self.open_relay(leader, path) => relay,
@@ -83,25 +87,29 @@ impl EtcdCall {
             }
             Ok(None)
         };
+
         tokio::time::timeout(host.config.request_timeout, attempts)
             .await
             .unwrap_or(Err(Error::NO_LEADER))
     }
 
-    /// Returns the request with which `leader` serves this call.
+    /// Builds the HTTP request that relays this call to `leader`.
     pub(super) fn relayed_request(&self, leader: StoreId, path: &str, body: Body) -> Request<Body> {
         let stores = &self.service.leaders.stores;
         let request = Request::post(path)
             .header(CONTENT_TYPE, GRPC_CONTENT_TYPE)
             .header(TENANT_HEADER, self.tenant.0);
-        let mut request = request.body(body).expect("the path is that of a method");
-        request.headers_mut().extend(stores.request(leader, ()).into_parts().0.into_headers());
+        let mut request = request.body(body).expect("a method's path is a valid URI");
+
+        let (receiver_metadata, _, ()) = stores.request(leader, ()).into_parts();
+        request.headers_mut().extend(receiver_metadata.into_headers());
         if self.requires_leader {
             request.headers_mut().insert(REQUIRE_LEADER_HEADER, HeaderValue::from_static("true"));
         }
         request
     }
 
+    /// Makes one attempt to open the call at `leader`.
     async fn open_relay(&self, leader: StoreId, path: &str) -> Result<Relay> {
         let stores = &self.service.leaders.stores;
         let settings = |endpoint: Endpoint| {
@@ -116,11 +124,14 @@ impl EtcdCall {
         let channel =
             self.service.relays.get_or_connect(&key, &address, connect).or(Err(Error::REFUSED))?;
 
-        let (requests, later) = oneshot::channel::<MessageStream>();
-        let messages = later.map(stream::iter).flatten_stream().flatten().map_err(to_status);
+        // The body stays pending until `Relay::serve` supplies the client's requests.
+        let (requests, request_receiver) = oneshot::channel::<MessageStream>();
+        let messages =
+            request_receiver.map(stream::iter).flatten_stream().flatten().map_err(to_status);
         let framed = messages
             .map_ok(|bytes| stream::iter(ReceivedMessage { bytes, decoded_bytes: 0 }.framed()));
         let body = Body::new(axum::body::Body::from_stream(framed.try_flatten()));
+
         let request = self.relayed_request(leader, path, body);
         let chunks = match ResponseChunks::open(channel.connection().clone(), request).await {
             Ok(chunks) => chunks,
@@ -128,11 +139,11 @@ impl EtcdCall {
             // No message has been sent yet, so another attempt is safe.
             Err(_) => return Err(Error::REFUSED),
         };
-        let call = self.clone();
+
         Ok(Relay {
             requests,
             responses: RelayedResponses {
-                call,
+                call: self.clone(),
                 chunks,
                 buffer: BytesMut::new(),
                 is_watch: path == WATCH_PATH,
@@ -144,35 +155,41 @@ impl EtcdCall {
 }
 
 impl Relay {
+    /// Sends the client's requests to the leader, and returns the leader's responses.
     pub(super) fn serve(self, requests: MessageStream) -> MessageStream {
-        // If the stream has broken, the responses say so.
+        // If the stream has already broken, the response stream reports the error.
         let _ = self.requests.send(requests);
         Box::pin(stream::try_unfold(self.responses, RelayedResponses::next))
     }
 }
 
+/// Reassembles the leader's bytes into messages, and reserves memory for each.
 struct RelayedResponses {
     call: EtcdCall,
     chunks: ResponseChunks,
+    /// The bytes that have been received but not yet passed on.
     buffer: BytesMut,
     is_watch: bool,
-    /// What is missing of a watch response whose first parts were passed on.
+    /// The bytes of the current message that have not been passed on yet, or 0 between messages.
     remaining_bytes: usize,
     _channel: Arc<Pooled>,
 }
 
 impl RelayedResponses {
+    /// Returns the next message, or the next part of a large watch response, in the form that `try_unfold` expects.
     async fn next(mut self) -> Result<Option<(Bytes, RelayedResponses)>> {
         let mut length = 0;
         if self.remaining_bytes == 0 {
             self.fill(GRPC_HEADER_BYTES).await?;
-            let Some(&[_, announced @ ..]) = self.buffer.first_chunk::<GRPC_HEADER_BYTES>() else {
+            let Some(&[_, length_prefix @ ..]) = self.buffer.first_chunk::<GRPC_HEADER_BYTES>()
+            else {
                 return Ok(None);
             };
             length = GRPC_HEADER_BYTES;
-            self.remaining_bytes = GRPC_HEADER_BYTES + u32::from_be_bytes(announced) as usize;
+            self.remaining_bytes = GRPC_HEADER_BYTES + u32::from_be_bytes(length_prefix) as usize;
         }
 
+        // A large watch response is split between fields, because the gateway converts each part on its own.
         let mut memory = self.call.admitted.response_memory();
         if self.is_watch && self.remaining_bytes > WATCH_PART_BYTES {
             memory = memory.resize(WATCH_PART_BYTES).await;
@@ -186,23 +203,25 @@ impl RelayedResponses {
 
         let memory = memory.resize(length).await;
         self.fill(length).await?;
-        // A copy of the rest, so that an idle stream keeps no large buffer.
+
+        // Copy the remainder to a new buffer, so that an idle stream does not keep a large allocation.
         let rest = BytesMut::from(self.buffer.get(length..).ok_or(Error::TIMEOUT)?);
         let message = std::mem::replace(&mut self.buffer, rest).split_to(length);
         Ok(Some((self.call.admitted.track_outgoing(message, memory), self)))
     }
 
-    /// Returns where the field ends that begins at `offset` in the buffer. It reads only the field's head.
+    /// Returns the end of the protobuf field that begins at `offset` in the buffer, without waiting for its content.
     async fn end_of_field(&mut self, offset: usize) -> Result<usize> {
         self.fill(self.remaining_bytes.min(offset + FIELD_HEAD_BYTES_MAX)).await?;
         let mut rest = self.buffer.get(offset..).ok_or(Error::TIMEOUT)?;
         let (_, wire_type) = decode_key(&mut rest).or(Err(Error::CORRUPT))?;
         let number = decode_varint(&mut rest).or(Err(Error::CORRUPT))?;
-        let content = if wire_type == WireType::LengthDelimited { number as usize } else { 0 };
-        Ok((self.buffer.len() - rest.len()).saturating_add(content))
+        let content_bytes =
+            if wire_type == WireType::LengthDelimited { number as usize } else { 0 };
+        Ok((self.buffer.len() - rest.len()).saturating_add(content_bytes))
     }
 
-    /// Reads until the buffer has `length` bytes, or the call has ended well.
+    /// Reads until the buffer has `length` bytes, or the call has ended successfully.
     async fn fill(&mut self, length: usize) -> Result<()> {
         while self.buffer.len() < length {
             let Some(bytes) = self.chunks.next_chunk().await.map_err(stream_error)? else { break };

@@ -1,4 +1,4 @@
-//! The [`HostRuntime`] of a server: tokio, and the store's read pool.
+//! The server's implementation of [`HostRuntime`]. Tasks run on tokio, and blocking work on the store's read pool.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -15,21 +15,23 @@ use skerry_net::admission::ResourceGroup;
 use skerry_storage::storage::ReadPool;
 use tokio::task::JoinSet;
 
-/// One read may keep a thread for seconds, so a tenant gets only a few of the pool's 32 or more.
+/// One read may occupy a thread for seconds, so each lane of a tenant gets only a few of the pool's 32 or more threads.
 const THREADS_PER_LANE: usize = 4;
 
 type LaneKey = (TenantId, Lane);
 
-/// The work in one lane of one tenant.
+/// The queued blocking work in one lane of one tenant.
 #[derive(Default)]
 struct LaneQueue {
     waiting: VecDeque<Box<dyn FnOnce() + Send>>,
+    /// The number of read pool jobs that are draining this queue.
     threads: usize,
 }
 
+/// Runs the tasks and blocking reads of all tenants on a store.
 pub(super) struct EtcdRuntime {
     tokio: TokioRuntime,
-    /// `None` once the store stops.
+    /// The spawned tasks, or `None` once the runtime has stopped.
     tasks: Mutex<Option<JoinSet<()>>>,
     read_pool: Arc<ReadPool>,
     lanes: Arc<Mutex<BTreeMap<LaneKey, LaneQueue>>>,
@@ -45,9 +47,10 @@ impl EtcdRuntime {
         }
     }
 
+    /// Aborts all tasks and waits for them to end. Work that is spawned afterwards is dropped.
     pub(super) async fn stop(&self) {
-        let running = self.tasks.lock().take();
-        running.unwrap_or_default().shutdown().await;
+        let tasks = self.tasks.lock().take();
+        tasks.unwrap_or_default().shutdown().await;
     }
 }
 
@@ -61,9 +64,10 @@ impl Runtime for EtcdRuntime {
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
-        if let Some(running) = &mut *self.tasks.lock() {
-            while running.try_join_next().is_some() {}
-            running.spawn_on(task, self.tokio.handle());
+        if let Some(tasks) = &mut *self.tasks.lock() {
+            // A `JoinSet` keeps finished tasks until they are joined.
+            while tasks.try_join_next().is_some() {}
+            tasks.spawn_on(task, self.tokio.handle());
         }
     }
 }
@@ -77,30 +81,34 @@ impl HostRuntime for EtcdRuntime {
         if self.tasks.lock().is_none() {
             return;
         }
-        let mut all = self.lanes.lock();
-        let own = all.entry((tenant, lane)).or_default();
-        own.waiting.push_back(work);
-        if own.threads < THREADS_PER_LANE {
-            own.threads += 1;
-            let all = self.lanes.clone();
+
+        let mut lanes = self.lanes.lock();
+        let queue = lanes.entry((tenant, lane)).or_default();
+        queue.waiting.push_back(work);
+
+        if queue.threads < THREADS_PER_LANE {
+            queue.threads += 1;
+            let lanes = self.lanes.clone();
             self.read_pool
-                .spawn(ResourceGroup::Etcd(tenant.0), move || run_next(&all, (tenant, lane)));
+                .spawn(ResourceGroup::Etcd(tenant.0), move || run_next(&lanes, (tenant, lane)));
         }
     }
 }
 
-/// Returns `false`, and gives up the thread, if the lane has no more work.
-fn run_next(all: &Mutex<BTreeMap<LaneKey, LaneQueue>>, key: LaneKey) -> bool {
-    let mut all = all.lock();
-    let own = all.get_mut(&key).expect("it counts this thread");
-    let Some(work) = own.waiting.pop_front() else {
-        own.threads -= 1;
-        if own.threads == 0 {
-            all.remove(&key);
+/// Runs the next work item of a lane. If there is none, releases the thread and returns `false`.
+fn run_next(lanes: &Mutex<BTreeMap<LaneKey, LaneQueue>>, key: LaneKey) -> bool {
+    let mut lanes = lanes.lock();
+    let queue = lanes.get_mut(&key).expect("a lane exists while it has a thread");
+    let Some(work) = queue.waiting.pop_front() else {
+        queue.threads -= 1;
+        if queue.threads == 0 {
+            lanes.remove(&key);
         }
         return false;
     };
-    drop(all);
+
+    // The work may take seconds, so it must not hold the lock.
+    drop(lanes);
     work();
     true
 }
@@ -111,13 +119,13 @@ mod tests {
 
     #[tokio::test]
     async fn scans_that_do_not_end_leave_threads_for_writes_and_for_other_tenants() {
-        let tasks = EtcdRuntime::new(ReadPool::start(1, 1));
+        let runtime = EtcdRuntime::new(ReadPool::start(1, 1));
         let (release, stuck) = crossbeam_channel::bounded::<()>(0);
         let (done, finished) = crossbeam_channel::bounded(200);
         for _ in 0..100 {
             let stuck = stuck.clone();
             let done = done.clone();
-            tasks.spawn_blocking(
+            runtime.spawn_blocking(
                 TenantId(1),
                 Lane::Scans,
                 Box::new(move || done.send(stuck.recv()).unwrap()),
@@ -125,16 +133,16 @@ mod tests {
         }
         for (tenant, lane) in [(2, Lane::Scans), (1, Lane::Urgent)] {
             let done = done.clone();
-            tasks.spawn_blocking(
+            runtime.spawn_blocking(
                 TenantId(tenant),
                 lane,
                 Box::new(move || done.send(Ok(())).unwrap()),
             );
             assert_eq!(finished.recv_timeout(Duration::from_secs(60)), Ok(Ok(())));
         }
-        assert_eq!(tasks.lanes.lock()[&(TenantId(1), Lane::Scans)].threads, THREADS_PER_LANE);
+        assert_eq!(runtime.lanes.lock()[&(TenantId(1), Lane::Scans)].threads, THREADS_PER_LANE);
         drop(release);
-        tasks.read_pool.stop();
-        assert_eq!((finished.len(), tasks.lanes.lock().len()), (100, 0));
+        runtime.read_pool.stop();
+        assert_eq!((finished.len(), runtime.lanes.lock().len()), (100, 0));
     }
 }

@@ -1,4 +1,4 @@
-//! The other stores, for `leaders`, `forward`, `relay` and `members`: their records, and connections to them.
+//! Caches the list of the cluster's stores, and opens the connections over which etcd calls reach them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,20 +19,30 @@ use tonic::transport::{Channel, Endpoint};
 use crate::scheduler_client::SchedulerClient;
 use crate::transport::resolver::AddressResolver;
 
-/// Names the cluster and the store that a call is for. Its address may have passed to a store of another cluster, where
-/// a tenant's id means another tenant.
+/// The header that names the cluster and store for which a call is meant. The address may have been reused by a store
+/// of another cluster, where the same tenant id means a different tenant.
 const RECEIVER_HEADER: &str = "skerry-receiver";
 /// How long a lookup waits for the scheduler, or for the stores.
 pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The age up to which the result of a lookup counts as new. So clients cannot flood the scheduler.
+/// How long the result of a lookup is reused, so that clients cannot flood the scheduler.
 pub(super) const LOOKUP_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The most recent list of stores from the scheduler.
+#[derive(Default)]
+struct CachedStores {
+    stores: Arc<[Store]>,
+    /// The earliest time of the next lookup, on the monotonic clock.
+    next_lookup: Duration,
+}
+
+/// The addresses of the other stores, and connections to them.
 pub(super) struct StoreClients {
+    /// The ids of this store and of its cluster.
     pub(super) identity: Receiver,
     pub(super) scheduler: Arc<SchedulerClient>,
     pub(super) resolver: Arc<AddressResolver>,
-    /// The last list, and the time from which to ask again.
-    list: tokio::sync::Mutex<(Arc<[Store]>, Duration)>,
+    /// Locked during a lookup, so that concurrent callers share the result.
+    cache: tokio::sync::Mutex<CachedStores>,
     channels: ConnectionPool<StoreId>,
 }
 
@@ -46,25 +56,31 @@ impl StoreClients {
             identity,
             scheduler,
             resolver,
-            list: Default::default(),
+            cache: Default::default(),
             channels: ConnectionPool::default(),
         }
     }
 
-    /// Returns the scheduler's list, or the last one if it does not respond.
+    /// Returns all stores. If the scheduler does not respond, returns the last known list.
     pub(super) async fn list(&self) -> Arc<[Store]> {
-        let (list, next_request) = &mut *self.list.lock().await;
-        if SystemClock.monotonic() >= *next_request {
-            if let Ok(Ok(stores)) = timeout(LOOKUP_TIMEOUT, self.scheduler.stores()).await {
-                *list = stores.into();
-                let known = self.resolver.stores();
-                for store in list.iter().filter(|store| !known.contains(&StoreId::new(store.id))) {
-                    self.resolver.set_address(StoreId::new(store.id), &store.address);
+        let mut cache = self.cache.lock().await;
+        if SystemClock.monotonic() < cache.next_lookup {
+            return cache.stores.clone();
+        }
+
+        if let Ok(Ok(stores)) = timeout(LOOKUP_TIMEOUT, self.scheduler.stores()).await {
+            cache.stores = stores.into();
+            let known_ids = self.resolver.stores();
+            for store in cache.stores.iter() {
+                let id = StoreId::new(store.id);
+                if !known_ids.contains(&id) {
+                    self.resolver.set_address(id, &store.address);
                 }
             }
-            *next_request = SystemClock.monotonic() + LOOKUP_INTERVAL;
         }
-        list.clone()
+
+        cache.next_lookup = SystemClock.monotonic() + LOOKUP_INTERVAL;
+        cache.stores.clone()
     }
 
     /// Returns a new channel, which connects at its first call.
@@ -76,7 +92,7 @@ impl StoreClients {
         self.dial_address(&self.address(store).await.ok()?, settings).ok()
     }
 
-    /// Like [`StoreClients::dial`], for an address that has been looked up.
+    /// Returns a new channel to `address`, which connects at its first call.
     pub(super) fn dial_address(
         &self,
         address: &str,
@@ -89,14 +105,14 @@ impl StoreClients {
         Ok(self.resolver.address(store).await?)
     }
 
-    /// Returns a client on the channel that single calls to `store` share.
+    /// Returns a client on the pooled connection to `store`.
     pub(super) async fn client(&self, store: StoreId) -> Option<EtcdClient> {
         let connect = |address: &str| self.dial_address(address, |endpoint| endpoint);
         let pooled = self.channels.resolve(store, || self.address(store), connect).await.ok()?;
         Some(EtcdClient::new(pooled.connection().clone()))
     }
 
-    /// Has the store's address looked up again.
+    /// Discards the store's pooled connection, and causes its address to be looked up again.
     pub(super) fn invalidate(&self, store: StoreId) {
         self.resolver.invalidate(store);
         self.channels.remove(&store);
@@ -106,18 +122,15 @@ impl StoreClients {
     pub(super) fn request<T>(&self, store: StoreId, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         let name = self.receiver_name(store.get());
-        request.metadata_mut().insert(RECEIVER_HEADER, name.try_into().expect("it is printable"));
+        request.metadata_mut().insert(RECEIVER_HEADER, name.try_into().expect("the name is ASCII"));
         request
     }
 
-    pub(super) fn check_receiver(&self, request: &MetadataMap) -> Result<(), Status> {
-        if request
-            .get(RECEIVER_HEADER)
-            .is_some_and(|it| *it == self.receiver_name(self.identity.store_id))
-        {
-            Ok(())
-        } else {
-            Err(Status::unavailable("the call is for another store"))
+    /// Fails unless the request's [`RECEIVER_HEADER`] names this store.
+    pub(super) fn check_receiver(&self, metadata: &MetadataMap) -> Result<(), Status> {
+        match metadata.get(RECEIVER_HEADER) {
+            Some(name) if *name == self.receiver_name(self.identity.store_id) => Ok(()),
+            _ => Err(Status::unavailable("the call is for another store")),
         }
     }
 

@@ -1,4 +1,4 @@
-//! The methods that need a replica on this store, for `methods`: Watch, and the Lock and Election services.
+//! Serves the methods that need a replica on this store: Watch, and the Lock and Election services.
 
 use std::sync::Arc;
 
@@ -14,21 +14,23 @@ use skerry_net::admission::{GRPC_HEADER_BYTES, Reservation};
 use super::call::{EtcdCall, MessageStream, decode, unary_request};
 use super::watch_memory::{RetainedMemory, WatchMemory};
 
-/// Responses that are ready together share a frame of HTTP/2, which costs more than a small response does.
+/// Ready responses are batched up to this size, because an HTTP/2 frame costs more than a small response.
 const FRAME_BYTES: usize = 16 << 10;
-/// A waiting call keeps its request, and its name again in the keys that it writes and reads.
+/// The memory of a waiting call, as a multiple of its request's size. The call keeps the request, and copies of the
+/// lock's name in the keys that it writes and reads.
 const REQUEST_COPIES: usize = 4;
 
 pub(super) const WATCH_PATH: &str = "/etcdserverpb.Watch/Watch";
 pub(super) const OBSERVE_PATH: &str = "/v3electionpb.Election/Observe";
 
 impl EtcdCall {
-    /// A large response spans several items, each of which ends after an event.
+    /// Serves Watch. A large response spans several stream items, each of which ends after an event.
     pub(super) fn watch(self, requests: MessageStream) -> MessageStream {
         let requests = requests.map(|request| decode(request?)).boxed();
         let memory = self.watch_memory();
         let parts = self.service.watches.open_in_parts(self.tenant, memory.clone(), requests);
         let framer = Framer { parts, memory, is_inside_message: false };
+
         Box::pin(stream::try_unfold(framer, |mut framer| async {
             let framing = match framer.parts.try_next().await? {
                 // Boxed, so that an idle stream needs no space for it.
@@ -40,15 +42,15 @@ impl EtcdCall {
     }
 
     /// Serves a method of Lock or Election that has one response.
-    pub(super) fn serve_concurrency_method<Q, A, F>(
+    pub(super) fn serve_concurrency_method<Req, Resp, F>(
         self,
         requests: MessageStream,
-        method: fn(ConcurrencyService, Q) -> F,
+        method: fn(ConcurrencyService, Req) -> F,
     ) -> MessageStream
     where
-        Q: Message + Default + 'static,
-        A: Message + 'static,
-        F: Future<Output = Result<A>> + Send + 'static,
+        Req: Message + Default + 'static,
+        Resp: Message + 'static,
+        F: Future<Output = Result<Resp>> + Send + 'static,
     {
         Box::pin(stream::once(async move {
             let (request, _retained) = self.retain(unary_request(requests).await?)?;
@@ -57,14 +59,17 @@ impl EtcdCall {
         }))
     }
 
+    /// Serves Observe, which streams the successive leaders of an election.
     pub(super) fn observe(self, requests: MessageStream) -> MessageStream {
         let opening = unary_request(requests).map(move |request| {
             let (request, retained) = self.retain(request?)?;
             let memory = self.watch_memory();
             let leaders = self.concurrency(memory.clone()).observe(request);
+
             Ok(leaders.and_then(move |leader| {
-                let _held_by_the_stream = &retained;
-                // The response must not wait for memory of which its own call holds a part.
+                // Capture the reservation, so that it lasts as long as the stream.
+                let _retained = &retained;
+                // Release the events first, so that the response does not wait for its own call's memory.
                 drop(memory.take_events());
                 let call = self.clone();
                 async move { Ok(call.reserve_and_encode(&leader).await) }
@@ -73,8 +78,9 @@ impl EtcdCall {
         Box::pin(opening.try_flatten_stream())
     }
 
-    /// Decodes a copy of a request that may wait for days, and so frees the memory in which it has arrived.
-    fn retain<Q: Message + Default>(&self, request: Bytes) -> Result<(Q, RetainedMemory)> {
+    /// Decodes a request that may wait for days. The request is copied into retained memory, which frees the buffer in
+    /// which it arrived.
+    fn retain<Req: Message + Default>(&self, request: Bytes) -> Result<(Req, RetainedMemory)> {
         let mut retained = RetainedMemory::new(&self.admitted, &self.service.retained_budget);
         if !retained.try_resize(REQUEST_COPIES * request.len()) {
             return Err(Error::TOO_MANY_REQUESTS);
@@ -86,6 +92,7 @@ impl EtcdCall {
         WatchMemory::new(self.admitted.clone(), &self.service.retained_budget)
     }
 
+    /// Returns the Lock and Election service for this call's tenant.
     fn concurrency(&self, memory: Arc<WatchMemory>) -> ConcurrencyService {
         let service = self.service.clone();
         let tenant = self.tenant;
@@ -108,23 +115,26 @@ struct Framer {
 }
 
 impl Framer {
-    /// Encodes `first`, and the parts that are ready after it.
+    /// Encodes `first`, and any further parts that are ready, into one frame.
     async fn frame(&mut self, first: ResponsePart) -> Bytes {
         let mut bytes = Vec::new();
         self.append(&mut bytes, first);
 
-        // A large part brings its memory. A small one waits now: a later part that is not ready may hold memory, and
-        // then this frame must not wait for any.
+        // A large part comes with its own reservation. For a small part, wait for memory now: once a later part has
+        // been polled, it may hold memory without being ready, and then this frame must not wait for any.
         let mut memory = self.memory.take_events().resize(bytes.len()).await;
-        let mut further: Vec<Reservation> = Vec::new();
+        let mut part_reservations: Vec<Reservation> = Vec::new();
         while bytes.len() < FRAME_BYTES && memory.try_resize(2 * FRAME_BYTES) {
             match self.parts.next().now_or_never().flatten() {
                 Some(Ok(part)) => {
                     self.append(&mut bytes, part);
-                    further
-                        .extend(Some(self.memory.take_events()).filter(|taken| taken.bytes() > 0));
+                    let reservation = self.memory.take_events();
+                    if reservation.bytes() > 0 {
+                        part_reservations.push(reservation);
+                    }
                 }
                 Some(error) => {
+                    // Send the parts encoded so far, and report the error at the next poll.
                     self.parts = stream::iter([error]).boxed();
                     break;
                 }
@@ -133,22 +143,22 @@ impl Framer {
         }
 
         bytes.shrink_to_fit();
-        let covered = further.iter().map(Reservation::bytes).sum();
-        let _shrunk = memory.try_resize(bytes.len().saturating_sub(covered));
-        self.memory.call.track_outgoing(bytes, (memory, further))
+        let covered_bytes = part_reservations.iter().map(Reservation::bytes).sum();
+        let _ = memory.try_resize(bytes.len().saturating_sub(covered_bytes));
+        self.memory.call.track_outgoing(bytes, (memory, part_reservations))
     }
 
-    fn append(
-        &mut self,
-        bytes: &mut Vec<u8>,
-        ResponsePart { response, remaining_bytes }: ResponsePart,
-    ) {
+    /// Appends a part to `bytes`. The first part of a message is preceded by the gRPC header for the whole message.
+    fn append(&mut self, bytes: &mut Vec<u8>, part: ResponsePart) {
+        let ResponsePart { response, remaining_bytes } = part;
         let length = response.encoded_len();
         bytes.reserve(GRPC_HEADER_BYTES + length);
+
         if !self.is_inside_message {
-            bytes.put_u8(0);
-            bytes
-                .put_u32((length + remaining_bytes).try_into().expect("a response is below 2 GiB"));
+            let message_length =
+                u32::try_from(length + remaining_bytes).expect("a response is below 2 GiB");
+            bytes.put_u8(0); // The message is not compressed.
+            bytes.put_u32(message_length);
         }
         response.encode_raw(bytes);
         self.is_inside_message = remaining_bytes > 0;

@@ -1,4 +1,4 @@
-//! The memory of a call that watches or waits for a lock, for `watch`. None of it comes from the responses of reads.
+//! Accounts for the memory of calls that watch or wait for a lock. None of it comes from the budget for read responses.
 
 use std::sync::Arc;
 
@@ -7,12 +7,16 @@ use parking_lot::Mutex;
 use skerry_etcd::watch::StreamMemory;
 use skerry_net::admission::{AdmittedCall, Budget, Reservation, UNACCOUNTED_BYTES_MAX};
 
-/// Memory for what a request leaves behind, perhaps for days: watchers, or the name and value of a lock's waiter.
+/// Memory for state that outlives its request, possibly by days: watchers, or the name and value of a lock's waiter.
 ///
-/// It counts as decoded requests, and against a smaller budget too, so that most is always left for other requests.
+/// It counts against the budget for decoded requests and also against a smaller budget, so that most of the former
+/// always remains available to other requests.
 pub(super) struct RetainedMemory {
-    reservations: [Reservation; 2],
-    /// A budget would grant more than this, without counting it.
+    /// The reservation in the smaller budget, which is only for retained state.
+    retained: Reservation,
+    /// The reservation of the same size in the budget for decoded requests.
+    decoded: Reservation,
+    /// The largest allowed size. A budget would grant a larger reservation without counting the excess.
     bytes_max: usize,
 }
 
@@ -20,26 +24,28 @@ impl RetainedMemory {
     pub(super) fn new(call: &AdmittedCall, budget: &Arc<Budget>) -> RetainedMemory {
         let decoded = call.decoded_memory();
         RetainedMemory {
-            reservations: [budget.empty_reservation(decoded.resource_group()), decoded],
+            retained: budget.empty_reservation(decoded.resource_group()),
+            decoded,
             bytes_max: budget.bytes_max(),
         }
     }
 
-    /// Changes nothing if it fails.
+    /// Resizes both reservations without waiting. On failure, returns `false` and leaves both unchanged.
     pub(super) fn try_resize(&mut self, bytes: usize) -> bool {
         let bytes = if bytes > UNACCOUNTED_BYTES_MAX { bytes } else { 0 };
-        let [limited, decoded] = &mut self.reservations;
-        if bytes > self.bytes_max || !limited.try_resize(bytes) {
+        if bytes > self.bytes_max || !self.retained.try_resize(bytes) {
             return false;
         }
-        let fits = decoded.try_resize(bytes);
+
+        let fits = self.decoded.try_resize(bytes);
         if !fits {
-            let _shrunk = limited.try_resize(decoded.bytes());
+            let _ = self.retained.try_resize(self.decoded.bytes());
         }
         fits
     }
 }
 
+/// The memory of one watch stream: its watchers, and the events that it is about to send.
 pub(super) struct WatchMemory {
     /// Keeps the call counted while a task cleans up after it.
     pub(super) call: Arc<AdmittedCall>,
@@ -53,7 +59,7 @@ impl WatchMemory {
         Arc::new(WatchMemory { watchers, events: Mutex::new(call.response_memory()), call })
     }
 
-    /// Returns the memory of the events that the stream has just returned.
+    /// Takes the reservation for the events that the stream has just returned.
     pub(super) fn take_events(&self) -> Reservation {
         std::mem::replace(&mut self.events.lock(), self.call.response_memory())
     }
@@ -101,7 +107,7 @@ mod tests {
         };
         assert!(retain(16 * MIB).is_none());
 
-        let held: Vec<_> = std::iter::from_fn(|| retain(MIB)).into_iter().collect();
+        let held: Vec<_> = std::iter::from_fn(|| retain(MIB)).collect();
         assert_eq!(held.len(), 20);
         assert!(call.decoded_memory().try_resize(20 * MIB));
         assert!(call.response_memory().try_resize(30 * MIB));

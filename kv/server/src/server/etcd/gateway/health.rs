@@ -1,4 +1,4 @@
-//! etcd's `/version`, `/health`, `/livez` and `/readyz`, for the gateway. The last three are about the caller's tenant.
+//! Serves etcd's `/version`, `/health`, `/livez` and `/readyz`. The health checks apply to the caller's tenant.
 
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
@@ -9,9 +9,19 @@ use skerry_proto::etcdserverpb::RangeRequest;
 
 use super::{Caller, EtcdCall, NOT_FOUND, json_response};
 
-/// The checks of `/readyz`, and whether they are serializable. `/livez` has only the first.
-const CHECKS: [(&str, bool); 2] = [("serializable_read", true), ("linearizable_read", false)];
+/// A health check, which passes if a read succeeds.
+struct ReadCheck {
+    name: &'static str,
+    serializable: bool,
+}
 
+/// The checks of `/readyz`. `/livez` runs only the first.
+const CHECKS: [ReadCheck; 2] = [
+    ReadCheck { name: "serializable_read", serializable: true },
+    ReadCheck { name: "linearizable_read", serializable: false },
+];
+
+/// Serves a request whose path is not a method of the API.
 pub(super) async fn serve(caller: &Caller, head: &Parts) -> Result<Response> {
     let path = head.uri.path();
     let checks = match path {
@@ -24,60 +34,80 @@ pub(super) async fn serve(caller: &Caller, head: &Parts) -> Result<Response> {
     if head.method != Method::GET {
         return Ok((StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n").into_response());
     }
+
     if path == "/version" {
         let versions = json!({"etcdserver": VERSION, "etcdcluster": VERSION, "storage": VERSION});
         return Ok(json_response(StatusCode::OK, versions.to_string()));
     }
+
     let call = caller.open_call(head).await?;
-    let has =
-        |word: &str| head.uri.query().is_some_and(|query| query.split('&').any(|it| it == word));
     if path == "/health" {
-        let reason = unhealthy_reason(&call, has).await.unwrap_or_default();
+        let reason = unhealthy_reason(&call, head).await.unwrap_or_default();
         let health = json!({"health": reason.is_empty().to_string(), "reason": reason});
         return Ok(health_response(reason.is_empty(), health.to_string()));
     }
-    let mut is_well = true;
-    let mut lines = String::new();
-    for (name, serializable) in checks.iter().filter(|it| !has(&format!("exclude={}", it.0))) {
-        let read = probe_read(&call, *serializable).await;
-        is_well &= read.is_ok();
-        lines += &match read {
-            Ok(()) => format!("[+]{name} ok\n"),
-            Err(error) => format!("[-]{name} failed: {error}\n"),
-        };
+
+    let mut is_healthy = true;
+    let mut report = String::new();
+    for ReadCheck { name, serializable } in checks {
+        if has_parameter(head, &format!("exclude={name}")) {
+            continue;
+        }
+        match probe_read(&call, *serializable).await {
+            Ok(()) => report += &format!("[+]{name} ok\n"),
+            Err(error) => {
+                is_healthy = false;
+                report += &format!("[-]{name} failed: {error}\n");
+            }
+        }
     }
-    let text = match (is_well, has("verbose") || has("verbose=true")) {
-        (true, true) => lines + "ok\n",
-        (true, false) => "ok\n".into(),
-        (false, _) => lines,
-    };
-    Ok(health_response(is_well, text))
+
+    if is_healthy {
+        let is_verbose = has_parameter(head, "verbose") || has_parameter(head, "verbose=true");
+        if !is_verbose {
+            report.clear();
+        }
+        report += "ok\n";
+    }
+    Ok(health_response(is_healthy, report))
 }
 
-/// Returns the reason why the tenant is not healthy. `has` looks for a parameter of the query.
-async fn unhealthy_reason(call: &EtcdCall, has: impl Fn(&str) -> bool) -> Option<String> {
-    let serializable = has("serializable=true");
+/// Returns whether the query string contains exactly `parameter`, such as `verbose` or `exclude=NOSPACE`.
+fn has_parameter(head: &Parts, parameter: &str) -> bool {
+    head.uri.query().is_some_and(|query| query.split('&').any(|pair| pair == parameter))
+}
+
+/// Returns why the tenant is unhealthy, in etcd's words, or `None` if it is healthy.
+async fn unhealthy_reason(call: &EtcdCall, head: &Parts) -> Option<String> {
+    let serializable = has_parameter(head, "serializable=true");
     if !serializable && call.service.is_leaderless(call.tenant) {
         return Some("RAFT NO LEADER".into());
     }
-    // Unlike the list of alarms, the status needs no leader.
+
+    // Alarms are read from the status because, unlike the list of alarms, it needs no leader.
     if let Ok((skerry_etcd::Response::Status(status), _)) =
         call.execute(Request::Status(Default::default())).await
-        && let Some(alarm) = ["CORRUPT", "NOSPACE"].into_iter().find(|alarm| {
-            status.errors.iter().any(|it| it.contains(alarm)) && !has(&format!("exclude={alarm}"))
-        })
     {
-        return Some(format!("ALARM {alarm}"));
+        for alarm in ["CORRUPT", "NOSPACE"] {
+            let is_raised = status.errors.iter().any(|error| error.contains(alarm));
+            if is_raised && !has_parameter(head, &format!("exclude={alarm}")) {
+                return Some(format!("ALARM {alarm}"));
+            }
+        }
     }
+
     probe_read(call, serializable).await.err().map(|error| format!("RANGE ERROR:{error}"))
 }
 
+/// Checks that the tenant can serve a minimal read.
 async fn probe_read(call: &EtcdCall, serializable: bool) -> Result<()> {
     let range =
         RangeRequest { key: "\0".into(), count_only: true, serializable, ..Default::default() };
-    call.execute(Request::Range(range)).await.map(drop)
+    call.execute(Request::Range(range)).await?;
+    Ok(())
 }
 
-fn health_response(is_well: bool, text: String) -> Response {
-    (if is_well { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, text).into_response()
+fn health_response(is_healthy: bool, text: String) -> Response {
+    let status = if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    (status, text).into_response()
 }

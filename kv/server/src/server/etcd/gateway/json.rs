@@ -1,7 +1,8 @@
-//! Converts JSON to encoded protobuf by descriptors, for the gateway. It builds no tree in between, whose
-//! memory could be a hundred times that of the text.
+//! Converts the gateway's JSON requests to encoded protobuf, using the message descriptors. It builds no intermediate
+//! tree, which could take a hundred times the memory of the text.
 //!
-//! The rules are protobuf's, with etcd's options: the names of the `.proto` files, and no error for an unknown field.
+//! It follows protobuf's JSON mapping with etcd's options: fields have the names of the `.proto` files, and unknown
+//! fields are ignored.
 
 use std::fmt;
 
@@ -14,10 +15,10 @@ use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqA
 
 use super::schema::SCHEMA;
 
-/// Up to here, a double holds every integer.
+/// An `f64` represents every integer below this value exactly.
 const SAFE_INTEGER_MAX: f64 = (1_u64 << 53) as f64;
 
-/// Encodes the first value in `json` as the message called `name`. No value at all is an empty message.
+/// Encodes the first value in `json` as the message type `name`. Empty input gives an empty message.
 pub(super) fn parse(name: &str, json: &[u8]) -> serde_json::Result<Vec<u8>> {
     if json.trim_ascii().is_empty() {
         return Ok(Vec::new());
@@ -26,6 +27,16 @@ pub(super) fn parse(name: &str, json: &[u8]) -> serde_json::Result<Vec<u8>> {
         .deserialize_any(MessageVisitor(&SCHEMA.messages[name]))
 }
 
+/// A part of a message that the JSON may set only once.
+#[derive(PartialEq)]
+enum FieldSlot {
+    /// An ordinary field, by its number.
+    Field(i32),
+    /// All fields of a `oneof`, by its index.
+    Oneof(i32),
+}
+
+/// Encodes a JSON object as the message with this descriptor.
 struct MessageVisitor(&'static DescriptorProto);
 
 impl<'de> Visitor<'de> for MessageVisitor {
@@ -35,54 +46,61 @@ impl<'de> Visitor<'de> for MessageVisitor {
         formatter.write_str("an object")
     }
 
-    /// serde's own error would repeat the text, however long it is.
+    /// Rejects a string. serde's default error would quote the string, however long it is.
     fn visit_str<E: de::Error>(self, _: &str) -> Result<Vec<u8>, E> {
         Err(E::custom("expected an object"))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Vec<u8>, A::Error> {
         let mut out = Vec::new();
-        let mut seen = Vec::new();
+        let mut filled_slots = Vec::new();
         while let Some(name) = map.next_key::<String>()? {
             let mut fields = self.0.field.iter();
-            let Some(field) = fields.find(|it| it.name() == name || it.json_name() == name) else {
+            let Some(field) =
+                fields.find(|field| field.name() == name || field.json_name() == name)
+            else {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
-            let before = out.len();
+
+            let previous_length = out.len();
             let is_list = field.label() == Label::Repeated;
-            map.next_value_seed(Value { field, is_list, out: &mut out })?;
-            let place = field.oneof_index.ok_or(field.number());
-            if out.len() > before {
-                if seen.contains(&place) {
+            map.next_value_seed(FieldVisitor { field, is_list, out: &mut out })?;
+
+            // A value that encodes nothing, such as `null`, does not count as setting the field.
+            let slot = field.oneof_index.map_or(FieldSlot::Field(field.number()), FieldSlot::Oneof);
+            if out.len() > previous_length {
+                if filled_slots.contains(&slot) {
                     return Err(de::Error::custom(format!(
                         "{name} conflicts with an earlier field"
                     )));
                 }
-                seen.push(place);
+                filled_slots.push(slot);
             }
         }
         Ok(out)
     }
 }
 
-/// Appends a field to `out`.
-struct Value<'a> {
+/// Encodes a JSON value as `field`, and appends it to `out`.
+struct FieldVisitor<'a> {
     field: &'static FieldDescriptorProto,
+    /// Whether an array is expected. This is false for the elements of a repeated field.
     is_list: bool,
     out: &'a mut Vec<u8>,
 }
 
-impl Value<'_> {
-    /// Returns the type of a single value, if one is expected.
+impl FieldVisitor<'_> {
+    /// Returns the expected type of the value, or `None` if an array is expected.
     fn kind(&self) -> Option<Type> {
-        (!self.is_list).then(|| self.field.r#type())
+        if self.is_list { None } else { Some(self.field.r#type()) }
     }
 
     fn invalid<E: de::Error>(&self) -> E {
         E::custom(format!("invalid value for the field {}", self.field.name()))
     }
 
+    /// Appends the field. `number` is the value of a varint field, or else the length of `content`.
     fn put<E>(self, wire_type: WireType, number: u64, content: &[u8]) -> Result<(), E> {
         encode_key(self.field.number() as u32, wire_type, self.out);
         encode_varint(number, self.out);
@@ -95,7 +113,7 @@ impl Value<'_> {
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Value<'_> {
+impl<'de> DeserializeSeed<'de> for FieldVisitor<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
@@ -103,13 +121,14 @@ impl<'de> DeserializeSeed<'de> for Value<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Value<'_> {
+impl<'de> Visitor<'de> for FieldVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(self.field.name())
     }
 
+    /// Handles `null`, which leaves a field unset but is not allowed in an array.
     fn visit_unit<E: de::Error>(self) -> Result<(), E> {
         let is_element = self.field.label() == Label::Repeated && !self.is_list;
         if is_element { Err(self.invalid()) } else { Ok(()) }
@@ -156,8 +175,13 @@ impl<'de> Visitor<'de> for Value<'_> {
             }
             Some(Type::Enum) => {
                 let mut values = SCHEMA.enums[self.field.type_name()].value.iter();
-                values.find(|it| it.name() == text).map_or(Ok(()), |it| self.visit_i32(it.number()))
+                match values.find(|value| value.name() == text) {
+                    Some(value) => self.visit_i32(value.number()),
+                    // An unknown enum name is ignored, like an unknown field.
+                    None => Ok(()),
+                }
             }
+            // Numbers may be quoted. Any other text becomes NaN, which `visit_f64` rejects.
             _ => match text.parse() {
                 Ok(integer) => self.visit_i128(integer),
                 Err(_) => self.visit_f64(text.parse().unwrap_or(f64::NAN)),
@@ -166,8 +190,8 @@ impl<'de> Visitor<'de> for Value<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        let Value { field, is_list: true, out } = self else { return Err(self.invalid()) };
-        while list.next_element_seed(Value { field, is_list: false, out })?.is_some() {}
+        let FieldVisitor { field, is_list: true, out } = self else { return Err(self.invalid()) };
+        while list.next_element_seed(FieldVisitor { field, is_list: false, out })?.is_some() {}
         Ok(())
     }
 

@@ -1,7 +1,8 @@
-//! Turns the responses of a stream into lines of JSON, for the gateway.
+//! Converts the responses of a stream into lines of JSON for the gateway.
 //!
-//! Some clients take each chunk of the body for one response. So responses that share a frame are split, and the parts
-//! of a large watch response are joined. Only if there is no memory for that does a line span several chunks.
+//! Some clients treat each chunk of the HTTP body as one response. Responses that share a frame are therefore split,
+//! and the parts of a large watch response are joined. A line spans several chunks only if there is no memory to join
+//! them.
 
 use std::sync::Arc;
 
@@ -15,38 +16,43 @@ use super::{MALFORMED, printer};
 
 const LINE_START: &[u8] = b"{\"result\":";
 const LINE_END: &[u8] = b"}\n";
-/// How the JSON of a later part begins, and how that of every part ends: the events are the last field.
+/// The JSON of every part of a watch response but the first begins with this text.
 const EVENTS_START: &[u8] = b"{\"events\":[";
+/// The JSON of every part ends with this text, because the events are the last field.
 const EVENTS_END: &[u8] = b"]}";
 
-/// Returns the chunks for `frames`, whose messages have the type `name`.
+/// Converts `frames`, whose messages have the type `type_name`, into the chunks of an HTTP body.
 pub(super) fn lines(
     call: Arc<AdmittedCall>,
-    name: &'static str,
+    type_name: &'static str,
     frames: MessageStream,
 ) -> MessageStream {
-    let lines = JsonLineEncoder { call, name, frames, frame: Bytes::new(), remaining_bytes: 0 };
-    Box::pin(stream::try_unfold(lines, |mut lines| async {
-        Ok(lines.next().await?.map(|chunk| (chunk, lines)))
+    let encoder =
+        JsonLineEncoder { call, type_name, frames, frame: Bytes::new(), remaining_bytes: 0 };
+    Box::pin(stream::try_unfold(encoder, |mut encoder| async {
+        Ok(encoder.next().await?.map(|chunk| (chunk, encoder)))
     }))
 }
 
+/// The state of the conversion of one response stream.
 struct JsonLineEncoder {
     call: Arc<AdmittedCall>,
-    name: &'static str,
+    type_name: &'static str,
     frames: MessageStream,
-    /// The rest of the last frame.
+    /// The unread bytes of the current frame.
     frame: Bytes,
-    /// What is left of the current message.
+    /// The number of unread bytes of the current message, or 0 between messages.
     remaining_bytes: usize,
 }
 
 impl JsonLineEncoder {
+    /// Returns the next chunk of the body, or `None` at the end of the stream.
     async fn next(&mut self) -> Result<Option<Bytes>> {
         let is_first = self.remaining_bytes == 0;
         let Some(mut part) = self.next_part().await? else { return Ok(None) };
+
         if is_first && self.remaining_bytes > 0 {
-            // Most of the budget must stay free, because the further parts need their memory from it too.
+            // Join the parts only if most of the budget stays free, because the remaining parts reserve from it too.
             let length = part.len() + self.remaining_bytes;
             let mut memory = self.call.response_memory();
             if memory.can_spare(length) && memory.try_resize(length) {
@@ -55,42 +61,50 @@ impl JsonLineEncoder {
         }
 
         let text = self.print(&part, is_first).ok_or(MALFORMED)?;
-        // The text is sent in any case. Without memory of its own it keeps that of the part.
+
+        // The text is always sent. If no memory can be reserved for it, it holds on to the part's reservation.
         let mut memory = self.call.response_memory();
-        let kept = (!memory.try_resize(text.len())).then_some(part);
-        Ok(Some(self.call.track_outgoing(text, (memory, kept))))
+        let retained_part = (!memory.try_resize(text.len())).then_some(part);
+        Ok(Some(self.call.track_outgoing(text, (memory, retained_part))))
     }
 
-    /// Returns a message without its gRPC header, or as much of it as one frame has.
+    /// Returns as much of the current message as one frame contains, without the gRPC header.
     async fn next_part(&mut self) -> Result<Option<Bytes>> {
         if self.frame.is_empty() {
             let Some(frame) = self.frames.try_next().await? else { return Ok(None) };
             self.frame = frame;
         }
+
         if self.remaining_bytes == 0 {
             self.remaining_bytes =
                 self.frame.get(1..GRPC_HEADER_BYTES).ok_or(MALFORMED)?.get_u32() as usize;
             self.frame.advance(GRPC_HEADER_BYTES);
         }
+
         let part = self.frame.split_to(self.frame.len().min(self.remaining_bytes));
         self.remaining_bytes -= part.len();
         Ok(Some(part))
     }
 
-    /// Returns the whole message that begins with `first`.
+    /// Reads the remaining parts of the message that begins with `first`, and returns the whole message.
     async fn join(&mut self, first: Bytes, memory: Reservation) -> Result<Bytes> {
         let mut message = Vec::with_capacity(first.len() + self.remaining_bytes);
         message.extend_from_slice(&first);
+        // Release the memory of the first part before waiting for the others.
         drop(first);
+
         while self.remaining_bytes > 0 {
             message.extend_from_slice(&self.next_part().await?.ok_or(MALFORMED)?);
         }
         Ok(self.call.track_outgoing(message, memory))
     }
 
+    /// Prints a part so that the texts of all parts form one line with a single array of events. Returns `None` if the
+    /// part is malformed.
     fn print(&self, part: &[u8], is_first: bool) -> Option<Vec<u8>> {
         let mut object = Vec::new();
-        printer::print(self.name, part, &mut object)?;
+        printer::print(self.type_name, part, &mut object)?;
+
         let (start, middle) = if is_first {
             (LINE_START, &object[..])
         } else {

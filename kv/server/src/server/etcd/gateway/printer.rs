@@ -1,5 +1,5 @@
-//! Converts encoded protobuf to JSON by descriptors, for the gateway. The message may come in pieces that end anywhere,
-//! so a large response is never in memory as a whole.
+//! Converts the gateway's protobuf responses to JSON, using the message descriptors. A message may arrive in chunks
+//! that are split at any byte, so a large response never has to be in memory as a whole.
 //!
 //! It relies on prost's encoding, which leaves out defaults and keeps the elements of a list together.
 
@@ -13,31 +13,34 @@ use prost_types::{DescriptorProto, FieldDescriptorProto};
 
 use super::schema::SCHEMA;
 
-/// A field begins with two varints.
+/// The maximum size of the two varints that begin a field: its key, and its value or length.
 const PREFIX_BYTES_MAX: usize = 20;
 
-/// Appends the whole message called `name` as JSON. Returns `None` if it is malformed.
+/// Appends the JSON for a complete message of the type `name`. Returns `None` if the message is malformed.
 pub(super) fn print(name: &str, message: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let mut printer = JsonPrinter::new(name, message.len(), out);
     printer.print(message, out)?;
     printer.is_done().then_some(())
 }
 
-/// Prints one message. Its methods return `None` if that is malformed.
+/// Prints one message incrementally. Its methods return `None` if the message is malformed.
 pub(super) struct JsonPrinter {
     /// The messages that have begun and not ended, the outermost first.
     stack: Vec<OpenMessage>,
-    /// The number of bytes that are printed.
+    /// The number of input bytes that have been consumed.
     offset: usize,
-    /// The offset at which the content of a field of bytes ends, while that is being printed.
+    /// While a `bytes` field is being printed, the offset at which its content ends.
     content_end: Option<usize>,
-    /// The end of the previous piece, which could not be printed without the next one.
+    /// The tail of the previous chunk, which could not be printed without more input.
     leftover: Vec<u8>,
 }
 
+/// A message whose opening brace has been printed, but not yet its closing brace.
 struct OpenMessage {
     descriptor: &'static DescriptorProto,
+    /// The input offset at which the message ends.
     end: usize,
+    /// The most recently printed field, which determines the punctuation before the next one.
     previous: Option<&'static FieldDescriptorProto>,
 }
 
@@ -53,17 +56,17 @@ impl JsonPrinter {
     }
 
     /// Appends the text for the next bytes of the message.
-    pub(super) fn print(&mut self, piece: &[u8], out: &mut Vec<u8>) -> Option<()> {
+    pub(super) fn print(&mut self, chunk: &[u8], out: &mut Vec<u8>) -> Option<()> {
         let mut joined = std::mem::take(&mut self.leftover);
         let mut input = if joined.is_empty() {
-            piece
+            chunk
         } else {
-            joined.extend_from_slice(piece);
+            joined.extend_from_slice(chunk);
             &joined
         };
 
         while let Some(message) = self.stack.last() {
-            let printed = match self.content_end {
+            let consumed_bytes = match self.content_end {
                 Some(end) if end == self.offset => {
                     out.push(b'"');
                     self.content_end = None;
@@ -78,18 +81,19 @@ impl JsonPrinter {
                 }
                 None => self.print_field(input, out)?,
             };
-            if printed == 0 {
+
+            if consumed_bytes == 0 {
                 self.leftover = input.to_vec();
                 return Some(());
             }
-            self.offset += printed;
-            input = &input[printed..];
+            self.offset += consumed_bytes;
+            input = &input[consumed_bytes..];
         }
         input.is_empty().then_some(())
     }
 
-    /// Prints the next field, or the beginning of one that may be large. Returns the number of bytes that it has used,
-    /// which is 0 if it needs more.
+    /// Prints the next field. Nested messages and `bytes` fields may be large, so they are only opened here. Returns
+    /// the number of bytes consumed, which is 0 if more input is needed.
     fn print_field(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
         let message = self.stack.last_mut()?;
         if input.len() < PREFIX_BYTES_MAX.min(message.end - self.offset) {
@@ -127,7 +131,7 @@ impl JsonPrinter {
                 print_scalar(field, number, &rest[..content_bytes], out)?;
                 Some(prefix_bytes + content_bytes)
             }
-            // A store of a later version may have made it.
+            // Skip an unknown field, which a store of a later version may have sent.
             None => Some(prefix_bytes + content_bytes),
         }
     }
@@ -139,7 +143,7 @@ impl OpenMessage {
         OpenMessage { descriptor: &SCHEMA.messages[name], end, previous: None }
     }
 
-    /// Prints all that comes between the previous value and one of `field`.
+    /// Prints the punctuation and, unless it continues a list, the name that precede a value of `field`.
     fn begin_field(
         &mut self,
         field: &'static FieldDescriptorProto,
@@ -158,6 +162,7 @@ impl OpenMessage {
         write!(out, "\"{}\":{bracket}", field.name()).ok()
     }
 
+    /// Closes the array of the previous field, if that field is repeated.
     fn end_list(&self, out: &mut Vec<u8>) {
         if self.previous.is_some_and(|previous| previous.label() == Label::Repeated) {
             out.push(b']');
@@ -165,14 +170,15 @@ impl OpenMessage {
     }
 }
 
-/// Prints a part of a field of bytes, of which `bytes_left` are not printed yet. Returns the size of the part.
+/// Prints the available content of a `bytes` field that has `bytes_left` to go. Returns the number of bytes consumed.
 fn print_content(input: &[u8], bytes_left: usize, out: &mut Vec<u8>) -> usize {
-    // Base64 pads any part that is not a multiple of three bytes.
+    // Base64 pads input that is not a multiple of three bytes, and padding is valid only at the end.
     let length = if input.len() >= bytes_left { bytes_left } else { input.len() / 3 * 3 };
     out.extend_from_slice(STANDARD.encode(&input[..length]).as_bytes());
     length
 }
 
+/// Prints a string from `content`, or any other scalar from `number`. Protobuf's JSON mapping quotes 64-bit integers.
 fn print_scalar(
     field: &FieldDescriptorProto,
     number: u64,
@@ -187,7 +193,7 @@ fn print_scalar(
         Type::Bool => write!(out, "{}", number != 0).ok(),
         Type::Enum => {
             let mut values = SCHEMA.enums[field.type_name()].value.iter();
-            match values.find(|it| it.number() == number as i32) {
+            match values.find(|value| value.number() == number as i32) {
                 Some(value) => write!(out, "\"{}\"", value.name()).ok(),
                 None => write!(out, "{}", number as i32).ok(),
             }
@@ -222,13 +228,13 @@ mod tests {
         let expected =
             format!(r#"{{"header":{{}},"kvs":[{pair},{pair}],"more":true,"count":"300"}}"#);
 
-        for piece_bytes in 1..=message.len() {
+        for chunk_bytes in 1..=message.len() {
             let mut text = Vec::new();
             let mut printer =
                 JsonPrinter::new(".etcdserverpb.RangeResponse", message.len(), &mut text);
-            for piece in message.chunks(piece_bytes) {
+            for chunk in message.chunks(chunk_bytes) {
                 assert!(!printer.is_done());
-                printer.print(piece, &mut text).unwrap();
+                printer.print(chunk, &mut text).unwrap();
             }
             assert!(printer.is_done());
             assert_eq!(String::from_utf8(text).unwrap(), expected);

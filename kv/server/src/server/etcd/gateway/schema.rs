@@ -1,4 +1,4 @@
-//! The gateway's paths, and the descriptors of the messages that `json` converts.
+//! Maps the gateway's paths to gRPC methods, and holds the protobuf descriptors that `json` and `printer` use.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -7,7 +7,7 @@ use prost::Message as _;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet, MethodDescriptorProto};
 
-/// Returns the path of the gRPC method that etcd's gateway has at `path`.
+/// Returns the gRPC method for a path of the gateway, or `None` if the path is not part of the API.
 pub(super) fn grpc_path(path: &str) -> Option<&'static str> {
     Some(match path.strip_prefix("/v3/").or(path.strip_prefix("/v3beta/"))? {
         "kv/range" => "/etcdserverpb.KV/Range",
@@ -37,7 +37,7 @@ pub(super) fn grpc_path(path: &str) -> Option<&'static str> {
         "election/leader" => "/v3electionpb.Election/Leader",
         "election/observe" => "/v3electionpb.Election/Observe",
         "election/resign" => "/v3electionpb.Election/Resign",
-        // These are refused.
+        // The remaining methods are unsupported. They are mapped so that clients get a specific error.
         "maintenance/snapshot" => "/etcdserverpb.Maintenance/Snapshot",
         "maintenance/downgrade" => "/etcdserverpb.Maintenance/Downgrade",
         "auth/authenticate" => "/etcdserverpb.Auth/Authenticate",
@@ -47,7 +47,7 @@ pub(super) fn grpc_path(path: &str) -> Option<&'static str> {
     })
 }
 
-/// Methods by their gRPC paths, and types by their full names.
+/// The descriptors of etcd's API. Methods are indexed by gRPC path, and types by fully qualified name.
 #[derive(Default)]
 pub(super) struct Schema {
     pub(super) methods: BTreeMap<String, MethodDescriptorProto>,
@@ -58,29 +58,42 @@ pub(super) struct Schema {
 pub(super) static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
     let files = FileDescriptorSet::decode(skerry_proto::FILE_DESCRIPTOR_SET);
     let mut schema = Schema::default();
-    for file in files.expect("the build has encoded them").file {
+    for file in files.expect("the build script encodes valid descriptors").file {
         let package = file.package.unwrap_or_default();
-        if !["etcdserverpb", "v3lockpb", "v3electionpb"].contains(&&*package) {
+        if !matches!(package.as_str(), "etcdserverpb" | "v3lockpb" | "v3electionpb") {
             continue;
         }
+
         for service in &file.service {
-            let path = |name| format!("/{package}.{}/{name}", service.name());
-            schema.methods.extend(service.method.iter().map(|it| (path(it.name()), it.clone())));
+            for method in &service.method {
+                let path = format!("/{package}.{}/{}", service.name(), method.name());
+                schema.methods.insert(path, method.clone());
+            }
         }
         schema.add(&format!(".{package}"), &file.message_type, &file.enum_type);
     }
-    // Our definition has bytes there, so that watchers can share them.
-    let response = schema.messages.get_mut(".etcdserverpb.WatchResponse");
-    let events = response.and_then(|it| it.field.iter_mut().find(|it| it.name() == "events"));
-    let events = events.expect("the definition has this field");
+
+    // Our `.proto` file declares watch events as bytes, so that watchers can share encoded events. JSON needs their
+    // real type.
+    let response =
+        schema.messages.get_mut(".etcdserverpb.WatchResponse").expect("WatchResponse is defined");
+    let events = response
+        .field
+        .iter_mut()
+        .find(|field| field.name() == "events")
+        .expect("WatchResponse has an events field");
     events.set_type(Type::Message);
     events.type_name = Some(".etcdserverpb.Event".into());
     schema
 });
 
 impl Schema {
+    /// Registers the types of the package or message `scope`, including nested types.
     fn add(&mut self, scope: &str, messages: &[DescriptorProto], enums: &[EnumDescriptorProto]) {
-        self.enums.extend(enums.iter().map(|it| (format!("{scope}.{}", it.name()), it.clone())));
+        for descriptor in enums {
+            self.enums.insert(format!("{scope}.{}", descriptor.name()), descriptor.clone());
+        }
+
         for message in messages {
             let name = format!("{scope}.{}", message.name());
             self.add(&name, &message.nested_type, &message.enum_type);
