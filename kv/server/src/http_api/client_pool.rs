@@ -1,5 +1,7 @@
-//! The clients with which the HTTP API calls the cluster. Each caller has its own, with their connections. So the
-//! requests of all of a caller's connections travel in batches, and one that a store holds back delays no other caller.
+//! The clients with which the HTTP API calls the cluster.
+//!
+//! Each caller has its own clients and store connections. Requests from all HTTP connections of one caller can
+//! therefore be batched, and a caller that a store throttles delays no other caller.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -22,21 +24,23 @@ use tonic::metadata::AsciiMetadataValue;
 use super::reply::{Refusal, Result, quote_truncated};
 use crate::config::address::local_dial_address;
 
-/// Beyond this many clients, new callers are told apart only by their certificates, and no longer by their addresses.
+/// Beyond this many cached callers, new callers are distinguished only by certificate, and no longer by address.
 const ADDRESSES_MAX: usize = 32;
-/// A client that was unused for this long is dropped when the next one is made.
+/// A client that has been unused for this long is dropped when the next one is created.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a keyspace is taken to stay enabled and to keep its name.
+/// How long a keyspace is assumed to stay enabled and to keep its name.
 const KEYSPACE_CACHE_TTL: Duration = Duration::from_secs(2);
 
+/// Creates and caches the clients of each caller.
 pub(super) struct ClientPool {
-    /// Of the scheduler in this process.
+    /// The address of the scheduler in this process.
     address: String,
     dialer: Dialer,
-    /// With the default keyspace.
+    /// The scheduler client and the cluster's default keyspace, which the first request initializes.
     cluster: OnceCell<(Arc<SchedulerClient>, Option<KeyspaceId>)>,
+    /// The streaming client and the unary client of each caller.
     clients: Mutex<CallerCache<[Client; 2]>>,
-    /// With the time of the lookup.
+    /// The id of each keyspace by name, with the time at which it was looked up.
     keyspaces: Mutex<BTreeMap<String, (KeyspaceId, Duration)>>,
 }
 
@@ -44,7 +48,7 @@ impl ClientPool {
     pub(super) fn new(config: &SchedulerConfig, security: &Security) -> ClientPool {
         let dialer = security.impersonating_dialer();
         ClientPool {
-            // A certificate need not name the loopback.
+            // With TLS, use the advertised address, because the certificate may not cover the loopback address.
             address: if dialer.is_tls() {
                 config.advertised_address().into()
             } else {
@@ -52,37 +56,40 @@ impl ClientPool {
             },
             dialer,
             cluster: OnceCell::new(),
-            clients: Mutex::new(CallerCache(BTreeMap::new())),
+            clients: Mutex::new(CallerCache { entries: BTreeMap::new() }),
             keyspaces: Mutex::default(),
         }
     }
 
-    /// Returns two clients with the rights of `peer`: one uses streams, the other single calls. They retry until their
-    /// deadlines, which the caller must set.
+    /// Returns two clients with the permissions of `peer`: the first uses streams, and the second unary calls. They
+    /// retry until their deadlines, which the caller must set.
     pub(super) async fn clients(&self, peer: &Peer, keyspace: Option<&str>) -> Result<[Client; 2]> {
-        let (scheduler, default) =
+        let (scheduler, default_keyspace) =
             self.cluster.get_or_try_init(|| Box::pin(self.connect())).await?;
-        let keyspace = match (keyspace, default) {
-            (None, _) => *default,
+        let keyspace = match (keyspace, default_keyspace) {
+            (None, _) => *default_keyspace,
             (Some(name), Some(_)) => Some(Box::pin(self.keyspace(scheduler, name)).await?),
             (Some(_), None) => {
-                let sentence = "only a cluster of API version 2 has keyspaces";
-                return Err(Refusal::new(StatusCode::FORBIDDEN, sentence));
+                let message = "only a cluster of API version 2 has keyspaces";
+                return Err(Refusal::new(StatusCode::FORBIDDEN, message));
             }
         };
-        let new = |identity: AsciiMetadataValue| {
-            [GrpcOptions::STREAM, GrpcOptions::UNARY].map(|way| {
-                let transport =
-                    GrpcTransport::new(scheduler.clone(), way).on_behalf_of(identity.clone());
+
+        let create_clients = |identity: AsciiMetadataValue| {
+            [GrpcOptions::STREAM, GrpcOptions::UNARY].map(|grpc_options| {
+                let transport = GrpcTransport::new(scheduler.clone(), grpc_options)
+                    .on_behalf_of(identity.clone());
                 let options = Options::default().with_timeout(Duration::MAX);
                 Client::new(Arc::new(transport), None).with_options(options)
             })
         };
+
         let mut clients = self.clients.lock();
-        let both = clients.get(peer, peer.ip(), SystemClock.monotonic(), new);
-        Ok(both.each_ref().map(|client| client.in_keyspace(keyspace)))
+        let pair = clients.get(peer, peer.ip(), SystemClock.monotonic(), create_clients);
+        Ok(pair.each_ref().map(|client| client.in_keyspace(keyspace)))
     }
 
+    /// Connects to the scheduler, and looks up the default keyspace, which exists only with API version 2.
     async fn connect(&self) -> Result<(Arc<SchedulerClient>, Option<KeyspaceId>)> {
         let addresses = std::slice::from_ref(&self.address);
         let scheduler =
@@ -92,50 +99,61 @@ impl ClientPool {
         Ok((scheduler, keyspace))
     }
 
+    /// Returns the id of the enabled keyspace called `name`.
     async fn keyspace(&self, scheduler: &SchedulerClient, name: &str) -> Result<KeyspaceId> {
         let now = SystemClock.monotonic();
-        if let Some((id, _)) =
-            self.keyspaces.lock().get(name).filter(|(_, at)| now < *at + KEYSPACE_CACHE_TTL)
+        if let Some((id, cached_at)) = self.keyspaces.lock().get(name)
+            && now < *cached_at + KEYSPACE_CACHE_TTL
         {
             return Ok(*id);
         }
+
         let id = match scheduler.keyspace(name).await {
-            Ok(found) => found.id.filter(|_| found.state() == KeyspaceState::Enabled),
+            Ok(keyspace) => keyspace.id.filter(|_| keyspace.state() == KeyspaceState::Enabled),
             Err(SchedulerError::Refused(_)) => None,
-            Err(failure) => return Err(Error::from(failure).into()),
+            Err(error) => return Err(Error::from(error).into()),
         };
-        // Not 404, which would pass for a missing key.
+        // The status is not 404, which a client would mistake for a missing key.
         let id = id.and_then(|id| KeyspaceId::try_from(id).ok()).ok_or_else(|| {
             Refusal::new(
                 StatusCode::FORBIDDEN,
                 format!("no enabled keyspace is called {}", quote_truncated(name)),
             )
         })?;
+
         self.keyspaces.lock().insert(name.to_string(), (id, now));
         Ok(id)
     }
 }
 
-/// A value for each identity, with the time of its last use.
-struct CallerCache<T>(BTreeMap<AsciiMetadataValue, (T, Duration)>);
+/// Caches a value for each caller.
+struct CallerCache<T> {
+    /// The value for each identity, with the time of its last use.
+    entries: BTreeMap<AsciiMetadataValue, (T, Duration)>,
+}
 
 impl<T> CallerCache<T> {
+    /// Returns the value for `peer` at `ip`. If there is none, evicts idle entries and creates it.
     fn get(
         &mut self,
         peer: &Peer,
         ip: IpAddr,
         now: Duration,
-        new: impl FnOnce(AsciiMetadataValue) -> T,
+        create: impl FnOnce(AsciiMetadataValue) -> T,
     ) -> &T {
         let mut identity = peer.identity_with_address((ip, 0).into());
-        if !self.0.contains_key(&identity) {
-            self.0.retain(|_, (_, used)| now < *used + IDLE_TIMEOUT);
-            if self.0.len() >= ADDRESSES_MAX {
+        if !self.entries.contains_key(&identity) {
+            self.entries.retain(|_, (_, last_used)| now < *last_used + IDLE_TIMEOUT);
+            if self.entries.len() >= ADDRESSES_MAX {
                 identity = peer.identity_with_address((Ipv4Addr::UNSPECIFIED, 0).into());
             }
         }
-        let (value, used) = self.0.entry(identity).or_insert_with_key(|it| (new(it.clone()), now));
-        *used = now;
+
+        let (value, last_used) = self
+            .entries
+            .entry(identity)
+            .or_insert_with_key(|identity| (create(identity.clone()), now));
+        *last_used = now;
         value
     }
 }
@@ -150,16 +168,18 @@ mod tests {
     fn many_addresses_share_a_client_but_two_certificates_never_do() {
         let config =
             SecurityConfig { client_names: vec!["a".into(), "b".into()], ..Default::default() };
-        let mut clients = CallerCache(BTreeMap::new());
+        let mut clients = CallerCache { entries: BTreeMap::new() };
         let mut get = |name, host, now| {
             let peer = Peer::from_name(name, &config).unwrap();
-            clients.get(&peer, [10, 0, 0, host].into(), now, |it| it).clone()
+            clients.get(&peer, [10, 0, 0, host].into(), now, |identity| identity).clone()
         };
-        (0..100).for_each(|host| drop(get("a", host, Duration::ZERO)));
+        for host in 0..100 {
+            get("a", host, Duration::ZERO);
+        }
         assert_eq!(get("a", 1, Duration::ZERO), "10.0.0.1:0 cn=61");
         assert_eq!(get("a", 99, Duration::ZERO), "0.0.0.0:0 cn=61");
         assert_eq!(get("b", 99, IDLE_TIMEOUT / 2), "0.0.0.0:0 cn=62");
         assert_eq!(get("a", 99, IDLE_TIMEOUT), "10.0.0.99:0 cn=61");
-        assert_eq!(clients.0.len(), 2);
+        assert_eq!(clients.entries.len(), 2);
     }
 }

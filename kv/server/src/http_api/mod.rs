@@ -1,16 +1,17 @@
-//! Keys over HTTP: `/kv/` on the port of every scheduler, as a thin layer over [`skerry_client`]. `docs/use/http.md` is
-//! the guide, and `openapi.json` the contract.
+//! The HTTP API for keys, served under `/kv/` on every scheduler's port as a thin layer over [`skerry_client`].
+//! `docs/use/http.md` is the guide, and `openapi.json` is the specification.
 //!
-//! 1. The port has checked the caller's role, and refused foreign web sites.
-//! 2. The body is read within the caller's share of memory. All further steps run on other threads than timestamps do.
-//! 3. `request` and `txn_plan` parse it. `client_pool` returns a client that calls the stores with the caller's identity.
-//! 4. `operations` runs it. The size of a value is not known before it is read, so memory is reserved for a small one
-//!    and the stores are told that limit. If they refuse, the request starts over with more.
-//! 5. The `reply` keeps its memory until it is sent.
+//! 1. The port checks the caller's role, and rejects cross-site requests.
+//! 2. The body is read within the caller's share of memory. All further steps run on a separate runtime, so that they
+//!    do not delay the scheduler's timestamp requests.
+//! 3. `request` and `txn_plan` parse the request. `client_pool` provides a client with the caller's identity.
+//! 4. `operations` executes the request. The size of a value is unknown until it is read, so the first attempt
+//!    reserves little memory and passes that limit to the stores. If they refuse, it is retried with a higher limit.
+//! 5. The `reply` keeps its memory reserved until it is sent.
 //!
-//! A `watch` takes the place of steps 4 and 5, and sends [`watch_messages`] until its caller goes.
+//! A `watch` replaces steps 4 and 5, and sends [`watch_messages`] until its caller disconnects.
 //!
-//! A read ends when its caller goes. A write runs to its end, so that it leaves no locks behind.
+//! A read is cancelled when its caller disconnects. A write runs to completion, so that it leaves no locks behind.
 //!
 //! **Invariant.** Every error but 504 means that nothing was written. Checked by
 //! `the_bank_holds_its_sum_while_nodes_are_killed` and `the_status_tells_not_done_from_unknown`.
@@ -59,21 +60,23 @@ use self::watch::{Subscriber, WatchService};
 use crate::response_budget::{Attempt, ResponseBudget};
 
 const BODY_BYTES_MAX: usize = 4 << 20;
-/// A stream keeps the buffer of its largest message, outside any budget. So larger requests are calls of their own.
+/// Larger requests and responses use unary calls, because a stream keeps the buffer of its largest message, outside any
+/// budget.
 const STREAMED_BYTES_MAX: usize = 128 << 10;
-/// What a request may read in its first attempt and in the following ones. A scan starts with a page.
+/// How many bytes a request may read in each successive attempt. A scan starts at the size of a page.
 const READ_LIMITS: [usize; 5] = [8 << 10, 128 << 10, operations::PAGE_BYTES, 4 << 20, 16 << 20];
-/// The memory for each byte that is read or written: in a message, as a value, and twice as JSON.
+/// The memory reserved per byte read or written: once in a gRPC message, once as a value, and twice as JSON.
 const MEMORY_FACTOR: usize = 4;
 const MEMORY_FACTOR_WITHOUT_JSON: usize = 2;
+/// The buckets of the request duration histogram, in seconds.
 const BUCKETS_S: [f64; 9] = [0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0];
 
-/// See the module docs.
+/// The HTTP API of one scheduler.
 pub(crate) struct HttpApi {
     admission: Arc<Admission>,
     client_pool: Arc<ClientPool>,
     watches: WatchService,
-    /// Started by the first request.
+    /// The runtime on which requests are executed. The first request starts it.
     runtime: OnceLock<Runtime>,
     durations: HistogramVec,
 }
@@ -97,7 +100,7 @@ impl HttpApi {
             client_pool: Arc::new(ClientPool::new(config, security)),
             watches: WatchService { budget: Budget::new(budget.as_usize() / 2), stopping },
             runtime: OnceLock::new(),
-            durations: durations.expect("the names are well formed"),
+            durations: durations.expect("the metric and label names are valid"),
         }
     }
 
@@ -111,84 +114,108 @@ impl HttpApi {
         }
     }
 
+    /// Returns the router for all paths under `/kv`.
     pub(crate) fn router(self) -> Router {
         let api = Arc::new(self);
         let service = tower::service_fn(move |request| {
             let api = api.clone();
             async move { Ok(api.handle(request).await) }
         });
-        let add = |router: Router, path| router.route_service(path, service.clone());
-        ["/kv", "/kv/", "/kv/{*rest}"].into_iter().fold(Router::new(), add)
+
+        Router::new()
+            .route_service("/kv", service.clone())
+            .route_service("/kv/", service.clone())
+            .route_service("/kv/{*rest}", service)
     }
 
+    /// Serves a request, converts a refusal into an error response, and records the duration.
     async fn handle(&self, request: axum::extract::Request) -> Response {
-        let began = SystemClock.monotonic();
+        let started_at = SystemClock.monotonic();
         let route = Route::parse(request.method(), request.uri().path());
         let operation = route.as_ref().map_or("none", Route::name);
         let is_head = request.method() == Method::HEAD;
-        let refuse = match route {
+
+        let refusal_to_reply = match route {
             Ok(Route::Watch(_)) if watch::is_event_source(request.headers()) => {
                 watch::refuse_event_source
             }
             _ => Reply::from,
         };
-        let mut reply = self.admit(route, request).await.unwrap_or_else(refuse);
-        // hyper leaves the body out only with HTTP/1.
+        let mut reply = self.admit(route, request).await.unwrap_or_else(refusal_to_reply);
+
+        // hyper omits the body of a HEAD response only with HTTP/1.
         if is_head && !reply.body.is_empty() {
-            reply
-                .headers
-                .insert(header::CONTENT_LENGTH, std::mem::take(&mut reply.body).len().into());
+            let body = std::mem::take(&mut reply.body);
+            reply.headers.insert(header::CONTENT_LENGTH, body.len().into());
         }
+
         let series = self.durations.with_label_values(&[operation, reply.status.as_str()]);
-        series.observe(SystemClock.monotonic().saturating_sub(began).as_secs_f64());
+        series.observe(SystemClock.monotonic().saturating_sub(started_at).as_secs_f64());
         reply.into()
     }
 
-    /// Step 2.
+    /// Admits a request, reads its body, and serves it on the API's own runtime.
     async fn admit(&self, route: Result<Route>, request: axum::extract::Request) -> Result<Reply> {
         let (mut head, body) = request.into_parts();
-        let peer = head.extensions.remove::<Peer>().expect("the acceptor names every peer");
+        let peer = head
+            .extensions
+            .remove::<Peer>()
+            .expect("the acceptor attaches a peer to every request");
         let call = self.admission.admit(peer.admission_client(), &head.uri, &head.headers)?;
         let body = call.read_body(&head.headers, tonic::body::Body::new(body)).await?;
         let route = match route? {
             Route::OpenApi => return Ok(Reply::json(include_str!("openapi.json"))),
             route => route,
         };
-        let callers = self.client_pool.clone();
+
+        let client_pool = self.client_pool.clone();
         let watches = self.watches.clone();
         let (mut sender, reply) = oneshot::channel();
         self.runtime()?.spawn(async move {
             // Boxed, so that spawning does not copy it several times.
-            let work = pin!(Box::pin(serve(&callers, &watches, &peer, &call, route, &head, body)));
+            let work =
+                pin!(Box::pin(serve(&client_pool, &watches, &peer, &call, route, &head, body)));
             tokio::select! {
                 biased;
-                reply = call.time_slices().run(work) => drop(sender.send(reply)),
+                reply = call.time_slices().run(work) => {
+                    let _ = sender.send(reply);
+                }
+                // Only reads are cancelled. A cancelled write could leave locks behind.
                 () = sender.closed(), if head.method.is_safe() => {}
             }
         });
+
         reply.await.map_err(|_| skerry_client::Error::Unknown("the node is stopping".into()))?
     }
 
+    /// Returns the API's runtime, starting it on first use.
     fn runtime(&self) -> Result<&Runtime> {
         if self.runtime.get().is_none() {
             let mut builder = Builder::new_multi_thread();
             builder.worker_threads(cores().div_ceil(4)).thread_name("skerry-http").enable_all();
-            let built = builder.build().map_err(|error| Refusal::unavailable(error.to_string()))?;
-            self.runtime.set(built).unwrap_or_else(Runtime::shutdown_background);
+            let runtime =
+                builder.build().map_err(|error| Refusal::unavailable(error.to_string()))?;
+
+            // A concurrent request may have started a runtime first.
+            if let Err(unused_runtime) = self.runtime.set(runtime) {
+                unused_runtime.shutdown_background();
+            }
         }
-        Ok(self.runtime.get().expect("it was just set"))
+        Ok(self.runtime.get().expect("the runtime was initialized above"))
     }
 }
 
 impl Drop for HttpApi {
     fn drop(&mut self) {
-        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
     }
 }
 
-/// Steps 3 to 5.
+/// Parses an admitted request, checks that the caller may access its keys, and executes it.
 async fn serve(
-    callers: &Arc<ClientPool>,
+    client_pool: &Arc<ClientPool>,
     watches: &WatchService,
     peer: &Peer,
     call: &Arc<AdmittedCall>,
@@ -196,41 +223,47 @@ async fn serve(
     head: &Parts,
     body: Bytes,
 ) -> Result<Reply> {
-    let ParsedRequest { keyspace, timeout: time, mut operation, watch } =
+    let ParsedRequest { keyspace, timeout: request_timeout, mut operation, watch } =
         ParsedRequest::parse(route, head)?;
-    let deadline = SystemClock.monotonic() + time;
-    let left = || deadline.saturating_sub(SystemClock.monotonic());
+    let deadline = SystemClock.monotonic() + request_timeout;
+    let time_left = || deadline.saturating_sub(SystemClock.monotonic());
+
+    // Reserve the memory for the parsed body before parsing it.
     let tree_bytes =
         if route == Route::Transaction { txn_plan::json_tree_bytes(&body)? } else { 0 };
-    let _decoded =
-        reserve_with_timeout(left(), call.reserve_decoded(MEMORY_FACTOR * body.len() + tree_bytes))
-            .await?;
+    let decoded_bytes = MEMORY_FACTOR * body.len() + tree_bytes;
+    let _decoded_memory =
+        reserve_with_timeout(time_left(), call.reserve_decoded(decoded_bytes)).await?;
     let body_bytes = body.len();
     operation.set_body(body)?;
 
-    let clients = timeout(left(), callers.clients(peer, keyspace.as_deref())).await;
-    let [on_streams, by_calls] = clients
-        .map_err(|_| Refusal::unavailable("no scheduler leads, or it cannot be reached"))??;
+    let clients = timeout(time_left(), client_pool.clients(peer, keyspace.as_deref())).await;
+    let [stream_client, unary_client] = clients
+        .map_err(|_| Refusal::unavailable("the scheduler has no leader or is unreachable"))??;
+
     // A store checks this too, but its refusal would end the stream that the caller's other requests share.
-    if peer.scope().is_some_and(|scope| !operation.is_within(scope, &by_calls)) {
+    if peer.scope().is_some_and(|scope| !operation.is_within(scope, &unary_client)) {
         return Err(peer.refuse_keys().into());
     }
+
     if let Some(options) = watch {
-        let reader = Subscriber {
-            client_pool: callers.clone(),
+        let subscriber = Subscriber {
+            client_pool: client_pool.clone(),
             peer: peer.clone(),
             call: call.clone(),
             keyspace,
         };
-        let opened = timeout(left(), Box::pin(watches.open(reader, &by_calls, options))).await;
-        return opened.map_err(|_| Refusal::unavailable("the watch has not opened in time"))?;
+        let opened =
+            timeout(time_left(), Box::pin(watches.open(subscriber, &unary_client, options))).await;
+        return opened.map_err(|_| Refusal::unavailable("timed out opening the watch"))?;
     }
 
-    let for_small_reads = if body_bytes > STREAMED_BYTES_MAX { &by_calls } else { &on_streams };
-    run_operation(call, route, &operation, for_small_reads, &by_calls, deadline).await
+    let for_small_reads =
+        if body_bytes > STREAMED_BYTES_MAX { &unary_client } else { &stream_client };
+    run_operation(call, route, &operation, for_small_reads, &unary_client, deadline).await
 }
 
-/// Runs an operation with ever higher [`READ_LIMITS`] until its response fits. The reply keeps its memory.
+/// Runs an operation with increasing [`READ_LIMITS`] until its response fits. The reply keeps its memory reserved.
 async fn run_operation(
     call: &Arc<AdmittedCall>,
     route: Route,
@@ -263,15 +296,15 @@ async fn run_operation(
 
     let mut reply = reply?;
     if !reply.body.is_empty() {
-        let _shrunk = memory.try_resize(reply.body.len());
+        let _ = memory.try_resize(reply.body.len());
         reply.body = call.track_outgoing(reply.body, memory);
     }
     Ok(reply)
 }
 
-/// Waits for a reservation.
-async fn reserve_with_timeout<T>(time: Duration, memory: impl Future<Output = T>) -> Result<T> {
-    timeout(time, memory).await.map_err(|_| out_of_memory())
+/// Waits for a memory reservation, and fails with status 429 after `wait_max`.
+async fn reserve_with_timeout<T>(wait_max: Duration, memory: impl Future<Output = T>) -> Result<T> {
+    timeout(wait_max, memory).await.map_err(|_| out_of_memory())
 }
 
 fn out_of_memory() -> Refusal {

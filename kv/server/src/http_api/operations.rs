@@ -1,4 +1,4 @@
-//! What a request to the HTTP API does with the client.
+//! Executes the operations of the HTTP API through the client: gets, conditional writes, scans and transactions.
 
 use std::sync::Arc;
 
@@ -22,11 +22,12 @@ use skerry_storage::storage::account::PAIR_BYTES;
 use super::reply::{JsonBytes, Refusal, Reply, Result};
 use super::txn_plan::TxnPlan;
 
-/// A page of a scan is no larger, unless it has a single pair.
+/// The size limit of a scan page. Only a page with a single pair may exceed it.
 pub(super) const PAGE_BYTES: usize = 1 << 20;
-/// SHA-256 in base64.
+/// The length of our entity tags, which are SHA-256 hashes in unpadded base64.
 const TAG_CHARS: usize = 43;
 
+/// A parsed request that can be executed, repeatedly if necessary.
 pub(super) enum Operation {
     Get(KeyMode, Get),
     Write(KeyMode, Write),
@@ -35,6 +36,7 @@ pub(super) enum Operation {
 }
 
 impl Operation {
+    /// Completes the operation with the request's body: the value of a put, or the JSON of a transaction.
     pub(super) fn set_body(&mut self, body: Bytes) -> Result<()> {
         match self {
             Operation::Write(_, Write { value: Some(value), .. }) => *value = body,
@@ -45,15 +47,16 @@ impl Operation {
         Ok(())
     }
 
+    /// Returns whether all keys that the operation may access are inside `scope`.
     pub(super) fn is_within(&self, scope: &KeyScope, client: &Client) -> bool {
-        let form = |mode: &KeyMode| KeyCodec::new(*mode, client.keyspace());
+        let codec = |mode: &KeyMode| KeyCodec::new(*mode, client.keyspace());
         match self {
             Operation::Get(mode, Get { key, .. }) | Operation::Write(mode, Write { key, .. }) => {
-                scope.contains_key(&form(mode).to_wire(key))
+                scope.contains_key(&codec(mode).to_wire(key))
             }
             Operation::Scan(mode, scan) => scope.contains_range(
-                &form(mode).to_wire(&scan.start),
-                &form(mode).to_wire_end(&scan.end),
+                &codec(mode).to_wire(&scan.start),
+                &codec(mode).to_wire_end(&scan.end),
             ),
             Operation::Transaction(plan) => {
                 plan.keys().all(|key| scope.contains_key(&client.txn_codec().to_wire(key)))
@@ -64,6 +67,7 @@ impl Operation {
     /// Makes one attempt, which reads at most `limit` bytes.
     pub(super) async fn run(&self, client: &Client, limit: usize) -> Result<Reply> {
         let client = &client.with_response_limit(limit as u32);
+
         // Boxed, so that a raw put needs no space for a transaction.
         let attempt: BoxFuture<'_, _> = match self {
             Operation::Get(mode, get) => get.run(client, *mode).boxed(),
@@ -82,7 +86,7 @@ impl Operation {
     }
 }
 
-/// The headers of RFC 9110: each is `*`, or entity tags separated by commas.
+/// The conditional headers of RFC 9110. Each is `*`, or entity tags separated by commas.
 #[derive(Clone)]
 pub(super) struct Preconditions {
     pub(super) if_match: Option<String>,
@@ -94,17 +98,19 @@ impl Preconditions {
         self.if_match.is_none() && self.if_none_match.is_none()
     }
 
+    /// Checks `If-Match` against the tag of the current value, which is `None` for a missing key.
     fn check_match(&self, tag: Option<&str>) -> Result<()> {
-        let sentence = match (&self.if_match, tag) {
-            (Some(_), None) => "the key does not exist, and If-Match needs it to",
+        let message = match (&self.if_match, tag) {
+            (Some(_), None) => "If-Match failed: the key does not exist",
             (Some(list), Some(tag)) if !is_listed(list, tag) => {
-                "the key has another value than If-Match names"
+                "If-Match failed: the key has a different value"
             }
             _ => return Ok(()),
         };
-        Err(Refusal::new(StatusCode::PRECONDITION_FAILED, sentence))
+        Err(Refusal::new(StatusCode::PRECONDITION_FAILED, message))
     }
 
+    /// Returns whether `If-None-Match` lists `tag`.
     fn excludes(&self, tag: &str) -> bool {
         // Only this header accepts weak tags.
         self.if_none_match.as_ref().is_some_and(|list| is_listed(&list.replace("W/", ""), tag))
@@ -115,37 +121,44 @@ impl Preconditions {
         let tag = value.map(entity_tag);
         self.check_match(tag.as_deref())?;
         if tag.is_some_and(|tag| self.excludes(&tag)) {
-            let sentence = "the key exists, and If-None-Match excludes its value";
-            return Err(Refusal::new(StatusCode::PRECONDITION_FAILED, sentence));
+            let message = "the key exists, and If-None-Match excludes its value";
+            return Err(Refusal::new(StatusCode::PRECONDITION_FAILED, message));
         }
         Ok(())
     }
 }
 
-/// Our own tags need no quotes, because a shell easily removes them.
+/// Returns whether `text` is a valid entity tag. Our own tags are also accepted without quotes, which are easily lost
+/// in a shell.
 pub(super) fn is_entity_tag(text: &str) -> bool {
     let text = text.strip_prefix("W/").unwrap_or(text);
-    match text.strip_prefix('"').and_then(|it| it.strip_suffix('"')) {
-        Some(tag) => tag.bytes().all(|it| it.is_ascii_graphic() && it != b'"'),
+    match text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
+        Some(tag) => tag.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'"'),
         None => {
             text.len() == TAG_CHARS
-                && text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it))
+                && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
         }
     }
 }
 
+/// Returns whether a comma-separated list contains `tag` or `*`, ignoring quotes.
 fn is_listed(list: &str, tag: &str) -> bool {
+    let tag = tag.trim_matches('"');
     list.split(',')
-        .any(|listed| ["*", tag.trim_matches('"')].contains(&listed.trim().trim_matches('"')))
+        .map(|entry| entry.trim().trim_matches('"'))
+        .any(|entry| entry == "*" || entry == tag)
 }
 
+/// Returns the quoted `ETag` of a value.
 fn entity_tag(value: &[u8]) -> String {
     format!("\"{}\"", URL_SAFE_NO_PAD.encode(digest(&SHA256, value)))
 }
 
+/// A read of one key.
 pub(super) struct Get {
     pub(super) key: Vec<u8>,
     pub(super) conditions: Preconditions,
+    /// Whether to return the remaining time to live in the `Skerry-TTL` header.
     pub(super) with_ttl: bool,
 }
 
@@ -155,8 +168,9 @@ impl Get {
             Raw => (client.get(&self.key).await?, "raw"),
             Transactional => (client.begin().await?.get(&self.key).await?, "transactional"),
         };
-        let missing = || Refusal::new(StatusCode::NOT_FOUND, format!("no such {kind} key"));
-        let value = value.ok_or_else(missing)?;
+        let not_found = || Refusal::new(StatusCode::NOT_FOUND, format!("no such {kind} key"));
+        let value = value.ok_or_else(not_found)?;
+
         let tag = entity_tag(&value);
         self.conditions.check_match(Some(&tag))?;
         let mut reply = if self.conditions.excludes(&tag) {
@@ -164,21 +178,24 @@ impl Get {
         } else {
             Reply::value(value)
         };
+
         if self.with_ttl {
-            let left_s = client.ttl(&self.key).await?.ok_or_else(missing)?;
-            reply = reply.with_header(HeaderName::from_static("skerry-ttl"), &left_s.to_string());
+            let ttl_s = client.ttl(&self.key).await?.ok_or_else(not_found)?;
+            reply = reply.with_header(HeaderName::from_static("skerry-ttl"), &ttl_s.to_string());
         }
         Ok(reply.with_header(header::ETAG, &tag))
     }
 }
 
+/// A put or delete of one key.
 #[derive(Clone)]
 pub(super) struct Write {
     pub(super) key: Vec<u8>,
     /// `None` deletes the key.
     pub(super) value: Option<Bytes>,
     pub(super) conditions: Preconditions,
-    /// 0 for never. Without it, a conditional put keeps the expiry of the key, and a plain put removes it.
+    /// The time to live in seconds, where 0 means no expiry. With `None`, a conditional put keeps the key's expiry, and
+    /// a plain put removes it.
     pub(super) ttl_s: Option<u64>,
 }
 
@@ -194,12 +211,13 @@ impl Write {
         Ok(self.success_reply())
     }
 
-    /// Stores compare values, not tags. So this swaps exactly the value that has passed the conditions.
+    /// Performs a conditional raw write. Stores compare values and not tags, so this checks the conditions against the
+    /// current value and swaps exactly that value. It repeats if the value has changed in between.
     async fn compare_and_swap(&self, client: &Client) -> Result<()> {
         let mut swapped = Swapped::No(client.get(&self.key).await?);
-        while let Swapped::No(found) = swapped {
-            self.conditions.check(found.as_deref())?;
-            let old = found.as_deref();
+        while let Swapped::No(current_value) = swapped {
+            self.conditions.check(current_value.as_deref())?;
+            let old = current_value.as_deref();
             let new = self.value.as_deref();
             swapped = match self.ttl_s {
                 Some(ttl_s) => client.compare_and_swap(&self.key, old, new, ttl_s).await?,
@@ -213,6 +231,7 @@ impl Write {
         if !self.conditions.is_empty() {
             self.conditions.check(txn.get(&self.key).await?.as_deref())?;
         }
+
         match &self.value {
             Some(value) => txn.put(&self.key, value.to_vec())?,
             None => txn.delete(&self.key)?,
@@ -227,9 +246,11 @@ impl Write {
     }
 }
 
+/// The JSON response to a scan.
 #[derive(Serialize)]
 struct ScanPage {
     items: Vec<ScanItem>,
+    /// The hexadecimal key at which the scan continues. The last page has no cursor.
     #[serde(skip_serializing_if = "Option::is_none")]
     cursor: Option<String>,
 }
@@ -242,14 +263,15 @@ struct ScanItem {
 }
 
 async fn scan_page(client: &Client, mode: KeyMode, scan: &Scan) -> Result<Reply> {
-    // One more pair shows whether there is another page.
-    let longer = scan.clone().with_limit(scan.limit.map(|limit| limit + 1));
+    // Read one extra pair to find out whether there is another page.
+    let extended_scan = scan.clone().with_limit(scan.limit.map(|limit| limit + 1));
     match mode {
-        Raw => fill_page(client.stream(&longer), scan).await,
-        Transactional => fill_page(client.begin().await?.stream(&longer), scan).await,
+        Raw => fill_page(client.stream(&extended_scan), scan).await,
+        Transactional => fill_page(client.begin().await?.stream(&extended_scan), scan).await,
     }
 }
 
+/// Collects pairs into a page until the scan ends, or reaches its limit in pairs or bytes.
 async fn fill_page(
     mut pairs: BoxStream<'_, skerry_client::Result<Pair>>,
     scan: &Scan,
@@ -262,8 +284,10 @@ async fn fill_page(
             Some(Err(Refusal::ReadLimitExceeded)) if !items.is_empty() => break true,
             Some(pair) => pair?,
         };
+
         bytes += PAIR_BYTES + key.len() + value.len();
-        if Some(items.len()) == scan.limit || bytes > PAGE_BYTES && !items.is_empty() {
+        let is_too_large = bytes > PAGE_BYTES && !items.is_empty();
+        if Some(items.len()) == scan.limit || is_too_large {
             break true;
         }
         items.push(ScanItem {
@@ -271,8 +295,15 @@ async fn fill_page(
             value: (!scan.keys_only).then_some(JsonBytes(value)),
         });
     };
-    // The end of the next page in a reverse scan, and otherwise its start. So it is never empty.
-    let boundary = |last: &ScanItem| to_hex(&last.key.0) + if scan.reverse { "" } else { "00" };
-    let cursor = items.last().filter(|_| has_more).map(boundary);
+
+    // In a reverse scan, the last key is the exclusive end of the next page. Otherwise, the next page starts at that
+    // key's successor. In both cases, the cursor is never empty.
+    let cursor = match items.last() {
+        Some(ScanItem { key: JsonBytes(last_key), .. }) if has_more => {
+            let suffix = if scan.reverse { "" } else { "00" };
+            Some(to_hex(last_key) + suffix)
+        }
+        _ => None,
+    };
     Ok(Reply::serialize(&ScanPage { items, cursor }))
 }

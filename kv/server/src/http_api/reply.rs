@@ -11,7 +11,8 @@ use serde_json::json;
 use skerry_client::{Error, ErrorKind};
 use tonic::{Code, Status};
 
-/// One client writes a value, and another's browser may open it with an admin's certificate.
+/// These headers stop browsers from executing or caching a value. One client may write a value that another opens in a
+/// browser with an admin's certificate.
 const SECURITY_HEADERS: [(&str, &str); 4] = [
     ("x-content-type-options", "nosniff"),
     ("content-security-policy", "default-src 'none'; sandbox"),
@@ -19,40 +20,43 @@ const SECURITY_HEADERS: [(&str, &str); 4] = [
     ("cache-control", "no-store"),
 ];
 
+/// Appended to an error if the caller probably meant to address a single key.
 pub(super) const KEY_HINT: &str = "for one key, add /KEY or /?key=KEY, with the slash";
 
 pub(super) type Result<T> = std::result::Result<T, Refusal>;
 
+/// The reason why a request has failed.
 #[derive(Debug)]
 pub(super) enum Refusal {
-    /// The attempt has reached its limit, and has written nothing.
+    /// The attempt has exceeded its read limit and has written nothing, so it can be retried with a higher limit.
     ReadLimitExceeded,
-    /// The path has only these methods.
+    /// The path does not support the method. The field lists the allowed methods.
     MethodNotAllowed(&'static str),
-    /// The same, for a method that the path of a key has.
+    /// The method needs a key, but the path has none. The field lists the methods that are allowed without a key.
     MissingKey(&'static str),
+    /// Any other failure, with its HTTP status and message.
     Other(StatusCode, String),
 }
 
 impl Refusal {
-    pub(super) fn new(status: StatusCode, sentence: impl Into<String>) -> Refusal {
-        Refusal::Other(status, sentence.into())
+    pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Refusal {
+        Refusal::Other(status, message.into())
     }
 
-    pub(super) fn malformed(sentence: impl Into<String>) -> Refusal {
-        Refusal::new(StatusCode::BAD_REQUEST, sentence)
+    pub(super) fn malformed(message: impl Into<String>) -> Refusal {
+        Refusal::new(StatusCode::BAD_REQUEST, message)
     }
 
-    pub(super) fn unavailable(sentence: impl Into<String>) -> Refusal {
-        Refusal::new(StatusCode::SERVICE_UNAVAILABLE, sentence)
+    pub(super) fn unavailable(message: impl Into<String>) -> Refusal {
+        Refusal::new(StatusCode::SERVICE_UNAVAILABLE, message)
     }
 
     pub(super) fn status_and_message(&self) -> (StatusCode, String) {
         match self {
             Refusal::ReadLimitExceeded => {
-                let sentence =
+                let message =
                     "the request reads more than 16 MiB, or than storage.response-size-max";
-                (StatusCode::PAYLOAD_TOO_LARGE, sentence.into())
+                (StatusCode::PAYLOAD_TOO_LARGE, message.into())
             }
             Refusal::MethodNotAllowed(allowed) => {
                 (StatusCode::METHOD_NOT_ALLOWED, format!("this path takes only {allowed}"))
@@ -61,14 +65,17 @@ impl Refusal {
                 StatusCode::METHOD_NOT_ALLOWED,
                 format!("this path takes only {allowed}; {KEY_HINT}"),
             ),
-            Refusal::Other(status, sentence) => (*status, sentence.clone()),
+            Refusal::Other(status, message) => (*status, message.clone()),
         }
     }
 }
 
-/// Quotes the beginning of a caller's text, for an error.
+/// Quotes the beginning of text from a request, for use in an error message.
 pub(super) fn quote_truncated(text: &str) -> String {
-    format!("'{}'", String::from_iter(text.chars().take(40)).escape_debug())
+    const CHARS_MAX: usize = 40;
+
+    let prefix: String = text.chars().take(CHARS_MAX).collect();
+    format!("'{}'", prefix.escape_debug())
 }
 
 impl From<Error> for Refusal {
@@ -95,7 +102,7 @@ impl From<Error> for Refusal {
     }
 }
 
-/// For the refusals of this port.
+/// Converts the errors of this port's admission control and access checks.
 impl From<Status> for Refusal {
     fn from(status: Status) -> Refusal {
         let code = match status.code() {
@@ -109,11 +116,12 @@ impl From<Status> for Refusal {
     }
 }
 
+/// An HTTP response whose body is still accessible for memory accounting.
 pub(super) struct Reply {
     pub(super) status: StatusCode,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
-    /// Takes the place of `body`.
+    /// The event stream of a watch. If it is set, it is sent instead of `body`.
     pub(super) stream: Option<axum::body::Body>,
 }
 
@@ -122,6 +130,7 @@ impl Reply {
         Reply { status, headers: HeaderMap::new(), body: Bytes::new(), stream: None }
     }
 
+    /// Returns a stored value as a binary response.
     pub(super) fn value(value: Vec<u8>) -> Reply {
         Reply::with_content_type("application/octet-stream", value.into_boxed_slice().into())
     }
@@ -130,12 +139,14 @@ impl Reply {
         Reply::with_content_type("application/json", text.into())
     }
 
+    /// Returns `content` as JSON, followed by a newline.
     pub(super) fn serialize(content: &impl Serialize) -> Reply {
-        let mut text = serde_json::to_vec(content).expect("it is plain data");
+        let mut text = serde_json::to_vec(content).expect("responses serialize to JSON");
         text.push(b'\n');
         Reply::json(text.into_boxed_slice())
     }
 
+    /// Returns a response with status 200 and the [`SECURITY_HEADERS`].
     pub(super) fn with_content_type(content_type: &str, body: Bytes) -> Reply {
         let reply = Reply::empty(StatusCode::OK).with_header(header::CONTENT_TYPE, content_type);
         let mut reply = Reply { body, ..reply };
@@ -145,16 +156,17 @@ impl Reply {
         reply
     }
 
+    /// Sets a header. Panics if `value` is invalid, so it must not come from a request.
     pub(super) fn with_header(mut self, name: HeaderName, value: &str) -> Reply {
-        self.headers.insert(name, value.parse().expect("no caller chooses a header"));
+        self.headers.insert(name, value.parse().expect("the server generates valid header values"));
         self
     }
 }
 
 impl From<Refusal> for Reply {
     fn from(refusal: Refusal) -> Reply {
-        let (status, sentence) = refusal.status_and_message();
-        let reply = Reply { status, ..Reply::serialize(&json!({ "error": sentence })) };
+        let (status, message) = refusal.status_and_message();
+        let reply = Reply { status, ..Reply::serialize(&json!({ "error": message })) };
         match refusal {
             Refusal::MethodNotAllowed(allowed) | Refusal::MissingKey(allowed) => {
                 reply.with_header(header::ALLOW, allowed)
@@ -167,20 +179,23 @@ impl From<Refusal> for Reply {
 impl From<Reply> for Response {
     fn from(Reply { status, headers, body, stream }: Reply) -> Response {
         let mut response = Response::new(stream.unwrap_or_else(|| body.into()));
-        (*response.status_mut(), *response.headers_mut()) = (status, headers);
+        *response.status_mut() = status;
+        *response.headers_mut() = headers;
         response
     }
 }
 
-/// A key or value in JSON. It takes at most twice its length, where escaped control characters would take six times.
+/// A key or value that is serialized as a JSON string if it is plain text, and otherwise as `{"base64": ...}`.
+///
+/// The JSON is at most twice as long as the bytes. Escaping control characters would make it six times as long.
 pub struct JsonBytes(pub Vec<u8>);
 
 impl Serialize for JsonBytes {
-    fn serialize<S: Serializer>(&self, to: S) -> std::result::Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
         let is_plain = |byte: &u8| *byte >= b' ' || b"\t\n\r".contains(byte);
         match std::str::from_utf8(&self.0) {
-            Ok(text) if self.0.iter().all(is_plain) => to.serialize_str(text),
-            _ => to.collect_map([("base64", STANDARD.encode(&self.0))]),
+            Ok(text) if self.0.iter().all(is_plain) => serializer.serialize_str(text),
+            _ => serializer.collect_map([("base64", STANDARD.encode(&self.0))]),
         }
     }
 }

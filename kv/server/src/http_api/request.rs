@@ -17,13 +17,15 @@ use super::operations::{Get, Operation, Preconditions, Write, is_entity_tag};
 use super::reply::{KEY_HINT, Refusal, Result, quote_truncated};
 
 const DEFAULT_TIMEOUT_S: u64 = 10;
-/// Stores end every call after a minute.
+/// The longest timeout that a request may set. Stores end every call after a minute.
 const TIMEOUT_S_MAX: u64 = 60;
+/// The number of pairs in a scan page if the request sets no limit.
 const DEFAULT_LIMIT: u64 = 100;
 const LIMIT_MAX: u64 = 1_000;
-/// More than any request takes.
+/// How many query parameters are parsed. No valid request has this many.
 const PARAMETERS_MAX: usize = 16;
 
+/// The endpoint that a request's method and path select.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Route {
     Get(KeyMode),
@@ -37,10 +39,12 @@ pub(super) enum Route {
 
 impl Route {
     pub(super) fn parse(method: &Method, path: &str) -> Result<Route> {
+        // Skip the empty segment before the first slash, and `kv`.
         let mut segments = path.split('/').skip(2);
         let name = segments.next().unwrap_or_default();
         let has_key = segments.next().is_some();
         let mode = if name == "raw" { Raw } else { Transactional };
+
         match (name, has_key, method.as_str()) {
             ("raw" | "txn", true, "GET" | "HEAD") => Ok(Route::Get(mode)),
             ("raw" | "txn", true, "PUT") => Ok(Route::Put(mode)),
@@ -61,9 +65,9 @@ impl Route {
             ("openapi.json", false, "GET" | "HEAD") => Ok(Route::OpenApi),
             ("raw" | "openapi.json", false, _) => Err(Refusal::MethodNotAllowed("GET, HEAD")),
             _ => {
-                let sentence =
+                let message =
                     "keys are at /kv/raw/KEY and /kv/txn/KEY, as /kv/openapi.json describes";
-                Err(Refusal::new(StatusCode::NOT_FOUND, sentence))
+                Err(Refusal::new(StatusCode::NOT_FOUND, message))
             }
         }
     }
@@ -87,12 +91,14 @@ impl Route {
     }
 }
 
+/// Everything that a request specifies outside its body.
 pub(super) struct ParsedRequest {
     pub(super) keyspace: Option<String>,
     pub(super) timeout: Duration,
-    /// Still without the body.
+    /// The operation, which [`Operation::set_body`] must still complete.
     pub(super) operation: Operation,
-    /// Then `operation` is a scan of the same range, which is checked but not run.
+    /// The options of a watch request. If set, `operation` is a scan of the same range, which is used only for the
+    /// access check.
     pub(super) watch: Option<WatchOptions>,
 }
 
@@ -103,6 +109,7 @@ impl ParsedRequest {
             if_match: parse_entity_tags(&head.headers, "If-Match")?,
             if_none_match: parse_entity_tags(&head.headers, "If-None-Match")?,
         };
+
         let mut watch = None;
         let operation = match route {
             Route::Get(mode) => {
@@ -111,18 +118,18 @@ impl ParsedRequest {
             }
             // The tail of a resumed upload would replace the whole value.
             Route::Put(_) if head.headers.contains_key("content-range") => {
-                return Err(Refusal::malformed("a value is put whole, without Content-Range"));
+                return Err(Refusal::malformed(
+                    "Content-Range is not supported; put the whole value",
+                ));
             }
             Route::Put(mode) | Route::Delete(mode) => {
                 let ttl_s = match route {
                     Route::Put(Raw) => query.number("ttl", 0..=u32::MAX.into())?,
                     _ => None,
                 };
-                let value = (route == Route::Put(mode)).then(Bytes::new);
-                Operation::Write(
-                    mode,
-                    Write { key: query.key(head.uri.path())?, value, conditions, ttl_s },
-                )
+                let value = if route == Route::Put(mode) { Some(Bytes::new()) } else { None };
+                let key = query.key(head.uri.path())?;
+                Operation::Write(mode, Write { key, value, conditions, ttl_s })
             }
             _ if !conditions.is_empty() => {
                 return Err(Refusal::malformed(
@@ -139,27 +146,29 @@ impl ParsedRequest {
             }
             Route::Transaction | Route::OpenApi => Operation::Transaction(Default::default()),
         };
-        let timeout = Duration::from_secs(
-            query.number("timeout", 1..=TIMEOUT_S_MAX)?.unwrap_or(DEFAULT_TIMEOUT_S),
-        );
+
+        let timeout_s = query.number("timeout", 1..=TIMEOUT_S_MAX)?.unwrap_or(DEFAULT_TIMEOUT_S);
         let keyspace = query.text("keyspace");
-        query.finish().map(|()| ParsedRequest { keyspace, timeout, operation, watch })
+        query.finish()?;
+        Ok(ParsedRequest { keyspace, timeout: Duration::from_secs(timeout_s), operation, watch })
     }
 }
 
-/// Returns the value of a header that lists entity tags. A mistyped `If-None-Match` would let every write pass.
+/// Returns the entity tags in all headers called `name`, joined by commas. Malformed tags are rejected, because a
+/// mistyped `If-None-Match` would let every write pass.
 fn parse_entity_tags(headers: &HeaderMap, name: &str) -> Result<Option<String>> {
     let lines =
         headers.get_all(name).iter().map(|line| line.to_str().unwrap_or_default().to_string());
-    match lines.reduce(|list, line| list + "," + &line) {
-        Some(list) if !list.split(',').map(str::trim).all(|it| it == "*" || is_entity_tag(it)) => {
-            Err(Refusal::malformed(format!("{name} must be *, or the ETag of a response")))
-        }
-        list => Ok(list),
+    let Some(list) = lines.reduce(|list, line| list + "," + &line) else { return Ok(None) };
+
+    let is_valid = list.split(',').map(str::trim).all(|tag| tag == "*" || is_entity_tag(tag));
+    if !is_valid {
+        return Err(Refusal::malformed(format!("{name} must be *, or the ETag of a response")));
     }
+    Ok(Some(list))
 }
 
-/// Unlike the usual decoders, this refuses a stray `%`, which would otherwise name an unintended key.
+/// Decodes percent escapes. Unlike the usual decoders, it rejects a stray `%`, which would name an unintended key.
 fn percent_decode(text: &str) -> Result<Vec<u8>> {
     for escape in text.split('%').skip(1) {
         let digits = escape.as_bytes().get(..2);
@@ -173,24 +182,26 @@ fn percent_decode(text: &str) -> Result<Vec<u8>> {
     Ok(decoded)
 }
 
-fn intersect(one: Scan, other: Scan) -> Scan {
-    let end = std::cmp::min_by(one.end, other.end, |one, other| compare_ends(one, other));
-    Scan::range(one.start.max(other.start), end)
+/// Returns a scan of the keys that are in both ranges.
+fn intersect(first: Scan, second: Scan) -> Scan {
+    let end = std::cmp::min_by(first.end, second.end, |first, second| compare_ends(first, second));
+    Scan::range(first.start.max(second.start), end)
 }
 
+/// The query parameters of a request. Reading a parameter removes it, so that [`Query::finish`] can reject unknown
+/// ones.
 struct Query {
-    /// The parameters that were not taken yet.
+    /// The decoded parameters that have not been read yet.
     remaining: BTreeMap<String, Vec<u8>>,
-    /// The names that were asked for.
+    /// The names that have been looked up, which the error for an unknown parameter lists.
     known_names: Vec<&'static str>,
 }
 
 impl Query {
     fn parse(query: &str) -> Result<Query> {
         let mut remaining = BTreeMap::new();
-        for pair in
-            query.replace('+', " ").split('&').filter(|it| !it.is_empty()).take(PARAMETERS_MAX)
-        {
+        let query = query.replace('+', " ");
+        for pair in query.split('&').filter(|pair| !pair.is_empty()).take(PARAMETERS_MAX) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             if remaining.insert(name.to_string(), percent_decode(value)?).is_some() {
                 return Err(Refusal::malformed(format!(
@@ -212,20 +223,24 @@ impl Query {
     }
 
     fn flag(&mut self, name: &'static str) -> Result<bool> {
-        let flag = self.text(name).map_or(Ok(false), |text| text.parse());
-        flag.map_err(|_| Refusal::malformed(format!("{name} must be true or false")))
+        let Some(text) = self.text(name) else { return Ok(false) };
+        text.parse().map_err(|_| Refusal::malformed(format!("{name} must be true or false")))
     }
 
     fn number(&mut self, name: &'static str, range: RangeInclusive<u64>) -> Result<Option<u64>> {
-        let low = range.start();
-        let high = range.end();
-        let wrong =
-            || Refusal::malformed(format!("{name} must be a whole number from {low} to {high}"));
-        let parse =
-            |text: String| text.parse().ok().filter(|it| range.contains(it)).ok_or_else(wrong);
-        self.text(name).map(parse).transpose()
+        let Some(text) = self.text(name) else { return Ok(None) };
+        match text.parse::<u64>() {
+            Ok(number) if range.contains(&number) => Ok(Some(number)),
+            _ => {
+                let (low, high) = range.into_inner();
+                Err(Refusal::malformed(format!(
+                    "{name} must be a whole number from {low} to {high}"
+                )))
+            }
+        }
     }
 
+    /// Returns the key from a path of the form `/kv/MODE/KEY` or, if that is empty, from the `key` parameter.
     fn key(&mut self, path: &str) -> Result<Vec<u8>> {
         match path.splitn(4, '/').nth(3).unwrap_or_default() {
             "" => Ok(self.bytes("key").unwrap_or_default()),
@@ -235,44 +250,55 @@ impl Query {
 
     /// Returns the intersection of all ranges that the parameters name.
     fn range(&mut self) -> Scan {
-        let [prefix, start, end] =
-            ["prefix", "start", "end"].map(|it| self.bytes(it).unwrap_or_default());
+        let prefix = self.bytes("prefix").unwrap_or_default();
+        let start = self.bytes("start").unwrap_or_default();
+        let end = self.bytes("end").unwrap_or_default();
         intersect(Scan::range(start, end), Scan::prefix(prefix))
     }
 
+    /// Reads the range, starting point and name of a watch.
     fn watch(&mut self, mode: KeyMode, headers: &HeaderMap) -> WatchOptions {
         let header =
             |name| Some(String::from_utf8_lossy(headers.get(name)?.as_bytes()).into_owned());
         let key = self.bytes("key").map(|key| Scan::range(key.clone(), [&key[..], &[0]].concat()));
         let Scan { start, end, .. } = intersect(self.range(), key.unwrap_or_default());
-        // A browser that reconnects repeats its first URL.
+
+        // The header overrides the parameter, because a browser that reconnects repeats its original URL.
         let from = header("last-event-id").filter(|id| !id.is_empty()).or(self.text("from"));
         let mut options =
             WatchOptions::range(start, end).from(from.as_deref().map_or(Start::Now, Start::from));
-        // Not a parameter: a name changes the cluster, and any web site can make a browser get a URL.
+
+        // The name is a header and not a parameter: a named watch changes the cluster's state, and any web site can
+        // make a browser fetch a URL.
         options.name = header("skerry-watch-name");
         if mode == Raw { options.raw() } else { options }
     }
 
+    /// Reads the range and options of one page of a scan.
     fn scan(&mut self) -> Result<Scan> {
         let range = self.range();
         let reverse = self.flag("reverse")?;
         let keys_only = self.flag("keys_only")?;
         let limit = Some(self.number("limit", 1..=LIMIT_MAX)?.unwrap_or(DEFAULT_LIMIT) as usize);
+
         // A cursor is the boundary between two pages.
-        let rest = match self.text("cursor").map(|text| from_hex(&text)) {
+        let unread_range = match self.text("cursor").map(|text| from_hex(&text)) {
             None => Scan::default(),
             Some(None) => {
-                return Err(Refusal::malformed("the cursor is not one that a scan has returned"));
+                return Err(Refusal::malformed("invalid scan cursor"));
             }
             Some(Some(boundary)) if reverse => Scan::range("", boundary),
             Some(Some(boundary)) => Scan::range(boundary, ""),
         };
-        Ok(intersect(range, rest).with_limit(limit).with_reverse(reverse).with_keys_only(keys_only))
+        Ok(intersect(range, unread_range)
+            .with_limit(limit)
+            .with_reverse(reverse)
+            .with_keys_only(keys_only))
     }
 
+    /// Fails if the request has a parameter that was not read.
     fn finish(self) -> Result<()> {
-        Err(Refusal::malformed(match self.remaining.keys().next().map(String::as_str) {
+        let message = match self.remaining.keys().next().map(String::as_str) {
             None => return Ok(()),
             Some("ttl") => "only raw keys can expire, and only a put takes ttl".to_string(),
             Some(name) => format!(
@@ -280,6 +306,7 @@ impl Query {
                 quote_truncated(name),
                 self.known_names.join(", ")
             ),
-        }))
+        };
+        Err(Refusal::malformed(message))
     }
 }

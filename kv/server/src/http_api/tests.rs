@@ -1,4 +1,5 @@
-//! The limits that take a minute to reach, with a paused clock. `tests/tests/processes/http_api/mod.rs` has all else.
+//! Tests the timeouts that take a minute to expire, with a paused clock. The other tests of the HTTP API are in
+//! `tests/tests/processes/http_api/mod.rs`.
 
 use axum::body::Body;
 use futures_util::future::join_all;
@@ -22,7 +23,8 @@ async fn a_body_gets_408_if_it_does_not_arrive_and_429_if_there_is_no_memory_for
         let request = hyper::Request::put("/kv/raw/k").extension(peer).body(body).unwrap();
         api.handle(request).await.status().as_u16()
     };
-    // A resource group's two thirds hold five of the largest bodies. The second round shows that they were released.
+    // A resource group may use two thirds of the budget, which holds five bodies of the maximum size. The second round
+    // shows that their memory was released.
     for _ in 0..2 {
         assert_eq!(join_all((0..7).map(put)).await, [408, 408, 408, 408, 408, 429, 429]);
     }

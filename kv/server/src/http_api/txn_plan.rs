@@ -1,7 +1,8 @@
-//! A transaction in one request to the HTTP API: its JSON, and how it runs.
+//! Parses and executes a transaction that is sent to the HTTP API as one JSON request.
 //!
-//! Snapshot isolation alone would let two transactions each test a key that the other writes. So one that writes also
-//! prewrites a lock on every key that it has read, which fails if the key has changed. One that only reads needs none.
+//! Snapshot isolation alone would allow write skew: two transactions could each test a key that the other writes. A
+//! transaction that writes therefore also prewrites a lock on every key that it has read, which fails if the key has
+//! changed. A read-only transaction needs no locks.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,12 +12,14 @@ use skerry_client_core::TransactionExt as _;
 
 use super::reply::{JsonBytes, Refusal, Reply, Result, quote_truncated};
 
-/// The length of each list, as in etcd.
+/// The maximum length of each of the lists `if`, `then` and `else`, as in etcd.
 const ENTRIES_MAX: usize = 128;
-/// The opening brackets and commas of three full lists, with a margin; and the memory that each may take once parsed.
+/// The limit on opening brackets and commas in a body. It allows three full lists, with a margin.
 const TOKENS_MAX: usize = 3 * ENTRIES_MAX * 8;
+/// The memory that the parsed JSON may take for each opening bracket or comma.
 const TOKEN_BYTES: usize = 1 << 10;
 
+/// A transaction that runs `then` if all conditions hold, and `otherwise` if not. Each entry begins with its key.
 #[derive(Default)]
 pub(super) struct TxnPlan {
     conditions: Vec<(Vec<u8>, Condition)>,
@@ -24,20 +27,25 @@ pub(super) struct TxnPlan {
     otherwise: Vec<(Vec<u8>, TxnOp)>,
 }
 
+/// A test of a key's current value.
 enum Condition {
     Equals(Vec<u8>),
     Exists(bool),
 }
 
+/// An operation on one key in a branch of the transaction.
 enum TxnOp {
     Get,
     Put(Vec<u8>),
     Delete,
 }
 
+/// The JSON response to a transaction.
 #[derive(serde::Serialize)]
 struct TxnOutcome {
+    /// Whether all conditions held.
     succeeded: bool,
+    /// The result of each get in the branch that ran.
     values: Vec<Option<JsonBytes>>,
 }
 
@@ -46,6 +54,7 @@ impl TxnPlan {
         let tree = serde_json::from_slice(body);
         let tree =
             tree.map_err(|error| Refusal::malformed(format!("the body is not JSON: {error}")))?;
+
         JsonObject::read("the body".to_string(), tree, |body| {
             Ok(TxnPlan {
                 conditions: body.take_list("if", JsonObject::take_condition)?,
@@ -55,31 +64,36 @@ impl TxnPlan {
         })
     }
 
+    /// Returns the keys of the conditions and of both branches.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Vec<u8>> {
-        let steps = self.then.iter().chain(&self.otherwise);
-        self.conditions.iter().map(|(key, _)| key).chain(steps.map(|(key, _)| key))
+        let operations = self.then.iter().chain(&self.otherwise);
+        self.conditions.iter().map(|(key, _)| key).chain(operations.map(|(key, _)| key))
     }
 
-    /// Does all but the commit, and reads at most `limit` bytes.
+    /// Executes the plan in `txn` without committing it. Fails if the values read exceed `limit` bytes.
     pub(super) async fn run(&self, txn: &mut Transaction, mut limit: usize) -> Result<Reply> {
-        let mut counted = |value: Option<Vec<u8>>| {
-            limit = limit
-                .checked_sub(value.as_ref().map_or(0, Vec::len))
-                .ok_or(Refusal::ReadLimitExceeded)?;
+        let mut charge_read = |value: Option<Vec<u8>>| {
+            let value_bytes = value.as_ref().map_or(0, Vec::len);
+            limit = limit.checked_sub(value_bytes).ok_or(Refusal::ReadLimitExceeded)?;
             Ok::<_, Refusal>(value)
         };
+
         let mut succeeded = true;
-        let mut values = Vec::new();
         for (key, condition) in &self.conditions {
-            let value = counted(txn.get_and_watch(key).await?)?;
+            let value = charge_read(txn.get_and_watch(key).await?)?;
             succeeded &= match condition {
                 Condition::Equals(expected) => value.as_ref() == Some(expected),
                 Condition::Exists(expected) => value.is_some() == *expected,
             };
         }
-        for (key, step) in if succeeded { &self.then } else { &self.otherwise } {
-            match step {
-                TxnOp::Get => values.push(counted(txn.get_and_watch(key).await?)?.map(JsonBytes)),
+
+        let branch = if succeeded { &self.then } else { &self.otherwise };
+        let mut values = Vec::new();
+        for (key, operation) in branch {
+            match operation {
+                TxnOp::Get => {
+                    values.push(charge_read(txn.get_and_watch(key).await?)?.map(JsonBytes))
+                }
                 TxnOp::Put(value) => txn.put(key, value.clone())?,
                 TxnOp::Delete => txn.delete(key)?,
             }
@@ -88,34 +102,41 @@ impl TxnPlan {
     }
 }
 
-/// Returns the memory that parsing `body` takes besides its strings. Unchecked, it could be a hundred times the body.
+/// Estimates the memory of the parsed `body`, excluding its strings. Rejects a body with too many entries, whose tree
+/// could take a hundred times its size.
 pub(super) fn json_tree_bytes(body: &[u8]) -> Result<usize> {
     let mut bytes = body.iter();
     let mut is_in_string = false;
     let mut tokens = 0;
     while let Some(byte) = bytes.next() {
         match byte {
-            b'\\' => drop(bytes.next()),
+            b'\\' => {
+                // Skip the escaped character, which may be a quote.
+                bytes.next();
+            }
             b'"' => is_in_string = !is_in_string,
             b'{' | b'[' | b',' if !is_in_string => tokens += 1,
             _ => {}
         }
     }
-    let too_many = || {
-        Refusal::malformed(format!(
-            "the body has too many entries: each list may have {ENTRIES_MAX}"
-        ))
-    };
-    (tokens <= TOKENS_MAX).then_some(tokens * TOKEN_BYTES).ok_or_else(too_many)
+
+    if tokens > TOKENS_MAX {
+        let message = format!("the body has too many entries: each list may have {ENTRIES_MAX}");
+        return Err(Refusal::malformed(message));
+    }
+    Ok(tokens * TOKEN_BYTES)
 }
 
-/// A JSON object whose fields are taken one by one. Unlike serde's errors, its own name the place and quote no value.
+/// A JSON object whose fields are removed as they are parsed. Unlike serde's errors, its errors give the path of the
+/// object and never quote a value.
 struct JsonObject {
+    /// The location of the object for error messages, such as `then[2].key`.
     path: String,
     fields: Map<String, Value>,
 }
 
 impl JsonObject {
+    /// Parses the object `value` with `take`, and rejects any field that `take` leaves behind.
     fn read<T>(
         path: String,
         value: Value,
@@ -124,22 +145,24 @@ impl JsonObject {
         let Value::Object(fields) = value else {
             return Err(Refusal::malformed(format!("{path} must be an object")));
         };
+
         let mut object = JsonObject { path, fields };
-        let taken = take(&mut object)?;
+        let parsed = take(&mut object)?;
         match object.fields.keys().next() {
             Some(name) => Err(Refusal::malformed(format!(
                 "{} cannot have the field {}",
                 object.path,
                 quote_truncated(name)
             ))),
-            None => Ok(taken),
+            None => Ok(parsed),
         }
     }
 
-    fn field_error(&self, what: &str) -> Refusal {
-        Refusal::malformed(format!("{} needs {what}", self.path))
+    fn field_error(&self, expectation: &str) -> Refusal {
+        Refusal::malformed(format!("{} needs {expectation}", self.path))
     }
 
+    /// Parses the optional list `name`. Each entry has a key, and `take` parses its other fields.
     fn take_list<T>(
         &mut self,
         name: &str,
@@ -149,36 +172,37 @@ impl JsonObject {
             None => Vec::new(),
             Some(Value::Array(entries)) if entries.len() <= ENTRIES_MAX => entries,
             Some(_) => {
-                return Err(self
-                    .field_error(&format!("'{name}' as a list of at most {ENTRIES_MAX} entries")));
+                let expectation = format!("'{name}' as a list of at most {ENTRIES_MAX} entries");
+                return Err(self.field_error(&expectation));
             }
         };
+
         let read = |(index, entry)| {
-            JsonObject::read(format!("{name}[{index}]"), entry, |it| {
-                Ok((it.take_bytes("key")?, take(it)?))
+            JsonObject::read(format!("{name}[{index}]"), entry, |object| {
+                Ok((object.take_bytes("key")?, take(object)?))
             })
         };
         entries.into_iter().enumerate().map(read).collect()
     }
 
+    /// Parses a key or value, which is either a string or `{"base64": ...}`.
     fn take_bytes(&mut self, name: &str) -> Result<Vec<u8>> {
         match self.fields.remove(name) {
             Some(Value::String(text)) => Ok(text.into_bytes()),
             Some(binary @ Value::Object(_)) => {
-                JsonObject::read(format!("{}.{name}", self.path), binary, |it| {
-                    let decoded = it
-                        .fields
-                        .remove("base64")
-                        .and_then(|text| STANDARD.decode(text.as_str()?).ok());
-                    decoded
-                        .ok_or_else(|| it.field_error("'base64' as standard base64 with padding"))
-                })
+                JsonObject::read(format!("{}.{name}", self.path), binary, JsonObject::take_base64)
             }
             _ => {
-                Err(self
-                    .field_error(&format!("'{name}' as a string, or as an object with 'base64'")))
+                let expectation = format!("'{name}' as a string, or as an object with 'base64'");
+                Err(self.field_error(&expectation))
             }
         }
+    }
+
+    fn take_base64(&mut self) -> Result<Vec<u8>> {
+        let field = self.fields.remove("base64");
+        let decoded = field.and_then(|text| STANDARD.decode(text.as_str()?).ok());
+        decoded.ok_or_else(|| self.field_error("'base64' as standard base64 with padding"))
     }
 
     fn take_condition(&mut self) -> Result<Condition> {

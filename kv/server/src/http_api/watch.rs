@@ -1,7 +1,8 @@
-//! A watch as server-sent events.
+//! Serves a watch as a stream of server-sent events.
 //!
-//! A task takes the next event only once the connection has taken the last one, so a slow reader slows its watch and
-//! nothing piles up. The port cuts a connection that is not read or whose certificate is revoked, which ends the task.
+//! A task fetches the next event only after the connection has accepted the previous one, so a slow reader slows its
+//! watch down and no events accumulate. The port closes a connection that is not read or whose certificate is revoked,
+//! which ends the task.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -27,22 +28,26 @@ use super::reply::{Refusal, Reply, Result};
 use super::watch_messages::{TOKEN_BYTES_MAX, WatchMessageBody, WatchMessages};
 
 const CONTENT_TYPE: &str = "text/event-stream";
-/// Reserved for each watch besides its changes and cursors: for its tasks, and for responses under way.
+/// The memory reserved for each watch's tasks and in-flight responses, in addition to its changes and cursors.
 const BASE_BYTES: usize = 128 << 10;
-/// A larger transaction becomes a reload. It is the largest reservation of the smallest budget.
+/// The limit on a watch's buffered changes. A larger transaction is delivered as a reload. The limit equals the largest
+/// reservation that the smallest budget allows.
 const BUFFERED_BYTES_MAX: usize = 8 << 20;
-/// The changes and cursors that [`BASE_BYTES`] covers too, so that small commits pass when the memory is used up.
+/// The size of changes and cursors that [`BASE_BYTES`] already covers, so that small commits are delivered even when
+/// the budget is exhausted.
 const UNACCOUNTED_BYTES_MAX: usize = 16 << 10;
-/// The buffer is small, so a backlog of many buffers is reloaded sooner than it is scanned for.
+/// The limit on rescans before a reload. The buffer is small, so reloading is faster than scanning for a backlog of
+/// many buffers.
 const RESCANS_MAX: usize = 4;
-/// Without checkpoints, a comment this often keeps proxies from closing the connection.
+/// A comment is sent after this long without a message, so that proxies do not close the connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// What the watches of a port share.
+/// The state that all watches on a port share.
 #[derive(Clone)]
 pub(super) struct WatchService {
     /// The part of the budget for decoded bodies that watches may take. They keep it for days, unlike requests.
     pub(super) budget: Arc<Budget>,
+    /// Becomes true when the node shuts down, which ends all watches.
     pub(super) stopping: watch::Receiver<bool>,
 }
 
@@ -55,24 +60,28 @@ pub(super) struct Subscriber {
 }
 
 impl WatchService {
+    /// Opens a watch, spawns the task that sends its events, and returns the streaming response.
     pub(super) async fn open(
         &self,
-        reader: Subscriber,
+        subscriber: Subscriber,
         client: &Client,
         mut options: WatchOptions,
     ) -> Result<Reply> {
-        // The scheduler sees the node, not the caller.
+        // The permission for a named watch is checked here, because the scheduler sees the node's identity and not the
+        // caller's.
         if options.name.is_some() {
-            reader.peer.require(Access::UnlimitedClient)?;
+            subscriber.peer.require(Access::UnlimitedClient)?;
         }
         if matches!(&options.from, Start::Token(token) if token.len() > TOKEN_BYTES_MAX) {
             return Err(Refusal::malformed("the token is too long"));
         }
-        reader.call.mark_as_watch();
-        let mut memory = WatchMemory::new(reader.call.clone(), &self.budget);
+
+        subscriber.call.mark_as_watch();
+        let mut memory = WatchMemory::new(subscriber.call.clone(), &self.budget);
         memory
             .reserve(0, 0)
             .map_err(|error| Refusal::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()))?;
+
         options.buffer_bytes_max = BUFFERED_BYTES_MAX / 4;
         options.rescans_max = RESCANS_MAX;
         let mut watch = client
@@ -87,16 +96,17 @@ impl WatchService {
         let (sender, frames) = mpsc::channel(1);
         let mut stopping = self.stopping.clone();
         tokio::spawn(async move {
-            let work = pin!(reader.send_all(WatchMessages::new(watch), &sender));
+            let work = pin!(subscriber.send_all(WatchMessages::new(watch), &sender));
             tokio::select! {
-                () = reader.call.time_slices().run(work) => {}
+                () = subscriber.call.time_slices().run(work) => {}
                 () = sender.closed() => {}
-                _ = stopping.wait_for(|it| *it) => {}
+                _ = stopping.wait_for(|is_stopping| *is_stopping) => {}
             }
         });
+
         let stream =
             axum::body::Body::from_stream(ReceiverStream::new(frames).map(Ok::<_, Infallible>));
-        // The header keeps nginx from holding events back.
+        // This header stops nginx from buffering events.
         let reply = Reply::with_content_type(CONTENT_TYPE, Bytes::new())
             .with_header(header::HeaderName::from_static("x-accel-buffering"), "no");
         Ok(Reply { stream: Some(stream), ..reply })
@@ -118,8 +128,10 @@ impl WatchMemory {
         }
     }
 
-    /// Only changes have a limit of their own, because a watch can drop them and read them again. It cannot do with
-    /// fewer regions. If those exceed the largest reservation, the budget admits one such watch at a time.
+    /// Resizes the reservations for the watch's buffered changes and per-region state, without waiting.
+    ///
+    /// Only changes have their own limit, because a watch can drop them and read them again, whereas it needs all its
+    /// regions. If the regions exceed the largest reservation, the budget admits one such watch at a time.
     fn reserve(&mut self, change_bytes: usize, region_bytes: usize) -> skerry_client::Result<()> {
         if change_bytes > BUFFERED_BYTES_MAX {
             return Err(Error::Busy("the watch holds too many changes".into()));
@@ -131,32 +143,37 @@ impl WatchMemory {
             return Ok(());
         }
 
-        // Watches that are not read may hold the memory. Then the next attempt gets it.
+        // Stalled watches may be holding the memory. Disconnecting one frees it for the next attempt.
         self.call.disconnect_slowest_watch();
         Err(Error::Busy("this client's share of the memory for watches is used up".into()))
     }
 }
 
 impl Subscriber {
+    /// Sends events until the connection closes or the watch fails. An error is sent as the last event.
     async fn send_all(&self, mut messages: WatchMessages, sender: &mpsc::Sender<Bytes>) {
-        while let Ok(place) = sender.reserve().await {
+        while let Ok(permit) = sender.reserve().await {
             let frame = match self.next_frame(&mut messages).await {
                 Ok(frame) => frame,
                 Err(refusal) => {
-                    return place.send(self.call.track_outgoing(error_frame(refusal), ()));
+                    permit.send(self.call.track_outgoing(error_frame(refusal), ()));
+                    return;
                 }
             };
+
             let memory = self.call.response_memory().resize(frame.len()).await;
-            place.send(self.call.track_outgoing(frame, memory));
+            permit.send(self.call.track_outgoing(frame, memory));
         }
     }
 
+    /// Returns the next event, or a keep-alive comment if none arrives in time.
     async fn next_frame(&self, messages: &mut WatchMessages) -> Result<Bytes> {
         let Ok(message) = timeout(KEEPALIVE_INTERVAL, messages.next()).await else {
             return Ok(":\n\n".into());
         };
         let mut message = message.map_err(to_refusal)?;
-        // The keyspace may have been disabled.
+
+        // At each checkpoint, verify that the keyspace has not been disabled.
         if matches!(message.body, WatchMessageBody::Checkpoint)
             && let Err(refusal @ Refusal::Other(StatusCode::FORBIDDEN, _)) =
                 self.client_pool.clients(&self.peer, self.keyspace.as_deref()).await
@@ -167,6 +184,7 @@ impl Subscriber {
     }
 }
 
+/// Converts the error of a watch. A starting point that is too old gets status 410.
 fn to_refusal(error: Error) -> Refusal {
     match error {
         Error::TooOld(details) => Refusal::new(StatusCode::GONE, details.message()),
@@ -174,30 +192,39 @@ fn to_refusal(error: Error) -> Refusal {
     }
 }
 
+/// Formats a server-sent event whose id is the resume token. A token that is too long for a header is replaced by
+/// `snapshot`, so that the client resumes with a snapshot.
 fn event_frame(token: Option<String>, data: &impl Serialize) -> Bytes {
     let mut frame = match token {
         Some(token) if token.len() > TOKEN_BYTES_MAX => b"id: snapshot\ndata: ".to_vec(),
         Some(token) => format!("id: {token}\ndata: ").into_bytes(),
         None => b"data: ".to_vec(),
     };
-    serde_json::to_writer(&mut frame, data).expect("it is plain data");
+    serde_json::to_writer(&mut frame, data).expect("events serialize to JSON");
     frame.extend(b"\n\n");
     frame.into_boxed_slice().into()
 }
 
 fn error_frame(refusal: Refusal) -> Bytes {
-    let (status, sentence) = refusal.status_and_message();
-    event_frame(None, &json!({ "type": "error", "status": status.as_u16(), "error": sentence }))
+    let (status, message) = refusal.status_and_message();
+    event_frame(None, &json!({ "type": "error", "status": status.as_u16(), "error": message }))
 }
 
+/// Returns whether the request has the `Accept` header of a browser's `EventSource`.
 pub(super) fn is_event_source(headers: &HeaderMap) -> bool {
     headers.get(header::ACCEPT).is_some_and(|accepted| accepted == CONTENT_TYPE)
 }
 
-/// An `EventSource` gives up for good at any status but 200, and connects again when a stream ends.
+/// Reports a refusal to an `EventSource`, which gives up permanently on any status but 200 and reconnects when a stream
+/// ends. A temporary error is therefore sent as an event with status 200.
 pub(super) fn refuse_event_source(refusal: Refusal) -> Reply {
-    match refusal.status_and_message().0.as_u16() {
-        429 | 503 | 504 => Reply::with_content_type(CONTENT_TYPE, error_frame(refusal)),
+    let (status, _) = refusal.status_and_message();
+    match status {
+        StatusCode::TOO_MANY_REQUESTS
+        | StatusCode::SERVICE_UNAVAILABLE
+        | StatusCode::GATEWAY_TIMEOUT => {
+            Reply::with_content_type(CONTENT_TYPE, error_frame(refusal))
+        }
         _ => refusal.into(),
     }
 }
