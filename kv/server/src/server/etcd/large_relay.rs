@@ -40,14 +40,8 @@ impl EtcdCall {
             let mut upstream = self.call_leader(leader, path, request, window).await?;
             Ok((upstream.read_prefix(command).await?, upstream))
         };
-        let (prefix, upstream) = opening.await.map_err(|error: Error| {
-            let may_be_written = error == Error::TIMEOUT && is_write(command);
-            if error.code == Error::REFUSED.code && !may_be_written {
-                Error::REFUSED
-            } else {
-                error
-            }
-        })?;
+        let (prefix, upstream) =
+            opening.await.map_err(|error| refuse_if_retryable(error, command))?;
         Ok(single_message(prefix).chain(stream::try_unfold(upstream, Upstream::next)).boxed())
     }
 
@@ -72,15 +66,33 @@ impl EtcdCall {
         let request = self.relayed_request(leader, path, body);
         let chunks = match ResponseChunks::open(channel.clone(), request).await {
             Ok(chunks) => chunks,
-            Err(ProxyError::Upstream(status)) => return Err(from_status(status)),
-            Err(_) => {
-                stores.invalidate(leader);
-                // The request may have arrived.
-                return Err(Error::TIMEOUT);
+            Err(error) => {
+                if !matches!(error, ProxyError::Upstream(_)) {
+                    // The connection has failed, so the leader's address may be stale.
+                    stores.invalidate(leader);
+                }
+                return Err(open_error(error));
             }
         };
         Ok(Upstream { call: self.clone(), chunks, _channel: channel, _window: window })
     }
+}
+
+/// Converts a failure to open the call at the leader.
+fn open_error(error: ProxyError) -> Error {
+    match error {
+        ProxyError::Upstream(status) => from_status(status),
+        // No connection was established, so even a write is safe to retry.
+        ProxyError::NotSent { .. } => Error::REFUSED,
+        ProxyError::OutcomeUnknown => Error::TIMEOUT,
+    }
+}
+
+/// Replaces a temporary error with [`Error::REFUSED`], which causes a retry, unless `command` may have been written.
+fn refuse_if_retryable(error: Error, command: &Request) -> Error {
+    let is_temporary = error.code == Error::REFUSED.code;
+    let may_be_written = error == Error::TIMEOUT && is_write(command);
+    if is_temporary && !may_be_written { Error::REFUSED } else { error }
 }
 
 /// The response that is being received from the leader.
@@ -134,4 +146,33 @@ fn split_header(received: &[u8]) -> Option<(ResponseHeader, usize, &[u8])> {
     let header = ResponseHeader::decode_length_delimited(&mut rest).ok()?;
     let header_length = received.len() - GRPC_HEADER_BYTES - rest.len();
     Some((header, length.checked_sub(header_length)?, rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::body::Body;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_write_that_never_connected_is_retried() {
+        let channel = Endpoint::from_static("http://127.0.0.1:1").connect_lazy();
+        let request = axum::http::Request::new(Body::empty());
+        let Err(error) = ResponseChunks::open(channel, request).await else {
+            panic!("a closed port accepted the call");
+        };
+
+        let write = Request::DeleteRange(Default::default());
+        assert_eq!(refuse_if_retryable(open_error(error), &write), Error::REFUSED);
+    }
+
+    #[test]
+    fn only_a_read_is_retried_after_an_unknown_outcome() {
+        let error = open_error(ProxyError::OutcomeUnknown);
+        let read = Request::Range(Default::default());
+        let write = Request::DeleteRange(Default::default());
+
+        assert_eq!(refuse_if_retryable(error.clone(), &read), Error::REFUSED);
+        assert_eq!(refuse_if_retryable(error, &write), Error::TIMEOUT);
+    }
 }
