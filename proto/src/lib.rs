@@ -21,7 +21,7 @@
 //! | `tikvpb`, `etcdpb` | the store's service; etcd's tenants |
 //! | `error`, `redaction` | decoding errors; keys of users in logs |
 //! | `error_text` | the texts by which clients recognize errors |
-//! | `split_limits`, `sum`, `quota_scope` | limits on splits; checksums of pairs; what a quota applies to |
+//! | `split_limits`, `quota_scope` | limits on splits; what a quota applies to |
 //! | `types` | newtypes for ids, terms, indexes and timestamps |
 //! | `txn_status` | how clients and stores decide the outcome of a transaction |
 //! | `codec` | the order-preserving encoding of keys |
@@ -49,7 +49,6 @@ pub mod redaction;
 pub mod region;
 pub mod shape;
 pub mod split_limits;
-mod sum;
 pub mod txn_status;
 pub mod types;
 
@@ -122,6 +121,14 @@ pub mod nodepb {
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/backuppb.proto")]
 pub mod backuppb {
     include!(concat!(env!("OUT_DIR"), "/backuppb.rs"));
+
+    /// Combines checksums: stores add up those of pairs, and a backup adds up those of pages.
+    impl std::ops::AddAssign for Sum {
+        fn add_assign(&mut self, other: Sum) {
+            self.pairs = self.pairs.wrapping_add(other.pairs);
+            self.hash = self.hash.wrapping_add(other.hash);
+        }
+    }
 }
 
 /// Coordinates garbage collection of old versions between stores. Specific to Skerry.
