@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -64,8 +65,8 @@ pub enum Error {
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RoleFileError {
-    #[error("{}", .problems.join("; "))]
-    Parse { problems: Vec<String> },
+    #[error(transparent)]
+    Parse(Arc<dyn std::error::Error + Send + Sync>),
 
     #[error("{path} is empty; write [security] into it to get the default roles")]
     Empty { path: PathBuf },

@@ -6,7 +6,8 @@ use crate::config::SecurityConfig;
 use crate::{Error, Result, RoleFileError};
 
 /// Takes the name and the text of a configuration file. Returns its section `[security]`, or the file's problems.
-pub type ParseSection = fn(&str, &str) -> Result<SecurityConfig, Vec<String>>;
+pub type ParseSection =
+    fn(&str, &str) -> Result<SecurityConfig, Box<dyn std::error::Error + Send + Sync>>;
 
 /// A configuration file that is polled for changed roles.
 pub(crate) struct RoleFile {
@@ -37,7 +38,7 @@ impl RoleFile {
 
         let parsed = self.parsed.get_or_insert_with(|| {
             let section =
-                (self.parse)(&name, &text).map_err(|problems| RoleFileError::Parse { problems })?;
+                (self.parse)(&name, &text).map_err(|error| RoleFileError::Parse(error.into()))?;
             let config = current.with_roles_from(section);
             // A failed write, as on a full disk, leaves an empty file.
             if text.trim().is_empty() && config != *current {

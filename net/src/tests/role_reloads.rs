@@ -7,11 +7,14 @@ use super::rights::limit;
 use super::*;
 
 /// Stands in for TOML. The text is the end of the range of the limited client `shop`, or empty for no such client.
-fn parse(_name: &str, text: &str) -> Result<SecurityConfig, Vec<String>> {
+fn parse(
+    _name: &str,
+    text: &str,
+) -> Result<SecurityConfig, Box<dyn std::error::Error + Send + Sync>> {
     let mut config = SecurityConfig::default();
     match text {
         "" | "defaults" => {}
-        "malformed" => return Err(vec!["it is malformed".to_string()]),
+        "malformed" => return Err("it is malformed".into()),
         "no nodes" => config.node_names.clear(),
         end => config.limited_clients.push(limit("shop", None, "b", end)),
     }

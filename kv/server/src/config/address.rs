@@ -23,24 +23,24 @@ pub fn split_addresses(addresses: &str) -> Vec<String> {
 /// Normalizes the address of a scheduler. A host without a port gets the default port.
 pub fn normalize_scheduler_address(address: &str) -> String {
     let address = normalize_address(address);
-    let is_host = address.ends_with(']') || !address.is_empty() && !address.contains(':');
-    if is_host { address + ":2379" } else { address }
+    // The colons inside the brackets of an IPv6 address do not introduce a port.
+    let lacks_port = address.ends_with(']') || (!address.is_empty() && !address.contains(':'));
+    if lacks_port { address + ":2379" } else { address }
 }
 
 /// Whether `address` is a normalized `HOST:PORT`.
 pub fn is_address(address: &str) -> bool {
-    address.rsplit_once(':').is_some_and(|(host, port)| {
-        let is_name = |byte: u8| byte.is_ascii_graphic() && !b"/,".contains(&byte);
-        !host.is_empty() && host.bytes().all(is_name) && port.parse::<u16>().is_ok()
-    })
+    let Some((host, port)) = address.rsplit_once(':') else { return false };
+    let is_host_byte = |byte: u8| byte.is_ascii_graphic() && !b"/,".contains(&byte);
+    !host.is_empty() && host.bytes().all(is_host_byte) && port.parse::<u16>().is_ok()
 }
 
-/// The host, with the brackets of an IPv6 address.
+/// Returns the host of an address. An IPv6 host keeps its brackets.
 pub fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-/// The port, or 0 if unspecified.
+/// Returns the port of an address, or 0 if it has no valid one.
 pub fn port_of(address: &str) -> u16 {
     address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(0)
 }
@@ -51,6 +51,7 @@ pub fn is_wildcard(address: &str) -> bool {
     host.parse().is_ok_and(|host: IpAddr| host.is_unspecified())
 }
 
+/// Whether `host` is `localhost` or a loopback IP address.
 pub fn is_loopback(host: &str) -> bool {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     host == "localhost" || bare.parse().is_ok_and(|host: IpAddr| host.is_loopback())

@@ -21,7 +21,7 @@ pub fn display_key(key: &str) -> String {
     Config::setting(key).map_or_else(|| key.to_string(), Setting::key)
 }
 
-/// Returns the conversion for a key that takes a text such as `10s`. A wire key has none.
+/// Returns the unit conversion for a key that takes a duration such as `10s`. Returns `None` for a wire key.
 pub fn duration_field(key: &str) -> Option<DurationField> {
     Config::setting(key).filter(|setting| setting.key() == key)?.duration
 }
@@ -31,7 +31,8 @@ pub fn tick_ms(file: &SettingValues) -> Option<u64> {
     file.get(TICK_WIRE_KEY)?.parse().ok()
 }
 
-/// Formats a wire value as it is written under `key`, for the store that has reported `file`.
+/// Formats a wire value as users write it under `key`. `file` holds the values that the store has reported, which
+/// determine the length of a tick.
 pub fn display_value(key: &str, wire_value: &str, file: &SettingValues) -> String {
     let tick_ms = tick_ms(file).unwrap_or(DEFAULT_TICK_MS);
     match (duration_field(key), wire_value.parse::<u64>()) {

@@ -9,6 +9,7 @@
 //!    applying command-line flags.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::path::Path;
 
 use serde::Deserialize;
@@ -33,13 +34,45 @@ pub struct LoadedConfig {
     pub explicit_keys: BTreeSet<String>,
 }
 
+/// A configuration file that cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", format_problems(.problems).join("; "))]
+pub struct ParseError {
+    /// All problems, in the order of the file.
+    pub problems: Vec<Problem>,
+}
+
+/// One mistake in a configuration file. It prints as `FILE:LINE: MESSAGE`.
+#[derive(Debug)]
+pub struct Problem {
+    pub file: String,
+    /// The line, counted from 1. `None` if the problem cannot be traced to one.
+    pub line: Option<usize>,
+    pub message: String,
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.line {
+            Some(line) => write!(formatter, "{}:{line}: {}", self.file, self.message),
+            None => write!(formatter, "{}: {}", self.file, self.message),
+        }
+    }
+}
+
+fn format_problems(problems: &[Problem]) -> Vec<String> {
+    problems.iter().map(Problem::to_string).collect()
+}
+
 /// Reads `path`, or returns the defaults if it is `None`.
 pub fn read(path: Option<&Path>) -> Result<LoadedConfig> {
     let Some(path) = path else { return Ok(LoadedConfig::default()) };
     let (name, text) = read_file(path)?;
-    let mut loaded = parse(&name, &text).map_err(|problems| Error::Startup(problems.join("; ")))?;
-    let of_scheduler = |key: &String| Some(key.strip_prefix("scheduler.")?.to_string());
-    loaded.config.scheduler.given = loaded.explicit_keys.iter().filter_map(of_scheduler).collect();
+    let mut loaded = parse(&name, &text).map_err(|error| Error::Startup(error.to_string()))?;
+
+    let scheduler_keys =
+        loaded.explicit_keys.iter().filter_map(|key| key.strip_prefix("scheduler."));
+    loaded.config.scheduler.given = scheduler_keys.map(str::to_string).collect();
     Ok(loaded)
 }
 
@@ -51,12 +84,13 @@ pub fn check(path: &Path) -> Result<Vec<String>> {
 
 /// Returns all problems in `text`, the contents of the file `name`.
 pub fn problems(name: &str, text: &str) -> Vec<String> {
-    let mut reader = ConfigParser::new(name, text);
-    let config = reader.read();
-    reader.validate_values(&config);
-    reader.problems()
+    let mut parser = ConfigParser::new(name, text);
+    let config = parser.read();
+    parser.validate_values(&config);
+    format_problems(&parser.into_problems())
 }
 
+/// Returns the name of the file for messages, and its contents.
 fn read_file(path: &Path) -> Result<(String, String)> {
     let name = path.display().to_string();
     match std::fs::read_to_string(path) {
@@ -66,17 +100,17 @@ fn read_file(path: &Path) -> Result<(String, String)> {
 }
 
 /// Parses `text`, the contents of the file `name`. On failure, returns all its problems.
-pub fn parse(name: &str, text: &str) -> std::result::Result<LoadedConfig, Vec<String>> {
-    let mut reader = ConfigParser::new(name, text);
-    let config = reader.read();
-    if !reader.problems.is_empty() {
-        reader.validate_values(&config);
-        return Err(reader.problems());
+pub fn parse(name: &str, text: &str) -> std::result::Result<LoadedConfig, ParseError> {
+    let mut parser = ConfigParser::new(name, text);
+    let config = parser.read();
+    if !parser.problems.is_empty() {
+        parser.validate_values(&config);
+        return Err(ParseError { problems: parser.into_problems() });
     }
-    Ok(LoadedConfig { config, explicit_keys: reader.key_positions.into_keys().collect() })
+    Ok(LoadedConfig { config, explicit_keys: parser.key_positions.into_keys().collect() })
 }
 
-/// Parser state for one file.
+/// Parser state for one file. A *position* is a byte offset into its text.
 struct ConfigParser<'a> {
     name: &'a str,
     text: &'a str,
@@ -84,15 +118,19 @@ struct ConfigParser<'a> {
     key_positions: BTreeMap<String, usize>,
     /// Keys whose values could not be read.
     invalid_keys: BTreeSet<String>,
-    /// Each with its position, if it has one.
+    /// The message of each problem so far, with its position if it has one.
     problems: Vec<(Option<usize>, String)>,
 }
 
 impl<'a> ConfigParser<'a> {
     fn new(name: &'a str, text: &'a str) -> ConfigParser<'a> {
-        let key_positions = BTreeMap::new();
-        let invalid_keys = BTreeSet::new();
-        ConfigParser { name, text, key_positions, invalid_keys, problems: Vec::new() }
+        ConfigParser {
+            name,
+            text,
+            key_positions: BTreeMap::new(),
+            invalid_keys: BTreeSet::new(),
+            problems: Vec::new(),
+        }
     }
 
     /// Reads all valid settings. An invalid one keeps its default and is recorded as a problem.
@@ -100,17 +138,21 @@ impl<'a> ConfigParser<'a> {
         let table = match DeTable::parse(self.text) {
             Ok(table) => table,
             Err(error) => {
-                let at = error.span().map(|span| span.start);
-                self.problems.push((at, one_line(error.message())));
+                let position = error.span().map(|span| span.start);
+                self.problems.push((position, one_line(error.message())));
                 return Config::default();
             }
         };
-        let mut renamed = self.resolve_aliases(table.get_ref());
-        renamed.extend(self.convert_durations(table.get_ref()));
+
+        let mut aliases = self.resolve_aliases(table.get_ref());
+        aliases.extend(self.convert_durations(table.get_ref()));
+
+        // The table borrows the converted values. Binding it again makes it drop before `aliases`.
         let mut table = table;
-        for name in &renamed {
-            name.apply(table.get_mut());
+        for alias in &aliases {
+            alias.apply(table.get_mut());
         }
+
         self.collect_keys("", table.get_mut());
         self.deserialize_values(table)
     }
@@ -118,7 +160,7 @@ impl<'a> ConfigParser<'a> {
     /// Finds the durations that are written as text, and converts each to the unit of its field.
     fn convert_durations(&mut self, table: &DeTable<'_>) -> Vec<AliasedSetting> {
         let tick_ms = configured_tick_ms(table).unwrap_or(DEFAULT_TICK_MS);
-        let mut renamed = Vec::new();
+        let mut aliases = Vec::new();
         for setting in Config::settings() {
             let Some(field) = setting.duration else { continue };
             let Some((position, value)) = find_value(table, setting.section, &setting.name) else {
@@ -139,33 +181,35 @@ impl<'a> ConfigParser<'a> {
                     }
                 }
             }
-            renamed.push(aliased);
+            aliases.push(aliased);
         }
-        renamed
+        aliases
     }
 
     /// Finds the scheduler settings that are written under PD's name.
     fn resolve_aliases(&mut self, table: &DeTable<'_>) -> Vec<AliasedSetting> {
         let section = SchedulerConfig::SECTION;
-        let mut renamed = Vec::new();
-        for pair in &ALIASES {
-            let Some((position, value)) = find_value(table, section, pair.online) else { continue };
+        let mut aliases = Vec::new();
+        for names in &ALIASES {
+            let Some((position, value)) = find_value(table, section, names.online) else {
+                continue;
+            };
 
             let mut aliased = AliasedSetting {
                 section,
-                alias: pair.online,
-                canonical_key: pair.file,
+                alias: names.online,
+                canonical_key: names.file,
                 text: None,
             };
             if !self.reject_duplicate(table, &aliased, position) {
-                match pair.to_file(&value) {
+                match names.to_file(&value) {
                     Ok(value) => aliased.text = Some(value.to_string()),
                     Err(error) => self.reject(&aliased, position, format!("{section}.{error}")),
                 }
             }
-            renamed.push(aliased);
+            aliases.push(aliased);
         }
-        renamed
+        aliases
     }
 
     /// Records a problem if the file has both names of a setting. Returns whether it does.
@@ -186,6 +230,7 @@ impl<'a> ConfigParser<'a> {
         is_duplicate
     }
 
+    /// Records a problem with an aliased setting, and excludes the setting from later validation.
     fn reject(&mut self, setting: &AliasedSetting, position: usize, problem: String) {
         self.problems.push((Some(position), problem));
         self.invalid_keys.insert(format!("{}.{}", setting.section, setting.canonical_key));
@@ -193,49 +238,55 @@ impl<'a> ConfigParser<'a> {
 
     /// Records the keys of a table, recursively. Reports and removes unknown keys.
     fn collect_keys(&mut self, section: &str, table: &mut DeTable<'_>) {
-        let known: Vec<String> = Config::settings().iter().map(Setting::wire_key).collect();
-        let mut unknown = Vec::new();
+        let known_keys: Vec<String> = Config::settings().iter().map(Setting::wire_key).collect();
+        let mut unknown_keys = Vec::new();
         for (key, value) in table.iter_mut() {
             let position = key.span().start;
             let path = match section {
                 "" => key.get_ref().to_string(),
                 section => format!("{section}.{}", key.get_ref()),
             };
-            let is_section = known.iter().any(|known| known.starts_with(&format!("{path}.")));
+            let is_section =
+                known_keys.iter().any(|known_key| known_key.starts_with(&format!("{path}.")));
             match value.get_mut() {
                 DeValue::Table(inner) if is_section => self.collect_keys(&path, inner),
                 // A section that is not a table fails later, in deserialization.
-                _ if is_section || known.contains(&path) => {
+                _ if is_section || known_keys.contains(&path) => {
                     self.key_positions.insert(path, position);
                 }
                 _ => {
-                    let what = format!("unknown key {path}{}", suggestion(&path));
-                    self.problems.push((Some(position), what));
-                    unknown.push(key.get_ref().to_string());
+                    let message = format!("unknown key {path}{}", suggestion(&path));
+                    self.problems.push((Some(position), message));
+                    unknown_keys.push(key.get_ref().to_string());
                 }
             }
         }
-        for key in unknown {
+
+        for key in unknown_keys {
             table.remove(&key[..]);
         }
     }
 
-    /// Deserializes the table, removing values of the wrong type one at a time.
+    /// Deserializes the table. serde stops at its first error, so each value of the wrong type is reported and removed
+    /// before the next attempt.
     fn deserialize_values(&mut self, mut table: Spanned<DeTable<'_>>) -> Config {
         loop {
             let error = match Config::deserialize(Deserializer::from(table.clone())) {
                 Ok(config) => return config.with_normalized_addresses(),
                 Err(error) => error,
             };
-            let at = error.span().map_or(0, |span| span.start);
+
+            let position = error.span().map_or(0, |span| span.start);
             // The error belongs to the last key that starts before it.
-            let before = self.key_positions.iter().filter(|(_, start)| **start <= at);
-            let key = before.max_by_key(|(_, start)| **start).map(|(key, _)| key.clone());
+            let earlier_keys = self.key_positions.iter().filter(|(_, start)| **start <= position);
+            let key = earlier_keys.max_by_key(|(_, start)| **start).map(|(key, _)| key.clone());
             let Some(key) = key.filter(|key| remove_key(table.get_mut(), key)) else {
-                self.problems.push((Some(at), one_line(error.message())));
+                // Nothing could be removed, so another attempt would fail in the same way.
+                self.problems.push((Some(position), one_line(error.message())));
                 return Config::default();
             };
-            self.problems.push((Some(at), format!("{key}: {}", one_line(error.message()))));
+
+            self.problems.push((Some(position), format!("{key}: {}", one_line(error.message()))));
             self.key_positions.remove(&key);
             self.invalid_keys.insert(key);
         }
@@ -248,27 +299,32 @@ impl<'a> ConfigParser<'a> {
             if keys.iter().any(|key| self.invalid_keys.contains(key)) {
                 continue;
             }
-            let at = keys.iter().find_map(|key| self.key_positions.get(key).copied());
-            self.problems.push((at, problem));
+
+            let position = keys.iter().find_map(|key| self.key_positions.get(key).copied());
+            self.problems.push((position, problem));
         }
     }
 
-    /// All problems in the order of the file, each with its line.
-    fn problems(mut self) -> Vec<String> {
-        self.problems.sort_by_key(|(at, _)| at.unwrap_or(usize::MAX));
-        let name = self.name;
-        let place = |at: Option<usize>| match at {
-            Some(at) => format!("{name}:{}", line_of(self.text, at)),
-            None => name.to_string(),
-        };
-        self.problems.iter().map(|(at, what)| format!("{}: {what}", place(*at))).collect()
+    /// Returns all problems in the order of the file. Those without a position come last.
+    fn into_problems(mut self) -> Vec<Problem> {
+        self.problems.sort_by_key(|(position, _)| position.unwrap_or(usize::MAX));
+        self.problems
+            .into_iter()
+            .map(|(position, message)| Problem {
+                file: self.name.to_string(),
+                line: position.map(|position| line_of(self.text, position)),
+                message,
+            })
+            .collect()
     }
 }
 
 /// A setting written under another name than that of its field.
 struct AliasedSetting {
     section: &'static str,
+    /// The name that the file uses.
     alias: &'static str,
+    /// The name under which the field is deserialized.
     canonical_key: &'static str,
     /// The converted value as TOML, or `None` if the conversion failed.
     text: Option<String>,
@@ -279,11 +335,13 @@ impl AliasedSetting {
     fn apply<'t>(&'t self, table: &mut DeTable<'t>) {
         let section = table.get_mut(self.section).map(Spanned::get_mut);
         let Some(DeValue::Table(section)) = section else { return };
-        let Some((key, old)) = section.remove_entry(self.alias) else { return };
-        let new = self.text.as_deref().and_then(|text| DeValue::parse(text).ok());
-        if let Some(new) = new {
+        let Some((key, old_value)) = section.remove_entry(self.alias) else { return };
+
+        if let Some(text) = &self.text
+            && let Ok(new_value) = DeValue::parse(text)
+        {
             let key = Spanned::new(key.span(), self.canonical_key.into());
-            section.insert(key, Spanned::new(old.span(), new.into_inner()));
+            section.insert(key, Spanned::new(old_value.span(), new_value.into_inner()));
         }
     }
 }

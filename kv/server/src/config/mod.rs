@@ -38,7 +38,7 @@ mod tests;
 
 pub use sections::{ResponseCompression, ServerConfig, StorageConfig};
 
-/// The configuration of one process. A playground reads all of it, a scheduler or a server its part.
+/// The configuration of one process. A playground uses all sections; a scheduler or a store uses only its own.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct Config {
@@ -53,7 +53,8 @@ pub struct Config {
     pub scheduler: SchedulerConfig,
 }
 
-/// At this rate a region takes about half an hour. The raftstore itself allows less, with which tests hold a transfer.
+/// The lowest snapshot rate that users may set. At this rate, sending a region takes about half an hour. The raftstore
+/// itself accepts lower rates, which tests use to stall a transfer.
 const SNAPSHOT_RATE_MIN: ByteSize = ByteSize::kib(64);
 
 impl Config {
@@ -63,12 +64,14 @@ impl Config {
         problems.extend(self.server.problems());
         problems.extend(self.security.problems());
         problems.extend(self.storage.problems());
+
         let rate = self.raftstore.snapshot_bytes_per_second;
         if rate.bytes() > 0 && rate < SNAPSHOT_RATE_MIN {
             problems.push(format!(
                 "raftstore.snapshot-bytes-per-second is {rate}; it must be 0 or at least {SNAPSHOT_RATE_MIN}"
             ));
         }
+
         problems.extend(self.gc.problems());
         problems.extend(self.cross_section_problems());
         problems.extend(self.rocksdb.problems());
@@ -94,17 +97,20 @@ impl Config {
         for address in addresses {
             *address = address::normalize_address(address);
         }
-        for entry in scheduler.join.iter_mut() {
-            *entry = address::normalize_scheduler_address(entry);
+
+        for address in &mut scheduler.join {
+            *address = address::normalize_scheduler_address(address);
         }
-        let schedulers = server.scheduler_addr.split(',').map(address::normalize_scheduler_address);
-        server.scheduler_addr = schedulers.into_iter().collect::<Vec<_>>().join(",");
+        let schedulers: Vec<String> =
+            server.scheduler_addr.split(',').map(address::normalize_scheduler_address).collect();
+        server.scheduler_addr = schedulers.join(",");
         self
     }
 
     /// Checks constraints that span sections.
     fn cross_section_problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
+
         let entry = self.storage.entry_size_max;
         let request = self.server.request_size_max;
         if entry >= request {
@@ -113,7 +119,8 @@ impl Config {
                  {request}, or the largest write could not be sent"
             ));
         }
-        // The default follows smaller entries by itself.
+
+        // The default is exempt, because it is lowered automatically to fit smaller entries.
         let etcd = self.server.etcd_request_size_max;
         if etcd != ServerConfig::default().etcd_request_size_max
             && etcd.as_usize() > request_bytes_max_for_entry(entry.as_usize())
@@ -123,6 +130,7 @@ impl Config {
                  storage.entry-size-max, {entry}, because a key is written up to four times"
             ));
         }
+
         let heartbeat_ms = u64::from(self.server.store_heartbeat_interval_ms);
         let disconnected_ms = self.scheduler.store_disconnected_ms;
         if disconnected_ms < 2 * heartbeat_ms {

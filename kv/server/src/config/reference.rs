@@ -1,6 +1,8 @@
-//! Prints every setting: as markdown (`skerry config reference`, which is `docs/reference/configuration.md`), as a TOML
-//! file with every key at its default (`skerry config default`), and some of them for a terminal (`skerry config
-//! explain`).
+//! Prints the settings in three forms:
+//!
+//! * as markdown, for `skerry config reference` and `docs/reference/configuration.md`;
+//! * as a TOML file with every key at its default, for `skerry config default`;
+//! * as text for a terminal, for `skerry config explain`.
 
 use std::fmt::Write;
 
@@ -32,8 +34,9 @@ pub fn markdown() -> String {
     push_tables(&mut text, Stability::Advanced);
 
     text.push_str(ONLINE_SECTION);
-    for SettingAlias { file, online: live, .. } in &ALIASES {
-        push(&mut text, format_args!("| `{file}` | `{live}` | {} |\n", alias_example(file)));
+    for alias in &ALIASES {
+        let SettingAlias { file, online, .. } = alias;
+        push(&mut text, format_args!("| `{file}` | `{online}` | {} |\n", alias_example(alias)));
     }
 
     text.push_str(WIRE_NAMES_SECTION);
@@ -81,16 +84,17 @@ pub fn explain_keys(keys: &[String]) -> Result<String, UnknownKey> {
     }
     for key in keys {
         let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
-        let name = SettingAlias::by_online_name(name).map_or(name, |pair| pair.file);
-        let is_meant = |setting: &&Setting| match section {
+        let name = SettingAlias::by_online_name(name).map_or(name, |alias| alias.file);
+        let matches_key = |setting: &&Setting| match section {
             "" => setting.is_named(name) || setting.section == name,
             section => setting.is_named(name) && setting.section == section,
         };
-        let before = text.len();
-        for setting in settings.iter().filter(is_meant) {
+
+        let length_before = text.len();
+        for setting in settings.iter().filter(matches_key) {
             explain_setting(&mut text, setting);
         }
-        if text.len() == before {
+        if text.len() == length_before {
             return Err(UnknownKey { key: key.clone(), suggestion: suggestion(key) });
         }
     }
@@ -111,44 +115,49 @@ fn is_reloaded(setting: &Setting) -> bool {
         && SecurityConfig::RELOADABLE_KEYS.contains(&setting.name.as_str())
 }
 
+/// Appends a setting's default, description and stability, and how to change it.
 fn explain_setting(text: &mut String, setting: &Setting) {
     let Setting { section, name, default, description, .. } = setting;
     push(text, format_args!("{section}.{name} = {default}\n"));
-    let in_file = if is_reloaded(setting) {
-        "A change of the file takes effect without a restart."
-    } else {
-        "A change needs a restart."
+
+    let change = match online_name(setting) {
+        Some(online) => {
+            let note = if online.ends_with(name) { "" } else { " (its other name)" };
+            format!(
+                "`skerry ctl config set {online} VALUE`{note} changes it while the cluster runs."
+            )
+        }
+        None if is_reloaded(setting) => {
+            "A change of the file takes effect without a restart.".to_string()
+        }
+        None => "A change needs a restart.".to_string(),
     };
-    // On its own line, because a wrapped command cannot be copied.
-    let change = online_name(setting).map_or(in_file.to_string(), |live| {
-        let other = if live.ends_with(name) { "" } else { " (its other name)" };
-        format!("`skerry ctl config set {live} VALUE`{other} changes it while the cluster runs.")
-    });
     let stability = match setting.stability {
         Stability::Stable => "Stable: it keeps its name and meaning across releases.".to_string(),
         Stability::Advanced => format!("{ADVANCED_NOTE} it."),
     };
+
+    // Only the description is wrapped, because a wrapped command cannot be copied.
     for line in word_wrap(description).into_iter().chain([stability, change]) {
         push(text, format_args!("    {line}\n"));
     }
 }
 
-/// The default of a key that has two names, in both forms.
-fn alias_example(file: &str) -> String {
+/// Shows the default of a setting that has two names, in the unit of each name.
+fn alias_example(alias: &SettingAlias) -> String {
     let settings = SchedulerConfig::reference().settings;
-    let pair = SettingAlias::by_file_name(file);
-    let default =
-        settings.iter().find(|setting| setting.name == file).map(|setting| &setting.default[..]);
-    let value: serde_json::Value =
-        default.and_then(|it| it.parse().ok()).expect("its default is a number");
-    let live = pair.map(|pair| pair.to_online(&value)).expect("it is in the table");
-    format!(
-        "`{value}` is `{}`",
-        live.expect("the default is allowed").to_string().trim_matches('"')
-    )
+    let setting = settings
+        .iter()
+        .find(|setting| setting.name == alias.file)
+        .expect("every alias names a setting");
+
+    let file_value: serde_json::Value =
+        setting.default.parse().expect("the default of an aliased setting is a number");
+    let online_value = alias.to_online(&file_value).expect("the default is valid");
+    format!("`{file_value}` is `{}`", online_value.to_string().trim_matches('"'))
 }
 
-/// A file with every key at its default, each below its description.
+/// Renders a TOML file with every key at its default, each below its description.
 pub fn default_toml() -> String {
     let mut text = String::from(
         "# Every key of Skerry's configuration with its default. Stable keys come first.\n",
@@ -159,6 +168,7 @@ pub fn default_toml() -> String {
             .settings
             .into_iter()
             .partition(|setting| setting.stability == Stability::Stable);
+
         push_defaults(&mut text, &stable);
         if !advanced.is_empty() {
             push(
@@ -205,12 +215,12 @@ fn word_wrap(sentence: &str) -> Vec<String> {
 const INTRODUCTION: &str = "\
 # Configuration
 
-Every key that a configuration file may have, with its default. This page is the output of
-`skerry config reference`; a test keeps it so. `skerry config default` prints the same as a file to start
-from, `skerry config check FILE` says everything that is wrong with one, `skerry config explain KEY` what a key means.
+Every key that a configuration file may have, with its default. This page is generated by
+`skerry config reference`. `skerry config default` prints the same settings as a file to start from,
+`skerry config check FILE` lists all problems in a file, and `skerry config explain KEY` describes one key.
 
-A file is given with `--config FILE`; without one the defaults hold. Flags win over the file. A key that
-does not exist is refused by name, and so is a value that contradicts another. Sizes are written with a
+Pass a file with `--config FILE`; without one, the defaults apply. Flags override the file. Unknown keys
+and values that contradict each other are rejected with an error that names them. Sizes are written with a
 unit: `B`, `KiB`, `MiB`, `GiB`, `TiB`; 0 needs none. Addresses may begin with `http://`.
 
 Durations are written with the units `ms`, `s`, `m`, `h` and `d`, such as `\"500ms\"`, `\"10s\"` or `\"1h30m\"`; 0 needs
@@ -251,15 +261,15 @@ read too. It is also the name in a store's `/config`, in events and in backups.
 const ONLINE_SECTION: &str = "
 ## Changed while the cluster runs
 
-`skerry ctl config set NAME VALUE` changes a key that is marked *online*; one of stores
-[for all or for one](../operate/running.md#changing-settings-online).
-**What was set wins over the file, also after a restart**, until
-`skerry ctl config unset NAME` takes the setting back to what the file says. At start the log names every setting for
-which the file says something else, and `skerry ctl config show` does in its last column. `replicas-max` is recorded
-when the cluster is founded: a later change of the file counts after `skerry ctl config unset replicas-max`.
+`skerry ctl config set NAME VALUE` changes a key that is marked *online*. A store setting can be changed
+[for all stores or for one](../operate/running.md#changing-settings-online).
+**The new value overrides the file, also after a restart**, until
+`skerry ctl config unset NAME` restores the value in the file. Settings that differ from the file are logged at startup,
+and marked in the last column of `skerry ctl config show`. `replicas-max` is recorded when the cluster is created:
+a later change in the file takes effect only after `skerry ctl config unset replicas-max`.
 
-These settings have two names, because PD's tools know them by theirs. The file, `config set`, `config get` and HTTP
-take either; the value has the unit of the name:
+These settings have a second name, which PD's tools use. The file, `config set`, `config get` and HTTP
+accept either name, each with its own unit:
 
 | in the file | of PD | by default |
 | --- | --- | --- |

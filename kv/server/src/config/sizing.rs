@@ -1,8 +1,8 @@
 //! Derives the sizes of caches, buffers and pools from one memory budget and the cores (`docs/operate/sizing.md`).
 //!
-//! The shares add up to at most 85 % of the budget, and with keys over HTTP to seven eighths. Those of etcd's API
-//! fit into the rest, which is also for regions, threads, compactions and the allocator. Queues stop growing once they
-//! keep the cores busy, because a longer one only adds latency.
+//! The derived sizes add up to at most 85 % of the budget, or seven eighths including the HTTP key-value API. The rest
+//! covers etcd's API, regions, threads, compactions and the allocator. Queue sizes are capped at what keeps the cores
+//! busy, because a longer queue only adds latency.
 //!
 //! **Invariant.** A key that the file sets is never changed, and the derived ones stay valid beside it. Checked by
 //! `a_file_that_is_valid_is_so_on_any_machine_and_is_obeyed`.
@@ -16,8 +16,10 @@ use super::load::LoadedConfig;
 
 /// The smallest budget. Below it, single requests would not fit.
 pub(super) const BUDGET_MIN: ByteSize = ByteSize::mib(512);
+/// Sizes stop growing at this budget.
+const BUDGET_MAX: ByteSize = ByteSize::gib(2_048);
 const MIB: u64 = 1 << 20;
-/// About what one takes once it has filled its buffers.
+/// The approximate memory of an etcd client connection whose buffers are full.
 const ETCD_CONNECTION_BYTES: u64 = 32 << 10;
 
 impl LoadedConfig {
@@ -28,9 +30,11 @@ impl LoadedConfig {
             // The page cache needs the rest.
             *limit = ByteSize(memory / MIB * 3 / 4 * MIB).max(BUDGET_MIN);
         }
-        let budget = limit.bytes().clamp(BUDGET_MIN.bytes(), 2 << 40);
-        // Each thread needs memory too.
+
+        let budget = limit.bytes().clamp(BUDGET_MIN.bytes(), BUDGET_MAX.bytes());
+        // Each thread needs memory, so a small budget limits how many cores are used.
         let cores = (cores as u64).min(budget / (128 * MIB)).clamp(2, 128);
+
         let sizing = Sizing { budget, cores, explicit_keys: &self.explicit_keys };
         sizing.size_threads(&mut self.config);
         sizing.size_engine(&mut self.config);
@@ -39,8 +43,8 @@ impl LoadedConfig {
 }
 
 impl Config {
-    /// Returns the size of each of the three budgets for keys over HTTP. The smallest still holds the copies of the
-    /// largest body. A playground without a memory budget gets the largest.
+    /// Returns the size of each of the three memory budgets of the HTTP key-value API. The minimum still holds all
+    /// copies of the largest body. A playground without a memory limit gets the maximum.
     pub fn http_budget(&self) -> ByteSize {
         ByteSize::mib(match self.storage.memory_usage_limit.bytes() {
             0 => 128,
@@ -49,15 +53,20 @@ impl Config {
     }
 }
 
+/// The inputs from which settings are derived.
 struct Sizing<'a> {
+    /// The store's memory budget in bytes.
     budget: u64,
     cores: u64,
+    /// The wire keys that the file sets, which must not be changed.
     explicit_keys: &'a BTreeSet<String>,
 }
 
 impl Sizing<'_> {
-    fn size_threads(&self, Config { storage, rocksdb, raft_engine, gc, .. }: &mut Config) {
+    fn size_threads(&self, config: &mut Config) {
+        let Config { storage, rocksdb, raft_engine, gc, .. } = config;
         let Sizing { budget, cores, .. } = *self;
+
         self.set_count("storage.read-threads", &mut storage.read_threads, (cores / 2).max(2));
         self.set_count(
             "rocksdb.background-jobs-max",
@@ -81,62 +90,79 @@ impl Sizing<'_> {
         );
     }
 
-    fn size_engine(&self, Config { rocksdb, .. }: &mut Config) {
+    fn size_engine(&self, config: &mut Config) {
+        let rocksdb = &mut config.rocksdb;
         let Sizing { budget, cores, .. } = *self;
+
         self.set_size(
             "rocksdb.block-cache-size",
             &mut rocksdb.block_cache_size,
             budget.saturating_sub(320 * MIB) / 8 * 3,
         );
-        let buffers = "rocksdb.write-buffers-total-size";
-        let logs = "rocksdb.wal-total-size-max";
-        let most = self
-            .explicit_limit(buffers, rocksdb.write_buffers_total_size)
-            .min(self.explicit_limit(logs, rocksdb.wal_total_size_max));
-        let usual = (budget / 32).min(8 * MIB * cores.clamp(4, 16));
-        let buffer = self.set_size(
+
+        // One write buffer must fit into both totals, whichever of the three settings the file has fixed.
+        let buffers_key = "rocksdb.write-buffers-total-size";
+        let wal_key = "rocksdb.wal-total-size-max";
+        let buffer_size_max = self
+            .explicit_limit(buffers_key, rocksdb.write_buffers_total_size)
+            .min(self.explicit_limit(wal_key, rocksdb.wal_total_size_max));
+        let preferred_buffer_size = (budget / 32).min(8 * MIB * cores.clamp(4, 16));
+        let buffer_size = self.set_size(
             "rocksdb.write-buffer-size",
             &mut rocksdb.write_buffer_size,
-            usual.min(most),
+            preferred_buffer_size.min(buffer_size_max),
         );
-        self.set_size(buffers, &mut rocksdb.write_buffers_total_size, (4 * usual).max(buffer));
-        self.set_size(logs, &mut rocksdb.wal_total_size_max, (8 * usual).max(buffer));
-        let most = self.explicit_limit("rocksdb.level-base-size", rocksdb.level_base_size);
-        let file = self.set_size(
+        self.set_size(
+            buffers_key,
+            &mut rocksdb.write_buffers_total_size,
+            (4 * preferred_buffer_size).max(buffer_size),
+        );
+        self.set_size(
+            wal_key,
+            &mut rocksdb.wal_total_size_max,
+            (8 * preferred_buffer_size).max(buffer_size),
+        );
+
+        // One table file must fit into the base level.
+        let file_size_max = self.explicit_limit("rocksdb.level-base-size", rocksdb.level_base_size);
+        let file_size = self.set_size(
             "rocksdb.target-file-size",
             &mut rocksdb.target_file_size,
-            (usual / 2).min(most),
+            (preferred_buffer_size / 2).min(file_size_max),
         );
         self.set_size(
             "rocksdb.level-base-size",
             &mut rocksdb.level_base_size,
-            (4 * usual).max(file),
+            (4 * preferred_buffer_size).max(file_size),
         );
     }
 
-    fn size_queues(&self, Config { server, security, storage, raftstore, .. }: &mut Config) {
+    fn size_queues(&self, config: &mut Config) {
+        let Config { server, security, storage, raftstore, .. } = config;
         let Sizing { budget, cores, .. } = *self;
-        let entry = storage.entry_size_max.bytes();
-        let in_flight = (budget / 16).min(64 * MIB * cores.max(4));
-        let request = self.set_size(
+        let entry_size = storage.entry_size_max.bytes();
+
+        let in_flight_size = (budget / 16).min(64 * MIB * cores.max(4));
+        let request_size = self.set_size(
             "server.request-size-max",
             &mut server.request_size_max,
-            in_flight.max(entry.saturating_mul(2)).min(64 * MIB),
+            in_flight_size.max(entry_size.saturating_mul(2)).min(64 * MIB),
         );
         self.set_size(
             "server.requests-in-flight-size-max",
             &mut server.requests_in_flight_size_max,
-            in_flight.max(request),
+            in_flight_size.max(request_size),
         );
         self.set_size(
             "storage.response-size-max",
             &mut storage.response_size_max,
-            (in_flight / 2).min(64 * MIB),
+            (in_flight_size / 2).min(64 * MIB),
         );
+
         self.set_size(
             "storage.pending-writes-size-max",
             &mut storage.pending_writes_size_max,
-            (budget / 32).min(16 * MIB * cores.max(4)).max(entry),
+            (budget / 32).min(16 * MIB * cores.max(4)).max(entry_size),
         );
         self.set_count(
             "security.etcd-connections-max",
@@ -144,20 +170,25 @@ impl Sizing<'_> {
             (budget / 16 / ETCD_CONNECTION_BYTES).min(65_536),
         );
 
+        // Each worker has its own queues, so the number of workers must be known first.
         *raftstore = raftstore.clone().for_cores(cores as usize);
-        let queue = (budget / 64 / raftstore.workers as u64)
+        let queue_size = (budget / 64 / raftstore.workers as u64)
             .min(64 * MIB)
             .max(raftstore.message_size_max.bytes());
         self.set_size(
             "raftstore.messages-waiting-size-max",
             &mut raftstore.messages_waiting_size_max,
-            queue.max(entry.saturating_mul(2)),
+            queue_size.max(entry_size.saturating_mul(2)),
         );
-        self.set_size("raftstore.log-waiting-size-max", &mut raftstore.log_waiting_size_max, queue);
+        self.set_size(
+            "raftstore.log-waiting-size-max",
+            &mut raftstore.log_waiting_size_max,
+            queue_size,
+        );
         self.set_size(
             "raftstore.apply-waiting-size-max",
             &mut raftstore.apply_waiting_size_max,
-            queue,
+            queue_size,
         );
         self.set_size(
             "raftstore.entry-caches-size-max",
@@ -166,7 +197,7 @@ impl Sizing<'_> {
         );
     }
 
-    /// Sets a size unless the file has. Returns the one in effect.
+    /// Sets a size, rounded up to whole MiB, unless the file sets `key`. Returns the size in effect.
     fn set_size(&self, key: &str, setting: &mut ByteSize, bytes: u64) -> u64 {
         if !self.explicit_keys.contains(key) {
             *setting = ByteSize(bytes.div_ceil(MIB).saturating_mul(MIB));
@@ -174,13 +205,15 @@ impl Sizing<'_> {
         setting.bytes()
     }
 
+    /// Sets a count, unless the file sets `key`.
     fn set_count(&self, key: &str, setting: &mut u32, count: u64) {
         if !self.explicit_keys.contains(key) {
             *setting = count as u32;
         }
     }
 
-    /// Returns the limit for a size that must not exceed `setting`, if the file has fixed that.
+    /// Returns the upper bound that `setting` puts on a derived size, rounded down to whole MiB. There is no bound
+    /// unless the file sets `key`.
     fn explicit_limit(&self, key: &str, setting: ByteSize) -> u64 {
         if self.explicit_keys.contains(key) { setting.bytes() / MIB * MIB } else { u64::MAX }
     }

@@ -45,7 +45,9 @@ impl goldenscript::Runner for Runner {
         };
         let loaded = match load::parse("skerry.toml", &lines.join("\n")) {
             Ok(loaded) => loaded,
-            Err(problems) => return Ok(problems.join("\n") + "\n"),
+            Err(error) => {
+                return Ok(error.problems.iter().map(|problem| format!("{problem}\n")).collect());
+            }
         };
         let problems = loaded.config.problems();
         if !problems.is_empty() {
