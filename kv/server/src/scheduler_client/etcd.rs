@@ -1,7 +1,7 @@
 //! A store's copy of the scheduler's records of etcd's tenants.
 //!
 //! 1. One task works in *rounds*. Each reports on the tenants that are led here and have changed, and fetches the
-//!    records that have changed. So a tenant at rest costs nothing.
+//!    records that have changed. An idle tenant therefore costs nothing.
 //! 2. A lookup that misses waits for the next round. All lookups share it, so unknown names cannot flood the scheduler.
 //! 3. A store that starts without a scheduler takes the records from the rows of its own replicas.
 //!
@@ -26,13 +26,15 @@ use tonic::Code;
 
 use super::SchedulerClient;
 
-/// The pause between rounds: at least, usually, and in a cluster without tenants.
+/// The shortest pause between rounds, even if lookups are waiting.
 const SYNC_INTERVAL_MIN: Duration = Duration::from_millis(20);
+/// The usual pause between rounds.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between rounds in a cluster without tenants.
 const IDLE_SYNC_INTERVAL: Duration = Duration::from_secs(60);
-/// Covers an election among the schedulers.
+/// How long a lookup waits for the scheduler. This is long enough for an election among the schedulers.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Keeps a request far below the scheduler's limit on its size.
+/// The most reports per round, which keeps a request far below the scheduler's size limit.
 const REPORTS_MAX: usize = 4_096;
 
 const NO_SCHEDULER: Error = Error::new(
@@ -40,24 +42,29 @@ const NO_SCHEDULER: Error = Error::new(
     "skerry: this store does not know the etcd tenant, and no scheduler can say whether it exists",
 );
 
-/// See the module docs.
+/// Caches the records of etcd tenants, and reports the usage of those that this store leads.
 pub struct EtcdTenants {
     scheduler: Arc<SchedulerClient>,
     store_id: StoreId,
     records: RwLock<TenantCache>,
-    /// The tenants to report on.
+    /// The tenants to report on in the next round.
     dirty: Mutex<BTreeSet<TenantId>>,
+    /// Whether the next round should have the scheduler create the default tenant.
     is_default_requested: AtomicBool,
+    /// Starts the next round early.
     sync_requested: Notify,
     rounds_started: AtomicU64,
-    /// The last round that the scheduler answered.
+    /// The last round in which the scheduler responded.
     last_round: watch::Sender<SyncRound>,
 }
 
+/// The result of a round, for the lookups that wait for it.
 #[derive(Clone, Default)]
 struct SyncRound {
     number: u64,
+    /// Whether the scheduler is certain that it has lost no record.
     is_complete: bool,
+    /// Why the default tenant was not created. Empty if there was no refusal.
     default_refusal: String,
 }
 
@@ -75,43 +82,47 @@ impl EtcdTenants {
         })
     }
 
-    /// Also returns a tenant that is being deleted.
+    /// Returns the cached record of a tenant, even if the tenant is being deleted.
     pub fn get(&self, id: TenantId) -> Option<Arc<Tenant>> {
         self.records.read().by_id.get(&id).cloned()
     }
 
-    /// Whether a promoted standby has taken the cluster's place.
+    /// Whether a promoted standby has replaced this cluster.
     pub fn is_cluster_replaced(&self) -> bool {
         self.scheduler.fence().is_replaced()
     }
 
+    /// Returns the cached record of a tenant, unless the tenant is being deleted.
     pub fn get_by_name(&self, name: &str) -> Option<Arc<Tenant>> {
         self.records.read().by_name.get(name).cloned()
     }
 
-    /// Returns a tenant that is not deleted. Asks the scheduler if it is not known here.
+    /// Returns a tenant that is not deleted. Queries the scheduler on a cache miss.
     pub async fn find(&self, id: TenantId) -> Result<Arc<Tenant>> {
-        let found = self.look_up(|| self.get(id), false).await?;
-        found.filter(|tenant| !tenant.is_deleted).ok_or(Error::TENANT_DELETED)
+        let record = self.look_up(|| self.get(id), false).await?;
+        record.filter(|tenant| !tenant.is_deleted).ok_or(Error::TENANT_DELETED)
     }
 
-    /// Returns the tenant that a certificate for this name and id opens: that tenant, or one restored in its place.
+    /// Returns the tenant to which a certificate with this name and id grants access: the tenant that it was issued
+    /// for, or a restored tenant that has replaced it.
     pub async fn find_by_certificate(&self, name: &str, id: u32) -> Result<Arc<Tenant>> {
         let is_certified =
             |tenant: &Arc<Tenant>| tenant.id == id || (id != 0 && tenant.certificate_id == id);
-        let found = self.look_up(|| self.get_by_name(name).filter(is_certified), false).await?;
-        found.ok_or(Error::TENANT_DELETED)
+        let record = self.look_up(|| self.get_by_name(name).filter(is_certified), false).await?;
+        record.ok_or(Error::TENANT_DELETED)
     }
 
-    /// Like [`EtcdTenants::find`], but creates the default tenant.
+    /// Returns the tenant with this name, querying the scheduler on a cache miss. Creates the default tenant on demand.
     pub async fn find_by_name(&self, name: &str) -> Result<Arc<Tenant>> {
         check_name(name).map_err(|error| refusal(Code::NotFound, &error.to_string()))?;
-        self.look_up(|| self.get_by_name(name), name == DEFAULT_NAME).await?.ok_or_else(|| {
+        let record = self.look_up(|| self.get_by_name(name), name == DEFAULT_NAME).await?;
+        record.ok_or_else(|| {
             let advice = format!("`skerry ctl etcd create {name}` creates it");
             refusal(Code::NotFound, &format!("there is no etcd tenant {name}; {advice}"))
         })
     }
 
+    /// Calls `cached` after each round until it finds a record. Returns `None` once it is certain that there is none.
     async fn look_up(
         &self,
         cached: impl Fn() -> Option<Arc<Tenant>>,
@@ -120,7 +131,8 @@ impl EtcdTenants {
         if let Some(tenant) = cached() {
             return Ok(Some(tenant));
         }
-        let ask = async {
+
+        let lookup = async {
             loop {
                 self.is_default_requested.fetch_or(is_default, Ordering::SeqCst);
                 let round = timeout(SYNC_INTERVAL, self.next_round()).await.unwrap_or_default();
@@ -128,75 +140,91 @@ impl EtcdTenants {
                     None if is_default && !round.default_refusal.is_empty() => {
                         return Err(refusal(Code::FailedPrecondition, &round.default_refusal));
                     }
+                    // Try again: the default tenant is yet to be created, or the scheduler may yet find the record.
                     None if is_default || !round.is_complete => {}
-                    found => return Ok(found),
+                    record => return Ok(record),
                 }
             }
         };
-        Box::pin(timeout(LOOKUP_TIMEOUT, ask)).await.unwrap_or(Err(NO_SCHEDULER))
+        Box::pin(timeout(LOOKUP_TIMEOUT, lookup)).await.unwrap_or(Err(NO_SCHEDULER))
     }
 
     /// Waits for a round that begins after the call: an earlier one may lack a tenant that was just created.
     async fn next_round(&self) -> SyncRound {
-        let begun = self.rounds_started.load(Ordering::SeqCst);
+        let last_started = self.rounds_started.load(Ordering::SeqCst);
         let mut rounds = self.last_round.subscribe();
         self.sync_requested.notify_one();
-        rounds.wait_for(|it| it.number > begun).await.expect("this has the sender").clone()
+        rounds
+            .wait_for(|round| round.number > last_started)
+            .await
+            .expect("self holds the sender")
+            .clone()
     }
 
-    /// Call it when a tenant's replica has applied a write, or its role has changed. It does not block.
+    /// Schedules a report on a tenant whose replica has applied a write or changed its role. Does not block.
     pub fn mark_dirty(&self, id: TenantId) {
         let is_new = self.dirty.lock().insert(id);
-        // A leader waits for the record of a new tenant, and an operator for the end of a deletion.
+        // Two cases are urgent: a leader waits for the record of a new tenant, and an operator for a deletion.
         if is_new && self.get(id).is_none_or(|tenant| tenant.is_deleted) {
             self.sync_requested.notify_one();
         }
     }
 
-    /// Runs until the future is dropped. `local` lists the tenants with a replica here. `changed` is called after a
-    /// record has come, changed or gone.
+    /// Runs rounds until the future is dropped. `local_tenants` lists the tenants with a replica on this store.
+    /// `on_change` is called after a record was added, changed or removed.
     pub async fn run(
         self: Arc<Self>,
         host: Arc<Host>,
-        local: impl Fn() -> Vec<TenantId>,
-        changed: impl Fn(TenantId),
+        local_tenants: impl Fn() -> Vec<TenantId>,
+        on_change: impl Fn(TenantId),
     ) {
         let mut cursor = None;
         loop {
             let number = self.rounds_started.fetch_add(1, Ordering::SeqCst) + 1;
             if let Some(response) = self.sync(&host, cursor).await {
                 cursor = response.cursor;
-                self.install(&response).into_iter().for_each(&changed);
-                // A new leader of the schedulers has no reports.
+                for id in self.install(&response) {
+                    on_change(id);
+                }
+
+                // A full listing may come from a new scheduler leader, which has no reports yet.
                 if response.has_all {
-                    for id in local() {
+                    for id in local_tenants() {
                         self.mark_dirty(id);
                     }
                 }
+
                 let SyncResponse { is_complete, default_refusal, .. } = response;
                 self.last_round.send_replace(SyncRound { number, is_complete, default_refusal });
             } else if cursor.is_none() {
-                // In every round, because replicas start one by one.
-                let mut own = SyncResponse::default();
-                for id in local() {
-                    if self.get(id).is_some() {
-                        continue;
+                // No scheduler has responded yet, so use the records in the local replicas. This is repeated in every
+                // round, because replicas start one by one.
+                let mut local_records = SyncResponse::default();
+                for id in local_tenants() {
+                    if self.get(id).is_none()
+                        && let Ok(report) = self.report(&host, id).await
+                    {
+                        local_records.tenants.extend(report.record);
                     }
-                    own.tenants.extend(self.report(&host, id).await.ok().and_then(|it| it.record));
                 }
-                self.install(&own).into_iter().for_each(&changed);
+                for id in self.install(&local_records) {
+                    on_change(id);
+                }
             }
-            let is_unused = self.records.read().by_id.is_empty() && local().is_empty();
+
+            let is_unused = self.records.read().by_id.is_empty() && local_tenants().is_empty();
             sleep(SYNC_INTERVAL_MIN).await;
             let pause = if is_unused { IDLE_SYNC_INTERVAL } else { SYNC_INTERVAL };
             let _ = timeout(pause, self.sync_requested.notified()).await;
         }
     }
 
+    /// Reports on the dirty tenants that this store leads, and fetches the records that changed since `cursor`.
+    /// Tenants whose reports are not sent or not accepted stay dirty.
     async fn sync(&self, host: &Host, cursor: Option<Cursor>) -> Option<SyncResponse> {
-        let touched = std::mem::take(&mut *self.dirty.lock());
+        let dirty = std::mem::take(&mut *self.dirty.lock());
         let mut reports = Vec::new();
-        for id in touched {
+        for id in dirty {
             if !host.is_leader(id) {
                 continue;
             }
@@ -208,6 +236,7 @@ impl EtcdTenants {
                 self.dirty.lock().insert(id);
             }
         }
+
         let request = SyncRequest {
             header: self.scheduler.header(),
             store_id: self.store_id.get(),
@@ -215,21 +244,26 @@ impl EtcdTenants {
             reports,
             wants_default: self.is_default_requested.swap(false, Ordering::SeqCst),
         };
+
         // The heartbeat task logs scheduler outages.
         let response = self.scheduler.sync_etcd_tenants(&request).await.ok().flatten();
         match &response {
-            Some(it) => self.dirty.lock().extend(it.report_again.iter().copied().map(TenantId)),
-            None => {
-                self.dirty.lock().extend(request.reports.iter().map(|it| TenantId(it.tenant_id)))
+            Some(response) => {
+                self.dirty.lock().extend(response.report_again.iter().copied().map(TenantId))
             }
+            None => self
+                .dirty
+                .lock()
+                .extend(request.reports.iter().map(|report| TenantId(report.tenant_id))),
         }
         response
     }
 
-    /// Does not wake the region.
+    /// Reads a tenant's usage and record from the local replica, without waking a hibernating region.
     async fn report(&self, host: &Host, id: TenantId) -> Result<Report> {
         let view = host.replicas.view(id, Consistency::Serializable).await?.view;
-        let known = self.get(id);
+        let cached_record = self.get(id);
+
         let read = move || {
             let reader = TenantReader::new(view.clone(), id)?;
             let usage = Usage {
@@ -237,18 +271,21 @@ impl EtcdTenants {
                 revision: reader.state.revision,
                 has_alarm: reader.state.is_over_quota(),
                 raised_alarm: reader.state.raised_alarm().into(),
-                is_loading: reader.check_open(known.as_deref()) == Err(Error::TENANT_LOADING),
+                is_loading: reader.check_open(cached_record.as_deref())
+                    == Err(Error::TENANT_LOADING),
                 is_deleted: reader.state.is_deleted,
             };
-            let record = reader.tenant_record()?.or_else(|| known.as_deref().cloned());
+            let record = reader.tenant_record()?.or_else(|| cached_record.as_deref().cloned());
             Ok(Report { tenant_id: id.0, record, usage: Some(usage) })
         };
         host.read(id, read).await
     }
 
+    /// Updates the cache, and schedules a report on each tenant in `response`. Returns those whose records changed.
     fn install(&self, response: &SyncResponse) -> Vec<TenantId> {
         let changed = self.records.write().install(response);
-        let ids = response.tenants.iter().map(|it| it.id).chain(response.gone.iter().copied());
+        let ids =
+            response.tenants.iter().map(|tenant| tenant.id).chain(response.gone.iter().copied());
         self.dirty.lock().extend(ids.map(TenantId));
         changed
     }
@@ -258,37 +295,43 @@ fn refusal(code: Code, reason: &str) -> Error {
     Error { code: code as i32, message: format!("skerry: {reason}").into() }
 }
 
+/// The tenant records, indexed by id and by name.
 #[derive(Default)]
 struct TenantCache {
     by_id: BTreeMap<TenantId, Arc<Tenant>>,
-    /// Without those that are being deleted.
+    /// This index leaves out tenants that are being deleted.
     by_name: BTreeMap<String, Arc<Tenant>>,
-    /// The records that the scheduler lacks, and may yet find.
+    /// Cached tenants that were missing from the scheduler's last full listing. It may yet recover their records.
     unconfirmed: BTreeSet<TenantId>,
 }
 
 impl TenantCache {
-    /// Returns the tenants that have changed.
+    /// Applies a response of the scheduler. Returns the tenants whose records were added, changed or removed.
     fn install(&mut self, response: &SyncResponse) -> Vec<TenantId> {
         if response.has_all {
             self.unconfirmed = self.by_id.keys().copied().collect();
         }
-        let mut changed: Vec<_> = response.gone.iter().copied().map(TenantId).collect();
         for tenant in &response.tenants {
             self.unconfirmed.remove(&TenantId(tenant.id));
         }
+
+        // A record that the scheduler merely lacks is dropped only once the scheduler is sure to have lost none.
+        let mut changed: Vec<_> = response.gone.iter().copied().map(TenantId).collect();
         if response.is_complete {
             changed.extend(std::mem::take(&mut self.unconfirmed));
         }
         changed.retain(|id| self.remove(*id).is_some());
+
         for tenant in &response.tenants {
             let id = TenantId(tenant.id);
             let tenant = Arc::new(tenant.clone());
             if self.remove(id).as_ref() != Some(&tenant) {
                 changed.push(id);
             }
-            // An old copy of the scheduler may know an earlier tenant of this name.
-            if !tenant.is_deleted && self.by_name.get(&tenant.name).is_none_or(|it| it.id < id.0) {
+
+            // A scheduler restored from an old copy may list an earlier tenant of this name. The higher id wins.
+            let is_newest = self.by_name.get(&tenant.name).is_none_or(|other| other.id < tenant.id);
+            if !tenant.is_deleted && is_newest {
                 self.by_name.insert(tenant.name.clone(), tenant.clone());
             }
             self.by_id.insert(id, tenant);
@@ -297,11 +340,12 @@ impl TenantCache {
     }
 
     fn remove(&mut self, id: TenantId) -> Option<Arc<Tenant>> {
-        let old = self.by_id.remove(&id)?;
-        if self.by_name.get(&old.name) == Some(&old) {
-            self.by_name.remove(&old.name);
+        let removed = self.by_id.remove(&id)?;
+        // The name may belong to a newer tenant by now.
+        if self.by_name.get(&removed.name) == Some(&removed) {
+            self.by_name.remove(&removed.name);
         }
-        Some(old)
+        Some(removed)
     }
 }
 
@@ -318,7 +362,7 @@ mod tests {
             let tenants = tenants.iter().map(tenant).collect();
             let response = SyncResponse { tenants, has_all, is_complete, ..Default::default() };
             let changed: Vec<_> = records.install(&response).into_iter().map(|id| id.0).collect();
-            (changed, records.by_name.values().map(|it| it.id).collect::<Vec<_>>())
+            (changed, records.by_name.values().map(|tenant| tenant.id).collect::<Vec<_>>())
         };
         assert_eq!(install(&[(2, "a"), (3, "b")], true, true), (vec![2, 3], vec![2, 3]));
         assert_eq!(install(&[(1, "a")], true, false), (vec![1], vec![2, 3]));

@@ -3,8 +3,8 @@
 //! One task runs for the life of the store:
 //!
 //! 1. after every scheduler outage, it registers the store again (the address may have changed, or the scheduler
-//!    restarted) and opens a new region heartbeat stream at the leader, or else at a member that passes it on;
-//! 2. on a new stream it reports all regions at once, and from then on periodically those that are awake;
+//!    restarted) and opens a new region heartbeat stream to the leader, or else to a member that forwards it;
+//! 2. on a new stream it reports all regions at once, and then periodically those that are not hibernating;
 //! 3. it sends store heartbeats on their own, shorter interval;
 //! 4. it forwards replicas' reports as they arrive, or drops them if the stream is full: replicas report again;
 //! 5. it dispatches the instructions that the scheduler sends on the stream.
@@ -28,41 +28,49 @@ use crate::scheduler_client::{
 
 /// The pause before a stream that has ended is reopened. Clients may be waiting to learn of new leaders.
 const REOPEN_DELAY: Duration = Duration::from_millis(50);
-/// After this many in a row, it waits for the next heartbeat instead.
+/// After this many streams in a row have ended early, reopening waits for a whole heartbeat interval.
 const STREAM_FAILURES_MAX: u32 = 20;
-/// The pause between attempts while no scheduler answers.
+/// The pause between attempts while no scheduler responds.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Supplies the contents of heartbeats.
 pub(crate) trait StatsSource: Send + Sync {
-    /// Capacity, use and load of the store.
+    /// Returns the capacity, disk usage and load of the store.
     fn store_stats(&self) -> pdpb::StoreStats;
-    /// Prompts the leaders to report. Sleeping ones are needed only on a new stream, whose scheduler may not know them.
-    fn request_region_reports(&self, sleepers: bool);
+
+    /// Prompts the leaders to report. Hibernating ones are needed only on a new stream, whose scheduler may not know
+    /// their regions.
+    fn request_region_reports(&self, include_hibernating: bool);
+
+    /// Returns the record with which the store registers at the scheduler.
     fn registration(&self) -> metapb::Store;
+
     /// Saves the schedulers' addresses for the next start.
     fn save_schedulers(&self, _addresses: String) {}
-    /// Takes note of the response to a store heartbeat, which took `delay`.
+
+    /// Handles the response to a store heartbeat, whose round trip took `delay`.
     fn on_store_heartbeat_response(
         &self,
         _response: pdpb::StoreHeartbeatResponse,
         _delay: Duration,
     ) {
     }
-    /// Whether the next heartbeat should follow at once, because an operator waits for it.
+
+    /// Whether the configuration has changed since the last call. If so, the next heartbeat follows at once, because
+    /// an operator is waiting to see the change.
     fn take_config_changed(&self) -> bool {
         false
     }
 
     /// Handles the scheduler's response to a region heartbeat.
-    fn on_region_heartbeat_response(&self, answer: pdpb::RegionHeartbeatResponse);
+    fn on_region_heartbeat_response(&self, response: pdpb::RegionHeartbeatResponse);
 }
 
 /// Heartbeat intervals.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HeartbeatIntervals {
     pub store: Duration,
-    /// For regions that have not changed.
+    /// The interval for regions that have not changed.
     pub region: Duration,
 }
 
@@ -83,14 +91,15 @@ pub(crate) struct Heartbeats {
     logger: Logger,
     /// Reports from replicas. May be closed.
     reports: mpsc::Receiver<pdpb::RegionHeartbeatRequest>,
-    /// Open while the scheduler answers.
+    /// The region heartbeat stream, or `None` if a new one has to be opened.
     stream: Option<RegionHeartbeatStream>,
     /// Time until the next periodic region report.
     region_report_countdown: Duration,
     /// The result of the last heartbeat, so that only changes are logged.
     last_result: HeartbeatResult,
+    /// The addresses last passed to [`StatsSource::save_schedulers`].
     saved_schedulers: String,
-    /// Streams in a row that ended before the next heartbeat.
+    /// How many streams in a row have ended before the next heartbeat.
     stream_failures: u32,
 }
 
@@ -102,7 +111,6 @@ impl Heartbeats {
         reports: mpsc::Receiver<pdpb::RegionHeartbeatRequest>,
         logger: Logger,
     ) -> Heartbeats {
-        let region_report_countdown = Duration::ZERO;
         Heartbeats {
             saved_schedulers: String::new(),
             stream_failures: 0,
@@ -112,7 +120,7 @@ impl Heartbeats {
             logger,
             reports,
             stream: None,
-            region_report_countdown,
+            region_report_countdown: Duration::ZERO,
             last_result: HeartbeatResult::Accepted,
         }
     }
@@ -132,11 +140,14 @@ impl Heartbeats {
                 _ = ticks.tick() => {
                     let result = self.tick().await;
                     self.record_result(result);
-                    // If the leader is out of reach, a tick takes so long that the next one is always due.
+
+                    // Drain the reports here, or they could starve: while the scheduler's leader is unreachable, a
+                    // tick takes so long that the next one is always due.
                     for _ in 0..self.reports.len() {
                         let Ok(report) = self.reports.try_recv() else { break };
                         self.forward(report);
                     }
+
                     if self.last_result == HeartbeatResult::Unreachable {
                         ticks.reset_after(RETRY_DELAY.min(self.intervals.store));
                     } else if self.stats_source.take_config_changed() {
@@ -167,26 +178,30 @@ impl Heartbeats {
 
     /// Sends one heartbeat. After an outage, first registers the store and reports all regions.
     async fn tick(&mut self) -> SchedulerResult<()> {
-        // A frozen leader does not close its streams, and members come and go.
+        // Check on every tick: a frozen leader does not close its streams, and the membership may have changed.
         self.scheduler.update_leader().await;
         let addresses = self.scheduler.addresses();
-        if std::mem::replace(&mut self.saved_schedulers, addresses.clone()) != addresses {
+        if self.saved_schedulers != addresses {
+            self.saved_schedulers.clone_from(&addresses);
             self.stats_source.save_schedulers(addresses);
         }
+
         if self.stream.is_some() {
             self.stream_failures = 0;
         }
         let mut needs_stream = !self.has_stream();
         if needs_stream {
             self.scheduler.put_store(self.stats_source.registration()).await?;
-            // If the leader is out of reach, that call has gone back to the member that passes the stream on.
+            // If the leader is unreachable, that call has failed over to another member. If that is the member which
+            // forwards the existing stream, the stream can stay.
             needs_stream = !self.has_stream();
         }
+
         if needs_stream {
             let store_id = self.stats_source.registration().id;
             let stats_source = self.stats_source.clone();
-            let instructed = move |answer| stats_source.on_region_heartbeat_response(answer);
-            self.stream = Some(RegionHeartbeatStream::open(&self.scheduler, store_id, instructed));
+            let on_response = move |response| stats_source.on_region_heartbeat_response(response);
+            self.stream = Some(RegionHeartbeatStream::open(&self.scheduler, store_id, on_response));
             self.stats_source.request_region_reports(true);
             self.region_report_countdown = self.intervals.region;
         } else if self.region_report_countdown.is_zero() {
@@ -195,26 +210,33 @@ impl Heartbeats {
         }
         self.region_report_countdown =
             self.region_report_countdown.saturating_sub(self.intervals.store);
+
         let stats = self.stats_source.store_stats();
-        let sent = SystemClock.monotonic();
+        let sent_at = SystemClock.monotonic();
         let response = self.scheduler.store_heartbeat(stats).await?;
-        self.stats_source.on_store_heartbeat_response(response, SystemClock.monotonic() - sent);
+        self.stats_source.on_store_heartbeat_response(response, SystemClock.monotonic() - sent_at);
         Ok(())
     }
 
-    /// Whether a stream is open at the member that calls go to.
+    /// Whether a stream is open to the scheduler member that currently receives this store's calls.
     fn has_stream(&self) -> bool {
         let current = self.scheduler.current_index();
-        self.stream.as_ref().is_some_and(|it| !it.is_closed() && it.address_index == current)
+        self.stream
+            .as_ref()
+            .is_some_and(|stream| !stream.is_closed() && stream.address_index == current)
     }
 
     /// Records a heartbeat's result, and drops the stream on failure. Logs only changes, since an outage may last days.
     fn record_result(&mut self, result: SchedulerResult<()>) {
-        if let Some(Err(corruption)) = result.as_ref().err().map(check_old_copy) {
+        // A store that runs on an old copy of its data directory has lost writes, and must not keep serving.
+        if let Err(error) = &result
+            && let Err(corruption) = check_old_copy(error)
+        {
             raise_alarm(&corruption);
             fatal(&corruption.to_string());
         }
-        let standing = match &result {
+
+        let outcome = match &result {
             Ok(()) => HeartbeatResult::Accepted,
             Err(SchedulerError::Unreachable(_)) => HeartbeatResult::Unreachable,
             Err(
@@ -224,12 +246,14 @@ impl Heartbeats {
                 | SchedulerError::PermissionDenied(_),
             ) => HeartbeatResult::Refused,
         };
-        if standing != HeartbeatResult::Accepted {
+        if outcome != HeartbeatResult::Accepted {
             self.stream = None;
         }
-        if std::mem::replace(&mut self.last_result, standing) == standing {
+
+        if self.last_result == outcome {
             return;
         }
+        self.last_result = outcome;
         match result {
             Ok(()) => info!(self.logger, "the scheduler is responding again"),
             Err(SchedulerError::Unreachable(reason)) => {
@@ -257,9 +281,9 @@ mod tests {
 
     /// A store with one region. Records on which tick its regions are requested, and whether the stream is new.
     #[derive(Default)]
-    struct Present {
+    struct FakeStore {
         beats: Mutex<u32>,
-        asked: Mutex<Vec<(u32, bool)>>,
+        report_requests: Mutex<Vec<(u32, bool)>>,
         /// How long each tick takes.
         delay: Duration,
     }
@@ -269,7 +293,7 @@ mod tests {
         metapb::Region { id, peers, ..Default::default() }
     }
 
-    impl StatsSource for Present {
+    impl StatsSource for FakeStore {
         fn store_stats(&self) -> pdpb::StoreStats {
             *self.beats.lock() += 1;
             std::thread::park_timeout(self.delay);
@@ -278,7 +302,7 @@ mod tests {
 
         fn request_region_reports(&self, is_new_stream: bool) {
             let beat = *self.beats.lock();
-            self.asked.lock().push((beat, is_new_stream));
+            self.report_requests.lock().push((beat, is_new_stream));
         }
 
         fn registration(&self) -> metapb::Store {
@@ -289,25 +313,25 @@ mod tests {
     }
 
     /// Regions are reported on every third tick.
-    async fn heartbeats() -> (Heartbeats, FakeScheduler, Arc<Present>) {
+    async fn heartbeats() -> (Heartbeats, FakeScheduler, Arc<FakeStore>) {
         let scheduler = FakeScheduler::default();
-        let present = Arc::new(Present::default());
+        let store = Arc::new(FakeStore::default());
         let intervals =
             HeartbeatIntervals { store: Duration::from_secs(1), region: Duration::from_secs(3) };
         let (_, reports) = mpsc::channel(1);
-        let stats_source = Arc::clone(&present) as Arc<dyn StatsSource>;
+        let stats_source = Arc::clone(&store) as Arc<dyn StatsSource>;
         let client = scheduler.client().await;
         (
             Heartbeats::new(client, stats_source, intervals, reports, discard_logger()),
             scheduler,
-            present,
+            store,
         )
     }
 
     #[tokio::test]
     async fn a_store_tells_of_itself_with_each_beat_and_of_its_regions_at_once_and_then_now_and_then()
      {
-        let (mut heartbeats, scheduler, present) = heartbeats().await;
+        let (mut heartbeats, scheduler, store) = heartbeats().await;
         let report = |id| pdpb::RegionHeartbeatRequest {
             region: Some(region(id)),
             ..pdpb::RegionHeartbeatRequest::default()
@@ -317,7 +341,7 @@ mod tests {
             heartbeats.tick().await.expect("the scheduler is there");
         }
         heartbeats.forward(report(4));
-        assert_eq!(*present.asked.lock(), [(0, true), (3, false), (6, false)]);
+        assert_eq!(*store.report_requests.lock(), [(0, true), (3, false), (6, false)]);
         assert_eq!(
             (scheduler.call_count("put_store"), scheduler.call_count("store_heartbeat")),
             (1, 7)
@@ -325,7 +349,7 @@ mod tests {
         wait_until("the reports are there", || scheduler.state().heartbeats.len() == 1).await;
         let result = scheduler.state().heartbeats.clone();
         let regions: Vec<u64> =
-            result.iter().flat_map(|beat| &beat.region).map(|it| it.id).collect();
+            result.iter().flat_map(|beat| &beat.region).map(|region| region.id).collect();
         assert_eq!(regions, [4], "what had no stream is dropped");
         let of_cluster = |beat: &pdpb::RegionHeartbeatRequest| {
             beat.header.as_ref().is_some_and(|header| header.cluster_id == CLUSTER_ID)
@@ -335,7 +359,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_stream_at_another_member_is_kept_while_the_leader_is_out_of_reach() {
-        let (mut heartbeats, member, present) = heartbeats().await;
+        let (mut heartbeats, member, store) = heartbeats().await;
         heartbeats.scheduler = new_scheduler_client(&[member.serve().await, "127.0.0.1:1".into()]);
         let client_urls = vec!["http://127.0.0.1:1".into()];
         member.state().leader = Some(pdpb::Member { client_urls, ..Default::default() });
@@ -343,7 +367,7 @@ mod tests {
             heartbeats.tick().await.expect("the member passes it on");
         }
         assert_eq!(member.call_count("put_store"), 3, "each tick has tried the leader");
-        assert_eq!(*present.asked.lock(), [(0, true)]);
+        assert_eq!(*store.report_requests.lock(), [(0, true)]);
     }
 
     #[tokio::test]
@@ -354,7 +378,7 @@ mod tests {
         heartbeats.reports = reports;
         heartbeats.intervals.store = Duration::from_millis(1);
         heartbeats.stats_source =
-            Arc::new(Present { delay: Duration::from_millis(20), ..Present::default() });
+            Arc::new(FakeStore { delay: Duration::from_millis(20), ..FakeStore::default() });
         tokio::spawn(heartbeats.run());
         wait_until("two ticks are over", || scheduler.call_count("store_heartbeat") > 2).await;
         assert_eq!(sender.capacity(), sender.max_capacity());
@@ -362,8 +386,8 @@ mod tests {
 
     /// The scheduler may have restarted and know nothing.
     #[tokio::test]
-    async fn a_scheduler_that_was_away_is_told_everything_anew() {
-        let (mut heartbeats, scheduler, present) = heartbeats().await;
+    async fn a_scheduler_that_was_away_is_told_everything_again() {
+        let (mut heartbeats, scheduler, store) = heartbeats().await;
         let mut beat = async || {
             let result = heartbeats.tick().await;
             let is_delivered = result.is_ok();
@@ -375,8 +399,11 @@ mod tests {
         assert!(!beat().await && !beat().await);
         scheduler.state().is_unavailable = false;
         assert!(beat().await && beat().await);
-        let asked = present.asked.lock().clone();
-        assert_eq!(asked.iter().map(|(_, is_new)| *is_new).collect::<Vec<_>>(), [true, true]);
+        let report_requests = store.report_requests.lock().clone();
+        assert_eq!(
+            report_requests.iter().map(|(_, is_new)| *is_new).collect::<Vec<_>>(),
+            [true, true]
+        );
         wait_until("there is a new stream", || scheduler.call_count("region_heartbeat") == 2).await;
         assert_eq!(scheduler.call_count("put_store"), 3, "one of them in vain");
     }

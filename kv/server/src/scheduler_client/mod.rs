@@ -1,5 +1,5 @@
-//! A store's side of the scheduler's protocol. The calls themselves, the store heartbeat among them, are those of the
-//! one [`SchedulerClient`]. This file adds waiting for a scheduler that is down, and the region heartbeat stream.
+//! A store's side of the scheduler's protocol. Single calls, including the store heartbeat, go through the shared
+//! [`SchedulerClient`]. This file adds retries while the scheduler is down, and the region heartbeat stream.
 //!
 //! | module | purpose |
 //! | --- | --- |
@@ -30,10 +30,10 @@ pub(crate) mod heartbeats;
 pub(crate) mod reporter;
 pub(crate) mod timestamps;
 
-/// The file in a data directory by which an old copy of it is recognised.
+/// The file that lets the scheduler detect a store that runs on an old copy of its data directory.
 pub const GENERATION_FILE: &str = "generation";
 
-/// The pause between attempts doubles from the first value to the second.
+/// The initial pause between attempts. It doubles up to [`RETRY_DELAY_MAX`].
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 const ATTEMPTS_PER_WARNING: u32 = 5;
@@ -41,8 +41,8 @@ const ATTEMPTS_PER_WARNING: u32 = 5;
 const QUEUED_HEARTBEATS_MAX: usize = 16_384;
 
 impl From<SchedulerError> for Error {
-    fn from(failure: SchedulerError) -> Error {
-        Error::Startup(failure.to_string())
+    fn from(error: SchedulerError) -> Error {
+        Error::Startup(error.to_string())
     }
 }
 
@@ -59,8 +59,9 @@ where
     loop {
         let reason = match call().await {
             Err(SchedulerError::Unreachable(reason)) => reason,
-            answered => return answered,
+            result => return result,
         };
+
         attempts += 1;
         if attempts % ATTEMPTS_PER_WARNING == 0 {
             slog::warn!(logger, "waiting for the scheduler"; "reason" => reason);
@@ -89,32 +90,34 @@ pub fn check_old_copy(failure: &SchedulerError) -> skerry_raftstore::Result<()> 
 
 /// An open stream for heartbeats of regions.
 pub struct RegionHeartbeatStream {
-    /// The [`SchedulerClient::current_index`] address when it was opened.
+    /// The value of [`SchedulerClient::current_index`] when the stream was opened.
     pub address_index: usize,
     sender: mpsc::Sender<pdpb::RegionHeartbeatRequest>,
-    stream: tokio::task::JoinHandle<std::result::Result<(), Status>>,
+    /// The task that makes the call and reads its responses.
+    task: tokio::task::JoinHandle<std::result::Result<(), Status>>,
 }
 
 impl RegionHeartbeatStream {
-    /// Opens the stream. `instructed` is called with each of the scheduler's responses.
+    /// Opens the stream. `on_response` is called with each of the scheduler's responses.
     pub fn open(
         scheduler: &SchedulerClient,
         store_id: u64,
-        instructed: impl Fn(pdpb::RegionHeartbeatResponse) + Send + 'static,
+        on_response: impl Fn(pdpb::RegionHeartbeatResponse) + Send + 'static,
     ) -> RegionHeartbeatStream {
         let (sender, receiver) = mpsc::channel(QUEUED_HEARTBEATS_MAX);
         let mut request = tonic::Request::new(ReceiverStream::new(receiver));
         request.metadata_mut().insert(STORE_HEADER, store_id.into());
         let mut client = scheduler.connection();
+
         // PD sends its headers only with its first response, perhaps a minute later, so the caller must not wait.
-        let stream = tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             let mut responses = client.region_heartbeat(request).await?.into_inner();
             while let Some(response) = responses.message().await? {
-                instructed(response);
+                on_response(response);
             }
             Ok(())
         });
-        RegionHeartbeatStream { address_index: scheduler.current_index(), sender, stream }
+        RegionHeartbeatStream { address_index: scheduler.current_index(), sender, task }
     }
 
     /// Sends a heartbeat unless the queue is full.
@@ -124,18 +127,18 @@ impl RegionHeartbeatStream {
     }
 
     pub fn is_closed(&self) -> bool {
-        self.sender.is_closed() || self.stream.is_finished()
+        self.sender.is_closed() || self.task.is_finished()
     }
 
-    /// Resolves when the stream has ended. It must be dropped then.
+    /// Resolves when the stream has ended. The caller must then drop the stream, because waiting again would panic.
     pub async fn closed(&mut self) {
-        let _ = (&mut self.stream).await;
+        let _ = (&mut self.task).await;
     }
 }
 
 impl Drop for RegionHeartbeatStream {
     fn drop(&mut self) {
-        self.stream.abort();
+        self.task.abort();
     }
 }
 

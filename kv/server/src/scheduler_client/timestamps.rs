@@ -42,12 +42,13 @@ impl TimestampSource for RetryingTimestamps {
     fn fetch_ts(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
         Box::pin(async {
             loop {
-                let asked = retry_while_unreachable(&self.logger, || self.scheduler.timestamp());
-                let reason = match asked.await {
-                    Ok(newest) => return newest,
-                    Err(failure) => failure.to_string(),
+                let request = retry_while_unreachable(&self.logger, || self.scheduler.timestamp());
+                let reason = match request.await {
+                    Ok(ts) => return ts,
+                    Err(error) => error.to_string(),
                 };
-                // For example, a scheduler of another cluster. A different one may respond next time.
+
+                // The refusal may come from a scheduler of another cluster. A different one may respond next time.
                 warn!(self.logger, "the scheduler refuses timestamps; retrying"; "reason" => reason);
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -79,9 +80,9 @@ impl DeletionLog for RetryingTimestamps {
     ) -> BoxFuture<'a, skerry_storage::Result<(Vec<RangeDeletion>, Ts)>> {
         Box::pin(async move {
             let list = || self.scheduler.list_range_deletions(range, after.get());
-            let listed =
+            let response =
                 retry_while_unreachable(&self.logger, list).await.map_err(storage_error)?;
-            Ok((listed.deletions, listed.safe_point.into()))
+            Ok((response.deletions, response.safe_point.into()))
         })
     }
 }

@@ -27,29 +27,34 @@ use super::Reporter;
 const RETRIES_MAX: u32 = 14;
 /// The first delay is roughly the time from an election to the new leader's first entry.
 const BACKOFF: Backoff = Backoff::exponential(Duration::from_millis(5), Duration::from_millis(100));
-/// After this long, a split at a fixed boundary is done, or is asked for again.
+/// How long to wait before checking whether a split at a fixed boundary has to be requested again.
 const FIXED_SPLIT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Reporter {
     /// Spawns a task to request split ids, unless one is already running for the region.
-    pub(super) fn spawn_split(self: &Arc<Self>, ask: AskSplit) {
-        let region_id = ask.region.region_id();
+    pub(super) fn spawn_split(self: &Arc<Self>, request: AskSplit) {
+        let region_id = request.region.region_id();
         if !self.pending_splits.lock().insert(region_id) {
             return;
         }
+
         let reporter = self.clone();
         self.runtime.spawn(async move {
-            let is_fixed = !reporter.missing_boundaries(&ask.region).is_empty();
-            reporter.request_split(ask).await;
+            let spans_fixed_boundary = !reporter.missing_boundaries(&request.region).is_empty();
+            reporter.request_split(request).await;
             reporter.pending_splits.lock().remove(&region_id);
-            if is_fixed {
+
+            if spans_fixed_boundary {
                 tokio::time::sleep(FIXED_SPLIT_RETRY_DELAY).await;
                 reporter.retry_fixed_splits();
             }
         });
     }
 
-    /// The first split races with the first changes of peers. If it has lost, the next report would be a minute away.
+    /// Makes all leaders report if a region still spans a fixed boundary, which requests the split again.
+    ///
+    /// A new cluster's first split races with its first membership changes. If the split loses, the next periodic
+    /// report would be a minute away.
     fn retry_fixed_splits(&self) {
         let Some(store) = self.store() else { return };
         if store.regions().iter().any(|region| !self.missing_boundaries(region).is_empty()) {
@@ -57,9 +62,9 @@ impl Reporter {
         }
     }
 
-    async fn request_split(self: &Arc<Self>, ask: AskSplit) {
-        let AskSplit { region, peer, keys } = ask;
-        // On failure the region asks again. The heartbeat task logs scheduler outages.
+    async fn request_split(self: &Arc<Self>, request: AskSplit) {
+        let AskSplit { region, peer, keys } = request;
+        // On failure the leader repeats its request. The heartbeat task logs scheduler outages.
         if let Some(command) = self.split_command(&region, keys).await {
             self.submit(PendingCommand::new(&region, peer, command));
         }
@@ -71,26 +76,32 @@ impl Reporter {
         region: &metapb::Region,
         keys: Vec<Bytes>,
     ) -> Option<AdminCommand> {
-        let count = u32::try_from(keys.len()).expect("a region is cut in few places");
+        let count = u32::try_from(keys.len()).expect("the number of split keys fits into 32 bits");
         let ids = match self.scheduler.ask_split(region.clone(), count).await {
             Ok(ids) if ids.len() == keys.len() => ids,
             Ok(_) => {
                 debug!(self.logger, "the scheduler gave the wrong number of ids");
                 return None;
             }
-            Err(failure) => {
-                debug!(self.logger, "no ids for a split"; "reason" => %failure);
+            Err(error) => {
+                debug!(self.logger, "failed to allocate ids for a split"; "reason" => %error);
                 return None;
             }
         };
-        let part = |(split_key, ids): (Bytes, pdpb::SplitId)| SplitRequest {
-            split_key,
-            new_region_id: ids.new_region_id,
-            new_peer_ids: ids.new_peer_ids,
-        };
-        let requests = keys.into_iter().zip(ids).map(part).collect();
-        let right_derive = self.settings.right_derive;
-        Some(AdminCommand::Splits(BatchSplitRequest { requests, right_derive }))
+
+        let requests = keys
+            .into_iter()
+            .zip(ids)
+            .map(|(split_key, ids)| SplitRequest {
+                split_key,
+                new_region_id: ids.new_region_id,
+                new_peer_ids: ids.new_peer_ids,
+            })
+            .collect();
+        Some(AdminCommand::Splits(BatchSplitRequest {
+            requests,
+            right_derive: self.settings.right_derive,
+        }))
     }
 
     /// Splits a region at a client's request. Returns the resulting regions in key order.
@@ -99,31 +110,37 @@ impl Reporter {
         region: &metapb::Region,
         keys: Vec<Bytes>,
     ) -> skerry_storage::Result<Vec<Arc<metapb::Region>>> {
-        let no_ids = skerry_storage::Error::Refused(Refusal::Busy(
-            "the scheduler has issued no ids for the new regions",
-        ));
-        let command = self.split_command(region, keys).await.ok_or(no_ids)?;
+        let Some(command) = self.split_command(region, keys).await else {
+            return Err(skerry_storage::Error::Refused(Refusal::Busy(
+                "the scheduler has issued no ids for the new regions",
+            )));
+        };
         let Some(store) = self.store() else { return Err(skerry_storage::Error::Stopping) };
         let context = RequestContext {
             region_id: region.region_id(),
             epoch: region.epoch(),
             ..RequestContext::default()
         };
+
         let mut backoff = BACKOFF;
         for _ in 0..RETRIES_MAX {
-            let (sender, outcome) = oneshot::channel();
-            let reply = self.replies.reply(move |outcome| drop(sender.send(outcome)));
+            let (sender, receiver) = oneshot::channel();
+            let reply = self.replies.reply(move |outcome| {
+                // The client may have cancelled its request.
+                let _ = sender.send(outcome);
+            });
             let kind = CommandKind::Admin { request: command.clone(), reply };
             store.send_command(Command { context, kind });
-            match outcome.await.expect("every command is answered") {
+
+            match receiver.await.expect("every command gets a reply") {
                 Outcome::Refused(Refusal::Busy(_)) => {
                     tokio::time::sleep(backoff.next_delay()).await
                 }
                 outcome => {
-                    let done: AdminResult = outcome_to_result(outcome)?;
-                    let parts = done.regions.clone();
-                    self.report_split(done);
-                    return Ok(parts);
+                    let result: AdminResult = outcome_to_result(outcome)?;
+                    let regions = result.regions.clone();
+                    self.report_split(result);
+                    return Ok(regions);
                 }
             }
         }
@@ -133,51 +150,60 @@ impl Reporter {
     }
 
     /// Hands a command to the replica that leads the region.
-    fn submit(self: &Arc<Self>, order: PendingCommand) {
+    fn submit(self: &Arc<Self>, pending: PendingCommand) {
         // If the store has stopped, drop the command: no caller waits for it.
         let Some(store) = self.store() else { return };
-        let context = order.context;
-        let request = order.command.clone();
+
+        let context = pending.context;
+        let request = pending.command.clone();
         let reporter = self.clone();
-        let reply = self.replies.reply(move |outcome| reporter.on_command_finished(order, outcome));
+        let reply =
+            self.replies.reply(move |outcome| reporter.on_command_finished(pending, outcome));
         store.send_command(Command { context, kind: CommandKind::Admin { request, reply } });
     }
 
     /// Retries after a backoff. A leader that was just elected, or is applying another change, is only briefly busy.
-    fn retry_later(self: &Arc<Self>, mut order: PendingCommand) {
+    fn retry_later(self: &Arc<Self>, mut pending: PendingCommand) {
         let reporter = self.clone();
         self.runtime.spawn(async move {
-            order.retries_left -= 1;
-            tokio::time::sleep(order.backoff.next_delay()).await;
-            reporter.submit(order);
+            pending.retries_left -= 1;
+            tokio::time::sleep(pending.backoff.next_delay()).await;
+            reporter.submit(pending);
         });
     }
 
-    fn on_command_finished(self: &Arc<Self>, order: PendingCommand, outcome: Outcome<AdminResult>) {
-        let kind = command_name(&order.command);
+    /// Logs the outcome of a submitted command. Reports a split, and retries a command that met a busy leader.
+    fn on_command_finished(
+        self: &Arc<Self>,
+        pending: PendingCommand,
+        outcome: Outcome<AdminResult>,
+    ) {
+        let kind = command_name(&pending.command);
         match outcome {
-            Outcome::Done(done) => {
-                info!(self.logger, "done for the scheduler"; "what" => kind,
-                    "regions" => done.regions.len());
-                if done.regions.len() > 1 {
-                    self.report_split(done);
+            Outcome::Done(result) => {
+                info!(self.logger, "admin command succeeded"; "what" => kind,
+                    "regions" => result.regions.len());
+                if result.regions.len() > 1 {
+                    self.report_split(result);
                 }
             }
-            Outcome::Refused(Refusal::Busy(_)) if order.retries_left > 0 => self.retry_later(order),
-            // Common: the scheduler acted on stale state. It will see the new state too.
+            Outcome::Refused(Refusal::Busy(_)) if pending.retries_left > 0 => {
+                self.retry_later(pending)
+            }
+            // This is common when the scheduler acted on stale state. Heartbeats will bring it up to date.
             Outcome::Refused(refusal) => {
-                debug!(self.logger, "not done for the scheduler"; "what" => kind, "reason" => %refusal);
+                debug!(self.logger, "admin command was refused"; "what" => kind, "reason" => %refusal);
             }
             Outcome::Unknown(reason) => {
-                debug!(self.logger, "perhaps done for the scheduler"; "what" => kind,
+                debug!(self.logger, "admin command has an unknown outcome"; "what" => kind,
                     "reason" => reason);
             }
         }
     }
 
     /// Reports a split at once, so that clients find the new regions before their leaders send heartbeats.
-    fn report_split(self: &Arc<Self>, done: AdminResult) {
-        let regions = done.regions.iter().map(|region| metapb::Region::clone(region)).collect();
+    fn report_split(self: &Arc<Self>, result: AdminResult) {
+        let regions = result.regions.iter().map(|region| metapb::Region::clone(region)).collect();
         let scheduler = self.scheduler.clone();
         self.runtime.spawn(async move {
             // If this fails, heartbeats report the regions a little later.
@@ -197,40 +223,39 @@ impl Reporter {
     }
 
     /// Carries out the instruction in a heartbeat response, if any.
-    pub fn on_heartbeat_response(self: &Arc<Self>, answer: RegionHeartbeatResponse) {
-        let Some(leader) = answer.target_peer else { return };
-        if answer.header.as_ref().is_some_and(|header| header.error.is_some()) {
+    pub fn on_heartbeat_response(self: &Arc<Self>, response: RegionHeartbeatResponse) {
+        let Some(leader) = response.target_peer else { return };
+        if response.header.as_ref().is_some_and(|header| header.error.is_some()) {
             return;
         }
+
         let region = metapb::Region {
-            id: answer.region_id,
-            region_epoch: answer.region_epoch,
+            id: response.region_id,
+            region_epoch: response.region_epoch,
             ..metapb::Region::default()
         };
-        if let Some(split) = answer.split_region {
+
+        if let Some(split) = response.split_region {
             return self.on_split_instruction(&region, leader, split);
         }
-        if let Some(target) = answer.merge.and_then(|merge| merge.target) {
+        if let Some(target) = response.merge.and_then(|merge| merge.target) {
             let freeze = AdminCommand::Merge(Step::new(Kind::Freeze, target));
             return self.submit(PendingCommand::new(&region, leader, freeze));
         }
-        let several = |changes: Vec<pdpb::ChangePeer>| {
-            let changes = changes.into_iter().map(|change| ChangePeerRequest {
-                change_type: change.change_type,
-                peer: change.peer,
-            });
-            AdminCommand::ChangePeerV2(ChangePeerV2Request { changes: changes.collect() })
-        };
-        let command = match (answer.change_peer, answer.change_peer_v2, answer.transfer_leader) {
-            (Some(change), None, None) => several(vec![change]),
-            (None, Some(change), None) => several(change.changes),
-            (None, None, Some(heir)) => {
-                let request = TransferLeaderRequest { peer: heir.peer, peers: heir.peers };
-                let transfer = AdminCommand::TransferLeader(request);
-                return self.submit(PendingCommand::new(&region, leader, transfer));
-            }
-            _ => return,
-        };
+
+        let command =
+            match (response.change_peer, response.change_peer_v2, response.transfer_leader) {
+                (Some(change), None, None) => change_peers_command(vec![change]),
+                (None, Some(change), None) => change_peers_command(change.changes),
+                (None, None, Some(transfer)) => {
+                    AdminCommand::TransferLeader(TransferLeaderRequest {
+                        peer: transfer.peer,
+                        peers: transfer.peers,
+                    })
+                }
+                // The response has no instruction, or several that conflict.
+                _ => return,
+            };
         self.submit(PendingCommand::new(&region, leader, command));
     }
 
@@ -242,8 +267,11 @@ impl Reporter {
         split: pdpb::SplitRegion,
     ) {
         let Some(store) = self.store() else { return };
-        let known = store.regions().into_iter().find(|region| region.id == target.id);
-        let Some(region) = known.filter(|region| region.epoch() == target.epoch()) else { return };
+        let local_region = store.regions().into_iter().find(|region| region.id == target.id);
+        let Some(region) = local_region.filter(|region| region.epoch() == target.epoch()) else {
+            return;
+        };
+
         match split.policy() {
             CheckPolicy::Usekey => {
                 self.spawn_split(AskSplit { region, peer: leader, keys: split.keys })
@@ -273,6 +301,16 @@ impl PendingCommand {
     }
 }
 
+/// Converts the scheduler's membership changes into one command.
+fn change_peers_command(changes: Vec<pdpb::ChangePeer>) -> AdminCommand {
+    let changes = changes
+        .into_iter()
+        .map(|change| ChangePeerRequest { change_type: change.change_type, peer: change.peer })
+        .collect();
+    AdminCommand::ChangePeerV2(ChangePeerV2Request { changes })
+}
+
+/// Returns the name of a command for logs.
 fn command_name(command: &AdminCommand) -> &'static str {
     match command {
         AdminCommand::Splits(_) => "split",

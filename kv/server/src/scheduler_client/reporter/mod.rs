@@ -1,4 +1,4 @@
-//! Passes raftstore's reports to the scheduler, and the scheduler's instructions to regions (`orders.rs`).
+//! Passes raftstore's reports to the scheduler, and the scheduler's instructions to regions (`admin_commands`).
 //!
 //! 1. *Reports* from leaders go, as heartbeats, to the task that owns the stream ([`super::heartbeats`]). If its queue
 //!    is full, the report is dropped: the leader reports again.
@@ -39,11 +39,11 @@ use slog::{Logger, info};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use crate::scheduler_client::{Fence, SchedulerClient};
+use crate::scheduler_client::{Fence, SchedulerClient, SchedulerResult};
 
 mod admin_commands;
 
-/// The most regions that the keys of a vanished region are looked for in.
+/// How many regions are scanned to find those that have taken over the range of a vanished region.
 const SUCCESSORS_MAX: i32 = 1_024;
 
 /// Capacity of the report queue.
@@ -55,6 +55,7 @@ pub struct Reporter {
     /// Set when the store runs. Weak, because the store holds its reporter.
     store: OnceLock<WeakStoreHandle>,
     settings: ReporterSettings,
+    /// The queue to the heartbeat task.
     reports: mpsc::Sender<RegionHeartbeatRequest>,
     /// Regions with a request for split ids in flight.
     pending_splits: Mutex<BTreeSet<RegionId>>,
@@ -67,6 +68,7 @@ pub struct Reporter {
     logger: Logger,
 }
 
+/// The parts of the configuration that a [`Reporter`] needs.
 #[derive(Clone, Debug)]
 pub struct ReporterSettings {
     /// The boundaries that every cluster of this API version must have, in ascending order.
@@ -80,9 +82,9 @@ pub struct ReporterSettings {
 /// A store's traffic during an interval.
 #[derive(Clone, Debug)]
 pub struct StoreFlow {
-    /// Written to the regions that it leads.
+    /// Data written to the regions that the store leads.
     pub written: RegionSize,
-    /// Read from its leaders and followers.
+    /// Data read from the store's leaders and followers.
     pub read: RegionSize,
     /// Lets the scheduler compute rates.
     pub interval: pdpb::TimeInterval,
@@ -150,10 +152,10 @@ impl Reporter {
 
     /// Returns the traffic since the last call: the leaders' reported traffic plus follower reads.
     pub fn take_flow(&self) -> StoreFlow {
-        let of_followers = self.store().map(|store| store.take_follower_reads());
+        let follower_reads = self.store().map(|store| store.take_follower_reads());
         StoreFlow {
             written: self.written.take(),
-            read: self.read.take() + of_followers.unwrap_or_default(),
+            read: self.read.take() + follower_reads.unwrap_or_default(),
             interval: to_unix_interval(&self.interval_start.take(&SystemClock), &SystemClock),
         }
     }
@@ -163,15 +165,16 @@ impl Reporter {
         self.scheduler.fence()
     }
 
-    /// The store, while it runs.
+    /// Returns the store, or `None` if it is not running.
     pub fn store(&self) -> Option<StoreHandle> {
         self.store.get()?.upgrade()
     }
 
     /// Returns the fixed boundaries inside `region`.
     fn missing_boundaries(&self, region: &metapb::Region) -> Vec<Bytes> {
-        let inside = |cut: &&Bytes| **cut > region.start_key && region.contains_key(cut);
-        self.settings.fixed_boundaries.iter().filter(inside).cloned().collect()
+        let is_inside =
+            |boundary: &&Bytes| **boundary > region.start_key && region.contains_key(boundary);
+        self.settings.fixed_boundaries.iter().filter(is_inside).cloned().collect()
     }
 
     /// Asks the scheduler whether each isolated replica is still a member of its region. Stops if a call fails; the
@@ -179,44 +182,46 @@ impl Reporter {
     async fn check_orphaned_peers(&self, orphaned: Vec<OrphanedPeer>) {
         let Ok(stores) = self.scheduler.stores().await else { return };
         for replica in orphaned {
-            let Ok(verdict) = self.tombstone_message(&replica, &stores).await else { return };
-            if let (Some(store), Some(verdict)) = (self.store(), verdict) {
-                info!(self.logger, "the scheduler does not count a replica any more";
+            let Ok(tombstone) = self.tombstone_message(&replica, &stores).await else { return };
+            if let (Some(store), Some(tombstone)) = (self.store(), tombstone) {
+                info!(self.logger, "removing a replica that the scheduler no longer lists";
                     "region" => replica.region_id.get(), "peer" => replica.peer.id);
-                store.receive([verdict]);
+                store.receive([tombstone]);
             }
         }
     }
 
-    /// Returns the tombstone message for a replica that no region needs any more.
+    /// Returns a tombstone message if no region needs the replica any more. An outdated replica is kept while its
+    /// successors lack a live majority, because a recovery would need its data.
     async fn tombstone_message(
         &self,
         replica: &OrphanedPeer,
         stores: &[metapb::Store],
-    ) -> skerry_client_core::grpc::scheduler_client::SchedulerResult<Option<RaftMessage>> {
-        Ok(match self.scheduler.region_by_id(replica.region_id.get()).await?.region {
-            Some(region) => {
-                replica.tombstone_if_removed(&region).filter(|_| has_live_majority(&region, stores))
-            }
-            None => self.tombstone_message_by_range(replica, stores).await,
-        })
+    ) -> SchedulerResult<Option<RaftMessage>> {
+        let response = self.scheduler.region_by_id(replica.region_id.get()).await?;
+        let Some(region) = response.region else {
+            return Ok(self.tombstone_message_by_range(replica, stores).await);
+        };
+        Ok(replica.tombstone_if_removed(&region).filter(|_| has_live_majority(&region, stores)))
     }
 
-    /// Returns the tombstone message for a replica whose region has given its keys to others.
+    /// Returns a tombstone message if the replica's region has vanished and live regions have taken over its range.
     async fn tombstone_message_by_range(
         &self,
         replica: &OrphanedPeer,
         stores: &[metapb::Store],
     ) -> Option<RaftMessage> {
-        let mut here = self.store()?.regions().into_iter();
-        let own = here.find(|region| region.region_id() == replica.region_id)?;
-        let known = self.scheduler.scan_regions(&own.start_key, SUCCESSORS_MAX).await.ok()?;
-        let known: Vec<metapb::Region> = known
+        let mut local_regions = self.store()?.regions().into_iter();
+        let local_region = local_regions.find(|region| region.region_id() == replica.region_id)?;
+
+        let entries =
+            self.scheduler.scan_regions(&local_region.start_key, SUCCESSORS_MAX).await.ok()?;
+        let successors: Vec<metapb::Region> = entries
             .into_iter()
-            .filter_map(|found| found.region)
-            .filter(|it| has_live_majority(it, stores))
+            .filter_map(|entry| entry.region)
+            .filter(|region| has_live_majority(region, stores))
             .collect();
-        replica.tombstone_if_superseded(&own, &known)
+        replica.tombstone_if_superseded(&local_region, &successors)
     }
 }
 
@@ -225,24 +230,26 @@ pub(crate) struct ReporterSink(pub Arc<Reporter>);
 
 impl external::ReportSink for ReporterSink {
     fn report(&self, reports: Vec<RegionReport>) {
+        let reporter = &self.0;
         for report in reports {
-            let keys = self.0.missing_boundaries(&report.region);
+            let keys = reporter.missing_boundaries(&report.region);
             if !keys.is_empty() {
                 let region = Arc::new(report.region.clone());
-                let peer = report.leader;
-                self.0.spawn_split(AskSplit { region, peer, keys });
+                reporter.spawn_split(AskSplit { region, peer: report.leader, keys });
             }
-            self.0.written.record(report.written.keys, report.written.bytes);
-            self.0.read.record(report.read.keys, report.read.bytes);
+
+            reporter.written.record(report.written.keys, report.written.bytes);
+            reporter.read.record(report.read.keys, report.read.bytes);
+
             // If the queue is full, the leader will report again.
-            let _ =
-                self.0.reports.try_send(to_heartbeat(report, self.0.settings.tick, &SystemClock));
+            let heartbeat = to_heartbeat(report, reporter.settings.tick, &SystemClock);
+            let _ = reporter.reports.try_send(heartbeat);
         }
     }
 
-    fn request_splits(&self, asks: Vec<AskSplit>) {
-        for ask in asks {
-            self.0.spawn_split(ask);
+    fn request_splits(&self, requests: Vec<AskSplit>) {
+        for request in requests {
+            self.0.spawn_split(request);
         }
     }
 
@@ -256,21 +263,23 @@ impl external::ReportSink for ReporterSink {
 fn to_heartbeat(report: RegionReport, tick: Duration, clock: &dyn Clock) -> RegionHeartbeatRequest {
     let RegionReport { region, leader, term, pending, down, size, written, read, interval } =
         report;
+
     let peer = |id: PeerId| region.peer_by_id(id).copied();
     let pending_peers = pending.iter().filter_map(|id| peer(*id)).collect();
     let down = down.iter().filter_map(|(id, ticks)| {
         let down_seconds = (tick * u32::try_from(*ticks).unwrap_or(u32::MAX)).as_secs();
         peer(*id).map(|peer| pdpb::PeerStats { peer: Some(peer), down_seconds })
     });
+
     RegionHeartbeatRequest {
         leader: Some(leader),
         term,
         down_peers: down.collect(),
         pending_peers,
         // 0 would mean that the size is not known yet.
-        approximate_size: size.map_or(0, |it| it.region_size.bytes.max(1)),
-        approximate_keys: size.map_or(0, |it| it.region_size.keys),
-        is_size_bound: size.is_some_and(|it| it.is_upper_bound),
+        approximate_size: size.map_or(0, |estimate| estimate.region_size.bytes.max(1)),
+        approximate_keys: size.map_or(0, |estimate| estimate.region_size.keys),
+        is_size_bound: size.is_some_and(|estimate| estimate.is_upper_bound),
         bytes_written: written.bytes,
         keys_written: written.keys,
         bytes_read: read.bytes,
@@ -286,10 +295,11 @@ fn to_heartbeat(report: RegionReport, tick: Duration, clock: &dyn Clock) -> Regi
 fn to_unix_interval(interval: &Range<Duration>, clock: &dyn Clock) -> pdpb::TimeInterval {
     let monotonic = clock.monotonic();
     let wall = Duration::from_millis(clock.wall_ms());
-    let seconds = |at: Duration| wall.saturating_sub(monotonic.saturating_sub(at)).as_secs();
+    let unix_seconds =
+        |instant: Duration| wall.saturating_sub(monotonic.saturating_sub(instant)).as_secs();
     pdpb::TimeInterval {
-        start_timestamp: seconds(interval.start),
-        end_timestamp: seconds(interval.end),
+        start_timestamp: unix_seconds(interval.start),
+        end_timestamp: unix_seconds(interval.end),
     }
 }
 

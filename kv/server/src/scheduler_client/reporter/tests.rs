@@ -243,7 +243,7 @@ async fn the_scheduler_is_obeyed_in_what_it_has_decided_by_the_newest_view() {
     store.stop();
 }
 
-/// A recovery would need it.
+/// Recovering the region from a lost majority would need the outdated replica.
 #[tokio::test]
 async fn an_outdated_replica_stays_while_the_stores_of_its_successor_are_silent() {
     let scheduler = FakeScheduler::default();
