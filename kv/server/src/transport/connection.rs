@@ -2,7 +2,7 @@
 //!
 //! 1. When there is a message, it opens a raft connection ([`crate::transport::framing`]).
 //! 2. When the connection breaks, the address is marked stale, because the store may have moved. Messages are dropped
-//!    and reported for a while, and then it starts over.
+//!    and reported as lost during a backoff, and then the task starts over.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -39,10 +39,10 @@ enum ConnectionError {
     #[error("{address} is not responding")]
     ConnectTimeout { address: String },
 
-    #[error("it is not responding")]
+    #[error("the remote node is not responding")]
     AckTimeout,
 
-    #[error("it is stopping")]
+    #[error("the remote node is stopping")]
     RemoteStopping,
 
     #[error("the connection is broken")]
@@ -52,12 +52,13 @@ enum ConnectionError {
     Refused { reason: String },
 }
 
+/// Connects to one store, and reconnects after failures.
 pub(super) struct ConnectionTask {
     shared: Arc<TransportState>,
     store_id: StoreId,
     queue: Arc<SendQueue>,
     backoff: Backoff,
-    /// The other store has said that it stops, so failures to reconnect are expected.
+    /// Whether the other store has announced its shutdown, so that failures to reconnect are expected.
     is_remote_stopping: bool,
 }
 
@@ -76,16 +77,19 @@ impl ConnectionTask {
         loop {
             self.queue.wait_for_messages().await;
             let Err(reason) = self.connect_and_send().await;
+
             self.shared.resolver.invalidate(self.store_id);
             let delay = self.backoff.next_delay_with_jitter(entropy());
             self.log_failure(&reason, delay);
-            let dropping = async {
+
+            // Report messages as lost during the backoff, so that raft sends less to the unreachable peers.
+            let drop_messages = async {
                 loop {
                     self.shared.report_lost(self.queue.clear().make_contiguous());
                     self.queue.wait_for_messages().await;
                 }
             };
-            let _: Result<(), _> = timeout(delay, dropping).await;
+            let _: Result<(), _> = timeout(delay, drop_messages).await;
         }
     }
 
@@ -105,48 +109,56 @@ impl ConnectionTask {
         let address = self.shared.resolver.address(self.store_id).await?;
         let TransportState { dialer, cluster_id, sender, .. } = &*self.shared;
         let opening = framing::open(dialer, &address, *cluster_id, sender);
-        let (connection, answer) = match timeout(CONNECT_TIMEOUT, opening).await {
-            Ok(opened) => opened
-                .map_err(|source| ConnectionError::Connect { address: address.clone(), source })?,
+        let (connection, ack) = match timeout(CONNECT_TIMEOUT, opening).await {
+            Ok(Ok(opened)) => opened,
+            Ok(Err(source)) => {
+                return Err(ConnectionError::Connect { address: address.clone(), source });
+            }
             Err(_) => return Err(ConnectionError::ConnectTimeout { address: address.clone() }),
         };
-        self.check_ack(answer)?;
+        self.check_ack(ack)?;
+
         info!(
             self.shared.logger,
             "raft connection to {} is open",
             self.shared.resolver.display_name(self.store_id)
         );
         self.is_remote_stopping = false;
-        let (answers, socket) = tokio::io::split(connection);
+
+        let (reader, socket) = tokio::io::split(connection);
         let queue = self.queue.clone();
         tokio::select! {
             biased;
             never = queue.write_to(socket) => never,
-            broken = self.read_acks(BufReader::new(answers)) => broken,
+            broken = self.read_acks(BufReader::new(reader)) => broken,
         }
     }
 
-    /// Reads a connection's answers until one ends it, or none comes.
+    /// Reads acknowledgements until the receiver ends the connection, or stays silent even after a ping.
     async fn read_acks(
         &mut self,
-        mut answers: impl AsyncBufRead + Unpin,
+        mut reader: impl AsyncBufRead + Unpin,
     ) -> Result<Infallible, ConnectionError> {
         loop {
-            let mut next = pin!(Ack::read(&mut answers));
-            let mut answer = timeout(KEEP_ALIVE, &mut next).await;
-            if answer.is_err() {
+            // Both timeouts wait on the same read, so that a partly received line is not lost.
+            let mut next_ack = pin!(Ack::read(&mut reader));
+            let mut ack = timeout(KEEP_ALIVE, &mut next_ack).await;
+            if ack.is_err() {
                 self.queue.ping();
-                answer = timeout(KEEP_ALIVE, &mut next).await;
+                ack = timeout(KEEP_ALIVE, &mut next_ack).await;
             }
-            self.check_ack(answer.map_err(|_| ConnectionError::AckTimeout)?)?;
-            // Only now: a store at a stale address accepts the handshake, and refuses the first message.
+            self.check_ack(ack.map_err(|_| ConnectionError::AckTimeout)?)?;
+
+            // The handshake alone must not reset the backoff: another store at a stale address accepts the handshake,
+            // and refuses only the first message.
             self.backoff.reset();
         }
     }
 
-    fn check_ack(&mut self, answer: Option<Ack>) -> Result<(), ConnectionError> {
-        self.is_remote_stopping |= answer == Some(Ack::Stopping);
-        match answer {
+    /// Fails for anything but [`Ack::Ok`], and remembers whether the other store is stopping.
+    fn check_ack(&mut self, ack: Option<Ack>) -> Result<(), ConnectionError> {
+        self.is_remote_stopping |= ack == Some(Ack::Stopping);
+        match ack {
             Some(Ack::Ok) => Ok(()),
             Some(Ack::Stopping) => Err(ConnectionError::RemoteStopping),
             Some(Ack::Refused(reason)) => Err(ConnectionError::Refused { reason }),

@@ -1,7 +1,7 @@
 //! The format of a *raft connection*, which carries raft messages from one store to another, without gRPC.
 //!
-//! A connection uses the store's usual port, and TLS if that is on. The port tells it from HTTP by its first byte, or
-//! by the protocol named in the TLS handshake ([`skerry_net::Protocol`]).
+//! A connection uses the store's usual port, and TLS if that is on. The listener distinguishes it from HTTP by its
+//! first byte, or by the protocol named in the TLS handshake ([`skerry_net::Protocol`]).
 //!
 //! ```text
 //! sender                                        receiver
@@ -26,20 +26,21 @@ use tokio::io::{
     AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
 };
 
-/// The first line of a sender.
+/// The first line that a sender writes.
 pub(super) const PREFACE: &str = "skerry raft messages v1";
-/// The least time between two [`Ack::Ok`].
+/// The minimum interval at which a receiver sends [`Ack::Ok`].
 pub(crate) const ACK_INTERVAL: Duration = Duration::from_secs(1);
-/// After this long without an answer a sender sends an empty batch. After twice as long it gives up the connection.
+/// After this long without an [`Ack`], a sender sends an empty batch. After twice as long, it closes the connection.
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
+/// The size of the length and the checksum that precede a batch.
 const HEADER_BYTES: usize = 8;
 /// The limit for a line of text.
 const LINE_BYTES_MAX: u64 = 1 << 10;
 /// The receiver's buffer grows in steps of this size at least.
 const READ_BYTES: usize = 64 << 10;
 
-/// What a receiver says.
+/// A line that the receiver sends back. Any but `Ok` ends the connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Ack {
     Ok,
@@ -56,18 +57,18 @@ impl Ack {
         }
     }
 
-    /// Returns `None` if the connection ends or has anything else.
-    pub(crate) async fn read(from: &mut (impl AsyncBufRead + Unpin)) -> Option<Ack> {
-        match read_line(from).await?.as_str() {
+    /// Reads one acknowledgement. Returns `None` if the connection ends or the line is invalid.
+    pub(crate) async fn read(reader: &mut (impl AsyncBufRead + Unpin)) -> Option<Ack> {
+        match read_line(reader).await?.as_str() {
             "ok" => Some(Ack::Ok),
             "stopping" => Some(Ack::Stopping),
-            text => text.strip_prefix("refused: ").map(|it| Ack::Refused(it.to_string())),
+            text => text.strip_prefix("refused: ").map(|reason| Ack::Refused(reason.to_string())),
         }
     }
 }
 
-/// Connects to `address` and sends the handshake. Returns the connection, and the answer if the other end has
-/// understood.
+/// Connects to `address` and sends the handshake. Returns the connection, and the receiver's acknowledgement if it
+/// sent a valid one.
 pub(crate) async fn open(
     dialer: &Dialer,
     address: &str,
@@ -77,14 +78,15 @@ pub(crate) async fn open(
     let mut connection = BufReader::new(dialer.connect_raft(address).await?);
     connection.write_all(format!("{PREFACE}\n{cluster_id} {sender}\n").as_bytes()).await?;
     connection.flush().await?;
-    let answer = Ack::read(&mut connection).await;
-    Ok((connection, answer))
+
+    let ack = Ack::read(&mut connection).await;
+    Ok((connection, ack))
 }
 
-/// Reads a line of text, and returns it without its end.
-pub(super) async fn read_line(from: &mut (impl AsyncBufRead + Unpin)) -> Option<String> {
+/// Reads a line and strips its newline. Returns `None` if the read fails, or the line is incomplete or too long.
+pub(super) async fn read_line(reader: &mut (impl AsyncBufRead + Unpin)) -> Option<String> {
     let mut text = String::new();
-    from.take(LINE_BYTES_MAX).read_line(&mut text).await.ok()?;
+    reader.take(LINE_BYTES_MAX).read_line(&mut text).await.ok()?;
     (text.pop() == Some('\n')).then_some(text)
 }
 
@@ -93,9 +95,12 @@ pub(crate) fn encode(batch: &BatchRaftMessage, frame: &mut Vec<u8>) {
     let length = u32::try_from(batch.encoded_len()).expect("an entry is far smaller than 4 GiB");
     frame.clear();
     frame.reserve(HEADER_BYTES + length as usize);
+
     frame.extend(length.to_be_bytes());
+    // Leave space for the checksum, which is known only after the batch is encoded.
     frame.extend([0; 4]);
     batch.encode_raw(frame);
+
     let checksum = crc32c::crc32c(&frame[HEADER_BYTES..]);
     frame[4..HEADER_BYTES].copy_from_slice(&checksum.to_be_bytes());
 }
@@ -119,20 +124,23 @@ pub fn decode(
     received: &mut BytesMut,
     bytes_max: usize,
 ) -> Result<Option<BatchRaftMessage>, FrameError> {
+    // An incomplete header is read as that of an empty batch, so that only the rest of the header counts as missing.
     let mut header = received.get(..HEADER_BYTES).unwrap_or(&[0; HEADER_BYTES]);
     let length = header.get_u32() as usize;
     let checksum = header.get_u32();
     if length > bytes_max {
         return Err(FrameError::TooLarge { length, bytes_max });
     }
+
     let missing = (HEADER_BYTES + length).saturating_sub(received.len());
     if missing > 0 {
         if received.capacity() - received.len() < missing.min(READ_BYTES) {
-            // Memory is taken for bytes that arrive, not for a length that is merely claimed.
+            // Grow in proportion to the bytes received, so that a false length cannot allocate much memory.
             received.reserve(missing.min(8 * received.len()).max(READ_BYTES));
         }
         return Ok(None);
     }
+
     received.advance(HEADER_BYTES);
     let bytes = received.split_to(length).freeze();
     if crc32c::crc32c(&bytes) != checksum {

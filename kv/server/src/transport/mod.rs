@@ -1,10 +1,10 @@
 //! Raft messages and snapshots between stores. This file sends the messages and `receiver` receives them, in the format
 //! of `framing`. `snapshots` does both for snapshots, and `resolver` finds the address of a store.
 //!
-//! For each store there is a `queue`, and a task that keeps a `connection` open. An actor offers all of a round's
+//! For each store there is a `queue`, and a task that keeps a `connection` open. An actor enqueues all of a round's
 //! messages for a store at once, and they leave as one batch; a slower connection gets larger batches. A full queue
-//! drops the excess, counts it ([`RaftTransport::dropped_messages`]) and reports it: raft resends what matters, and sends less to
-//! unreachable peers.
+//! drops the excess, counts it ([`RaftTransport::dropped_messages`]) and reports it: raft resends what matters, and
+//! sends less to unreachable peers.
 //!
 //! Every batch carries this store's disk space state (see [`skerry_storage::storage::disk_space`]).
 //!
@@ -74,9 +74,14 @@ pub(super) enum ConnectError {
 /// The sending side of the raft transport.
 pub struct RaftTransport {
     shared: Arc<TransportState>,
-    /// The queue and the task for each store.
-    connections: Mutex<BTreeMap<StoreId, (Arc<SendQueue>, AbortHandle)>>,
+    connections: Mutex<BTreeMap<StoreId, StoreConnection>>,
     runtime: Handle,
+}
+
+/// The send queue for one store, and the [`ConnectionTask`] that serves it.
+struct StoreConnection {
+    queue: Arc<SendQueue>,
+    task: AbortHandle,
 }
 
 /// State shared by connections and snapshot transfers.
@@ -92,7 +97,7 @@ pub(super) struct TransportState {
     store: OnceLock<WeakStoreHandle>,
     /// Called for each replica that a message did not reach.
     unreachable: OnceLock<UnreachableCallback>,
-    /// Messages that were dropped.
+    /// The number of messages that were dropped before they were written to a connection.
     dropped_messages: AtomicU64,
     /// Whether this store or the others are shutting down, so that broken connections are expected.
     is_shutting_down: AtomicBool,
@@ -111,10 +116,9 @@ impl RaftTransport {
         disk_space: Arc<DiskSpace>,
         logger: Logger,
     ) -> Arc<RaftTransport> {
-        let sender = format!("{} {address}", store_id.get());
         let shared = TransportState {
             cluster_id,
-            sender,
+            sender: format!("{} {address}", store_id.get()),
             resolver,
             dialer,
             disk_space,
@@ -149,57 +153,59 @@ impl RaftTransport {
 
     /// Sets the store that is notified of undelivered messages.
     pub fn attach_store(&self, store: &StoreHandle) {
-        let store = store.downgrade();
-        let notified = store.clone();
-        let is_first = self.shared.store.set(store).is_ok();
+        let weak_store = store.downgrade();
+        let is_first = self.shared.store.set(weak_store.clone()).is_ok();
         assert!(is_first, "a transport serves one store");
+
         self.shared.set_unreachable_callback(Box::new(move |region_id, to_peer| {
-            if let Some(store) = notified.upgrade() {
+            if let Some(store) = weak_store.upgrade() {
                 store.report_unreachable(region_id, to_peer);
             }
         }));
     }
 
+    /// Returns the queue for a store. The first call for a store spawns its connection task.
     fn queue(&self, store_id: StoreId) -> Arc<SendQueue> {
-        let open = || {
+        let mut connections = self.connections.lock();
+        let connection = connections.entry(store_id).or_insert_with(|| {
             let queue = Arc::new(SendQueue::new(self.shared.disk_space.clone()));
             let task = ConnectionTask::new(self.shared.clone(), store_id, queue.clone());
-            (queue, self.runtime.spawn(task.run()).abort_handle())
-        };
-        let mut connections = self.connections.lock();
-        connections.entry(store_id).or_insert_with(open).0.clone()
+            StoreConnection { queue, task: self.runtime.spawn(task.run()).abort_handle() }
+        });
+        connection.queue.clone()
     }
 }
 
 impl Drop for RaftTransport {
     fn drop(&mut self) {
-        let connections = self.connections.get_mut();
-        for (_, task) in connections.values() {
-            task.abort();
+        for connection in self.connections.get_mut().values() {
+            connection.task.abort();
         }
     }
 }
 
 impl Transport for RaftTransport {
     fn send(&self, messages: Vec<RaftMessage>) {
-        let mut of_stores: BTreeMap<StoreId, Vec<RaftMessage>> = BTreeMap::new();
+        let mut by_store: BTreeMap<StoreId, Vec<RaftMessage>> = BTreeMap::new();
         for message in messages {
             if is_snapshot(&message) {
                 self.runtime.spawn(snapshots::send(self.shared.clone(), message));
                 continue;
             }
-            of_stores.entry(message.to_peer.unwrap_or_default().store()).or_default().push(message);
+            let store_id = message.to_peer.unwrap_or_default().store();
+            by_store.entry(store_id).or_default().push(message);
         }
-        let offered = of_stores
-            .into_iter()
-            .map(|(store_id, of_store)| self.queue(store_id).enqueue(of_store));
-        let lost: Vec<RaftMessage> = offered.flatten().collect();
+
+        let mut lost = Vec::new();
+        for (store_id, messages) in by_store {
+            lost.extend(self.queue(store_id).enqueue(messages));
+        }
         self.shared.report_lost(&lost);
     }
 }
 
 impl TransportState {
-    /// The store that sends, while it runs.
+    /// Returns the local store, or `None` if it is not running.
     pub(super) fn store(&self) -> Option<StoreHandle> {
         self.store.get()?.upgrade()
     }
@@ -211,26 +217,28 @@ impl TransportState {
     /// Counts dropped messages, and reports each unreachable replica to the store once.
     fn report_lost(&self, messages: &[RaftMessage]) {
         self.dropped_messages.fetch_add(messages.len() as u64, Ordering::Relaxed);
-        let receiver =
-            |message: &RaftMessage| (message.region_id, message.to_peer.map_or(0, |peer| peer.id));
+
         let Some(unreachable) = self.unreachable.get() else { return };
-        let receivers: BTreeSet<(u64, u64)> = messages.iter().map(receiver).collect();
+        let receivers: BTreeSet<(u64, u64)> = messages
+            .iter()
+            .map(|message| (message.region_id, message.to_peer.map_or(0, |peer| peer.id)))
+            .collect();
         for (region_id, peer_id) in receivers {
             unreachable(RegionId::new(region_id), PeerId::new(peer_id));
         }
     }
 
-    /// Opens a gRPC connection.
+    /// Opens a gRPC connection to a store. If that fails, its address is marked stale.
     pub(super) async fn connect(&self, store_id: StoreId) -> Result<TikvClient, ConnectError> {
         let address = self.resolver.address(store_id).await?;
-        let endpoint = Endpoint::from_shared(format!("http://{address}"));
-        let endpoint = endpoint
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|source| ConnectError::InvalidAddress { address: address.clone(), source })?
             .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .keep_alive_while_idle(true);
+
         match self.dialer.connect(&endpoint).await {
             Ok(channel) => Ok(TikvClient::new(channel)),
             Err(error) => {
@@ -240,12 +248,11 @@ impl TransportState {
         }
     }
 
-    /// A request that names the cluster and this store.
+    /// Wraps `message` in a request whose headers identify the cluster and this store.
     pub(super) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.metadata_mut().insert(CLUSTER_HEADER, self.cluster_id.into());
-        let sender =
-            self.sender.parse().expect("the configuration's check lets only addresses pass");
+        let sender = self.sender.parse().expect("a validated address is a valid header value");
         request.metadata_mut().insert(SENDER_HEADER, sender);
         request
     }

@@ -1,8 +1,8 @@
-//! The messages that wait for one store.
+//! The queue of raft messages for one store.
 //!
-//! While a raft connection is open, the thread that offers messages also writes them to the socket, so no other thread
-//! is woken for them. What the socket does not take stays here, and the connection's task writes it when there is
-//! space.
+//! While a raft connection is open, the thread that enqueues messages also writes them to the socket, so no other
+//! thread has to wake up. If the socket is full, the messages stay queued, and the connection's task writes them once
+//! it is writable again.
 //!
 //! **Invariants.** Messages leave in the order of their arrival. No call waits for the network. Checked by
 //! `a_receiver_that_does_not_read_blocks_no_sender_and_later_gets_what_was_kept_in_order`.
@@ -23,6 +23,7 @@ use tokio::sync::Notify;
 
 use crate::transport::framing;
 
+/// The most messages that a queue holds.
 pub(super) const MESSAGES_MAX: usize = 16_384;
 /// A queue below this limit accepts one more message of any size.
 pub(super) const BYTES_MAX: usize = 64 << 20;
@@ -32,9 +33,10 @@ pub(super) const BATCH_BYTES_MAX: usize = 4 << 20;
 /// A connection keeps a buffer of up to this size between batches.
 const RETAINED_BUFFER_BYTES_MAX: usize = 1 << 20;
 
+/// A bounded queue of outgoing messages, shared by the sending threads and the connection's task.
 pub(super) struct SendQueue {
     state: Mutex<State>,
-    /// Signals messages while no connection is open.
+    /// Wakes the connection's task when messages arrive while no connection is open.
     arrived: Notify,
 }
 
@@ -43,8 +45,10 @@ struct State {
     connection: Option<ConnectionWriter>,
 }
 
+/// The messages that have not been encoded into a batch yet.
 struct PendingMessages {
     messages: VecDeque<RaftMessage>,
+    /// The total payload size of `messages`.
     bytes: usize,
     /// This store's disk space, which every batch reports.
     disk_space: Arc<DiskSpace>,
@@ -53,8 +57,9 @@ struct PendingMessages {
 /// The writing half of a raft connection.
 struct ConnectionWriter {
     socket: Pin<Box<dyn AsyncWrite + Send>>,
-    /// The batch that is being written, and how much of it the socket has taken.
+    /// The encoded batch that is being written. Empty between batches.
     frame: Vec<u8>,
+    /// How many bytes of `frame` the socket has accepted.
     written: usize,
     /// Wakes the connection's task when the socket has space again.
     waker: Waker,
@@ -69,7 +74,13 @@ impl SendQueue {
     /// Accepts the messages that fit, and returns the rest.
     pub(super) fn enqueue(&self, messages: Vec<RaftMessage>) -> Vec<RaftMessage> {
         let mut state = self.state.lock();
-        let refused = messages.into_iter().filter_map(|it| state.pending.push(it).err()).collect();
+        let mut refused = Vec::new();
+        for message in messages {
+            if let Err(message) = state.pending.push(message) {
+                refused.push(message);
+            }
+        }
+
         match state.connection {
             Some(_) => state.write(),
             None => self.arrived.notify_one(),
@@ -77,7 +88,7 @@ impl SendQueue {
         refused
     }
 
-    /// Resolves when a message is queued. Only for a queue without a connection.
+    /// Resolves when a message is queued. Call it only while there is no connection; otherwise it is never woken.
     pub(super) async fn wait_for_messages(&self) {
         while self.state.lock().pending.messages.is_empty() {
             self.arrived.notified().await;
@@ -92,7 +103,8 @@ impl SendQueue {
     /// Closes the connection, if there is one, and takes all messages.
     pub(super) fn clear(&self) -> VecDeque<RaftMessage> {
         let mut state = self.state.lock();
-        (state.connection, state.pending.bytes) = (None, 0);
+        state.connection = None;
+        state.pending.bytes = 0;
         std::mem::take(&mut state.pending.messages)
     }
 
@@ -100,12 +112,14 @@ impl SendQueue {
     /// broken connection from its reading half, which also has the reason.
     pub(super) async fn write_to<Never>(&self, socket: impl AsyncWrite + Send + 'static) -> Never {
         let socket = Box::pin(socket);
+        // The first poll below replaces this with the task's own waker.
         let waker = Waker::noop().clone();
         self.state.lock().connection =
             Some(ConnectionWriter { socket, frame: Vec::new(), written: 0, waker });
+
         poll_fn(|context| {
             let mut state = self.state.lock();
-            for connection in state.connection.iter_mut() {
+            if let Some(connection) = &mut state.connection {
                 connection.waker.clone_from(context.waker());
             }
             state.write();
@@ -117,8 +131,8 @@ impl SendQueue {
     /// Sends an empty batch, unless the connection is busy with another.
     pub(super) fn ping(&self) {
         let mut state = self.state.lock();
-        if let Some(connection) =
-            state.connection.as_mut().filter(|connection| connection.frame.is_empty())
+        if let Some(connection) = &mut state.connection
+            && connection.frame.is_empty()
         {
             framing::encode(&BatchRaftMessage::default(), &mut connection.frame);
             state.write();
@@ -127,7 +141,7 @@ impl SendQueue {
 }
 
 impl State {
-    /// Writes until the queue is empty or the socket is full.
+    /// Writes until the queue is empty or the socket is full. Errors are left for the reading half to detect.
     fn write(&mut self) {
         let State { pending, connection: Some(connection) } = self else { return };
         while matches!(connection.poll_frame(), Poll::Ready(Ok(()))) && !pending.messages.is_empty()
@@ -147,15 +161,18 @@ impl ConnectionWriter {
                 count => self.written += count,
             }
         }
+
         self.frame.clear();
         self.frame.shrink_to(RETAINED_BUFFER_BYTES_MAX);
         self.written = 0;
+
         // TLS has a buffer of its own.
         self.socket.as_mut().poll_flush(context)
     }
 }
 
 impl PendingMessages {
+    /// Appends a message, or hands it back if the queue is full.
     #[allow(clippy::result_large_err, reason = "the message is handed back, not propagated")]
     fn push(&mut self, message: RaftMessage) -> Result<(), RaftMessage> {
         if self.messages.len() >= MESSAGES_MAX || self.bytes > BYTES_MAX {
@@ -177,6 +194,7 @@ impl PendingMessages {
             count += 1;
             bytes += next.message.len();
         }
+
         self.bytes -= bytes;
         let msgs = self.messages.drain(..count).collect();
         BatchRaftMessage { msgs, disk_usage: self.disk_space.local_usage().into() }

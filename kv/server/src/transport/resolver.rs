@@ -22,20 +22,20 @@ use tokio::runtime::Handle;
 
 use crate::scheduler_client::{SchedulerClient, SchedulerError, SchedulerResult};
 
-/// Timeout for the scheduler when there is an old address to fall back on.
+/// How long to wait for the scheduler when there is a stale address to fall back on.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Shared by all components that connect to stores.
+/// Finds and caches the addresses of stores. It is shared by all components that connect to them.
 pub struct AddressResolver {
-    /// `None` if addresses are only learned.
+    /// `None` if addresses come only from [`AddressResolver::set_address`], as in the schedulers' own raft group.
     scheduler: Option<Arc<SchedulerClient>>,
     cache: Arc<AddressCache>,
 }
 
-/// The address cache.
+/// The known addresses, shared with the background tasks that persist them.
 #[derive(Default)]
 struct AddressCache {
-    /// Never held across a remote call.
+    /// This lock is never held across a remote call.
     entries: Mutex<BTreeMap<StoreId, CachedAddress>>,
     /// Where addresses are persisted, if anywhere.
     engine: Option<Arc<dyn Engine>>,
@@ -46,6 +46,7 @@ struct AddressCache {
 #[derive(Clone)]
 struct CachedAddress {
     address: String,
+    /// Whether the address should be fetched again before its next use.
     is_stale: bool,
 }
 
@@ -65,35 +66,42 @@ impl AddressResolver {
         Ok(AddressResolver { scheduler, cache: Arc::new(cache) })
     }
 
-    /// Returns `store 3` or `scheduler 3`, for logs. Only the schedulers' own group has no scheduler to ask.
+    /// Returns `store 3` or `scheduler 3`, for logs. Only the schedulers' own raft group has no scheduler client.
     pub(super) fn display_name(&self, id: StoreId) -> String {
         let kind = if self.scheduler.is_some() { "store" } else { "scheduler" };
         format!("{kind} {}", id.get())
     }
 
+    /// Returns the address of a store. A stale address is refreshed, but still used if the scheduler is unreachable.
     pub async fn address(&self, store_id: StoreId) -> SchedulerResult<String> {
-        let old = self.cache.entries.lock().get(&store_id).cloned();
-        let Some(old) = old else {
+        let cached = self.cache.entries.lock().get(&store_id).cloned();
+        let Some(cached) = cached else {
             return self.fetch(store_id).await;
         };
-        if !old.is_stale {
-            return Ok(old.address);
+        if !cached.is_stale {
+            return Ok(cached.address);
         }
+
         match tokio::time::timeout(REFRESH_TIMEOUT, self.fetch(store_id)).await {
-            Ok(Err(SchedulerError::Unreachable(_))) | Err(_) => Ok(old.address),
-            Ok(answered) => answered,
+            Ok(Err(SchedulerError::Unreachable(_))) | Err(_) => Ok(cached.address),
+            Ok(result) => result,
         }
     }
 
+    /// Fetches an address from the scheduler and updates the cache.
     async fn fetch(&self, store_id: StoreId) -> SchedulerResult<String> {
-        let unknown = || SchedulerError::Unreachable("its address is not known yet".to_string());
-        let store = self.scheduler.as_ref().ok_or_else(unknown)?.store(store_id).await?;
+        let Some(scheduler) = &self.scheduler else {
+            return Err(SchedulerError::Unreachable("its address is not known yet".to_string()));
+        };
+
+        let store = scheduler.store(store_id).await?;
         if store.node_state() == NodeState::Removed || store.address.is_empty() {
             if self.cache.entries.lock().remove(&store_id).is_some() {
                 self.persist(store_id);
             }
             return Err(SchedulerError::NotFound(format!("{store_id} has left the cluster")));
         }
+
         self.set_address(store_id, &store.address);
         Ok(store.address)
     }
@@ -112,21 +120,21 @@ impl AddressResolver {
 
     /// Whether a store was last known to be at `address`.
     pub(crate) fn has_address(&self, address: &str) -> bool {
-        self.cache.entries.lock().values().any(|known| known.address == address)
+        self.cache.entries.lock().values().any(|entry| entry.address == address)
     }
 
     /// Marks the address for refresh: it was unreachable, or another store responded there.
     pub fn invalidate(&self, store_id: StoreId) {
-        if let Some(known) = self.cache.entries.lock().get_mut(&store_id) {
-            known.is_stale = true;
+        if let Some(entry) = self.cache.entries.lock().get_mut(&store_id) {
+            entry.is_stale = true;
         }
     }
 
     /// Records an address reported by the scheduler or by the store itself.
     pub fn set_address(&self, store_id: StoreId, address: &str) {
-        let new = CachedAddress { address: address.to_string(), is_stale: false };
-        let old = self.cache.entries.lock().insert(store_id, new);
-        if old.is_none_or(|old| old.address != address) {
+        let entry = CachedAddress { address: address.to_string(), is_stale: false };
+        let previous = self.cache.entries.lock().insert(store_id, entry);
+        if previous.is_none_or(|previous| previous.address != address) {
             self.persist(store_id);
         }
     }
@@ -141,37 +149,41 @@ impl AddressResolver {
 }
 
 impl AddressCache {
+    /// Writes a store's current address to the engine, or deletes it if the store is no longer cached.
     fn write(&self, store_id: StoreId) {
         let Some(engine) = &self.engine else { return };
-        let _turn = self.write_lock.lock();
+        let _write_guard = self.write_lock.lock();
+
         let mut batch = WriteBatch::new();
         let key = keys::store_address(store_id.get());
         match self.entries.lock().get(&store_id) {
-            Some(known) => batch.put(ColumnFamily::Raft, key, known.address.clone()),
+            Some(entry) => batch.put(ColumnFamily::Raft, key, entry.address.clone()),
             None => batch.delete(ColumnFamily::Raft, key),
         }
+
         // A lost address is learned again. If the engine is broken, a more important write terminates the process.
         let _ = engine.write(batch, Durability::Synced);
     }
 }
 
+/// Reads the persisted addresses from the engine.
 fn load_addresses(
     engine: &dyn Engine,
 ) -> skerry_raftstore::Result<BTreeMap<StoreId, CachedAddress>> {
     let (start, end) = keys::store_address_range();
     let view = engine.view();
     let mut cursor = view.cursor(ColumnFamily::Raft, &KeyRange { start, end })?;
-    let mut known = BTreeMap::new();
-    let mut standing = cursor.seek_to_first()?;
-    while standing {
+
+    let mut addresses = BTreeMap::new();
+    let mut is_valid = cursor.seek_to_first()?;
+    while is_valid {
         let address = String::from_utf8_lossy(cursor.value()).into_owned();
-        let store_id = keys::decode_store_address_key(cursor.key()).map(StoreId::new);
-        known.extend(
-            store_id.map(|store_id| (store_id, CachedAddress { address, is_stale: false })),
-        );
-        standing = cursor.next()?;
+        if let Some(store_id) = keys::decode_store_address_key(cursor.key()) {
+            addresses.insert(StoreId::new(store_id), CachedAddress { address, is_stale: false });
+        }
+        is_valid = cursor.next()?;
     }
-    Ok(known)
+    Ok(addresses)
 }
 
 #[cfg(test)]
@@ -210,7 +222,7 @@ mod tests {
         }
     }
 
-    /// Another store may get its address.
+    /// The address must be forgotten, because another store may reuse it.
     #[tokio::test]
     async fn a_store_that_has_left_is_forgotten_for_good() {
         let scheduler = FakeScheduler::default();

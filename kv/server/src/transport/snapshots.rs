@@ -15,7 +15,7 @@
 //!
 //! **Invariant.** Raft receives a snapshot that it needs only after all its files are durable. Checked by
 //! `a_sender_that_pauses_in_the_middle_is_waited_for` and
-//! `a_sender_that_goes_in_the_middle_leaves_nothing_and_the_next_one_begins_anew`.
+//! `a_sender_that_goes_in_the_middle_leaves_nothing_and_the_next_one_begins_again`.
 //!
 //! What it does not do: it does not interpret snapshots (see `raftstore/src/snapshot`), and it never retries.
 
@@ -68,7 +68,7 @@ enum SendError {
     #[error("{}", describe_status(.0))]
     Rpc(#[from] Status),
 
-    #[error("the store stops")]
+    #[error("the store is stopping")]
     Stopping,
 }
 
@@ -76,8 +76,8 @@ enum SendError {
 pub(super) async fn send(shared: Arc<TransportState>, message: RaftMessage) {
     let Some(store) = shared.store() else { return };
     let region_id = RegionId::new(message.region_id);
-    let to = message.to_peer.unwrap_or_default();
-    let report = |arrived| store.report_snapshot_sent(region_id, PeerId::new(to.id), arrived);
+    let to_peer = message.to_peer.unwrap_or_default();
+    let report = |arrived| store.report_snapshot_sent(region_id, PeerId::new(to_peer.id), arrived);
     send_and_report(&shared, &store, message, report).await;
 }
 
@@ -89,21 +89,23 @@ pub(super) async fn send_and_report(
     report: impl FnOnce(bool),
 ) {
     let region_id = message.region_id;
-    let to = message.to_peer.unwrap_or_default();
-    let sent = try_send(shared, store, message).await;
-    match &sent {
+    let to_peer = message.to_peer.unwrap_or_default();
+
+    let result = try_send(shared, store, message).await;
+    match &result {
         Ok(()) => info!(shared.logger, "a snapshot has arrived";
-            "region" => region_id, "store" => to.store_id),
+            "region" => region_id, "store" => to_peer.store_id),
         Err(reason) => {
             // The address may now belong to another store.
-            shared.resolver.invalidate(to.store());
+            shared.resolver.invalidate(to_peer.store());
             warn!(shared.logger, "a snapshot was not sent; raft will try again";
-                "region" => region_id, "store" => to.store_id, "reason" => %reason);
+                "region" => region_id, "store" => to_peer.store_id, "reason" => %reason);
         }
     }
-    report(sent.is_ok());
+    report(result.is_ok());
 }
 
+/// Streams the snapshot to its receiver, and waits until the receiver has stored it.
 async fn try_send(
     shared: &TransportState,
     store: &StoreHandle,
@@ -112,35 +114,40 @@ async fn try_send(
     let (id, _) = snapshot::from_message(&message).ok_or(SendError::NoFiles)?;
     let manager = store.snapshots();
     let registration = manager.register(id, Activity::Sending)?;
-    let outgoing = {
+    let reader = {
         let directory = manager.directory().to_path_buf();
         spawn_blocking(move || SnapshotReader::open(&directory, id)).await??
     };
     let mut client = shared.connect(message.to_peer.unwrap_or_default().store()).await?;
+
+    // Reading files and waiting for the rate limit both block, so another thread feeds the stream.
     let (chunks, stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let first = SnapshotChunk { message: Some(message), data: Bytes::new() };
-    let moved = Arc::new(AtomicU64::new(0));
-    let reading = spawn_blocking({
+    let chunks_sent = Arc::new(AtomicU64::new(0));
+    let reader_task = spawn_blocking({
         let store = store.clone();
-        let moved = Arc::clone(&moved);
-        move || read_chunks(outgoing, first, &store, &chunks, &moved)
+        let chunks_sent = Arc::clone(&chunks_sent);
+        move || read_chunks(reader, first, &store, &chunks, &chunks_sent)
     });
-    let answer = tokio::select! {
-        answer = client.snapshot(shared.request(ReceiverStream::new(stream))) => answer,
-        () = wait_for_stall(&moved) => Err(Status::deadline_exceeded(STALLED)),
+    let response = tokio::select! {
+        response = client.snapshot(shared.request(ReceiverStream::new(stream))) => response,
+        () = wait_for_stall(&chunks_sent) => Err(Status::deadline_exceeded(STALLED)),
     };
-    let read = reading.await?;
+
+    // Keep the transfer registered until the reader has finished with the files.
+    let read_result = reader_task.await?;
     drop(registration);
+
     // Report a read error first: it explains why the stream ended early.
-    read?;
-    answer?;
+    read_result?;
+    response?;
     Ok(())
 }
 
-/// Resolves when `moved` has not changed for [`STALL_TIMEOUT`].
-async fn wait_for_stall(moved: &AtomicU64) {
-    let mut seen = LastProgress::default();
-    while seen.has_advanced(moved.load(Ordering::Relaxed)) {
+/// Resolves when `chunks_sent` has not changed for [`STALL_TIMEOUT`].
+async fn wait_for_stall(chunks_sent: &AtomicU64) {
+    let mut last_progress = LastProgress::default();
+    while last_progress.has_advanced(chunks_sent.load(Ordering::Relaxed)) {
         tokio::time::sleep(STALL_TIMEOUT).await;
     }
 }
@@ -150,34 +157,34 @@ async fn wait_for_stall(moved: &AtomicU64) {
 struct LastProgress(Option<u64>);
 
 impl LastProgress {
-    fn has_advanced(&mut self, to: u64) -> bool {
-        self.0.replace(to) != Some(to)
+    /// Records the current count, and returns whether it has changed. The first call always returns true.
+    fn has_advanced(&mut self, chunks_sent: u64) -> bool {
+        self.0.replace(chunks_sent) != Some(chunks_sent)
     }
 }
 
-/// Reads the files into the stream, counting sent chunks in `moved`. Returns `Ok` early if the stream closes.
+/// Reads the files into the stream, within the rate limit. Returns `Ok` early if the stream closes.
 fn read_chunks(
-    mut outgoing: SnapshotReader,
+    mut reader: SnapshotReader,
     first: SnapshotChunk,
     store: &StoreHandle,
     chunks: &mpsc::Sender<SnapshotChunk>,
-    moved: &AtomicU64,
+    chunks_sent: &AtomicU64,
 ) -> Result<(), SendError> {
     let rates = store.snapshot_rates();
-    let is_low_priority = first.message.as_ref().is_some_and(|it| it.is_low_priority);
+    let is_low_priority = first.message.as_ref().is_some_and(|message| message.is_low_priority);
+
     let mut next = Some(first);
     while let Some(chunk) = next {
         if chunks.blocking_send(chunk).is_err() {
             return Ok(());
         }
-        moved.fetch_add(1, Ordering::Relaxed);
-        let data = outgoing.next_chunk()?;
+        chunks_sent.fetch_add(1, Ordering::Relaxed);
+
+        let data = reader.next_chunk()?;
         let size = data.as_ref().map_or(0, Bytes::len);
-        if !store.sleep_unless_stopped(rates.take_for_transfer(
-            &rates.sending,
-            size as u64,
-            is_low_priority,
-        )) {
+        let delay = rates.take_for_transfer(&rates.sending, size as u64, is_low_priority);
+        if !store.sleep_unless_stopped(delay) {
             return Err(SendError::Stopping);
         }
         next = data.map(|data| SnapshotChunk { message: None, data });
@@ -203,8 +210,10 @@ pub(super) async fn receive(
     let Some((id, data)) = snapshot::from_message(&message) else {
         return invalid("the message carries no snapshot");
     };
-    let offer = store.precheck_snapshot(&message);
-    match offer.map_err(|error| Status::internal(error.to_string()))? {
+
+    // Skip the transfer if the replica would not use the files.
+    let precheck = store.precheck_snapshot(&message);
+    match precheck.map_err(|error| Status::internal(error.to_string()))? {
         SnapshotPrecheck::Needed => {}
         SnapshotPrecheck::AlreadyApplied => {
             store.receive([message]);
@@ -214,34 +223,41 @@ pub(super) async fn receive(
             return Err(Status::failed_precondition("the replica knows a newer leader"));
         }
     }
+
     check_space(store, data.file_size)?;
     let manager = store.snapshots();
-    let registration = manager.register(id, Activity::Receiving);
-    let registration = registration.map_err(|busy| Status::resource_exhausted(busy.to_string()))?;
-    let (chunks, arriving) = mpsc::channel(QUEUED_CHUNKS_MAX);
-    let writing = spawn_blocking({
+    let registration = manager
+        .register(id, Activity::Receiving)
+        .map_err(|busy| Status::resource_exhausted(busy.to_string()))?;
+
+    let (chunk_sender, chunk_receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    let writer_task = spawn_blocking({
         let directory = manager.directory().to_path_buf();
         let store = store.clone();
         move || {
-            let incoming = SnapshotWriter::begin(&directory, id, &data)?;
-            write_chunks(incoming, &store, arriving, message.is_low_priority)?;
-            // The writer holds the registration: the sender may disconnect at any time, and another may connect.
+            let writer = SnapshotWriter::begin(&directory, id, &data)?;
+            write_chunks(writer, &store, chunk_receiver, message.is_low_priority)?;
+            // The writer owns the registration, because it outlives this call if the sender disconnects. Another
+            // sender must not start on the same files until the writer has finished.
             Ok::<_, skerry_raftstore::Error>(registration)
         }
     });
-    let overdue = || Status::deadline_exceeded(STALLED);
+
+    let stalled = || Status::deadline_exceeded(STALLED);
     while let Some(chunk) =
-        timeout(STALL_TIMEOUT, stream.message()).await.map_err(|_| overdue())??
+        timeout(STALL_TIMEOUT, stream.message()).await.map_err(|_| stalled())??
     {
         // Other snapshots, or another program, may have taken the space since. The writer removes the partial files.
         check_space(store, chunk.data.len() as u64)?;
-        if chunks.send(chunk.data).await.is_err() {
+        if chunk_sender.send(chunk.data).await.is_err() {
             // The writer has exited; its result is handled below.
             break;
         }
     }
-    drop(chunks);
-    match writing.await.map_err(|error| Status::internal(error.to_string()))? {
+
+    // Closing the channel lets the writer finish. Raft gets the message only once the files are durable.
+    drop(chunk_sender);
+    match writer_task.await.map_err(|error| Status::internal(error.to_string()))? {
         Ok(registration) => {
             store.receive([message]);
             drop(registration);
@@ -262,27 +278,25 @@ fn check_space(store: &StoreHandle, bytes: u64) -> Result<(), Status> {
     Ok(())
 }
 
+/// Writes incoming chunks to the files, within the rate limit. Fails unless the whole snapshot has arrived intact.
 fn write_chunks(
-    mut incoming: SnapshotWriter,
+    mut writer: SnapshotWriter,
     store: &StoreHandle,
-    mut arriving: mpsc::Receiver<Bytes>,
+    mut chunk_receiver: mpsc::Receiver<Bytes>,
     is_low_priority: bool,
 ) -> skerry_raftstore::Result<()> {
     let rates = store.snapshot_rates();
-    while !incoming.is_complete()
-        && let Some(bytes) = arriving.blocking_recv()
+    while !writer.is_complete()
+        && let Some(bytes) = chunk_receiver.blocking_recv()
     {
-        if !store.sleep_unless_stopped(rates.take_for_transfer(
-            &rates.receiving,
-            bytes.len() as u64,
-            is_low_priority,
-        )) {
-            // The incomplete files are removed.
+        let delay = rates.take_for_transfer(&rates.receiving, bytes.len() as u64, is_low_priority);
+        if !store.sleep_unless_stopped(delay) {
+            // The store is stopping. `finish` fails, and the incomplete files are removed.
             break;
         }
-        incoming.write(&bytes)?;
+        writer.write(&bytes)?;
     }
-    incoming.finish()
+    writer.finish()
 }
 
 #[cfg(test)]
@@ -445,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_that_goes_in_the_middle_leaves_nothing_and_the_next_one_begins_anew() {
+    fn a_sender_that_goes_in_the_middle_leaves_nothing_and_the_next_one_begins_again() {
         let from = home();
         let to = home();
         let data = build(from.path());
@@ -469,7 +483,7 @@ mod tests {
 
     /// The store stops while the receiver faces hours of waiting for its rate limit.
     #[test]
-    fn a_receiver_that_stops_in_the_middle_refuses_and_its_next_life_begins_anew() {
+    fn a_receiver_that_stops_in_the_middle_refuses_and_its_next_life_begins_again() {
         let from = home();
         let to = home();
         let data = build(from.path());

@@ -1,5 +1,5 @@
-//! The receiving end of raft connections ([`crate::transport::framing`]). Each connection has a task, whose last answer
-//! says why it ends.
+//! The receiving end of raft connections ([`crate::transport::framing`]). Each connection has its own task, whose final
+//! [`Ack`] gives the reason for closing it.
 
 use std::convert::Infallible;
 use std::io;
@@ -17,7 +17,8 @@ use crate::transport::framing::{self, ACK_INTERVAL, Ack, KEEP_ALIVE, PREFACE, re
 
 /// A sender that is silent for this long has vanished: an idle one would have sent an empty batch.
 const IDLE_TIMEOUT: Duration = KEEP_ALIVE.saturating_mul(5);
-/// How long the sender has to read the last answer. Closing with unread input would reset the connection instead.
+/// How long input is drained after the final [`Ack`], so that the sender can read it. Closing a socket with unread
+/// input would reset the connection.
 const LINGER: Duration = Duration::from_secs(1);
 
 type RaftConnection = BufReader<Connection>;
@@ -37,8 +38,9 @@ pub(crate) fn divert_raft_connections(
     })
 }
 
+/// Serves one connection until it fails or the store stops. `receiver` is `None` if the store is not running yet.
 async fn serve(mut connection: RaftConnection, receiver: Option<RaftReceiver>, bytes_max: usize) {
-    let last = match (connection.get_ref().check_node(), receiver) {
+    let final_ack = match (connection.get_ref().check_node(), receiver) {
         (Err(status), _) => Ack::Refused(status.message().to_string()),
         (Ok(()), None) => Ack::Refused("this port receives no raft messages yet".to_string()),
         (Ok(()), Some(receiver)) => {
@@ -51,8 +53,9 @@ async fn serve(mut connection: RaftConnection, receiver: Option<RaftReceiver>, b
             }
         }
     };
+
     let closing = async {
-        send_ack(&mut connection, &last).await.ok()?;
+        send_ack(&mut connection, &final_ack).await.ok()?;
         connection.shutdown().await.ok()?;
         tokio::io::copy(&mut connection, &mut tokio::io::sink()).await.ok()
     };
@@ -70,18 +73,21 @@ async fn receive(
     let handshake = handshake.ok_or(ReceiveError::Handshake)?;
     let (cluster_id, sender) = handshake.split_once(' ').unzip();
     receiver.admit(cluster_id, sender)?;
+
     let mut received = BytesMut::new();
-    let mut next_answer = Duration::ZERO;
+    let mut next_ack_at = Duration::ZERO;
     loop {
         while let Some(batch) = framing::decode(&mut received, bytes_max)? {
             receiver.deliver(batch)?;
         }
-        // Also in the middle of a batch: on a slow network, a large one takes longer than the sender would wait.
+
+        // Acknowledge even in the middle of a batch: on a slow network, a large one outlasts the sender's timeout.
         let now = SystemClock.monotonic();
-        if now >= next_answer {
+        if now >= next_ack_at {
             send_ack(connection, &Ack::Ok).await?;
-            next_answer = now + ACK_INTERVAL;
+            next_ack_at = now + ACK_INTERVAL;
         }
+
         let read = timeout(IDLE_TIMEOUT, connection.read_buf(&mut received)).await;
         if !matches!(read, Ok(Ok(1..))) {
             return Err(ReceiveError::Idle);
@@ -89,12 +95,15 @@ async fn receive(
     }
 }
 
+/// Checks the preface, and returns the line that follows it: `CLUSTER-ID STORE-ID HOST:PORT`.
 async fn read_handshake(connection: &mut RaftConnection) -> Option<String> {
-    read_line(connection).await.filter(|first| first == PREFACE)?;
+    if read_line(connection).await? != PREFACE {
+        return None;
+    }
     read_line(connection).await
 }
 
-async fn send_ack(connection: &mut RaftConnection, answer: &Ack) -> io::Result<()> {
-    connection.write_all(answer.encode().as_bytes()).await?;
+async fn send_ack(connection: &mut RaftConnection, ack: &Ack) -> io::Result<()> {
+    connection.write_all(ack.encode().as_bytes()).await?;
     connection.flush().await
 }

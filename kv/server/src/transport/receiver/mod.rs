@@ -16,14 +16,13 @@ use skerry_proto::raft_serverpb::{Done, RaftMessage, SnapshotChunk};
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::store::threads::StoreHandle;
+use skerry_storage::storage::DiskSpace;
 use slog::{Logger, warn};
 use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 pub(crate) use self::connections::divert_raft_connections;
-use skerry_storage::storage::DiskSpace;
-
 use super::framing::{FrameError, PREFACE};
 use super::resolver::AddressResolver;
 use super::snapshots;
@@ -41,13 +40,13 @@ enum ReceiveError {
     #[error("raft messages must name their cluster")]
     MissingCluster,
 
-    #[error("this store belongs to cluster {own}, not {other}")]
-    WrongCluster { own: u64, other: u64 },
+    #[error("this store belongs to cluster {local}, not {remote}")]
+    WrongCluster { local: u64, remote: u64 },
 
-    #[error("this is {own}")]
-    WrongStore { own: StoreId },
+    #[error("this is {local}")]
+    WrongStore { local: StoreId },
 
-    #[error("nothing arrives any more")]
+    #[error("the connection is idle or closed")]
     Idle,
 
     #[error(transparent)]
@@ -66,9 +65,10 @@ pub struct RaftReceiver {
     pub(crate) resolver: Arc<AddressResolver>,
     /// Disk space of this store and the others.
     disk_space: Arc<DiskSpace>,
-    /// True when this store stops.
+    /// Becomes true when this store begins to shut down.
     stopping: watch::Receiver<bool>,
     logger: Logger,
+    /// The number of received messages that were addressed to another store.
     misdirected: Arc<AtomicU64>,
 }
 
@@ -83,7 +83,6 @@ impl RaftReceiver {
         stopping: watch::Receiver<bool>,
         logger: Logger,
     ) -> RaftReceiver {
-        let misdirected = Arc::default();
         RaftReceiver {
             cluster_id,
             store_id,
@@ -92,7 +91,7 @@ impl RaftReceiver {
             disk_space,
             stopping,
             logger,
-            misdirected,
+            misdirected: Arc::default(),
         }
     }
 
@@ -108,8 +107,10 @@ impl RaftReceiver {
         let misdirected = batch.msgs.iter().filter(is_misdirected).count();
         if misdirected > 0 {
             self.misdirected.fetch_add(misdirected as u64, Ordering::Relaxed);
-            return Err(ReceiveError::WrongStore { own: self.store_id });
+            return Err(ReceiveError::WrongStore { local: self.store_id });
         }
+
+        // All messages of a batch come from one store, so the first identifies whose disk usage this is.
         if let Some(sender) = batch.msgs.first().and_then(|message| message.from_peer) {
             self.disk_space.on_report(sender.store(), batch.disk_usage());
         }
@@ -126,40 +127,44 @@ impl RaftReceiver {
         if self.disk_space.local_usage() == DiskUsage::Exhausted {
             return Err(Status::resource_exhausted("there is no space for a snapshot"));
         }
+
         let mut stopping = self.stopping.clone();
         let stream = request.into_inner();
         let logger = &self.logger;
         tokio::select! {
             received = snapshots::receive(self.store_id, &self.store, logger, stream) => received,
             _ = stopping.wait_for(|stopping| *stopping) => {
-                Err(Status::unavailable("the store stops"))
+                Err(Status::unavailable("the store is stopping"))
             }
         }
     }
 
+    /// Admits a gRPC stream by the cluster id and the sender in its headers.
     fn check_headers(&self, metadata: &MetadataMap) -> Result<(), Status> {
         let header = |name| metadata.get(name).and_then(|value| value.to_str().ok());
-        let admitted = self.admit(header(CLUSTER_HEADER), header(SENDER_HEADER));
-        admitted.map_err(|error| Status::failed_precondition(error.to_string()))
+        self.admit(header(CLUSTER_HEADER), header(SENDER_HEADER))
+            .map_err(|error| Status::failed_precondition(error.to_string()))
     }
 
     /// Checks the cluster id that a connection names, and learns the address of its `sender`.
     fn admit(&self, cluster_id: Option<&str>, sender: Option<&str>) -> Result<(), ReceiveError> {
-        let reason = match cluster_id.and_then(|text| text.parse::<u64>().ok()) {
-            Some(named) if named == self.cluster_id => {
-                if let Some((store_id, address)) = sender.and_then(|it| it.split_once(' '))
-                    && let Ok(store_id) = store_id.parse()
-                    && is_address(address)
-                {
-                    self.resolver.set_address(StoreId::new(store_id), address);
-                }
-                return Ok(());
-            }
-            Some(other) => ReceiveError::WrongCluster { own: self.cluster_id, other },
-            None => ReceiveError::MissingCluster,
-        };
-        warn!(self.logger, "a stream of raft messages is refused"; "reason" => %reason);
-        Err(reason)
+        let cluster_id = cluster_id.and_then(|text| text.parse::<u64>().ok());
+        if cluster_id != Some(self.cluster_id) {
+            let error = match cluster_id {
+                Some(remote) => ReceiveError::WrongCluster { local: self.cluster_id, remote },
+                None => ReceiveError::MissingCluster,
+            };
+            warn!(self.logger, "refused a stream of raft messages"; "reason" => %error);
+            return Err(error);
+        }
+
+        if let Some((store_id, address)) = sender.and_then(|sender| sender.split_once(' '))
+            && let Ok(store_id) = store_id.parse()
+            && is_address(address)
+        {
+            self.resolver.set_address(StoreId::new(store_id), address);
+        }
+        Ok(())
     }
 }
 

@@ -71,7 +71,7 @@ async fn a_receiver_that_does_not_read_blocks_no_sender_and_later_gets_what_was_
     while arrived.len() < kept as usize {
         arrived.extend(receiver.batch().await.msgs.iter().map(|message| message.region_id));
     }
-    assert_eq!(arrived, Vec::from_iter(0..kept));
+    assert_eq!(arrived, (0..kept).collect::<Vec<_>>());
 }
 
 #[tokio::test]
