@@ -34,7 +34,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         shapes(&compiler.file_descriptor_set()),
     )?;
 
-    // Without comments: the test asks only for names, numbers and types.
+    // Leave out the comments: the test compares only names, numbers and types.
     compiler.include_source_info(false);
     let target = Path::new(&out_directory).join("descriptors.bin");
     fs::write(target, compiler.encode_file_descriptor_set())?;
@@ -53,6 +53,7 @@ fn find_proto_files(directory: &Path, files: &mut Vec<PathBuf>) -> io::Result<()
     Ok(())
 }
 
+/// Writes the Rust code of all messages and services to `OUT_DIR`.
 fn generate(descriptors: FileDescriptorSet) -> io::Result<()> {
     prost_build::Config::new()
         // A value or a raft entry is passed on without being copied.
@@ -68,30 +69,40 @@ fn generate(descriptors: FileDescriptorSet) -> io::Result<()> {
         .compile_fds(descriptors)
 }
 
-/// Returns the code that lists the lists and nested messages of each message, and the request of each method.
+/// Appends `messages` and the types nested in them to `output`, each with its fully qualified name.
+fn collect_messages<'a>(
+    scope: &str,
+    messages: &'a [DescriptorProto],
+    output: &mut Vec<(String, &'a DescriptorProto)>,
+) {
+    for message in messages {
+        let name = format!("{scope}.{}", message.name());
+        collect_messages(&name, &message.nested_type, output);
+        output.push((name, message));
+    }
+}
+
+/// Generates the tables of `src/shape.rs`: the repeated and nested fields of each message, and the request type of
+/// each method.
 fn shapes(descriptors: &FileDescriptorSet) -> String {
-    fn gather<'a>(
-        scope: &str,
-        messages: &'a [DescriptorProto],
-        all: &mut Vec<(String, &'a DescriptorProto)>,
-    ) {
-        for message in messages {
-            let name = format!("{scope}.{}", message.name());
-            gather(&name, &message.nested_type, all);
-            all.push((name, message));
-        }
-    }
-    let mut all = Vec::new();
+    let mut messages = Vec::new();
     for file in &descriptors.file {
-        gather(&format!(".{}", file.package()), &file.message_type, &mut all);
+        collect_messages(&format!(".{}", file.package()), &file.message_type, &mut messages);
     }
-    let place =
-        |name: &str| all.iter().position(|it| it.0 == name).expect("protox has resolved it");
+    let index_of = |type_name: &str| {
+        messages
+            .iter()
+            .position(|(name, _)| name == type_name)
+            .expect("protox has resolved all type names")
+    };
+
     let mut code = "static MESSAGES: &[&[(u32, Field)]] = &[\n".to_string();
-    for (_, message) in &all {
+    for (_, message) in &messages {
         code += "&[";
         for field in &message.field {
-            let nested = |bytes| format!("Message({}, {bytes})", place(field.type_name()));
+            let nested = |cost| {
+                format!("Message {{ index: {}, cost: {cost} }}", index_of(field.type_name()))
+            };
             let kind = match (field.r#type(), field.label(), field.type_name()) {
                 (_, _, ".tikvpb.BatchCommandsRequest.Request" | ".kvrpcpb.KeyError") => {
                     nested("COMMAND_BYTES")
@@ -106,12 +117,13 @@ fn shapes(descriptors: &FileDescriptorSet) -> String {
         }
         code += "],\n";
     }
-    code += "];\n\nfn of_path(path: &str) -> Option<Shape> { Some(match path {\n";
+
+    code += "];\n\nfn shape_of_method(path: &str) -> Option<Shape> { Some(match path {\n";
     for file in &descriptors.file {
         for service in &file.service {
             for method in &service.method {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                let message = place(method.input_type());
+                let message = index_of(method.input_type());
                 let is_stream = method.client_streaming();
                 code += &format!(
                     "{path:?} => Shape {{ message: {message}, is_stream: {is_stream} }},\n"
@@ -131,22 +143,27 @@ impl ServiceGenerator for Services {
         let Service { name, package, proto_name, methods, comments, .. } = service;
         let module = name.to_snake_case();
         let full_name = format!("{package}.{proto_name}");
-        let [mut handlers, mut routes, mut calls, mut about] = [const { String::new() }; 4];
-        comments.append_with_indent(0, &mut about);
+        let mut documentation = String::new();
+        comments.append_with_indent(0, &mut documentation);
+
+        let mut handlers = String::new();
+        let mut routes = String::new();
+        let mut calls = String::new();
         for method in &methods {
             let path = format!("/{full_name}/{}", method.proto_name);
-            let [handler, route, call] = method_code(method, &path);
+            let MethodCode { handler, route, call } = method_code(method, &path);
             method.comments.append_with_indent(0, &mut handlers);
             method.comments.append_with_indent(0, &mut calls);
             handlers.push_str(&handler);
             routes.push_str(&route);
             calls.push_str(&call);
         }
+
         code.push_str(&format!(
             r#"
 #[cfg(feature = "services")]
 pub mod {module}_server {{
-    {about}
+    {documentation}
     #[tonic::async_trait]
     pub trait {name}: Send + Sync + 'static {{ {handlers} }}
 
@@ -176,8 +193,17 @@ pub mod {module}_client {{
     }
 }
 
-/// Returns a method's code: its default in the trait, its arm in the server, and its method in the client.
-fn method_code(method: &Method, path: &str) -> [String; 3] {
+/// The generated code for one gRPC method.
+struct MethodCode {
+    /// The default implementation in the service's trait.
+    handler: String,
+    /// The match arm in the server's router.
+    route: String,
+    /// The method of the client.
+    call: String,
+}
+
+fn method_code(method: &Method, path: &str) -> MethodCode {
     let name = &method.name;
     let input = format!("super::{}", method.input_type);
     let output = format!("super::{}", method.output_type);
@@ -187,7 +213,9 @@ fn method_code(method: &Method, path: &str) -> [String; 3] {
         (false, true) => "server_streaming",
         (true, true) => "streaming",
     };
-    let (received, given, sent, convert) = if method.client_streaming {
+
+    // A stream has different types in the server and in the client; a single message has the same in both.
+    let (server_input, request_trait, client_input, conversion) = if method.client_streaming {
         (
             format!("tonic::Streaming<{input}>"),
             format!("IntoStreamingRequest<Message = {input}>"),
@@ -197,13 +225,15 @@ fn method_code(method: &Method, path: &str) -> [String; 3] {
     } else {
         (input.clone(), format!("IntoRequest<{input}>"), input, "into_request()")
     };
-    let (replied, returned) = if method.server_streaming {
+    let (server_output, client_output) = if method.server_streaming {
         (format!("tonic::codegen::BoxStream<{output}>"), format!("tonic::Streaming<{output}>"))
     } else {
         (output.clone(), output)
     };
+
     let handler = format!(
-        r#"async fn {name}(&self, _request: tonic::Request<{received}>) -> tonic::Result<tonic::Response<{replied}>> {{
+        r#"async fn {name}(&self, _request: tonic::Request<{server_input}>)
+        -> tonic::Result<tonic::Response<{server_output}>> {{
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }}
 "#
@@ -212,14 +242,14 @@ fn method_code(method: &Method, path: &str) -> [String; 3] {
         format!("{path:?} => call.{kind}(self, |handler, request| handler.{name}(request)),\n");
     // The inner function is not generic, so that it is compiled here and not in the caller's crate.
     let call = format!(
-        "pub fn {name}(&mut self, request: impl tonic::{given}) -> crate::grpc::Reply<'_, {returned}> {{
-            fn call(caller: &mut crate::grpc::Caller, request: tonic::Request<{sent}>)
-            -> crate::grpc::Reply<'_, {returned}> {{
+        "pub fn {name}(&mut self, request: impl tonic::{request_trait}) -> crate::grpc::Reply<'_, {client_output}> {{
+            fn call(caller: &mut crate::grpc::Caller, request: tonic::Request<{client_input}>)
+            -> crate::grpc::Reply<'_, {client_output}> {{
                 caller.{kind}({path:?}, request)
             }}
-            call(&mut self.caller, request.{convert})
+            call(&mut self.caller, request.{conversion})
         }}
 "
     );
-    [handler, route, call]
+    MethodCode { handler, route, call }
 }

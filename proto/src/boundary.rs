@@ -16,7 +16,7 @@ use crate::nodepb::RawBoundaries;
 use crate::redaction::Redacted;
 use crate::region::KeyBounds;
 
-/// The encoding of a key up to this long begins with the whole key, so it divides raw keys at nearly the same place.
+/// The encoding of a key up to this long begins with the whole key, so both divide raw keys at nearly the same point.
 pub const SHORT_KEY_BYTES: usize = 8;
 
 /// How TiKV's transactional clients read a boundary.
@@ -24,10 +24,10 @@ pub const SHORT_KEY_BYTES: usize = 8;
 pub enum BoundaryForm {
     /// One encoded key, or the open end of the key space.
     Encoded,
-    /// They fail to decode it.
+    /// Bytes that the clients fail to decode.
     Raw,
-    /// They decode it, and then send keys to the wrong region: they ignore bytes after an encoded key, and take the
-    /// encoded empty key for an open end.
+    /// Bytes that the clients decode wrongly, so that they send keys to the wrong region. They ignore anything after an
+    /// encoded key, and mistake the encoded empty key for an open end.
     Misleading,
 }
 
@@ -93,24 +93,26 @@ pub fn for_request(
 
 /// Whether `key` and one end of `range` are both raw, with no encoded key between them.
 pub fn is_adjacent_to_raw_boundary(key: &[u8], range: KeyBounds<'_>) -> bool {
-    let is_beside = |end: &[u8]| {
+    let is_adjacent = |end: &[u8]| {
         BoundaryForm::classify(end) == BoundaryForm::Raw
             && codec::first_key_from(end) == codec::first_key_from(key)
     };
     BoundaryForm::classify(key) == BoundaryForm::Raw
-        && (is_beside(range.start) || is_beside(range.end))
+        && (is_adjacent(range.start) || is_adjacent(range.end))
 }
 
 /// Whether split checks have narrowed `region` down to keys that they cannot divide under `policy`.
 pub fn is_indivisible(region: KeyBounds<'_>, policy: RawBoundaries) -> bool {
-    if region.end.is_empty()
-        || [region.start, region.end].map(BoundaryForm::classify) != [BoundaryForm::Encoded; 2]
-    {
+    let has_encoded_ends = BoundaryForm::classify(region.start) == BoundaryForm::Encoded
+        && BoundaryForm::classify(region.end) == BoundaryForm::Encoded;
+    if region.end.is_empty() || !has_encoded_ends {
         return false;
     }
 
     match policy {
+        // Any boundary is allowed, except between the versions of one key.
         RawBoundaries::Allow => after_versions(region.start).is_some_and(|next| next == region.end),
+        // Only encoded boundaries are allowed, and the one below the region's end is not inside the region.
         _ => codec::boundary_below(region.end).unwrap_or_default().as_slice() <= region.start,
     }
 }
@@ -156,8 +158,8 @@ impl KeyFormatter {
         };
 
         let mode = if *mode == KeyMode::Raw.byte() { "raw" } else { "txn" };
-        let place = format!("(keyspace {}, {mode})", keyspace.get());
-        if user_key.is_empty() { place } else { format!("{} {place}", (self.escape)(user_key)) }
+        let label = format!("(keyspace {}, {mode})", keyspace.get());
+        if user_key.is_empty() { label } else { format!("{} {label}", (self.escape)(user_key)) }
     }
 }
 

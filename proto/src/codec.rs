@@ -41,7 +41,7 @@ pub const fn encoded_length(length: usize) -> usize {
     (length / GROUP + 1) * ENCODED_GROUP
 }
 
-/// The encoding of a key, in an allocation of exactly its size.
+/// Encodes a key into an allocation of exactly the right size.
 pub fn encode_bytes(key: &[u8]) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(encoded_length(key.len()));
     encode_bytes_into(key, &mut encoded);
@@ -52,10 +52,12 @@ pub fn encode_bytes(key: &[u8]) -> Vec<u8> {
 pub fn first_key_from(boundary: &[u8]) -> Vec<u8> {
     let mut key = Vec::new();
     let mut rest = boundary;
+    // Full groups decode as usual.
     while let Some(([group @ .., MARKER_FULL], after)) = rest.split_first_chunk::<ENCODED_GROUP>() {
         key.extend(group);
         rest = after;
     }
+
     // Each further byte makes the key larger. A full group is always enough, because its marker is the largest.
     let mut bytes = rest.iter().copied();
     while encode_bytes(&key).as_slice() < boundary {
@@ -71,26 +73,33 @@ pub fn is_decodable(boundary: &[u8]) -> bool {
 }
 
 /// Returns a decodable boundary near a key of a region: before all versions of a transactional key, or after a raw key.
-/// Raw keys that share their first eight bytes mostly have the same one.
+/// Raw keys that share their first eight bytes mostly get the same boundary.
 pub fn boundary_near(key: &[u8]) -> Vec<u8> {
     encode_bytes(&key_near(key))
 }
 
-/// Returns a decodable boundary below a raw key, unless that would be the empty key. From there to [`boundary_near`],
-/// the only transactional keys are those with a run of sixteen bytes 0xFF, or else the one that is the boundary.
+/// Returns a decodable boundary below a raw key, or `None` if that would be the empty key.
+///
+/// The range from this boundary to [`boundary_near`] holds hardly any transactional keys: either only keys with a run
+/// of sixteen 0xFF bytes, or only the key that the boundary encodes.
 pub fn boundary_below(raw_key: &[u8]) -> Option<Vec<u8>> {
     let mut key = key_near(raw_key);
+    // Dropping a trailing zero yields the exact predecessor. Other keys have none, so it is approximated.
     if let Some(last @ 1..) = key.pop() {
         key.push(last - 1);
         key.extend([0xff; 2 * GROUP]);
     }
-    (!key.is_empty()).then(|| encode_bytes(&key))
+    if key.is_empty() { None } else { Some(encode_bytes(&key)) }
 }
 
+/// Returns the user key that [`boundary_near`] encodes.
 fn key_near(key: &[u8]) -> Vec<u8> {
-    let near = decode_bytes(key).map_or_else(|_| first_key_from(key), |(decoded, _)| decoded);
-    // Clients take the empty key for no boundary.
-    if near.is_empty() { vec![0] } else { near }
+    let user_key = match decode_bytes(key) {
+        Ok((decoded, _)) => decoded,
+        Err(_) => first_key_from(key),
+    };
+    // Clients would mistake the empty key for an open end.
+    if user_key.is_empty() { vec![0] } else { user_key }
 }
 
 /// Appends the encoding of a key to `target`.
@@ -101,6 +110,7 @@ pub fn encode_bytes_into(key: &[u8], target: &mut Vec<u8>) {
         target.extend_from_slice(group);
         target.push(MARKER_FULL);
     }
+
     let last = groups.remainder();
     let padding = GROUP - last.len();
     target.extend_from_slice(last);
@@ -123,9 +133,11 @@ pub fn decode_bytes(encoded: &[u8]) -> Result<(Vec<u8>, &[u8])> {
             key.extend_from_slice(bytes);
             continue;
         }
+
+        // This is the last group, whose marker gives the length of its padding.
         let padding = usize::from(MARKER_FULL - marker);
         let Some((bytes, zeros)) =
-            GROUP.checked_sub(padding).and_then(|middle| bytes.split_at_checked(middle))
+            GROUP.checked_sub(padding).and_then(|length| bytes.split_at_checked(length))
         else {
             return Err(Error::InvalidMarker { offset, marker: *marker });
         };
@@ -150,7 +162,7 @@ pub fn decode_u64_descending(encoded: &[u8]) -> Result<(u64, &[u8])> {
     }
 }
 
-/// The empty key, encoded. Regions are not split there: clients would decode the boundary, and take it for *no end*.
+/// The encoded empty key. Regions are not split there, because clients would mistake that boundary for an open end.
 pub const EMPTY_KEY: &[u8] = b"\0\0\0\0\0\0\0\0\xF7";
 
 /// Returns the first key after all keys that begin with `prefix`. If there is none, returns the empty key, which as a
@@ -176,7 +188,7 @@ pub enum KeyMode {
 }
 
 impl KeyMode {
-    /// The byte in the key.
+    /// Returns the byte with which keys of this mode begin.
     pub const fn byte(self) -> u8 {
         match self {
             Self::Raw => b'r',
@@ -202,9 +214,12 @@ pub fn keyspace_bounds(mode: KeyMode, keyspace: KeyspaceId) -> (Vec<u8>, Vec<u8>
 /// Returns the keyspace that a user key of API V2 names.
 pub fn keyspace_of(key: &[u8]) -> Option<KeyspaceId> {
     let [mode, high, middle, low] = *key.first_chunk()?;
-    let is_known = [KeyMode::Raw.byte(), KeyMode::Transactional.byte()].contains(&mode);
-    KeyspaceId::try_from(u32::from_be_bytes([0, high, middle, low])).ok().filter(|_| is_known)
+    if mode != KeyMode::Raw.byte() && mode != KeyMode::Transactional.byte() {
+        return None;
+    }
+    KeyspaceId::try_from(u32::from_be_bytes([0, high, middle, low])).ok()
 }
+
 #[cfg(test)]
 mod tests {
     use std::error::Error as StdError;
@@ -272,14 +287,15 @@ mod tests {
             raw in any_key(), kept in 0..40_usize, tail in any_key(),
         ) {
             prop_assume!(!is_decodable(&raw));
-            let (below, above) = (boundary_below(&raw).unwrap_or_default(), boundary_near(&raw));
+            let below = boundary_below(&raw).unwrap_or_default();
+            let above = boundary_near(&raw);
             prop_assert!(below < raw && raw < above);
             prop_assert!(is_decodable(&below) && is_decodable(&above) && below != EMPTY_KEY);
-            let key = Vec::from_iter(first_key_from(&below).into_iter().take(kept).chain(tail));
+            let key: Vec<u8> = first_key_from(&below).into_iter().take(kept).chain(tail).collect();
             if (&below..&above).contains(&&encode_bytes(&key)) {
                 prop_assert!(key.starts_with(&first_key_from(&below)));
-                let (is_long, next) =
-                    (key.windows(16).any(|it| it == [0xff; 16]), [&key[..], &[0]].concat());
+                let is_long = key.windows(16).any(|window| window == [0xff; 16]);
+                let next = [&key[..], &[0]].concat();
                 prop_assert!(is_long || encode_bytes(&next) == above, "{key:?}");
             }
         }
@@ -304,7 +320,8 @@ mod tests {
         fn a_keyspace_holds_its_keys_and_no_others(
             a in 0..=KeyspaceId::MAX.get(), b in 0..=KeyspaceId::MAX.get(), key in any_key(),
         ) {
-            let (a, b) = (KeyspaceId::try_from(a).unwrap(), KeyspaceId::try_from(b).unwrap());
+            let a = KeyspaceId::try_from(a).unwrap();
+            let b = KeyspaceId::try_from(b).unwrap();
             let (start, end) = keyspace_bounds(KeyMode::Raw, a);
             let inside = |mode, keyspace| {
                 let encoded = encode_bytes(&[&keyspace_prefix(mode, keyspace), &key[..]].concat());

@@ -7,7 +7,7 @@ use thiserror::Error;
 #[non_exhaustive]
 pub enum Error {
     /// The bytes end before the encoding does.
-    #[error("encoding breaks off after {length} bytes")]
+    #[error("encoding is truncated after {length} bytes")]
     Truncated {
         /// How many bytes there were.
         length: usize,
@@ -22,7 +22,7 @@ pub enum Error {
     },
 
     /// The padding of a last group is not zero. Accepting it would give one key two encodings.
-    #[error("group at offset {offset} is padded with other bytes than zero")]
+    #[error("group at offset {offset} has non-zero padding")]
     InvalidPadding {
         /// Where the group begins.
         offset: usize,

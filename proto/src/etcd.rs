@@ -1,4 +1,4 @@
-//! Where the tenants of etcd's API lie among the regions: each has exactly one, at the end of all keys.
+//! The ids, names and key ranges of etcd tenants. Each tenant has exactly one region, at the end of the key space.
 
 use std::fmt;
 
@@ -7,26 +7,30 @@ use crate::etcdserverpb::ResponseHeader;
 use crate::metapb;
 use crate::region::KeyBounds;
 
+/// The storage quota of a tenant for which none was set.
 pub const QUOTA_BYTES_DEFAULT: u64 = 8 << 30;
+/// The largest storage quota that a tenant can have.
 pub const QUOTA_BYTES_MAX: u64 = 32 << 30;
 
 /// The tenant of clients that name none. It is created at its first request.
 pub const DEFAULT_NAME: &str = "default";
-/// With its id, a name must fit the 64 characters of a certificate's common name.
+/// The longest tenant name. Together with the id, it must fit the 64 characters of a certificate's common name.
 const NAME_BYTES_MAX: usize = 48;
 
-/// Transactional clients decode every region boundary. So a tenant's is an encoded key: eight bytes of 0xFF, `etc` and
+/// The bytes before the id in a tenant's boundary.
+///
+/// Transactional clients decode every region boundary, so this one is an encoded key: eight bytes of 0xFF, `etc` and
 /// the id, with the markers and the padding of [`crate::codec`].
 pub const KEY_PREFIX: &[u8; 12] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xffetc";
-/// What follows the id in a tenant's boundary.
+/// The padding and the marker that follow the id in a tenant's boundary.
 pub const KEY_SUFFIX: &[u8; 2] = b"\x00\xfe";
 
-/// Identifies one "etcd cluster". From 1, and below `u32::MAX`.
+/// Identifies a tenant, which its clients see as one etcd cluster. Ids start at 1 and stay below `u32::MAX`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TenantId(pub u32);
 
 impl TenantId {
-    /// Above all tenants.
+    /// An id above those of all tenants, for the end of a range.
     pub const END: TenantId = TenantId(u32::MAX);
 
     /// Returns the first id whose region does not start before `key`, or [`TenantId::END`].
@@ -34,11 +38,17 @@ impl TenantId {
         let Some(rest) = key.strip_prefix(KEY_PREFIX) else {
             return if key < &KEY_PREFIX[..] { TenantId(1) } else { TenantId::END };
         };
-        let id = u32::from_be_bytes(std::array::from_fn(|at| rest.get(at).copied().unwrap_or(0)));
-        TenantId(id.saturating_add((key > &TenantId(id).start_key()[..]).into()).max(1))
+
+        // A key that ends inside the id is padded with zeros.
+        let id_bytes = std::array::from_fn(|index| rest.get(index).copied().unwrap_or(0));
+        let mut id = u32::from_be_bytes(id_bytes);
+        if key > &TenantId(id).start_key()[..] {
+            id = id.saturating_add(1);
+        }
+        TenantId(id.max(1))
     }
 
-    /// The start of its region, and the prefix of its rows.
+    /// Returns the start key of the tenant's region, which is also the prefix of its rows.
     pub fn start_key(self) -> [u8; 18] {
         let mut key = [0; 18];
         key[..12].copy_from_slice(KEY_PREFIX);
@@ -47,11 +57,12 @@ impl TenantId {
         key
     }
 
+    /// Returns the exclusive end key of the tenant's region.
     pub fn end_key(self) -> [u8; 18] {
         TenantId(self.0.saturating_add(1)).start_key()
     }
 
-    /// Returns the tenant whose range is exactly that of `region`. It need not exist.
+    /// Returns the id whose range is exactly that of `region`. A tenant with this id need not exist.
     pub fn from_region(region: &metapb::Region) -> Option<TenantId> {
         let id = region.start_key.strip_prefix(KEY_PREFIX)?.strip_suffix(KEY_SUFFIX)?;
         let tenant = TenantId(u32::from_be_bytes(id.try_into().ok()?));
@@ -63,7 +74,7 @@ impl TenantId {
 pub const RESERVED_RANGE: KeyBounds<'static> =
     KeyBounds::new(KEY_PREFIX, b"\xff\xff\xff\xff\xff\xff\xff\xff\xffetd");
 
-/// Whether a boundary lies in the range of tenants, where regions are split only to create one.
+/// Whether a boundary lies in [`RESERVED_RANGE`], where regions are split only to create a tenant.
 pub fn is_reserved(boundary: &[u8]) -> bool {
     boundary.starts_with(KEY_PREFIX)
 }
@@ -75,10 +86,10 @@ pub fn is_reserved(boundary: &[u8]) -> bool {
 )]
 pub struct InvalidTenantName;
 
-/// A name is a label of a host name, because clients without TLS choose their tenant by it.
+/// Checks that a tenant name is a valid DNS label, because clients without TLS select their tenant by host name.
 pub fn check_name(name: &str) -> Result<(), InvalidTenantName> {
     let is_label = (1..=NAME_BYTES_MAX).contains(&name.len())
-        && name.bytes().all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+        && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
         && name.trim_matches('-') == name;
     if is_label { Ok(()) } else { Err(InvalidTenantName) }
 }
@@ -88,13 +99,14 @@ pub fn common_name(name: &str, id: u32) -> String {
     format!("etcd:{name}:{id}")
 }
 
-/// The inverse of [`common_name`].
+/// Extracts the tenant's name and id from a [`common_name`].
 pub fn parse_common_name(common_name: &str) -> Option<(&str, u32)> {
     let (name, id) = common_name.strip_prefix("etcd:")?.split_once(':')?;
     Some((name, id.parse().ok()?))
 }
 
 impl Response {
+    /// Returns the header, which every kind of response has.
     pub fn header_mut(&mut self) -> &mut Option<ResponseHeader> {
         match self {
             Response::Range(response) => &mut response.header,

@@ -1,7 +1,7 @@
 //! The clients and servers of all gRPC services, over tonic. `build.rs` adds one short method for each call.
 //!
 //! tonic's own generated code is generic over the transport, the handler and both messages. Its framing, compression
-//! and limits are then compiled anew for each of a hundred calls, in every crate that makes or serves one
+//! and limits are then compiled again for each of a hundred calls, in every crate that makes or serves one
 //! (`docs/decisions/building.md`). Here they are compiled once:
 //!
 //! 1. a client has a [`Channel`], and a server has a trait object;
@@ -48,6 +48,7 @@ impl<M: Message> Encode for M {
     }
 }
 
+/// Erases the type of a message, so that tonic's sending code is compiled only once.
 fn erase(message: impl Message + 'static) -> Box<dyn Encode> {
     Box::new(message)
 }
@@ -56,16 +57,17 @@ fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
     M::decode(bytes).map_err(|error| Status::internal(error.to_string()))
 }
 
-/// For a store, which frames `BatchCommands` itself. Not generic, so that all commands are compiled here only.
+/// Decodes a `BatchCommands` request for a store, which does its own framing. This function is neither generic nor
+/// inlined, so that the decoders of all commands are compiled only in this crate.
 #[inline(never)]
 pub fn decode_commands(bytes: Bytes) -> Result<crate::tikvpb::BatchCommandsRequest, Status> {
     decode(bytes)
 }
 
-/// Encodes any message, and decodes with its function.
+/// A codec that encodes any message, and decodes with the function that it wraps.
 struct Codec<T>(fn(Bytes) -> Result<T, Status>);
 
-/// Leaves decoding to the caller.
+/// A codec that delivers the received bytes, and leaves decoding to the caller.
 const UNDECODED: Codec<Bytes> = Codec(Ok);
 
 impl<T: Send + 'static> tonic::codec::Codec for Codec<T> {
@@ -135,7 +137,7 @@ impl<S: ?Sized> Client<S> {
         Ok(Client::new(Endpoint::from_shared(url)?.connect().await?))
     }
 
-    /// Replaces the limit of 4 MiB for a response.
+    /// Sets the maximum size of a response. The default is 4 MiB.
     pub fn max_decoding_message_size(self, bytes: usize) -> Self {
         Client::from_grpc(self.caller.0.max_decoding_message_size(bytes))
     }
@@ -149,16 +151,18 @@ impl<S: ?Sized> Client<S> {
     }
 }
 
-/// Makes a call of each of gRPC's four kinds.
+/// The part of a client that is the same for all services. It has one method for each of gRPC's four kinds of call.
 pub(crate) struct Caller(tonic::client::Grpc<Channel>);
 
 impl Caller {
+    /// Waits until the channel can accept a call, and returns the parsed `path`.
     async fn ready(&mut self, path: &'static str) -> Result<PathAndQuery, Status> {
         let not_ready = |error| Status::unknown(format!("Service was not ready: {error}"));
         self.0.ready().await.map_err(not_ready)?;
         Ok(PathAndQuery::from_static(path))
     }
 
+    /// The non-generic part of [`Caller::unary`].
     fn unary_undecoded(
         &mut self,
         path: &'static str,
@@ -170,11 +174,11 @@ impl Caller {
         })
     }
 
-    pub(crate) fn unary<A: Message + Default>(
+    pub(crate) fn unary<Output: Message + Default>(
         &mut self,
         path: &'static str,
         request: Request<impl Message + 'static>,
-    ) -> Reply<'_, A> {
+    ) -> Reply<'_, Output> {
         let reply = self.unary_undecoded(path, request.map(erase));
         Box::pin(async move {
             let (metadata, bytes, extensions) = reply.await?.into_parts();
@@ -182,31 +186,31 @@ impl Caller {
         })
     }
 
-    pub(crate) fn server_streaming<A: Message + Default + 'static>(
+    pub(crate) fn server_streaming<Output: Message + Default + 'static>(
         &mut self,
         path: &'static str,
         request: Request<impl Message + 'static>,
-    ) -> Reply<'_, Streaming<A>> {
+    ) -> Reply<'_, Streaming<Output>> {
         let once = |message| Box::pin(tonic::codegen::tokio_stream::once(message)) as Messages<_>;
         self.streaming(path, request.map(once))
     }
 
-    pub(crate) fn client_streaming<A: Message + Default + 'static>(
+    pub(crate) fn client_streaming<Output: Message + Default + 'static>(
         &mut self,
         path: &'static str,
         request: Request<Messages<impl Message + 'static>>,
-    ) -> Reply<'_, A> {
+    ) -> Reply<'_, Output> {
         Box::pin(async move {
             let path = self.ready(path).await?;
             self.0.client_streaming(request.map(erase_all), path, Codec(decode)).await
         })
     }
 
-    pub(crate) fn streaming<A: Message + Default + 'static>(
+    pub(crate) fn streaming<Output: Message + Default + 'static>(
         &mut self,
         path: &'static str,
         request: Request<Messages<impl Message + 'static>>,
-    ) -> Reply<'_, Streaming<A>> {
+    ) -> Reply<'_, Streaming<Output>> {
         Box::pin(async move {
             let path = self.ready(path).await?;
             self.0.streaming(request.map(erase_all), path, Codec(decode)).await
@@ -220,7 +224,7 @@ fn erase_all(messages: Messages<impl Message + 'static>) -> Messages<Box<dyn Enc
 
 /// The methods of a service, implemented for its trait object.
 pub trait Methods: Send + Sync + 'static {
-    /// As in a path: `tikvpb.Tikv`.
+    /// The full name of the service as it appears in paths, such as `tikvpb.Tikv`.
     const NAME: &'static str;
 
     /// Hands `call` to the method that its path names.
@@ -236,6 +240,7 @@ pub struct Server<S: ?Sized> {
     settings: Settings,
 }
 
+/// The options of a [`Server`]. `None` keeps tonic's default.
 #[derive(Clone, Copy, Default)]
 struct Settings {
     request_bytes_max: Option<usize>,
@@ -254,7 +259,7 @@ impl<S: ?Sized> Server<S> {
         Server { handler, settings: Settings::default() }
     }
 
-    /// Replaces the limit of 4 MiB for a request.
+    /// Sets the maximum size of a request. The default is 4 MiB.
     pub fn max_decoding_message_size(mut self, bytes: usize) -> Self {
         self.settings.request_bytes_max = Some(bytes);
         self
@@ -296,24 +301,31 @@ where
 }
 
 /// A method of the trait `S`.
-type Method<S, Q, A> = for<'a> fn(&'a S, Request<Q>) -> Reply<'a, A>;
+type Method<S, Input, Output> = for<'a> fn(&'a S, Request<Input>) -> Reply<'a, Output>;
 
-type BoundHandler<Q, A> = Box<dyn FnMut(Request<Q>) -> Reply<'static, A> + Send>;
+/// A method together with its handler, as returned by [`bind`].
+type BoundHandler<Input, Output> = Box<dyn FnMut(Request<Input>) -> Reply<'static, Output> + Send>;
 
-/// Binds `method` to its handler, between a conversion of its request and one of its response.
-fn bind<S: Methods + ?Sized, R: Send + 'static, Q: Send + 'static, A: 'static, B: 'static>(
+/// Returns a closure that converts a request, calls `method` on `handler`, and converts the response.
+fn bind<
+    S: Methods + ?Sized,
+    WireInput: Send + 'static,
+    Input: Send + 'static,
+    Output: 'static,
+    WireOutput: 'static,
+>(
     handler: Arc<S>,
-    before: fn(R) -> Result<Q, Status>,
-    method: Method<S, Q, A>,
-    after: fn(A) -> B,
-) -> BoundHandler<R, B> {
+    convert_request: fn(WireInput) -> Result<Input, Status>,
+    method: Method<S, Input, Output>,
+    convert_response: fn(Output) -> WireOutput,
+) -> BoundHandler<WireInput, WireOutput> {
     Box::new(move |request| {
         let handler = Arc::clone(&handler);
         Box::pin(async move {
             let (metadata, extensions, message) = request.into_parts();
-            let reply =
-                method(&handler, Request::from_parts(metadata, extensions, before(message)?));
-            Ok(reply.await?.map(after))
+            let request = Request::from_parts(metadata, extensions, convert_request(message)?);
+            let reply = method(&handler, request);
+            Ok(reply.await?.map(convert_response))
         })
     })
 }
@@ -333,18 +345,26 @@ impl Call {
         self.request.uri().path()
     }
 
+    /// Creates tonic's server for this call, with the configured limit and compression.
     fn grpc<T: Send + 'static>(&self, codec: Codec<T>) -> Grpc<Codec<T>> {
-        let Settings { request_bytes_max, accept_encoding, send_encoding } = self.settings;
-        let grpc =
-            request_bytes_max.into_iter().fold(Grpc::new(codec), Grpc::max_decoding_message_size);
-        let grpc = accept_encoding.into_iter().fold(grpc, Grpc::accept_compressed);
-        send_encoding.into_iter().fold(grpc, Grpc::send_compressed)
+        let mut grpc = Grpc::new(codec);
+        if let Some(bytes) = self.settings.request_bytes_max {
+            grpc = grpc.max_decoding_message_size(bytes);
+        }
+        if let Some(encoding) = self.settings.accept_encoding {
+            grpc = grpc.accept_compressed(encoding);
+        }
+        if let Some(encoding) = self.settings.send_encoding {
+            grpc = grpc.send_compressed(encoding);
+        }
+        grpc
     }
 
     pub(crate) fn unimplemented(self) -> Responding {
         Box::pin(async { Ok(Status::unimplemented("").into_http()) })
     }
 
+    /// The non-generic part of [`Call::unary`].
     fn unary_undecoded(self, handle: BoundHandler<Bytes, Box<dyn Encode>>) -> Responding {
         let mut grpc = self.grpc(UNDECODED);
         Box::pin(async move { Ok(grpc.unary(service_fn(handle), self.request).await) })
@@ -393,11 +413,12 @@ impl Call {
     }
 }
 
-/// Names the store that opens a stream of region heartbeats. When the stream breaks, that store has probably died.
+/// The header with the id of the store that opens a region heartbeat stream. When the stream breaks, that store has
+/// probably died.
 pub const STORE_HEADER: &str = "skerry-store-id";
 
-/// gRPC's header for "try again after this long". Only the status of a call that was not begun has it.
+/// gRPC's header for the delay before a retry. It is set only if the call was rejected before it began.
 pub const RETRY_HEADER: &str = "grpc-retry-pushback-ms";
 
-/// Has the address of the store that a call is to be forwarded to.
+/// The header with the address of the store to which a call should be forwarded.
 pub const FORWARDED_HOST_HEADER: &str = "tikv-forwarded-host";

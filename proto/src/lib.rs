@@ -72,8 +72,7 @@ pub mod watchpb {
     include!(concat!(env!("OUT_DIR"), "/watchpb.rs"));
 }
 
-/// Region errors: a store tells a client, or another store, why it did not serve a request and
-/// where to ask instead.
+/// Region errors, which explain why a store did not serve a request and where to send it instead.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/errorpb.proto")]
 pub mod errorpb {
     include!(concat!(env!("OUT_DIR"), "/errorpb.rs"));
@@ -99,13 +98,13 @@ pub mod tikvpb {
 }
 
 /// The service of the scheduler and its messages: clients look up regions, stores and timestamps;
-/// stores register, report, and are told what to do.
+/// stores register, report, and receive instructions.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/pdpb/")]
 pub mod pdpb {
     include!(concat!(env!("OUT_DIR"), "/pdpb.rs"));
 }
 
-/// The requests that a store has served, for the scheduler's page. Specific to Skerry.
+/// The requests that a store has served, for the web UI. Specific to Skerry.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/activitypb.proto")]
 pub mod activitypb {
     include!(concat!(env!("OUT_DIR"), "/activitypb.rs"));

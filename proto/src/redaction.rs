@@ -1,7 +1,7 @@
-//! Keys and values of users in logs, error texts and status pages. Every crate shows them only through [`Redacted`].
+//! Redacts user keys and values in logs, errors and status pages. Every crate prints them only through [`Redacted`].
 //!
 //! The setting is process-wide, because a text is often formatted long before it is logged. A process that logs sets it
-//! first (`kv/server/src/logging.rs`). One that does not, such as an application with the library, sees its own keys.
+//! first (`kv/server/src/logging.rs`). Other processes, such as applications that use the library, redact nothing.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -13,7 +13,7 @@ static CURRENT: AtomicU8 = AtomicU8::new(Redaction::Shown as u8);
 pub enum Redaction {
     /// As ASCII with escapes, so that nothing in a key can move the cursor or break a line.
     Shown,
-    /// The same between `‹` and `›`, which cannot occur inside, so that a tool can remove it later.
+    /// As escaped ASCII between `‹` and `›`. These cannot occur inside, so a tool can remove the bytes later.
     Marked,
     /// As a question mark.
     Hidden,
@@ -25,6 +25,7 @@ impl Redaction {
         CURRENT.store(self as u8, Ordering::SeqCst);
     }
 
+    /// Returns the setting of the process.
     pub fn current() -> Redaction {
         let all = [Redaction::Shown, Redaction::Marked, Redaction::Hidden];
         all[usize::from(CURRENT.load(Ordering::Relaxed))]
@@ -39,7 +40,7 @@ impl Redaction {
     }
 }
 
-/// A user's key or value in a text.
+/// Displays a user's key or value according to [`Redaction::current`].
 pub struct Redacted<'a>(pub &'a [u8]);
 
 impl fmt::Display for Redacted<'_> {

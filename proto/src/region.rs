@@ -48,7 +48,7 @@ impl<'a> KeyBounds<'a> {
 
     /// Whether all keys of `other` lie in this range.
     pub fn encloses(&self, other: &KeyBounds<'_>) -> bool {
-        other.is_empty() || self.start <= other.start && compare_ends(other.end, self.end).is_le()
+        other.is_empty() || (self.start <= other.start && compare_ends(other.end, self.end).is_le())
     }
 
     /// Whether some key lies in both ranges.
@@ -62,8 +62,8 @@ impl<'a> KeyBounds<'a> {
             Ordering::Less => self.end,
             _ => limits.end,
         };
-        let both = KeyBounds { start: self.start.max(limits.start), end };
-        (!both.is_empty()).then_some(both)
+        let intersection = KeyBounds { start: self.start.max(limits.start), end };
+        if intersection.is_empty() { None } else { Some(intersection) }
     }
 }
 
@@ -145,11 +145,12 @@ impl Region {
 }
 
 impl crate::mergepb::Step {
+    /// Creates a step of a merge with the region `other`.
     pub fn new(kind: crate::mergepb::step::Kind, other: Region) -> Self {
         Self { kind: kind.into(), other: Some(other) }
     }
 
-    /// Returns the region that a frozen source waits for, or `None` for any other step.
+    /// Returns the region to merge into if this step freezes the source, and `None` for any other step.
     pub fn target(&self) -> Option<&Region> {
         self.other.as_ref().filter(|_| self.kind() == crate::mergepb::step::Kind::Freeze)
     }
@@ -161,9 +162,12 @@ impl fmt::Display for Region {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !f.alternate() {
             write!(f, "{} ({}", self.region_id(), self.epoch())?;
-            self.peers.iter().try_for_each(|peer| write!(f, "; {peer}"))?;
+            for peer in &self.peers {
+                write!(f, "; {peer}")?;
+            }
             return f.write_str(")");
         }
+
         write!(f, "{:?} {:#} {{", self.region_id(), self.epoch())?;
         for (position, peer) in self.peers.iter().enumerate() {
             let separator = if position == 0 { "" } else { " " };
@@ -215,6 +219,7 @@ impl fmt::Display for Peer {
         } else {
             write!(f, "{} on {}", self.peer_id(), self.store())?
         }
+
         let space = if f.alternate() { "" } else { " " };
         match self.role() {
             PeerRole::Voter => Ok(()),
@@ -227,18 +232,25 @@ impl fmt::Display for Peer {
 
 impl RangeDeletion {
     pub fn new(range: KeyBounds<'_>, ts: u64) -> RangeDeletion {
-        let [start_key, end_key] = [range.start, range.end].map(Bytes::copy_from_slice);
-        RangeDeletion { start_key, end_key, ts }
+        RangeDeletion {
+            start_key: Bytes::copy_from_slice(range.start),
+            end_key: Bytes::copy_from_slice(range.end),
+            ts,
+        }
     }
 
     pub fn bounds(&self) -> KeyBounds<'_> {
         KeyBounds::new(&self.start_key, &self.end_key)
     }
 }
+
 impl crate::watchpb::Cursor {
     pub fn new(range: KeyBounds<'_>, position: Option<crate::watchpb::Position>) -> Self {
-        let [start, end] = [range.start, range.end].map(Bytes::copy_from_slice);
-        Self { start, end, position }
+        Self {
+            start: Bytes::copy_from_slice(range.start),
+            end: Bytes::copy_from_slice(range.end),
+            position,
+        }
     }
 
     pub fn bounds(&self) -> KeyBounds<'_> {
@@ -362,8 +374,10 @@ mod tests {
         fn ranges_behave_as_sets_of_keys(
             a in small_key(), b in small_key(), c in small_key(), d in small_key(),
         ) {
-            let (x, y) = (KeyBounds::new(&a, &b), KeyBounds::new(&c, &d));
-            let (in_x, in_y) = (keys_in(&x), keys_in(&y));
+            let x = KeyBounds::new(&a, &b);
+            let y = KeyBounds::new(&c, &d);
+            let in_x = keys_in(&x);
+            let in_y = keys_in(&y);
             let in_both: Vec<_> = in_x.iter().copied().filter(|key| y.contains(key)).collect();
 
             prop_assert_eq!(x.is_empty(), in_x.is_empty());
@@ -374,7 +388,8 @@ mod tests {
 
         #[test]
         fn ends_are_ordered_alike_as_bytes_and_as_map_keys(a in small_key(), b in small_key()) {
-            let (x, y) = (Bytes::from(a), Bytes::from(b));
+            let x = Bytes::from(a);
+            let y = Bytes::from(b);
             let expected = match (x.is_empty(), y.is_empty()) {
                 (true, true) => Ordering::Equal,
                 (true, false) => Ordering::Greater,

@@ -6,37 +6,42 @@
 
 use prost::encoding::{WireType, decode_key, decode_varint};
 
-/// Counted for any field. It also bounds the time for decoding one that is repeated without end.
+/// The cost of every field. It also bounds the time spent on a request that repeats one field endlessly.
 const FIELD_BYTES: usize = 16;
-/// Counted for each key of a list, and twice for each message of a list.
+/// The cost of each key in a list. Each message in a list costs twice as much.
 const KEY_BYTES: usize = 256;
-/// Counted for each command of a `BatchCommands` stream, which runs like a call, and for the equally large `KeyError`.
+/// The cost of each command in a `BatchCommands` stream, which runs like a call, and of the equally large `KeyError`.
 pub const COMMAND_BYTES: usize = 4 << 10;
-/// Some messages may contain themselves. Just below the limit of the decoder, which is 100.
+/// The deepest nesting allowed, since some messages can contain themselves. The decoder's own limit is 100.
 const DEPTH_MAX: usize = 96;
 
+/// A field that can cost more than [`FIELD_BYTES`].
 #[derive(Clone, Copy)]
 enum Field {
-    /// With its place in `MESSAGES`, and the bytes that are counted for it.
-    Message(usize, usize),
+    /// A nested message, with the index of its type in `MESSAGES`, and its cost without that of its fields.
+    Message { index: usize, cost: usize },
+    /// A list of strings or byte strings.
     Keys,
+    /// A list of numbers.
     Numbers,
 }
 
+// Defines `MESSAGES`, which lists such fields by number for each message type, and `shape_of_method`.
 include!(concat!(env!("OUT_DIR"), "/shapes.rs"));
 
-/// The requests of a gRPC method.
+/// The structure of a gRPC method's requests.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
+    /// The index of the request type in `MESSAGES`.
     message: usize,
-    /// Whether a call has many requests.
+    /// Whether the client sends a stream of requests.
     pub is_stream: bool,
 }
 
 impl Shape {
     /// Returns the shape of the method at `path`, such as `/tikvpb.Tikv/RawGet`.
     pub fn for_method(path: &str) -> Option<Shape> {
-        of_path(path)
+        shape_of_method(path)
     }
 
     /// Returns the memory that `request` takes besides its own bytes, or `None` if it is malformed. Stops counting
@@ -46,38 +51,40 @@ impl Shape {
     }
 }
 
+/// Adds up the costs of the encoded fields in `rest`, which belong to the type at index `message` of `MESSAGES`.
 fn estimate_decoded_bytes(
     message: usize,
     mut rest: &[u8],
     bytes_max: usize,
-    depth: usize,
+    remaining_depth: usize,
 ) -> Option<usize> {
     let mut bytes = 0;
     while !rest.is_empty() && bytes <= bytes_max {
         let (number, wire_type) = decode_key(&mut rest).ok()?;
         let length = match wire_type {
-            WireType::Varint => decode_varint(&mut rest).map(|_| 0).ok()?,
+            WireType::Varint => {
+                decode_varint(&mut rest).ok()?;
+                0
+            }
             WireType::ThirtyTwoBit => 4,
             WireType::SixtyFourBit => 8,
             WireType::LengthDelimited => decode_varint(&mut rest).ok()?.try_into().ok()?,
             WireType::StartGroup | WireType::EndGroup => return None,
         };
         let content = rest.split_off(..length)?;
-        let more = match MESSAGES[message].iter().find(|field| field.0 == number) {
-            Some((_, Field::Message(nested, own))) => {
-                own + estimate_decoded_bytes(
-                    *nested,
-                    content,
-                    bytes_max - bytes,
-                    depth.checked_sub(1)?,
-                )?
+
+        let field = MESSAGES[message].iter().find(|(field_number, _)| *field_number == number);
+        let extra_bytes = match field {
+            Some((_, Field::Message { index, cost })) => {
+                let nested_depth = remaining_depth.checked_sub(1)?;
+                cost + estimate_decoded_bytes(*index, content, bytes_max - bytes, nested_depth)?
             }
             Some((_, Field::Keys)) => KEY_BYTES,
             // Each byte of a packed list can be a number.
             Some((_, Field::Numbers)) => FIELD_BYTES * content.len(),
             None => 0,
         };
-        bytes += FIELD_BYTES + more;
+        bytes += FIELD_BYTES + extra_bytes;
     }
     Some(bytes)
 }

@@ -1,14 +1,15 @@
-//! How far clients may split regions, at a store or through the scheduler. A key of a few bytes becomes a replica of
-//! 16 KiB on several stores, for good. Splits by size and those of operators have no such limits.
+//! Limits on the splits that clients request, at a store or through the scheduler. Each split key, however short,
+//! permanently costs a replica of 16 KiB on several stores. Splits by size and by operators have no such limits.
 
 use prost::bytes::Bytes;
 
-/// Of one request, which becomes a log entry.
+/// The most split keys in one request, which becomes a single log entry.
 const KEYS_MAX: usize = 4_096;
+/// The maximum total size of the split keys in one request.
 const BYTES_MAX: usize = 1 << 20;
-/// Of one store.
+/// The number of replicas on one store beyond which clients may not split.
 const REPLICAS_MAX: usize = 30_000;
-/// A boundary is kept in many places, so each so many bytes of it count as another replica.
+/// A boundary is stored many times, so a long key counts as one more replica for each multiple of this length.
 const KEY_BYTES: usize = 512;
 
 /// The limit that a requested split would exceed.
@@ -37,7 +38,7 @@ pub fn check_keys(keys: &[Bytes]) -> Result<(), SplitLimitError> {
     Ok(())
 }
 
-/// Refuses new boundaries for a store that has `replicas` already.
+/// Refuses a split at `keys` if it would exceed the limit of a store that already has `replicas` replicas.
 pub fn check_replicas(keys: &[Bytes], replicas: usize) -> Result<(), SplitLimitError> {
     let Some(longest) = keys.iter().map(Bytes::len).max() else { return Ok(()) };
     let limit = REPLICAS_MAX / (1 + longest / KEY_BYTES);

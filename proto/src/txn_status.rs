@@ -1,4 +1,4 @@
-//! Finds out what became of the transaction that holds a lock. Clients and stores must decide this in the same way.
+//! Determines the status of the transaction that holds a lock. Clients and stores must decide this in the same way.
 //!
 //! The caller sends the requests, through a [`TxnStatusClient`].
 
@@ -17,14 +17,14 @@ type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// Secondary keys per check. The response repeats the primary key for each, and must not grow too large to be sent.
 const SECONDARIES_MAX: usize = 256;
 
-/// What became of a transaction.
+/// The status of a transaction, as its primary key records it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TxnStatus {
-    /// It committed at this timestamp, or rolled back if that is 0.
+    /// The transaction committed at this timestamp, or rolled back if the timestamp is 0.
     Ended(Ts),
-    /// It is alive, but can commit only above the reader's timestamp.
+    /// The transaction is running, but can commit only above the reader's timestamp.
     Pushed,
-    /// It is alive.
+    /// The transaction is running, and its lock still blocks the caller.
     Alive,
 }
 
@@ -115,36 +115,42 @@ pub async fn txn_status<E: From<KeyError>>(
         verify_is_primary: true,
         ..Default::default()
     };
-    let mut decided = None;
+
+    let mut decided_commit_ts = None;
     loop {
         let status = client.check_txn_status(request.clone()).await?;
         let is_pushed = status.action() == Action::MinCommitTsPushed;
         match (status.error, status.lock_info) {
             (None, None) => return Ok(TxnStatus::Ended(status.commit_version.into())),
+            // An expired async commit cannot simply be rolled back: it has committed if all its keys were prewritten.
             (None, Some(primary))
                 if primary.use_async_commit
                     && is_expired(&primary, now)
                     && !request.force_sync_commit =>
             {
-                // The primary lock has outlasted its commit, which only a faulty client can bring about.
-                if let Some(commit_ts) = decided {
+                // The primary lock is still there after it was committed below. Only a faulty client can cause this.
+                if let Some(commit_ts) = decided_commit_ts {
                     return Ok(TxnStatus::Ended(commit_ts));
                 }
+
                 // Record the outcome at the primary key, and read it back: the owner may be rolling back right now.
-                decided = async_commit_ts(client, primary).await?;
-                match decided {
+                decided_commit_ts = async_commit_ts(client, primary).await?;
+                match decided_commit_ts {
                     Some(commit_ts) => {
-                        drop(client.commit_primary(primary_commit_request(lock, commit_ts)).await?)
+                        client.commit_primary(primary_commit_request(lock, commit_ts)).await?;
                     }
+                    // The next check treats the primary lock like that of a two-phase commit, and rolls it back.
                     None => request.force_sync_commit = true,
                 }
             }
             (None, Some(_)) => {
                 return Ok(if is_pushed { TxnStatus::Pushed } else { TxnStatus::Alive });
             }
+            // The primary lock may still be on its way.
             (Some(error), _) if error.txn_not_found.is_some() => return Ok(TxnStatus::Alive),
             (Some(error), _) if error.primary_mismatch.is_none() => return Err(error.into()),
-            // The lock is left over from an abandoned statement: its transaction has chosen another primary key since.
+            // The remaining cases are primary mismatches. A pessimistic lock is then left over from an abandoned
+            // statement: its transaction has chosen another primary key since.
             (Some(_), _) if is_pessimistic(lock) => return Ok(TxnStatus::Ended(Ts::ZERO)),
             // A faulty client left locks that name each other as primary. They expire like any others.
             (Some(_), _) if !is_expired(lock, now) => return Ok(TxnStatus::Alive),
@@ -164,22 +170,29 @@ async fn async_commit_ts<E: From<KeyError>>(
     let mut commit_ts = primary.min_commit_ts;
     keys.sort();
     keys.dedup();
+
     while !keys.is_empty() {
         let batch = keys[..keys.len().min(SECONDARIES_MAX)].to_vec();
         let (count, response) =
             client.check_secondary_locks(primary.lock_version.into(), batch).await?;
         assert!(count > 0, "at least the first key is checked");
+
         if let Some(error) = response.error {
             return Err(error.into());
         }
         if response.locks.len() < count {
-            // That key is committed, or the check has just made sure that it never will be.
-            return Ok((response.commit_ts != 0).then(|| response.commit_ts.into()));
+            // A key without a lock is either committed, or the check has just made sure that it never will be.
+            let is_committed = response.commit_ts != 0;
+            return Ok(if is_committed { Some(response.commit_ts.into()) } else { None });
         }
         if response.locks.iter().any(|lock| !lock.use_async_commit) {
             return Ok(None);
         }
-        commit_ts = response.locks.iter().map(|lock| lock.min_commit_ts).fold(commit_ts, u64::max);
+
+        // An async commit takes the largest `min_commit_ts` of all its locks.
+        for lock in &response.locks {
+            commit_ts = commit_ts.max(lock.min_commit_ts);
+        }
         keys.drain(..count);
     }
     Ok(Some(commit_ts.into()))
@@ -200,6 +213,7 @@ pub fn is_pessimistic(lock: &LockInfo) -> bool {
     matches!(lock.lock_type(), Op::PessimisticLock | Op::SharedPessimisticLock)
 }
 
+/// Whether the lock's TTL has passed at `now`. At [`Ts::MAX`], every lock has expired.
 fn is_expired(lock: &LockInfo, now: Ts) -> bool {
     let expires_ms = Ts::from(lock.lock_version).physical_ms().saturating_add(lock.lock_ttl);
     now == Ts::MAX || expires_ms < now.physical_ms()

@@ -7,8 +7,7 @@ use std::fmt;
 
 use crate::error::{Error, Result};
 
-/// Defines a `u64` newtype. The six below differ only in name and prefixes, and would otherwise take 150
-/// near-identical lines.
+/// Defines a `u64` newtype. `Debug` prints it with the prefix `$short`, and `Display` with the prefix `$long`.
 macro_rules! number {
     ($(#[$documentation:meta])* $name:ident, $short:literal, $long:literal) => {
         $(#[$documentation])*
@@ -86,9 +85,9 @@ impl Ts {
     pub const LOGICAL_COUNT: u64 = 1 << Self::LOGICAL_BITS;
     /// The last millisecond that fits, in the year 4199.
     pub const PHYSICAL_MS_MAX: u64 = u64::MAX >> Self::LOGICAL_BITS;
-    /// Before all others. In messages it means "none".
+    /// The smallest timestamp. In messages it means "none".
     pub const ZERO: Self = Self(0);
-    /// After all others. In a read it means "the newest".
+    /// The largest timestamp. In a read it means "the newest version".
     pub const MAX: Self = Self(u64::MAX);
 
     /// Builds a timestamp. Panics unless both parts fit: an overflowing counter would yield the next millisecond's
@@ -147,14 +146,14 @@ impl fmt::Debug for Ts {
     }
 }
 
-/// Number of a keyspace: 24 bits, since keys have three bytes for it.
+/// The id of a keyspace. It has 24 bits, since keys have three bytes for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyspaceId(u32);
 
 impl KeyspaceId {
     /// The keyspace named DEFAULT, which every cluster of API version 2 has.
     pub const DEFAULT: Self = Self(0);
-    /// The largest number.
+    /// The largest id.
     pub const MAX: Self = Self(0xff_ffff);
 
     /// The plain number used on the wire.
@@ -244,7 +243,8 @@ mod tests {
             a in (0..=Ts::PHYSICAL_MS_MAX, 0..Ts::LOGICAL_COUNT),
             b in (0..=Ts::PHYSICAL_MS_MAX, 0..Ts::LOGICAL_COUNT),
         ) {
-            let (x, y) = (Ts::compose(a.0, a.1), Ts::compose(b.0, b.1));
+            let x = Ts::compose(a.0, a.1);
+            let y = Ts::compose(b.0, b.1);
             prop_assert_eq!((x.physical_ms(), x.logical()), a);
             prop_assert_eq!(x.cmp(&y), a.cmp(&b));
         }

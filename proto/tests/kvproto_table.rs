@@ -152,10 +152,13 @@ impl fmt::Display for Row {
 
 impl Row {
     fn new(kind: &str, owner: &str, number: impl ToString, name: &str, detail: String) -> Row {
-        let kind = kind.to_string();
-        let owner = owner.to_string();
-        let name = name.to_string();
-        Row { kind, owner, number: number.to_string(), name, detail }
+        Row {
+            kind: kind.to_string(),
+            owner: owner.to_string(),
+            number: number.to_string(),
+            name: name.to_string(),
+            detail,
+        }
     }
 }
 
@@ -224,6 +227,7 @@ fn compare(ours: &[Row], public: &[Row], exceptions: &BTreeSet<String>) -> Vec<S
     let by_name: BTreeMap<_, _> =
         public.iter().map(|row| ((&row.kind[..], &row.owner[..], &row.name[..]), row)).collect();
     let owners: BTreeSet<_> = public.iter().map(|row| &row.owner).collect();
+
     let mut unused = exceptions.clone();
     let mut differences = Vec::new();
     for row in ours {
@@ -239,8 +243,10 @@ fn compare(ours: &[Row], public: &[Row], exceptions: &BTreeSet<String>) -> Vec<S
         }
         match by_name.get(&(&row.kind[..], &row.owner[..], &row.name[..])) {
             None => differences.push(format!("only ours: {row}")),
-            Some(twin) if row.number != twin.number || row.detail != expected(row, twin) => {
-                differences.push(format!("ours: {row}; public: {twin}"));
+            Some(public_row)
+                if row.number != public_row.number || row.detail != expected(row, public_row) =>
+            {
+                differences.push(format!("ours: {row}; public: {public_row}"));
             }
             Some(_) => {}
         }
@@ -249,7 +255,7 @@ fn compare(ours: &[Row], public: &[Row], exceptions: &BTreeSet<String>) -> Vec<S
     differences
 }
 
-/// The type we should have for a table line, after rules 1 and 2.
+/// Returns the type that our field should have, allowing for raft messages as `bytes` and a `oneof` as `optional`.
 fn expected(ours: &Row, public: &Row) -> String {
     let (base, oneof) = match public.detail.split_once(" (oneof ") {
         Some((base, _)) => (base, true),
@@ -272,7 +278,7 @@ fn public_rows() -> Vec<Row> {
     for line in include_str!("kvproto.tsv").lines().filter(|line| !line.starts_with('#')) {
         let columns: Vec<_> = line.split('\t').collect();
         let [kind, owner, number, name, detail] = columns[..] else {
-            panic!("a line of kvproto.tsv has other than five columns: {line}");
+            panic!("a line of kvproto.tsv does not have five columns: {line}");
         };
         // Whether a field is deprecated is not visible in the bytes.
         let detail = detail.replace(" [deprecated]", "");
