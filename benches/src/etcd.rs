@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_base::time::{Clock, SystemClock};
-use skerry_cli::bench::servers::commands::{PORTS, ServerCommand};
-use skerry_cli::bench::target::{ClientOptions, OtherClient, OtherSystem, System};
+use skerry_cli::bench::servers::commands::PORTS;
+use skerry_cli::bench::target::{ClientOptions, OtherClient, OtherSystem, ServerCommand, System};
 use skerry_cli::bench::workload::BATCH_SIZE_MAX;
 use skerry_cli::error::{Error, Result};
 use skerry_cli::load_client::RpcMode;

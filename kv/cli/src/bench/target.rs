@@ -2,6 +2,7 @@
 //!
 //! This program measures only Skerry. `benches/src/etcd.rs` implements [`OtherSystem`] for etcd.
 
+use std::ffi::OsString;
 use std::fmt::Debug;
 use std::path::Path;
 use std::time::Duration;
@@ -9,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use skerry_client_core::ClientExt as _;
 
-use super::servers::commands::ServerCommand;
 use crate::error::{Error, Result};
 use crate::load_client::{LoadClient, RpcMode};
 
@@ -39,6 +39,20 @@ pub trait OtherSystem: Debug + Sync {
     /// Returns the leader's index in `members`. Fails unless all members respond and agree.
     async fn leader(&self, members: &[String]) -> Result<usize>;
     fn connect(&self, members: &[String], options: ClientOptions) -> Result<Box<dyn OtherClient>>;
+}
+
+/// A server's command line and addresses.
+#[derive(Clone, Debug)]
+pub struct ServerCommand {
+    pub name: String,
+    pub program: OsString,
+    pub args: Vec<OsString>,
+    /// Where clients are served.
+    pub address: String,
+    /// Text that the server prints when ready. `None` for another system, which is probed instead.
+    pub ready_line: Option<&'static str>,
+    /// Status addresses of the Skerry stores in this process.
+    pub status_addresses: Vec<String>,
 }
 
 /// A client of an [`OtherSystem`].

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use crate::bench::target::System;
+use crate::bench::target::{ServerCommand, System};
 use crate::error::{Error, Result};
 use crate::security;
 use crate::supervisor::free_ports;
@@ -136,18 +136,4 @@ pub struct ServerSpec {
     pub settings: String,
     /// Where the scratch directory is made.
     pub scratch: PathBuf,
-}
-
-/// A server's command line and addresses.
-#[derive(Clone, Debug)]
-pub struct ServerCommand {
-    pub name: String,
-    pub program: OsString,
-    pub args: Vec<OsString>,
-    /// Where clients are served.
-    pub address: String,
-    /// Text that the server prints when ready. `None` for another system, which is probed instead.
-    pub ready_line: Option<&'static str>,
-    /// Status addresses of the Skerry stores in this process.
-    pub status_addresses: Vec<String>,
 }

@@ -15,9 +15,9 @@ use std::time::Duration;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_server::scheduler_client::SchedulerClient;
 
-use self::commands::{ServerCommand, ServerSpec};
+use self::commands::ServerSpec;
 use super::resource_usage::ResourceUsage;
-use super::target::System;
+use super::target::{ServerCommand, System};
 use crate::error::{Error, Result};
 use crate::process::StopSignals;
 use crate::security::dialer;
