@@ -222,7 +222,7 @@ fn impossible_runs_are_refused_with_the_reason() {
     let _ground = TestEnv::new();
     for (arguments, reason) in [
         ("put --scheduler-addr 127.0.0.1:1", "127.0.0.1:1"),
-        ("bank --accounts 1", "--accounts 1 are too few"),
+        ("bank --accounts 1", "--accounts must be at least 2"),
         ("put --keys 500 --batch-size 501", "--keys is only 500"),
         ("put --batch-size 100 --value-size 100000", "the limit is 1024"),
         ("scan --batch-size 2", "scan does not support batches"),
@@ -259,7 +259,7 @@ fn a_cluster_without_a_leader_is_told_as_such_and_not_as_a_rate() {
     for keys in ["1", "4"] {
         let hasty = first.clone().flag("--batch-size", keys).flag("--patience", "1");
         let ended = hasty.flag("--seconds", "1").run_to_end();
-        ended.assert_failed(&["no put was done"]);
+        ended.assert_failed(&["no put operation succeeded"]);
         assert_eq!(number(&results(&ended), "operations"), 0.0);
     }
     // An interrupt does not wait for the clients to time out.

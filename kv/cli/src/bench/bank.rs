@@ -25,12 +25,14 @@ const INITIAL_BALANCE: u64 = 1_000;
 /// Largest amount of a transfer.
 const AMOUNT_MAX: u64 = 10;
 
+/// The accounts of the workload and the results of their audits, shared by all clients.
 #[derive(Debug)]
 pub struct Bank {
+    /// The number of accounts.
     accounts: u64,
     /// The expected sum of all balances.
     total: u64,
-    /// Audits so far.
+    /// The number of audits completed.
     audits: AtomicU64,
     /// Describes the first failed audit.
     violation: OnceLock<String>,
@@ -40,37 +42,40 @@ impl Bank {
     /// Rejects fewer than two accounts, before anything is started.
     pub(super) fn check_account_count(accounts: u64) -> Result<()> {
         if accounts < 2 {
-            Err(Error(format!(
-                "bank: money moves between two accounts, --accounts {accounts} are too few"
-            )))
-        } else {
-            Ok(())
+            return Err(Error(format!("bank: --accounts must be at least 2, but is {accounts}")));
         }
+        Ok(())
     }
 
-    /// Opens the accounts, or sums the existing ones.
+    /// Creates the accounts if `is_new`. Otherwise takes the sum of the existing ones as the expected total.
     pub(super) async fn open(cluster: &LoadClient, accounts: u64, is_new: bool) -> Result<Bank> {
-        let audits = AtomicU64::new(0);
-        let violation = OnceLock::new();
-        let mut bank = Bank { accounts, total: accounts * INITIAL_BALANCE, audits, violation };
+        let mut bank = Bank {
+            accounts,
+            total: accounts * INITIAL_BALANCE,
+            audits: AtomicU64::new(0),
+            violation: OnceLock::new(),
+        };
         if is_new {
-            bank.create_accounts(cluster).await?
+            bank.create_accounts(cluster).await?;
         } else {
-            bank.total = bank.sum(cluster).await?.1;
+            let (_, total) = bank.sum(cluster).await?;
+            bank.total = total;
         }
+
         eprintln!("bank: {accounts} accounts hold {}", bank.total);
         Ok(bank)
     }
 
     async fn create_accounts(&self, cluster: &LoadClient) -> Result<()> {
-        let open = |account: Bytes| (account.into(), INITIAL_BALANCE.to_string().into());
-        cluster.write(self.keys().into_iter().map(open).collect()).await
+        let initial_pair = |account: Bytes| (account.into(), INITIAL_BALANCE.to_string().into());
+        cluster.write(self.keys().into_iter().map(initial_pair).collect()).await
     }
 
     fn keys(&self) -> Vec<Bytes> {
         (0..self.accounts).map(|account| self.key(account)).collect()
     }
 
+    /// Returns the key in the middle of the account's share of the key space.
     fn key(&self, account: u64) -> Bytes {
         key_at((account as f64 + 0.5) / self.accounts as f64).into()
     }
@@ -78,24 +83,26 @@ impl Bank {
     /// Moves some money from one account to another.
     pub(super) async fn transfer(&self, cluster: &LoadClient, rng: &mut Rng) -> Result<()> {
         let from = rng.next_u64() % self.accounts;
+        // A nonzero offset makes the two accounts differ.
         let to = (from + 1 + rng.next_u64() % (self.accounts - 1)) % self.accounts;
         let from = self.key(from);
         let to = self.key(to);
-        let wanted = 1 + rng.next_u64() % AMOUNT_MAX;
+        let amount_max = 1 + rng.next_u64() % AMOUNT_MAX;
+
         let client = cluster.with_options(cluster.options().with_commit(CommitMode::TwoPhase));
         let transfer = async move |txn: &mut Transaction| {
-            let found = balances(txn, vec![from.clone(), to.clone()]).await?;
-            let amount = wanted.min(found[0]);
-            txn.put(&from, (found[0] - amount).to_string())?;
-            Ok(txn.put(&to, (found[1] + amount).to_string())?)
+            let old_balances = balances(txn, vec![from.clone(), to.clone()]).await?;
+            let amount = amount_max.min(old_balances[0]);
+            txn.put(&from, (old_balances[0] - amount).to_string())?;
+            Ok(txn.put(&to, (old_balances[1] + amount).to_string())?)
         };
         client.transaction(transfer).await
     }
 
     /// Checks the sum of all accounts at one timestamp.
     pub(super) async fn audit(&self, cluster: &LoadClient) -> Result<()> {
-        let (at, sum) = self.sum(cluster).await?;
-        self.record_audit(at, sum);
+        let (read_ts, sum) = self.sum(cluster).await?;
+        self.record_audit(read_ts, sum);
         Ok(())
     }
 
@@ -107,22 +114,24 @@ impl Bank {
         }
     }
 
+    /// Reads all accounts in one transaction. Returns its timestamp and the sum of the balances.
     async fn sum(&self, cluster: &LoadClient) -> Result<(Ts, u64)> {
         let txn = cluster.begin().await?;
         Ok((txn.start_ts(), balances(&txn, self.keys()).await?.iter().sum()))
     }
 
-    fn record_audit(&self, at: Ts, sum: u64) {
+    fn record_audit(&self, read_ts: Ts, sum: u64) {
         self.audits.fetch_add(1, Ordering::Relaxed);
         if sum != self.total {
             // Only the first failure is kept.
             let _ = self.violation.set(format!(
-                "the {} accounts hold {sum} at timestamp {at}, and not {}",
+                "the {} accounts hold {sum} at timestamp {read_ts}, and not {}",
                 self.accounts, self.total
             ));
         }
     }
 
+    /// Whether an audit has failed.
     pub(super) fn has_violation(&self) -> bool {
         self.violation.get().is_some()
     }
@@ -149,7 +158,10 @@ pub(super) struct AuditReport {
 impl AuditReport {
     /// Fails if money was lost or created.
     pub(super) fn check(&self) -> Result<()> {
-        self.violation.as_ref().map_or(Ok(()), |reason| Err(Error(format!("bank: {reason}"))))
+        match &self.violation {
+            None => Ok(()),
+            Some(reason) => Err(Error(format!("bank: {reason}"))),
+        }
     }
 
     pub(super) fn summary(&self) -> String {
@@ -170,18 +182,23 @@ impl AuditReport {
     }
 }
 
+/// Reads the balances of `accounts`, in the same order. Fails if an account is missing.
 async fn balances(txn: &Transaction, accounts: Vec<Bytes>) -> Result<Vec<u64>> {
-    let found = txn.get_many(accounts.clone()).await?;
-    let balance = |account: &Bytes| {
-        let text = String::from_utf8_lossy(found.get(&account[..]).ok_or_else(|| {
+    let values = txn.get_many(accounts.clone()).await?;
+
+    let mut balances = Vec::with_capacity(accounts.len());
+    for account in &accounts {
+        let Some(value) = values.get(&account[..]) else {
             let account = String::from_utf8_lossy(account);
-            Error(format!(
+            return Err(Error(format!(
                 "bank: there is no account {account}: --no-load requires existing accounts"
-            ))
-        })?);
-        text.parse().map_err(|_| Error(format!("bank: an account holds {text:?}")))
-    };
-    accounts.iter().map(balance).collect()
+            )));
+        };
+        let text = String::from_utf8_lossy(value);
+        let balance = text.parse().map_err(|_| Error(format!("bank: invalid balance {text:?}")))?;
+        balances.push(balance);
+    }
+    Ok(balances)
 }
 
 #[cfg(test)]
@@ -216,7 +233,7 @@ mod tests {
     fn one_account_is_no_bank() {
         let refused =
             Bank::check_account_count(1).expect_err("a transfer needs two accounts").to_string();
-        assert!(refused.contains("--accounts 1 are too few"), "{refused}");
+        assert!(refused.contains("--accounts must be at least 2"), "{refused}");
         assert!(Bank::check_account_count(2).is_ok());
     }
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::stream::{BoxStream, StreamExt};
 use skerry_base::time::{Clock, SystemClock};
 use skerry_client::{Pair, Scan};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 
 use super::keys::{KEY_PREFIX, Rng, is_bench_key, key_bytes, value_bytes};
 use super::target::Target;
@@ -19,8 +19,12 @@ use super::workload::RunParams;
 use crate::error::{Error, Result};
 use crate::load_client::LoadClient;
 
-/// Keys that are deleted together.
+/// The maximum number of keys deleted by one call.
 const DELETE_BATCH_KEYS: usize = 1_024;
+/// The number of concurrent requests while loading.
+const LOAD_CONCURRENCY: usize = 8;
+/// How often progress is printed while loading.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Removes all benchmark keys. Prints the count or, on failure, how to remove them by hand.
 pub(super) async fn remove(cluster: &LoadClient, interrupted: &AtomicBool) {
@@ -34,18 +38,21 @@ pub(super) async fn remove(cluster: &LoadClient, interrupted: &AtomicBool) {
     }
 }
 
+/// Removes the raw benchmark keys, then the transactional ones. Returns how many were removed.
 async fn try_remove(cluster: &LoadClient, interrupted: &AtomicBool) -> Result<usize> {
     let scan = Scan::prefix(KEY_PREFIX).with_keys_only(true);
-    let delete = async |keys| cluster.delete_many(keys).await;
-    let raw = delete_all(cluster.stream(&scan), delete, interrupted).await?;
+    let delete_raw = async |keys| cluster.delete_many(keys).await;
+    let raw_count = delete_all(cluster.stream(&scan), delete_raw, interrupted).await?;
+
     let snapshot = cluster.begin().await?;
-    let delete = async |keys: Vec<_>| {
+    let delete_in_txn = async |keys: Vec<_>| {
         cluster.transaction(async |txn| keys.iter().try_for_each(|key| txn.delete(key))).await
     };
-    Ok(raw + delete_all(snapshot.stream(&scan), delete, interrupted).await?)
+    let txn_count = delete_all(snapshot.stream(&scan), delete_in_txn, interrupted).await?;
+    Ok(raw_count + txn_count)
 }
 
-/// Deletes the benchmark's keys among `dataset`. Returns how many there were.
+/// Deletes the benchmark's keys among `pairs`. Returns how many there were.
 async fn delete_all(
     pairs: BoxStream<'_, skerry_client::Result<Pair>>,
     delete: impl AsyncFn(Vec<Vec<u8>>) -> skerry_client::Result<()>,
@@ -55,17 +62,21 @@ async fn delete_all(
     let mut count = 0;
     while !interrupted.load(Ordering::Relaxed) {
         let Some(chunk) = chunks.next().await else { return Ok(count) };
-        let mut keys = chunk.into_iter().map(|pair| Ok(pair?.0)).collect::<Result<Vec<_>>>()?;
-        keys.retain(|key| is_bench_key(key));
+        let mut keys = Vec::new();
+        for pair in chunk {
+            let (key, _) = pair?;
+            if is_bench_key(&key) {
+                keys.push(key);
+            }
+        }
+
         count += keys.len();
         delete(keys).await?;
     }
     Err(Error("interrupted".to_string()))
 }
 
-/// Concurrent requests while loading.
-const LOAD_CONCURRENCY: usize = 8;
-/// Writes every key once, from number `first` on.
+/// Writes every key once, starting at key number `first`. Stops early when `interrupted` is set.
 pub async fn load(
     params: &RunParams,
     first: u64,
@@ -73,48 +84,51 @@ pub async fn load(
     interrupted: &Arc<AtomicBool>,
 ) -> Result<()> {
     let clock = SystemClock;
-    let keys = params.keys;
-    let began = clock.monotonic();
-    let mut printed_at = began;
+    let key_count = params.keys;
+    let started_at = clock.monotonic();
+    let mut printed_at = started_at;
     let mut tasks = JoinSet::new();
     let mut next = first;
-    let batch = params.load_batch();
-    while next < keys && !interrupted.load(Ordering::Relaxed) {
-        while tasks.len() < LOAD_CONCURRENCY && next < keys {
-            let end = keys.min(next + batch);
+    let batch_size = params.load_batch();
+
+    while next < key_count && !interrupted.load(Ordering::Relaxed) {
+        while tasks.len() < LOAD_CONCURRENCY && next < key_count {
+            let end = key_count.min(next + batch_size);
             let target = target.clone();
-            let params = params.clone();
-            let numbers = next..end;
             let mut rng = Rng::new(params.seed ^ next);
-            let mut pair = move |number| {
-                let value = value_bytes(&mut rng, params.value_size);
-                (key_bytes(number, params.key_size), Bytes::from(value))
-            };
-            let pairs: Vec<_> = numbers.map(&mut pair).collect();
+            let pairs: Vec<_> = (next..end)
+                .map(|number| {
+                    let value = value_bytes(&mut rng, params.value_size);
+                    (key_bytes(number, params.key_size), Bytes::from(value))
+                })
+                .collect();
             tasks.spawn(async move { target.put_many(pairs).await });
             next = end;
         }
-        check_join_result(tasks.join_next().await)?;
+        if let Some(result) = tasks.join_next().await {
+            check_load_result(result)?;
+        }
+
         let now = clock.monotonic();
-        if now - printed_at >= Duration::from_secs(1) {
+        if now - printed_at >= PROGRESS_INTERVAL {
             printed_at = now;
-            eprintln!("loading: {next} of {keys} keys, {:.0}%", next as f64 * 100.0 / keys as f64);
+            let percent = next as f64 * 100.0 / key_count as f64;
+            eprintln!("loading: {next} of {key_count} keys, {percent:.0}%");
         }
     }
-    while let Some(done) = tasks.join_next().await {
-        check_join_result(Some(done))?;
+
+    while let Some(result) = tasks.join_next().await {
+        check_load_result(result)?;
     }
-    let took = (clock.monotonic() - began).as_secs_f64();
-    eprintln!("loaded {} keys in {took:.1} s", next - first);
+    let seconds = (clock.monotonic() - started_at).as_secs_f64();
+    eprintln!("loaded {} keys in {seconds:.1} s", next - first);
     Ok(())
 }
 
-pub(super) fn check_join_result(
-    done: Option<std::result::Result<Result<()>, tokio::task::JoinError>>,
-) -> Result<()> {
-    match done {
-        None => Ok(()),
-        Some(Ok(done)) => done.map_err(|error| Error(format!("loading keys: {error}"))),
-        Some(Err(error)) => Err(Error(format!("a client failed: {error}"))),
+/// Fails if a loading task returned an error or did not finish.
+fn check_load_result(task_result: std::result::Result<Result<()>, JoinError>) -> Result<()> {
+    match task_result {
+        Ok(result) => result.map_err(|error| Error(format!("loading keys: {error}"))),
+        Err(error) => Err(Error(format!("a client failed: {error}"))),
     }
 }

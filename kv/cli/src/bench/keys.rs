@@ -11,9 +11,10 @@ use clap::ValueEnum;
 pub use skerry_base::random::Rng;
 use skerry_base::time::splitmix64;
 
-/// How skewed the choice is: YCSB's constant.
+/// The exponent of the zipfian distribution, as in YCSB.
 const SKEW: f64 = 0.99;
 
+/// The prefix of every key that the benchmark writes.
 pub(super) const KEY_PREFIX: &str = "bench";
 /// Minimum number of digits after the prefix.
 const DIGITS_MIN: usize = 16;
@@ -28,35 +29,41 @@ pub enum Distribution {
     Latest,
 }
 
-/// Chooses ranks from 1 to a count, the first most often.
+/// Chooses among `count` ranks, the first most often.
 #[derive(Clone, Debug)]
 struct Zipfian {
     count: u64,
     /// The sum of 1/r^skew over all ranks.
     sum: f64,
+    /// The exponent in the approximation of Gray et al.
     alpha: f64,
+    /// The scale factor in the approximation of Gray et al.
     eta: f64,
 }
 
 impl Zipfian {
     fn new(count: u64) -> Zipfian {
-        let sum_to = |count: u64| -> f64 { (1..=count).map(|r| (r as f64).powf(-SKEW)).sum() };
-        let sum = sum_to(count);
-        let eta = (1.0 - (2.0 / count as f64).powf(1.0 - SKEW)) / (1.0 - sum_to(2) / sum);
+        let harmonic_sum =
+            |count: u64| -> f64 { (1..=count).map(|rank| (rank as f64).powf(-SKEW)).sum() };
+        let sum = harmonic_sum(count);
+        let eta = (1.0 - (2.0 / count as f64).powf(1.0 - SKEW)) / (1.0 - harmonic_sum(2) / sum);
         Zipfian { count, sum, alpha: 1.0 / (1.0 - SKEW), eta }
     }
 
     /// Returns a zero-based rank.
     fn rank(&self, rng: &mut Rng) -> u64 {
-        let share = rng.fraction();
-        let weight = share * self.sum;
+        let uniform = rng.fraction();
+        let weight = uniform * self.sum;
+
+        // The first two ranks are exact. The others are approximated.
         if weight < 1.0 || self.count < 2 {
             return 0;
         }
         if weight < 1.0 + 0.5_f64.powf(SKEW) {
             return 1;
         }
-        let rank = self.count as f64 * (self.eta * (share - 1.0) + 1.0).powf(self.alpha);
+
+        let rank = self.count as f64 * (self.eta * (uniform - 1.0) + 1.0).powf(self.alpha);
         (rank as u64).min(self.count - 1)
     }
 }
@@ -65,23 +72,29 @@ impl Zipfian {
 #[derive(Clone, Debug)]
 pub(super) struct KeyChooser {
     distribution: Distribution,
+    /// `None` for the uniform distribution.
     zipfian: Option<Zipfian>,
 }
 
 impl KeyChooser {
-    /// `keys` is the initial key count.
-    pub(super) fn new(distribution: Distribution, keys: u64) -> KeyChooser {
-        let is_skewed = distribution != Distribution::Uniform;
-        KeyChooser { distribution, zipfian: is_skewed.then(|| Zipfian::new(keys)) }
+    /// Creates a chooser for a data set that starts with `key_count` keys.
+    pub(super) fn new(distribution: Distribution, key_count: u64) -> KeyChooser {
+        let zipfian = match distribution {
+            Distribution::Uniform => None,
+            Distribution::Zipfian | Distribution::Latest => Some(Zipfian::new(key_count)),
+        };
+        KeyChooser { distribution, zipfian }
     }
 
-    /// Returns a key number below `keys`, the current key count.
-    pub(super) fn choose(&self, rng: &mut Rng, keys: u64) -> u64 {
+    /// Returns a key number below the current `key_count`.
+    pub(super) fn choose(&self, rng: &mut Rng, key_count: u64) -> u64 {
         match (self.distribution, &self.zipfian) {
-            (Distribution::Latest, Some(zipfian)) => keys - 1 - zipfian.rank(rng).min(keys - 1),
+            (Distribution::Latest, Some(zipfian)) => {
+                key_count - 1 - zipfian.rank(rng).min(key_count - 1)
+            }
             // Use the initial count: otherwise every insert would map the ranks to different keys.
             (Distribution::Zipfian, Some(zipfian)) => splitmix64(zipfian.rank(rng)) % zipfian.count,
-            _ => rng.next_u64() % keys,
+            _ => rng.next_u64() % key_count,
         }
     }
 }
@@ -89,30 +102,33 @@ impl KeyChooser {
 /// Returns the key for `number`: the prefix, then hex digits. Long keys are padded with random digits, because repeated
 /// bytes would be compressed away.
 pub fn key_bytes(number: u64, length: usize) -> Vec<u8> {
-    let mut word = splitmix64(number);
-    let mut key = format!("{KEY_PREFIX}{word:016x}").into_bytes();
-    let least = key.len();
+    let mut hash = splitmix64(number);
+    let mut key = format!("{KEY_PREFIX}{hash:016x}").into_bytes();
+    let length_min = key.len();
+
     while key.len() < length {
-        word = splitmix64(word);
-        key.extend_from_slice(format!("{word:016x}").as_bytes());
+        hash = splitmix64(hash);
+        key.extend_from_slice(format!("{hash:016x}").as_bytes());
     }
-    key.truncate(length.max(least));
+    key.truncate(length.max(length_min));
     key
 }
 
-/// Returns the key at the fraction `place` (0 to 1) of the key space.
-pub fn key_at(place: f64) -> Vec<u8> {
-    format!("{KEY_PREFIX}{:016x}", (place * u64::MAX as f64) as u64).into_bytes()
+/// Returns the key at `fraction` (0 to 1) of the key space.
+pub fn key_at(fraction: f64) -> Vec<u8> {
+    format!("{KEY_PREFIX}{:016x}", (fraction * u64::MAX as f64) as u64).into_bytes()
 }
 
 /// Whether `key` has the form of a benchmark key.
 pub(super) fn is_bench_key(key: &[u8]) -> bool {
     let digits = key.strip_prefix(KEY_PREFIX.as_bytes()).unwrap_or_default();
-    digits.len() >= DIGITS_MIN && digits.iter().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'))
+    digits.len() >= DIGITS_MIN
+        && digits.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 /// Returns an incompressible value.
 pub fn value_bytes(rng: &mut Rng, length: usize) -> Vec<u8> {
+    // The last eight-byte word may exceed `length` by up to seven bytes.
     let mut value = Vec::with_capacity(length + 7);
     while value.len() < length {
         value.extend_from_slice(&rng.next_u64().to_le_bytes());

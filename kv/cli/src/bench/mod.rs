@@ -25,12 +25,12 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use self::bank::{AuditReport, Bank};
+use self::bank::Bank;
 use self::dataset::load;
 use self::keys::{Distribution, key_at};
 use self::run::WorkloadRun;
 use self::servers::commands::ServerSpec;
-use self::servers::{Servers, interrupted_error, read_file, start};
+use self::servers::{REPLICAS, Servers, interrupted_error, read_file, start};
 use self::stats::Outcome;
 use self::target::{ClientOptions, System, Target};
 use self::workload::{BATCH_SIZE_MAX, REQUEST_BYTES_MAX, RunParams, Workload};
@@ -56,7 +56,7 @@ pub mod workload;
 
 /// Default number of stores.
 const DEFAULT_STORES: u16 = 3;
-/// Keys sampled to find out whether the key space spans several regions.
+/// The number of keys sampled to find out whether the key space spans several regions.
 const SAMPLE_KEYS: u32 = 64;
 
 #[derive(Debug, Args)]
@@ -68,7 +68,7 @@ pub(super) struct Arguments {
     load: LoadArguments,
 }
 
-// Subcommands of earlier releases. They accept any arguments, and only say where they went.
+// Subcommands of earlier releases. They accept any arguments, and only point to their replacement.
 #[derive(Debug, Subcommand)]
 enum MovedCommand {
     /// Moved to the benchmarks in the source repository
@@ -85,7 +85,7 @@ pub struct LoadArguments {
     /// Workloads to run, in order
     #[arg(value_enum, default_values = ["put", "get", "scan"])]
     workloads: Vec<Workload>,
-    /// The system to measure. Only `benches/` sets another than Skerry.
+    /// The system to measure. It is Skerry unless `benches/` overrides it.
     #[arg(skip)]
     pub target: System,
     /// The schedulers of a running cluster, separated by commas; default: SKERRY_SCHEDULER_ADDR, unless other flags ask
@@ -95,7 +95,7 @@ pub struct LoadArguments {
     /// Configuration file for the servers that are started
     #[arg(long, value_name = "FILE", conflicts_with = "scheduler_addr")]
     config: Option<PathBuf>,
-    /// Use TLS with this folder of certificates, for a running cluster; default: SKERRY_CERTS
+    /// Use TLS with this directory of certificates, for a running cluster; default: SKERRY_CERTS
     #[arg(long, value_name = "DIR", conflicts_with = "tls")]
     certs: Option<PathBuf>,
     #[command(flatten)]
@@ -112,7 +112,7 @@ pub struct LoadArguments {
     /// Split the keys into this many regions first
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=100_000))]
     regions: Option<u64>,
-    /// Where servers that are started keep their data
+    /// Data directory for the servers that are started
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
     /// Start the servers from another build of skerry, to compare it with this one
@@ -168,8 +168,9 @@ pub struct LoadArguments {
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     rate: Option<u64>,
     /// How long an operation is retried before it counts as failed
-    #[arg(long, default_value = "10s", value_name = "TIME", value_parser = parse_positive_seconds)]
-    patience: u32,
+    #[arg(long = "patience")]
+    #[arg(default_value = "10s", value_name = "TIME", value_parser = parse_positive_seconds)]
+    timeout_seconds: u32,
     /// Do not load keys; use those of an earlier run
     #[arg(long)]
     no_load: bool,
@@ -210,11 +211,16 @@ impl LoadArguments {
 
     /// Takes the scheduler addresses from the environment, unless the flags name a cluster or ask to start one.
     fn with_env_defaults(mut self) -> LoadArguments {
-        let is_own = self.separate || self.stores.is_some() || self.tls;
-        let has_place = self.scratch.is_some() || self.config.is_some() || self.program.is_some();
-        if self.scheduler_addr.is_some() || is_own || has_place {
+        let starts_servers = self.separate
+            || self.stores.is_some()
+            || self.tls
+            || self.scratch.is_some()
+            || self.config.is_some()
+            || self.program.is_some();
+        if self.scheduler_addr.is_some() || starts_servers {
             return self;
         }
+
         self.scheduler_addr = crate::flags::schedulers_from_env();
         if let Some(addresses) = &self.scheduler_addr {
             eprintln!("measuring the cluster of {addresses}, named by {SCHEDULER_VARIABLE}");
@@ -223,7 +229,10 @@ impl LoadArguments {
     }
 
     fn server_spec(&self) -> Result<ServerSpec> {
-        let settings = self.config.as_deref().map_or_else(|| Ok(String::new()), read_file)?;
+        let settings = match &self.config {
+            Some(path) => read_file(path)?,
+            None => String::new(),
+        };
         Ok(ServerSpec {
             system: self.target,
             stores: self.stores(),
@@ -239,7 +248,7 @@ impl LoadArguments {
         ClientOptions {
             api: self.api,
             connections: self.connections.into(),
-            timeout: Duration::from_secs(self.patience.into()),
+            timeout: Duration::from_secs(self.timeout_seconds.into()),
             replica_read: self.replica_read,
         }
     }
@@ -251,43 +260,50 @@ impl LoadArguments {
         if size == 1 {
             return Ok(());
         }
-        let refused = |reason: String| Err(Error(format!("--batch-size {size}: {reason}")));
-        if let Some(workload) = self.workloads.iter().find(|it| !it.supports_batches()) {
-            let takers = "put, get, mixed, ycsb-a, ycsb-b, ycsb-c, ycsb-d and ycsb-f";
-            return refused(format!("{} does not support batches; {takers} do", workload.name()));
+
+        let reject = |reason: String| Err(Error(format!("--batch-size {size}: {reason}")));
+        if let Some(workload) = self.workloads.iter().find(|workload| !workload.supports_batches())
+        {
+            let supported = "put, get, mixed, ycsb-a, ycsb-b, ycsb-c, ycsb-d and ycsb-f";
+            return reject(format!("{} does not support batches; {supported} do", workload.name()));
         }
         if size > keys {
-            return refused(format!("a batch needs distinct keys, and --keys is only {keys}"));
+            return reject(format!("a batch needs distinct keys, and --keys is only {keys}"));
         }
+
         let bytes = size * self.params().pair_bytes();
         if bytes > REQUEST_BYTES_MAX {
-            refused(format!(
-                "a batch of this size is {} KiB, and the limit is {}",
+            return reject(format!(
+                "a batch of this size is {} KiB, and the limit is {} KiB",
                 bytes >> 10,
                 REQUEST_BYTES_MAX >> 10
-            ))
-        } else {
-            Ok(())
+            ));
         }
+        Ok(())
     }
 
     /// Rejects options that the target does not support, before anything is started.
     fn check(&self) -> Result<()> {
-        let refused = |reason: String| Err(Error(reason));
         if let System::Other(other) = self.target {
             let name = other.name();
-            let is_own = self.regions.is_some() || self.separate || self.replica_read;
-            if self.scheduler_addr.is_some() || is_own {
+            let has_skerry_flags = self.scheduler_addr.is_some()
+                || self.regions.is_some()
+                || self.separate
+                || self.replica_read;
+            if has_skerry_flags {
                 let flags = "--scheduler-addr, --regions, --separate and --replica-read";
-                return refused(format!("{flags} apply to Skerry, not to {name}"));
+                return Err(Error(format!("{flags} apply to Skerry, not to {name}")));
             }
             if self.tls {
-                return refused(format!("--tls applies to Skerry, not to {name}"));
+                return Err(Error(format!("--tls applies to Skerry, not to {name}")));
             }
-            if let Some(workload) = self.workloads.iter().find(|it| it.is_transactional()) {
-                return refused(format!("{} is not measured on {name}", workload.name()));
+            if let Some(workload) =
+                self.workloads.iter().find(|workload| workload.is_transactional())
+            {
+                return Err(Error(format!("{} is not measured on {name}", workload.name())));
             }
         }
+
         self.check_batches()?;
         if self.workloads.contains(&Workload::Bank) {
             Bank::check_account_count(self.accounts)?;
@@ -301,26 +317,27 @@ impl LoadArguments {
 
 /// Rejects a data set that would fill the disk: each store holds all keys, some twice during compaction.
 fn check_disk_space(spec: &ServerSpec, params: &RunParams, workloads: &[Workload]) -> Result<()> {
-    let place = spec.scratch.display();
+    let directory = spec.scratch.display();
     let disk = rustix::fs::statvfs(&spec.scratch)
-        .map_err(|error| Error(format!("cannot store data in {place}: {error}")))?;
-    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    let needed =
+        .map_err(|error| Error(format!("cannot store data in {directory}: {error}")))?;
+    let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+    let needed_bytes =
         params.pair_bytes().saturating_mul(params.keys).saturating_mul(2 * u64::from(spec.stores));
-    let is_loaded = workloads.iter().any(|workload| workload.needs_preload());
-    if is_loaded && needed > free {
-        Err(Error(format!(
-            "{} keys take about {} MiB on {} stores; {place} has {} MiB free",
+
+    let needs_preload = workloads.iter().any(|workload| workload.needs_preload());
+    if needs_preload && needed_bytes > free_bytes {
+        return Err(Error(format!(
+            "{} keys take about {} MiB on {} stores; {directory} has {} MiB free",
             params.keys,
-            needed >> 20,
+            needed_bytes >> 20,
             spec.stores,
-            free >> 20,
-        )))
-    } else {
-        Ok(())
+            free_bytes >> 20,
+        )));
     }
+    Ok(())
 }
 
+/// Runs `skerry bench`.
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     if arguments.moved.is_some() {
         let advice = "scenarios have moved to Skerry's source repository: run `make bench WHAT=scenario` there \
@@ -335,6 +352,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
 pub async fn run_load(arguments: &LoadArguments) -> Result<()> {
     arguments.check()?;
     let mut signals = StopSignals::install()?;
+
     let mut servers = match &arguments.scheduler_addr {
         Some(_) => {
             let certs = arguments.certs.clone().or_else(security::certs_from_env);
@@ -342,44 +360,49 @@ pub async fn run_load(arguments: &LoadArguments) -> Result<()> {
             None
         }
         None if arguments.certs.is_some() || !arguments.tls_files.is_empty() => {
-            return Err(Error(
-                "--certs is for a running cluster, as are --cacert, --cert and --key; --tls starts one with TLS".to_string(),
-            ));
+            let message = "--certs is for a running cluster, as are --cacert, --cert and --key; \
+                           --tls starts one with TLS";
+            return Err(Error(message.to_string()));
         }
         None => Some(start(&arguments.server_spec()?, &mut signals).await?),
     };
-    let (outcomes, ended) = measure(arguments, servers.as_mut(), signals).await?;
+
+    let Measurement { outcomes, completion } =
+        measure(arguments, servers.as_mut(), signals).await?;
     drop(servers);
-    print_results(arguments, &outcomes, ended.is_ok());
-    outcomes.iter().filter_map(|outcome| outcome.bank.as_ref()).try_for_each(AuditReport::check)?;
-    ended?;
-    match outcomes.iter().find(|outcome| outcome.window.count() == 0) {
-        None => Ok(()),
-        Some(outcome) => {
-            let reason = outcome.window.failures().first().map_or("", |(reason, _)| reason);
-            let reason = format!("no {} was done: {reason}", outcome.workload);
-            Err(Error(reason))
-        }
+    print_results(arguments, &outcomes, completion.is_ok());
+
+    // A failed audit means that the store is broken, so it takes precedence over other errors.
+    for report in outcomes.iter().filter_map(|outcome| outcome.bank.as_ref()) {
+        report.check()?;
     }
+    completion?;
+    if let Some(outcome) = outcomes.iter().find(|outcome| outcome.window.count() == 0) {
+        let reason = outcome.window.failures().first().map_or("", |(reason, _)| reason);
+        return Err(Error(format!("no {} operation succeeded: {reason}", outcome.workload)));
+    }
+    Ok(())
 }
 
+/// Prints the results on stdout, and audit summaries and failures on stderr.
 fn print_results(arguments: &LoadArguments, outcomes: &[Outcome], is_complete: bool) {
-    let results: Vec<_> = outcomes.iter().map(Outcome::json).collect();
     if arguments.json {
+        let results: Vec<_> = outcomes.iter().map(Outcome::json).collect();
         let target = arguments.target.name();
-        let all = json!({ "complete": is_complete, "target": target, "results": results });
-        print_stdout(&format!("{all}\n"));
+        let report = json!({ "complete": is_complete, "target": target, "results": results });
+        print_stdout(&format!("{report}\n"));
     } else {
-        let speed = outcomes.iter().map(Outcome::performance_columns).collect();
-        let cost = outcomes.iter().map(Outcome::resource_columns).collect();
-        print_stdout(&format!("{}\n{}", format_columns(speed), format_columns(cost)));
+        let performance = outcomes.iter().map(Outcome::performance_columns).collect();
+        let resources = outcomes.iter().map(Outcome::resource_columns).collect();
+        print_stdout(&format!("{}\n{}", format_columns(performance), format_columns(resources)));
         eprintln!(
-            "repeated: retries; us/op: microseconds of processor time per operation; \
-                 disk B/B: bytes written to disk per byte of keys and values"
+            "repeated: retries; us/op: microseconds of CPU time per operation; \
+             disk B/B: bytes written to disk per byte of keys and values"
         );
     }
+
     for outcome in outcomes {
-        for bank in outcome.bank.iter() {
+        if let Some(bank) = &outcome.bank {
             eprintln!("{}", bank.summary());
         }
         for (reason, count) in outcome.window.failures() {
@@ -390,57 +413,72 @@ fn print_results(arguments: &LoadArguments, outcomes: &[Outcome], is_complete: b
 
 /// Formats rows of (column name, cell) as a table. All rows have the same columns.
 fn format_columns(rows: Vec<Vec<(&str, String)>>) -> String {
-    let names = rows.first().into_iter().map(|row| row.iter().map(|it| it.0.into()).collect());
-    let names: Vec<Vec<String>> = names.collect();
-    let cells = rows.into_iter().map(|row| row.into_iter().map(|it| it.1).collect());
-    table(&names.into_iter().chain(cells).collect::<Vec<_>>())
+    let mut lines: Vec<Vec<String>> = Vec::new();
+    if let Some(first_row) = rows.first() {
+        lines.push(first_row.iter().map(|&(name, _)| name.to_string()).collect());
+    }
+    for row in rows {
+        lines.push(row.into_iter().map(|(_, cell)| cell).collect());
+    }
+    table(&lines)
 }
 
-/// Runs all workloads. Returns their outcomes, with an error if the run ended early.
+/// The results of all workloads that were started.
+struct Measurement {
+    outcomes: Vec<Outcome>,
+    /// An error if the run ended early, so that the outcomes are partial.
+    completion: Result<()>,
+}
+
+/// Loads the data set, runs all workloads, and removes the written keys from an existing cluster.
 async fn measure(
     arguments: &LoadArguments,
     mut servers: Option<&mut Servers>,
     mut signals: StopSignals,
-) -> Result<(Vec<Outcome>, Result<()>)> {
+) -> Result<Measurement> {
     let addresses = match (&servers, &arguments.scheduler_addr) {
         (Some(servers), _) => servers.addresses(),
-        (None, given) => parse_schedulers(given.as_deref().unwrap_or_default())?,
+        (None, address_list) => parse_schedulers(address_list.as_deref().unwrap_or_default())?,
     };
     let target = tokio::select! {
         target = prepare_target(arguments, &addresses) => target?,
         () = signals.next() => return Err(interrupted_error()),
     };
+
+    // From here on a signal only sets a flag, so that the results so far can still be printed.
     let interrupted = Arc::new(AtomicBool::new(false));
-    let flag = interrupted.clone();
+    let interrupt_flag = interrupted.clone();
     tokio::spawn(async move {
         signals.next().await;
-        flag.store(true, Ordering::Relaxed);
+        interrupt_flag.store(true, Ordering::Relaxed);
     });
+
     let params = arguments.params();
     if !arguments.no_load && arguments.workloads.iter().any(|workload| workload.needs_preload()) {
         load(&params, 0, &target, &interrupted).await?;
     }
+
     let mut outcomes = Vec::new();
     for &workload in &arguments.workloads {
         if interrupted.load(Ordering::Relaxed) {
             break;
         }
-        let bank = match workload {
-            Workload::Bank => {
-                let accounts = arguments.accounts;
-                let is_new = !arguments.no_load;
-                Some(Bank::open(target.as_skerry()?, accounts, is_new).await?)
-            }
-            _ => None,
+
+        let bank = if workload == Workload::Bank {
+            Some(Bank::open(target.as_skerry()?, arguments.accounts, !arguments.no_load).await?)
+        } else {
+            None
         };
         let run = WorkloadRun::new(workload, &params, &target, bank, &interrupted);
         outcomes.push(run.measure(servers.as_deref_mut()).await);
+
         if let Some(Err(error)) = servers.as_deref_mut().map(Servers::check_running) {
             let reason = format!("{error}; the results are partial");
-            return Ok((outcomes, Err(Error(reason))));
+            return Ok(Measurement { outcomes, completion: Err(Error(reason)) });
         }
     }
-    let ended = if interrupted.load(Ordering::Relaxed) {
+
+    let completion = if interrupted.load(Ordering::Relaxed) {
         Err(Error("interrupted; the results are partial".to_string()))
     } else {
         Ok(())
@@ -448,7 +486,7 @@ async fn measure(
     if arguments.scheduler_addr.is_some() && !arguments.keep && !arguments.no_load {
         dataset::remove(target.as_skerry()?, &interrupted).await;
     }
-    Ok((outcomes, ended))
+    Ok(Measurement { outcomes, completion })
 }
 
 /// Connects to the target, splits it if requested, and checks that it can run the workloads.
@@ -456,19 +494,23 @@ async fn prepare_target(arguments: &LoadArguments, addresses: &[String]) -> Resu
     let connect = || Target::connect(arguments.target, addresses, arguments.client_options());
     let mut target = connect().await?;
     if let Some(regions) = arguments.regions {
-        let replicas = usize::from(arguments.stores().min(3));
+        let replicas = usize::from(arguments.stores().min(REPLICAS));
         regions::pre_split(addresses, target.as_skerry()?, regions, replicas).await?;
+        // The first client's region cache predates the splits.
         target = connect().await?;
     }
-    let is_transactional = arguments.workloads.iter().any(|it| it.is_transactional());
+
+    let is_transactional = arguments.workloads.iter().any(|workload| workload.is_transactional());
     if is_transactional && target.as_skerry()?.keyspace().is_some() {
         let reason = "transactions are measured on clusters of API version 1";
         return Err(Error(reason.to_string()));
     }
-    if arguments.workloads.iter().any(|it| it.spans_regions()) {
+
+    if arguments.workloads.iter().any(|workload| workload.spans_regions()) {
         let cluster = target.as_skerry()?;
-        let keys: Vec<_> =
-            (0..SAMPLE_KEYS).map(|it| key_at(f64::from(it) / f64::from(SAMPLE_KEYS))).collect();
+        let keys: Vec<_> = (0..SAMPLE_KEYS)
+            .map(|index| key_at(f64::from(index) / f64::from(SAMPLE_KEYS)))
+            .collect();
         if keys.iter().all(|key| cluster.is_same_region(key, &keys[0])) {
             let reason = "all keys lie in one region: --regions 2 or more splits them first";
             return Err(Error(reason.to_string()));

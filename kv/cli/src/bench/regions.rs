@@ -1,7 +1,8 @@
 //! Pre-splits a Skerry cluster into regions that hold equal shares of the benchmark's keys.
 //!
-//! A new region is led where its parent was, and the scheduler moves only dozens of leaders a second. So a few regions
-//! are made and spread first. Otherwise a benchmark of many regions would measure their leaders' moves.
+//! A new region's leader is on the same store as its parent's, and the scheduler moves only dozens of leaders a second.
+//! So a few regions are created and balanced first. Otherwise a benchmark of many regions would measure leader
+//! transfers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,9 +19,9 @@ use crate::security::dialer;
 
 /// Maximum split keys per scheduler request.
 const SPLIT_KEYS_MAX: usize = 500;
-/// About so many regions are made and spread first.
+/// The approximate number of regions that are created and balanced before the remaining splits.
 const INITIAL_REGIONS: usize = 200;
-/// Leaders count as spread once none has moved for this long.
+/// Leaders count as balanced once none has moved for this long.
 const LEADER_STABLE_TIME: Duration = Duration::from_secs(1);
 /// Polling interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -34,68 +35,77 @@ pub async fn pre_split(
     count: u64,
     replicas: usize,
 ) -> Result<()> {
-    let clock = SystemClock;
-    let began = clock.monotonic();
-    let hexadecimal =
-        |key: Vec<u8>| -> String { key.iter().map(|byte| format!("{byte:02X}")).collect() };
-    let cuts = (1..count).map(|number| key_at(number as f64 / count as f64));
-    let cuts: Vec<String> = cuts.map(|key| hexadecimal(cluster.boundary(&key))).collect();
-    let step = cuts.len() / INITIAL_REGIONS;
+    let started_at = SystemClock.monotonic();
+    let split_keys: Vec<String> = (1..count)
+        .map(|number| key_at(number as f64 / count as f64))
+        .map(|key| to_hex(&cluster.boundary(&key)))
+        .collect();
+
+    // Balance the leaders while there are few. The regions that split off later inherit that balance.
+    let step = split_keys.len() / INITIAL_REGIONS;
     if step > 1 && replicas > 1 {
-        let first: Vec<String> = cuts.iter().step_by(step).cloned().collect();
-        split_at(schedulers, &first, began).await?;
-        wait_for_leader_balance(schedulers, began).await?;
+        let initial_keys: Vec<String> = split_keys.iter().step_by(step).cloned().collect();
+        split_at(schedulers, &initial_keys, started_at).await?;
+        wait_for_leader_balance(schedulers, started_at).await?;
     }
-    split_at(schedulers, &cuts, began).await?;
-    loop {
-        let Err(missing) = check_replicated(schedulers, replicas).await else { break };
-        check_timeout(clock.monotonic() - began, &missing.to_string())?;
+
+    split_at(schedulers, &split_keys, started_at).await?;
+    while let Err(problem) = check_replicated(schedulers, replicas).await {
+        check_timeout(started_at, &problem.to_string())?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let took = (clock.monotonic() - began).as_secs_f64();
-    eprintln!("split into {count} regions in {took:.1} s");
+
+    let seconds = (SystemClock.monotonic() - started_at).as_secs_f64();
+    eprintln!("split into {count} regions in {seconds:.1} s");
     Ok(())
 }
 
-/// Splits at each of `cuts` that is no boundary yet.
-async fn split_at(schedulers: &[String], cuts: &[String], began: Duration) -> Result<()> {
+fn to_hex(key: &[u8]) -> String {
+    key.iter().map(|byte| format!("{byte:02X}")).collect()
+}
+
+/// Splits at each of the hexadecimal `split_keys` that is not a region boundary yet.
+async fn split_at(
+    schedulers: &[String],
+    split_keys: &[String],
+    started_at: Duration,
+) -> Result<()> {
     let http = http_client(schedulers.to_vec());
-    for part in cuts.chunks(SPLIT_KEYS_MAX) {
+    for chunk in split_keys.chunks(SPLIT_KEYS_MAX) {
         loop {
-            let WithJson { shape, json: done } = http.split_regions(part.to_vec()).await?;
+            let WithJson { shape, json } = http.split_regions(chunk.to_vec()).await?;
             if shape.processed_percentage == 100 {
                 break;
             }
-            check_timeout(
-                SystemClock.monotonic() - began,
-                &format!("not all regions were split: {done}"),
-            )?;
+            check_timeout(started_at, &format!("not all regions were split: {json}"))?;
         }
     }
     Ok(())
 }
 
-async fn wait_for_leader_balance(schedulers: &[String], began: Duration) -> Result<()> {
+/// Waits until each store's leader count is the same in two polls, [`LEADER_STABLE_TIME`] apart.
+async fn wait_for_leader_balance(schedulers: &[String], started_at: Duration) -> Result<()> {
     let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
-    let mut before = BTreeMap::new();
+    let mut previous_counts = BTreeMap::new();
     loop {
-        let mut leaders = BTreeMap::<u64, usize>::new();
+        let mut leader_counts = BTreeMap::<u64, usize>::new();
         for region in scheduler.scan_regions(b"", i32::MAX).await? {
-            *leaders.entry(region.leader.unwrap_or_default().store_id).or_default() += 1;
+            *leader_counts.entry(region.leader.unwrap_or_default().store_id).or_default() += 1;
         }
-        if leaders == before {
+        if leader_counts == previous_counts {
             return Ok(());
         }
-        before = leaders;
-        check_timeout(SystemClock.monotonic() - began, "leaders are still moving")?;
+
+        previous_counts = leader_counts;
+        check_timeout(started_at, "leaders are still moving")?;
         tokio::time::sleep(LEADER_STABLE_TIME).await;
     }
 }
 
-fn check_timeout(passed: Duration, missing: &str) -> Result<()> {
-    if passed < TIMEOUT {
-        Ok(())
-    } else {
-        Err(Error(format!("after {} s {missing}", TIMEOUT.as_secs())))
+/// Fails with `problem` once [`TIMEOUT`] has passed since `started_at`.
+fn check_timeout(started_at: Duration, problem: &str) -> Result<()> {
+    if SystemClock.monotonic() - started_at >= TIMEOUT {
+        return Err(Error(format!("timed out after {} s: {problem}", TIMEOUT.as_secs())));
     }
+    Ok(())
 }

@@ -8,7 +8,7 @@ use crate::http::get_body;
 /// The resources that a set of processes has used since they started.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct ResourceUsage {
-    /// CPU seconds.
+    /// The CPU time used.
     pub cpu_seconds: f64,
     /// Bytes written to disk.
     pub written_bytes: u64,
@@ -17,13 +17,15 @@ pub struct ResourceUsage {
 }
 
 impl ResourceUsage {
-    /// Sums over the given process ids.
-    pub(super) fn from_pids(processes: &[u32]) -> ResourceUsage {
-        processes.iter().fold(ResourceUsage::default(), |sum, process| ResourceUsage {
-            cpu_seconds: sum.cpu_seconds + cpu_seconds(Some(*process)),
-            written_bytes: sum.written_bytes + written_bytes(*process).unwrap_or(0),
-            resident_bytes: sum.resident_bytes + resident_bytes_of(*process).unwrap_or(0),
-        })
+    /// Returns the total usage of the processes with the given ids.
+    pub(super) fn from_pids(pids: &[u32]) -> ResourceUsage {
+        let mut total = ResourceUsage::default();
+        for &pid in pids {
+            total.cpu_seconds += cpu_seconds(Some(pid));
+            total.written_bytes += written_bytes(pid).unwrap_or(0);
+            total.resident_bytes += resident_bytes_of(pid).unwrap_or(0);
+        }
+        total
     }
 
     /// Returns the usage since `before`. Memory is the current value, not a difference.
@@ -37,28 +39,37 @@ impl ResourceUsage {
 
     pub(super) fn json(&self) -> Value {
         json!({
-            "cpu_seconds": self.cpu_seconds, "written_bytes": self.written_bytes, "resident_bytes": self.resident_bytes,
+            "cpu_seconds": self.cpu_seconds,
+            "written_bytes": self.written_bytes,
+            "resident_bytes": self.resident_bytes,
         })
     }
 }
 
 /// Returns the total raft log bytes written by the stores at these status addresses, or `None` if one does not report
-/// them.
+/// them or there are no addresses.
 pub(super) async fn raft_log_bytes(addresses: &[String]) -> Option<u64> {
-    let mut sum = 0;
-    for address in addresses {
-        sum +=
-            sum_counter(&get_body(address, "/metrics").await.ok()?, "skerry_raft_log_bytes_total")?;
+    if addresses.is_empty() {
+        return None;
     }
-    (!addresses.is_empty()).then_some(sum)
+
+    let mut total = 0;
+    for address in addresses {
+        let metrics = get_body(address, "/metrics").await.ok()?;
+        total += sum_counter(&metrics, "skerry_raft_log_bytes_total")?;
+    }
+    Some(total)
 }
 
-/// The sum of a counter over its labels.
+/// Sums the counter `name` over all its labels in a page of Prometheus metrics. Returns `None` if it is missing.
 fn sum_counter(page: &str, name: &str) -> Option<u64> {
     let values = page.lines().filter_map(|line| {
         let rest = line.strip_prefix(name)?;
         // Another counter may begin with the same name.
-        rest.starts_with([' ', '{']).then(|| rest.rsplit(' ').next()?.parse::<f64>().ok())?
+        if !rest.starts_with([' ', '{']) {
+            return None;
+        }
+        rest.rsplit(' ').next()?.parse::<f64>().ok()
     });
     values.map(|value| value as u64).reduce(|sum, value| sum + value)
 }

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use super::bank::Bank;
 use super::keys::{Rng, key_bytes, value_bytes};
-use super::resource_usage::{ResourceUsage, raft_log_bytes};
+use super::resource_usage::raft_log_bytes;
 use super::servers::Servers;
 use super::stats::{self, ClientWindow, LatencyWindow, Outcome};
 use super::target::Target;
@@ -25,24 +25,27 @@ use crate::error::{Error, Result};
 const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 /// How long operations may go on after an interrupt.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// Random keys tried to find one in another region.
+/// How many random keys are tried to find one in another region.
 const OTHER_REGION_TRIES: u32 = 200;
 
+/// The state of one running workload, shared by its clients and the progress reporter.
 pub struct WorkloadRun {
     workload: Workload,
     target: Arc<Target>,
+    /// Set when the process receives a stop signal.
     interrupted: Arc<AtomicBool>,
     /// Set for the bank workload.
     bank: Option<Bank>,
     generator: OperationGenerator,
+    /// For each client, the operations since the last progress report.
     windows: Vec<ClientWindow>,
     params: RunParams,
     /// The interval between one client's operations, if the rate is fixed.
     operation_interval: Option<Duration>,
     /// Operations that may still begin.
     remaining_operations: AtomicU64,
+    /// Set at the end of the run, so that clients start no more operations.
     is_stopped: AtomicBool,
-    is_quiet: bool,
 }
 
 impl WorkloadRun {
@@ -53,7 +56,8 @@ impl WorkloadRun {
         bank: Option<Bank>,
         interrupted: &Arc<AtomicBool>,
     ) -> Arc<WorkloadRun> {
-        let pace = |rate: u64| Duration::from_secs_f64(params.clients as f64 / rate as f64);
+        let interval_for_rate =
+            |rate: u64| Duration::from_secs_f64(params.clients as f64 / rate as f64);
         Arc::new(WorkloadRun {
             workload,
             target: target.clone(),
@@ -67,68 +71,83 @@ impl WorkloadRun {
             ),
             windows: (0..params.clients).map(|_| ClientWindow::new(LatencyWindow::new())).collect(),
             params: params.clone(),
-            operation_interval: params.rate.map(pace),
+            operation_interval: params.rate.map(interval_for_rate),
             remaining_operations: AtomicU64::new(params.operations.unwrap_or(u64::MAX)),
             is_stopped: AtomicBool::new(false),
-            is_quiet: params.is_quiet,
         })
     }
 
     /// Runs the workload to its end, or until one of `servers` exits.
     pub async fn measure(self: Arc<WorkloadRun>, mut servers: Option<&mut Servers>) -> Outcome {
         let clock = SystemClock;
-        let statuses = servers.as_deref().map(Servers::status_addresses).unwrap_or_default();
+        let status_addresses =
+            servers.as_deref().map(Servers::status_addresses).unwrap_or_default();
         let mut clients = JoinSet::new();
         for number in 0..self.windows.len() {
             clients.spawn(self.clone().run_client(number));
         }
+
         // Discard the operations of the warm-up.
         if !self.params.warm_up.is_zero() {
             tokio::time::sleep(self.params.warm_up).await;
             stats::drain_windows(&self.windows);
         }
-        let log_before = raft_log_bytes(&statuses).await;
-        let before = sample_usage(servers.as_deref());
-        let repeated_before = self.target.retries();
-        let began = clock.monotonic();
+
+        let log_bytes_before = raft_log_bytes(&status_addresses).await;
+        let client_cpu_before = cpu_seconds(None);
+        let usage_before = servers.as_deref().map(Servers::resource_usage);
+        let retries_before = self.target.retries();
+        let started_at = clock.monotonic();
+
         // Report every second until time is up, the clients finish, or the run must stop early.
-        let mut all = LatencyWindow::new();
-        let mut have_ended = false;
-        let mut seconds = tokio::time::interval(Duration::from_secs(1));
-        seconds.tick().await;
+        let mut total = LatencyWindow::new();
+        let mut has_server_exited = false;
+        let mut ticks = tokio::time::interval(Duration::from_secs(1));
+        // The first tick completes immediately.
+        ticks.tick().await;
         loop {
+            let remaining = self.params.duration.saturating_sub(clock.monotonic() - started_at);
             tokio::select! {
-                _ = seconds.tick() => {
-                    self.print_progress(&mut all, clock.monotonic() - began);
-                    let running = servers.as_deref_mut().map(Servers::check_running);
-                    have_ended = running.is_some_and(|running| running.is_err());
-                    if have_ended || self.should_stop() {
+                _ = ticks.tick() => {
+                    self.print_progress(&mut total, clock.monotonic() - started_at);
+                    has_server_exited =
+                        servers.as_deref_mut().is_some_and(|servers| servers.check_running().is_err());
+                    if has_server_exited || self.should_stop() {
                         break;
                     }
                 }
-                ended = clients.join_next() => if ended.is_none() { break },
-                () = tokio::time::sleep(self.params.duration.saturating_sub(clock.monotonic() - began)) => break,
+                client = clients.join_next() => if client.is_none() { break },
+                () = tokio::time::sleep(remaining) => break,
             }
         }
-        self.stop_clients(clients, have_ended).await;
-        let elapsed = clock.monotonic() - began;
-        all.merge(&stats::drain_windows(&self.windows));
+
+        self.stop_clients(clients, has_server_exited).await;
+        let elapsed = clock.monotonic() - started_at;
+        total.merge(&stats::drain_windows(&self.windows));
+
+        let client_cpu_after = cpu_seconds(None);
         // Resource usage cannot be read once a server has exited.
-        let after = sample_usage(servers.as_deref().filter(|_| !have_ended));
-        let log_after = raft_log_bytes(&statuses).await;
+        let usage_after =
+            if has_server_exited { None } else { servers.as_deref().map(Servers::resource_usage) };
+        let log_bytes_after = raft_log_bytes(&status_addresses).await;
+
+        // The final audit follows the samples, so that its resource usage is not measured.
         if let (Some(bank), Ok(cluster)) = (&self.bank, self.target.as_skerry()) {
             bank.final_audit(cluster).await;
         }
+
         Outcome {
             workload: self.workload.name(),
             clients: self.windows.len(),
             elapsed,
-            window: all,
-            retries: self.target.retries() - repeated_before,
+            window: total,
+            retries: self.target.retries() - retries_before,
             regions: self.target.region_count(),
-            client_cpu: after.0 - before.0,
-            servers: after.1.zip(before.1).map(|(after, before)| after.since(&before)),
-            raft_log_bytes: log_after.zip(log_before).map(|(after, before)| after - before),
+            client_cpu: client_cpu_after - client_cpu_before,
+            servers: usage_after.zip(usage_before).map(|(after, before)| after.since(&before)),
+            raft_log_bytes: log_bytes_after
+                .zip(log_bytes_before)
+                .map(|(after, before)| after - before),
             batch_size: self.batch_size(),
             user_bytes: self.user_bytes(),
             bank: self.bank.as_ref().map(Bank::report),
@@ -153,97 +172,102 @@ impl WorkloadRun {
         self.workload.supports_batches().then_some(self.params.batch_size as u64)
     }
 
-    /// Waits for operations in flight. After an interrupt or a server's exit, waits at most [`GRACE_PERIOD`], because the
-    /// cluster may not respond.
-    async fn stop_clients(&self, mut clients: JoinSet<()>, have_ended: bool) {
+    /// Waits for operations in flight. After an interrupt or a server's exit, waits at most [`GRACE_PERIOD`], because
+    /// the cluster may not respond.
+    async fn stop_clients(&self, mut clients: JoinSet<()>, has_server_exited: bool) {
         self.is_stopped.store(true, Ordering::Relaxed);
         let drained = async { while clients.join_next().await.is_some() {} };
-        if have_ended || self.interrupted.load(Ordering::Relaxed) {
+        if has_server_exited || self.interrupted.load(Ordering::Relaxed) {
             // Dropping the set aborts the remaining clients.
-            drop(tokio::time::timeout(GRACE_PERIOD, drained).await)
+            let _ = tokio::time::timeout(GRACE_PERIOD, drained).await;
         } else {
-            drained.await
+            drained.await;
         }
     }
 
-    /// Prints a progress line for the last second, and adds that second to `all`.
-    fn print_progress(&self, all: &mut LatencyWindow, passed: Duration) {
+    /// Prints a progress line for the last second, and adds that second to `total`.
+    fn print_progress(&self, total: &mut LatencyWindow, elapsed: Duration) {
         let window = stats::drain_windows(&self.windows);
-        if !self.is_quiet {
+        if !self.params.is_quiet {
             // Without batches, keys/s equals ops/s.
-            let keys = self
-                .batch_size()
-                .filter(|batch| *batch > 1)
-                .map_or(String::new(), |batch| format!("{:>9} keys/s   ", window.count() * batch));
+            let key_rate = match self.batch_size() {
+                Some(size) if size > 1 => format!("{:>9} keys/s   ", window.count() * size),
+                _ => String::new(),
+            };
             eprintln!(
-                "{:>15} {:>4.0} s {:>8} ops/s   {keys}p50 {:>7.2} ms   p99 {:>7.2} ms   failed {}",
+                "{:>15} {:>4.0} s {:>8} ops/s   {key_rate}p50 {:>7.2} ms   p99 {:>7.2} ms   failed {}",
                 self.workload.name(),
-                passed.as_secs_f64(),
+                elapsed.as_secs_f64(),
                 window.count(),
                 window.quantile_ms(0.5),
                 window.quantile_ms(0.99),
                 window.failure_count(),
             );
         }
-        all.merge(&window);
+        total.merge(&window);
     }
 
+    /// Claims one of the remaining operations. Returns false if there is none, or the run has stopped.
     fn try_start_operation(&self) -> bool {
-        let take = |left: u64| left.checked_sub(1);
-        !self.is_stopped.load(Ordering::Relaxed)
-            && self
-                .remaining_operations
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
-                .is_ok()
+        if self.is_stopped.load(Ordering::Relaxed) {
+            return false;
+        }
+        self.remaining_operations
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| count.checked_sub(1))
+            .is_ok()
     }
 
-    async fn run_client(self: Arc<WorkloadRun>, number: usize) {
+    /// Runs the operations of one client, one at a time, until the run ends.
+    async fn run_client(self: Arc<WorkloadRun>, client: usize) {
         let clock = SystemClock;
-        let mut rng = Rng::new(self.params.seed.wrapping_mul(1_000_003) ^ number as u64);
+        let mut rng = Rng::new(self.params.seed.wrapping_mul(1_000_003) ^ client as u64);
         // Stagger the clients' starts.
-        let mut due =
+        let mut due_at =
             clock.monotonic() + self.operation_interval.unwrap_or_default().mul_f64(rng.fraction());
+
         while self.try_start_operation() {
-            if let Some(pace) = self.operation_interval {
-                tokio::time::sleep(due.saturating_sub(clock.monotonic())).await;
+            if let Some(interval) = self.operation_interval {
+                tokio::time::sleep(due_at.saturating_sub(clock.monotonic())).await;
                 if self.is_stopped.load(Ordering::Relaxed) {
                     return;
                 }
-                let done = self.run_operation(&mut rng).await;
+                let result = self.run_operation(&mut rng).await;
                 // Measure from the due time, so that a stall also counts against the operations queued behind it.
-                self.record(number, done, clock.monotonic() - due).await;
-                due += pace;
+                self.record(client, result, clock.monotonic() - due_at).await;
+                due_at += interval;
             } else {
-                let began = clock.monotonic();
-                let done = self.run_operation(&mut rng).await;
-                self.record(number, done, clock.monotonic() - began).await;
+                let started_at = clock.monotonic();
+                let result = self.run_operation(&mut rng).await;
+                self.record(client, result, clock.monotonic() - started_at).await;
             }
         }
     }
 
-    async fn record(&self, client: usize, done: Result<()>, time: Duration) {
-        let slot = || self.windows[client].lock();
-        match done {
-            Ok(()) => slot().record_success(time),
+    /// Records an operation in the client's window, and backs off if it failed.
+    async fn record(&self, client: usize, result: Result<()>, latency: Duration) {
+        match result {
+            Ok(()) => self.windows[client].lock().record_success(latency),
             Err(error) => {
-                slot().record_failure(error.to_string());
+                self.windows[client].lock().record_failure(error.to_string());
                 // Without a backoff, immediate failures would hog the CPU.
                 tokio::time::sleep(FAILURE_BACKOFF).await;
             }
         }
     }
 
+    /// Draws the next operation and executes it.
     async fn run_operation(&self, rng: &mut Rng) -> Result<()> {
         let (operation, number) = self.generator.next(rng);
         if self.params.batch_size > 1 {
             return self.run_batch_operation(operation, number, rng).await;
         }
+
         let key = key_bytes(number, self.params.key_size);
-        let put = async |rng: &mut Rng| self.target.put(&key, self.value(rng)).await;
+        let put = async |rng: &mut Rng| self.target.put(&key, self.random_value(rng)).await;
         match operation {
-            Operation::Get => self.target.get(&key).await.map(drop),
+            Operation::Get => self.target.get(&key).await.map(|_| ()),
             Operation::Put | Operation::Insert => put(rng).await,
-            Operation::Scan => self.target.scan(&key, self.params.scan_length).await.map(drop),
+            Operation::Scan => self.target.scan(&key, self.params.scan_length).await.map(|_| ()),
             Operation::ReadModifyWrite => {
                 self.target.get(&key).await?;
                 put(rng).await
@@ -253,17 +277,17 @@ impl WorkloadRun {
                 self.target.as_skerry()?.write(pairs).await
             }
             Operation::TxnTwoRegions => {
-                let other = self.key_in_another_region(&key, rng)?;
-                let pairs = self.pairs(&key, other, rng);
+                let other_key = self.key_in_another_region(&key, rng)?;
+                let pairs = self.pairs(&key, other_key, rng);
                 self.target.as_skerry()?.write(pairs).await
             }
             Operation::FourPuts => {
-                let other = self.key_in_another_region(&key, rng)?;
-                let mut put = |key| self.target.put(key, self.value(rng));
-                // Prewrites go side by side, commits one after the other.
-                tokio::try_join!(put(&key), put(&other))?;
+                let other_key = self.key_in_another_region(&key, rng)?;
+                let mut put = |key| self.target.put(key, self.random_value(rng));
+                // The two prewrites are concurrent, and the two commits are sequential.
+                tokio::try_join!(put(&key), put(&other_key))?;
                 put(&key).await?;
-                put(&other).await
+                put(&other_key).await
             }
             Operation::Transfer => {
                 self.require_bank()?.transfer(self.target.as_skerry()?, rng).await
@@ -272,7 +296,7 @@ impl WorkloadRun {
         }
     }
 
-    /// Like `run_operation`, for a batch of keys in one request (two for a read-modify-write).
+    /// Executes `operation` on a batch that includes key `number`, in one request (two for a read-modify-write).
     async fn run_batch_operation(
         &self,
         operation: Operation,
@@ -280,54 +304,54 @@ impl WorkloadRun {
         rng: &mut Rng,
     ) -> Result<()> {
         let numbers = self.generator.batch_keys(operation, number, self.params.batch_size, rng);
-        let size = self.params.key_size;
-        let keys: Vec<_> = numbers.into_iter().map(|number| key_bytes(number, size)).collect();
+        let key_size = self.params.key_size;
+        let keys: Vec<_> = numbers.into_iter().map(|number| key_bytes(number, key_size)).collect();
+
         if matches!(operation, Operation::Get | Operation::ReadModifyWrite) {
             self.target.get_many(keys.clone()).await?;
         }
         if operation != Operation::Get {
-            let pairs = keys.into_iter().map(|key| (key, self.value(rng))).collect();
+            let pairs = keys.into_iter().map(|key| (key, self.random_value(rng))).collect();
             self.target.put_many(pairs).await?;
         }
         Ok(())
     }
 
     fn require_bank(&self) -> Result<&Bank> {
-        self.bank.as_ref().ok_or_else(|| Error("no account was opened".to_string()))
+        self.bank
+            .as_ref()
+            .ok_or_else(|| Error("the bank accounts have not been opened".to_string()))
     }
 
-    fn value(&self, rng: &mut Rng) -> Bytes {
+    fn random_value(&self, rng: &mut Rng) -> Bytes {
         Bytes::from(value_bytes(rng, self.params.value_size))
     }
 
-    fn pairs(&self, key: &[u8], other: Vec<u8>, rng: &mut Rng) -> Vec<Pair> {
-        let one = self.value(rng);
-        let two = self.value(rng);
-        vec![(key.to_vec(), one.into()), (other, two.into())]
+    /// Returns the writes of a transaction: both keys, with random values.
+    fn pairs(&self, key: &[u8], other_key: Vec<u8>, rng: &mut Rng) -> Vec<Pair> {
+        vec![
+            (key.to_vec(), self.random_value(rng).into()),
+            (other_key, self.random_value(rng).into()),
+        ]
     }
 
     /// Returns a key outside the region of `key`.
     fn key_in_another_region(&self, key: &[u8], rng: &mut Rng) -> Result<Vec<u8>> {
         let cluster = self.target.as_skerry()?;
         for _ in 0..OTHER_REGION_TRIES {
-            let other = key_bytes(rng.next_u64(), self.params.key_size);
-            if !cluster.is_same_region(key, &other) {
-                return Ok(other);
+            let other_key = key_bytes(rng.next_u64(), self.params.key_size);
+            if !cluster.is_same_region(key, &other_key) {
+                return Ok(other_key);
             }
         }
         Err(Error("all keys lie in one region: use --regions 2 or more".to_string()))
     }
 }
 
-/// Returns the CPU seconds of this process and the resource usage of the servers.
-fn sample_usage(servers: Option<&Servers>) -> (f64, Option<ResourceUsage>) {
-    (cpu_seconds(None), servers.map(Servers::resource_usage))
-}
-
 /// Returns a key that sorts just after `key`.
 fn adjacent_key(key: &[u8]) -> Vec<u8> {
-    let mut other = key.to_vec();
-    let last = other.last_mut().expect("a key has bytes");
+    let mut other_key = key.to_vec();
+    let last = other_key.last_mut().expect("benchmark keys are not empty");
     *last = last.saturating_add(1);
-    other
+    other_key
 }

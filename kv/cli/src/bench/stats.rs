@@ -13,8 +13,10 @@ use serde_json::{Value, json};
 use super::bank::AuditReport;
 use super::resource_usage::ResourceUsage;
 
-/// Longer operations count as this long.
+/// The upper limit of the histogram. Higher latencies are recorded as this value.
 const LATENCY_US_MAX: u64 = 60_000_000;
+const SIGNIFICANT_DIGITS: u8 = 3;
+const MIB: f64 = 1024.0 * 1024.0;
 
 /// The operations of one time interval.
 #[derive(Clone, Debug)]
@@ -27,13 +29,14 @@ pub(super) struct LatencyWindow {
 
 impl LatencyWindow {
     pub(super) fn new() -> LatencyWindow {
-        let latencies = Histogram::new_with_max(LATENCY_US_MAX, 3).expect("the limits are fixed");
+        let latencies = Histogram::new_with_max(LATENCY_US_MAX, SIGNIFICANT_DIGITS)
+            .expect("the histogram limits are valid");
         LatencyWindow { latencies, failures: BTreeMap::new() }
     }
 
-    pub(super) fn record_success(&mut self, time: Duration) {
-        let time = u64::try_from(time.as_micros()).unwrap_or(LATENCY_US_MAX);
-        self.latencies.saturating_record(time);
+    pub(super) fn record_success(&mut self, latency: Duration) {
+        let latency_us = u64::try_from(latency.as_micros()).unwrap_or(LATENCY_US_MAX);
+        self.latencies.saturating_record(latency_us);
     }
 
     pub(super) fn record_failure(&mut self, reason: String) {
@@ -41,7 +44,7 @@ impl LatencyWindow {
     }
 
     pub(super) fn merge(&mut self, other: &LatencyWindow) {
-        self.latencies.add(&other.latencies).expect("all have the same limits");
+        self.latencies.add(&other.latencies).expect("all histograms have the same limits");
         for (reason, count) in &other.failures {
             *self.failures.entry(reason.clone()).or_default() += count;
         }
@@ -56,17 +59,17 @@ impl LatencyWindow {
         self.failures.values().sum()
     }
 
-    /// Failure reasons, the most frequent first.
+    /// Returns each failure reason with its count, the most frequent first.
     pub(super) fn failures(&self) -> Vec<(&str, u64)> {
-        let mut all: Vec<(&str, u64)> =
+        let mut failures: Vec<(&str, u64)> =
             self.failures.iter().map(|(reason, count)| (reason.as_str(), *count)).collect();
-        all.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
-        all
+        failures.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+        failures
     }
 
-    /// The latency at quantile `part`.
-    pub(super) fn quantile_ms(&self, part: f64) -> f64 {
-        self.latencies.value_at_quantile(part) as f64 / 1e3
+    /// Returns the latency at `quantile`, which is between 0 and 1.
+    pub(super) fn quantile_ms(&self, quantile: f64) -> f64 {
+        self.latencies.value_at_quantile(quantile) as f64 / 1e3
     }
 }
 
@@ -74,15 +77,15 @@ impl LatencyWindow {
 pub(super) type ClientWindow = Mutex<LatencyWindow>;
 
 /// Drains the windows of all clients into one.
-pub(super) fn drain_windows(slots: &[ClientWindow]) -> LatencyWindow {
-    let mut all = LatencyWindow::new();
-    for slot in slots {
-        let mut window = slot.lock();
-        all.merge(&window);
+pub(super) fn drain_windows(windows: &[ClientWindow]) -> LatencyWindow {
+    let mut merged = LatencyWindow::new();
+    for window in windows {
+        let mut window = window.lock();
+        merged.merge(&window);
         window.latencies.reset();
         window.failures.clear();
     }
-    all
+    merged
 }
 
 /// The results of a finished or interrupted workload.
@@ -90,32 +93,37 @@ pub(super) fn drain_windows(slots: &[ClientWindow]) -> LatencyWindow {
 pub struct Outcome {
     pub(super) workload: String,
     pub(super) clients: usize,
+    /// The measured time, which excludes the warm-up.
     pub(super) elapsed: Duration,
+    /// All operations of the measured time.
     pub(super) window: LatencyWindow,
     /// Number of retries.
     pub(super) retries: u64,
+    /// The number of regions that the client knew at the end.
     pub(super) regions: usize,
     /// CPU seconds used by this process.
     pub(super) client_cpu: f64,
     /// Resource usage of the servers, if they were started for the run.
     pub(super) servers: Option<ResourceUsage>,
-    /// Summed over all Skerry stores.
+    /// The bytes written to the raft logs of all Skerry stores.
     pub(super) raft_log_bytes: Option<u64>,
     /// Keys per operation; `None` for scans and transactions.
     pub(super) batch_size: Option<u64>,
     /// Bytes of keys and values that one operation writes.
     pub(super) user_bytes: u64,
+    /// The result of the audits, for the `bank` workload.
     pub(super) bank: Option<AuditReport>,
 }
 
 impl Outcome {
+    /// Successful operations per second.
     pub(super) fn rate(&self) -> f64 {
         self.window.count() as f64 / self.elapsed.as_secs_f64()
     }
 
     /// Keys per second.
     fn key_rate(&self) -> Option<f64> {
-        self.batch_size.map(|batch| self.rate() * batch as f64)
+        self.batch_size.map(|batch_size| self.rate() * batch_size as f64)
     }
 
     /// Converts total CPU seconds to microseconds per operation.
@@ -125,51 +133,60 @@ impl Outcome {
 
     /// Write amplification: `bytes` written by all servers, per byte written by clients.
     fn write_amplification(&self, bytes: Option<u64>) -> Option<f64> {
-        let written = self.window.count() * self.user_bytes;
-        bytes.filter(|_| written > 0).map(|bytes| bytes as f64 / written as f64)
+        let client_bytes = self.window.count() * self.user_bytes;
+        if client_bytes == 0 {
+            return None;
+        }
+        Some(bytes? as f64 / client_bytes as f64)
+    }
+
+    fn server_cpu_us_per_operation(&self) -> Option<f64> {
+        self.servers.map(|usage| self.us_per_operation(usage.cpu_seconds))
+    }
+
+    fn disk_write_amplification(&self) -> Option<f64> {
+        self.write_amplification(self.servers.map(|usage| usage.written_bytes))
     }
 
     /// Throughput and latency, as (column name, cell).
     pub(super) fn performance_columns(&self) -> Vec<(&'static str, String)> {
-        let ms = |part| format!("{:.2}", self.window.quantile_ms(part));
+        let latency_cell = |quantile| format!("{:.2}", self.window.quantile_ms(quantile));
         vec![
             ("workload", self.workload.clone()),
             ("ops", self.window.count().to_string()),
             ("ops/s", format!("{:.0}", self.rate())),
             ("keys/s", format_cell(self.key_rate(), 0)),
-            ("p50 ms", ms(0.5)),
-            ("p99 ms", ms(0.99)),
-            ("p99.9 ms", ms(0.999)),
-            ("max ms", ms(1.0)),
+            ("p50 ms", latency_cell(0.5)),
+            ("p99 ms", latency_cell(0.99)),
+            ("p99.9 ms", latency_cell(0.999)),
+            ("max ms", latency_cell(1.0)),
             ("failed", self.window.failure_count().to_string()),
         ]
     }
 
     /// Resource usage, as (column name, cell).
     pub(super) fn resource_columns(&self) -> Vec<(&'static str, String)> {
-        let servers = self.servers;
+        let resident_mib = self.servers.map(|usage| usage.resident_bytes as f64 / MIB);
         vec![
             ("workload", self.workload.clone()),
             ("clients", self.clients.to_string()),
             ("regions", self.regions.to_string()),
             ("repeated", self.retries.to_string()),
             ("client us/op", format!("{:.0}", self.us_per_operation(self.client_cpu))),
-            (
-                "servers us/op",
-                format_cell(servers.map(|taken| self.us_per_operation(taken.cpu_seconds)), 0),
-            ),
-            (
-                "disk B/B",
-                format_cell(self.write_amplification(servers.map(|taken| taken.written_bytes)), 2),
-            ),
-            (
-                "servers MiB",
-                format_cell(servers.map(|it| it.resident_bytes as f64 / f64::from(1 << 20)), 0),
-            ),
+            ("servers us/op", format_cell(self.server_cpu_us_per_operation(), 0)),
+            ("disk B/B", format_cell(self.disk_write_amplification(), 2)),
+            ("servers MiB", format_cell(resident_mib, 0)),
         ]
     }
 
     pub fn json(&self) -> Value {
+        let failures: Vec<Value> = self
+            .window
+            .failures()
+            .into_iter()
+            .map(|(reason, count)| json!({ "reason": reason, "count": count }))
+            .collect();
+
         json!({
             "workload": self.workload,
             "clients": self.clients,
@@ -183,15 +200,13 @@ impl Outcome {
             "p999_ms": self.window.quantile_ms(0.999),
             "max_ms": self.window.quantile_ms(1.0),
             "failed": self.window.failure_count(),
-            "failures": self.window.failures().into_iter()
-                .map(|(reason, count)| json!({ "reason": reason, "count": count }))
-                .collect::<Vec<_>>(),
+            "failures": failures,
             "repeated": self.retries,
             "regions": self.regions,
             "client_cpu_us_per_operation": self.us_per_operation(self.client_cpu),
-            "servers_cpu_us_per_operation": self.servers.map(|taken| self.us_per_operation(taken.cpu_seconds)),
-            "servers": self.servers.map(|taken| taken.json()),
-            "disk_bytes_per_user_byte": self.write_amplification(self.servers.map(|taken| taken.written_bytes)),
+            "servers_cpu_us_per_operation": self.server_cpu_us_per_operation(),
+            "servers": self.servers.map(|usage| usage.json()),
+            "disk_bytes_per_user_byte": self.disk_write_amplification(),
             "raft_log_bytes_per_user_byte": self.write_amplification(self.raft_log_bytes),
             "bank": self.bank.as_ref().map(AuditReport::json),
         })
@@ -199,8 +214,8 @@ impl Outcome {
 }
 
 /// Formats a table cell; `None` is a dash.
-fn format_cell(figure: Option<f64>, digits: usize) -> String {
-    figure.map_or_else(|| "-".to_string(), |figure| format!("{figure:.digits$}"))
+fn format_cell(value: Option<f64>, decimals: usize) -> String {
+    value.map_or_else(|| "-".to_string(), |value| format!("{value:.decimals$}"))
 }
 
 #[cfg(test)]
@@ -208,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn windows_of_clients_add_up_and_begin_anew() {
+    fn windows_of_clients_add_up_and_begin_again() {
         let slots =
             [ClientWindow::new(LatencyWindow::new()), ClientWindow::new(LatencyWindow::new())];
         for (slot, ms) in slots.iter().zip([1, 3]) {

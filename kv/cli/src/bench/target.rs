@@ -34,10 +34,13 @@ impl System {
 #[tonic::async_trait]
 pub trait OtherSystem: Debug + Sync {
     fn name(&self) -> &'static str;
+
     /// Returns the command lines of a cluster of `count` members, which keep their data in `directory`.
     fn commands(&self, count: u16, directory: &Path) -> Result<Vec<ServerCommand>>;
+
     /// Returns the leader's index in `members`. Fails unless all members respond and agree.
     async fn leader(&self, members: &[String]) -> Result<usize>;
+
     fn connect(&self, members: &[String], options: ClientOptions) -> Result<Box<dyn OtherClient>>;
 }
 
@@ -47,7 +50,7 @@ pub struct ServerCommand {
     pub name: String,
     pub program: OsString,
     pub args: Vec<OsString>,
-    /// Where clients are served.
+    /// The address that clients connect to.
     pub address: String,
     /// Text that the server prints when ready. `None` for another system, which is probed instead.
     pub ready_line: Option<&'static str>,
@@ -59,17 +62,23 @@ pub struct ServerCommand {
 #[tonic::async_trait]
 pub trait OtherClient: Send + Sync {
     async fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
+
     async fn put(&self, key: &[u8], value: Bytes) -> Result<()>;
-    /// Reads up to `limit` pairs from `key` on. Returns how many there are.
+
+    /// Reads up to `limit` pairs, starting at `key`. Returns how many were read.
     async fn scan(&self, key: &[u8], limit: u32) -> Result<usize>;
+
     /// Writes many pairs with one request.
     async fn put_many(&self, pairs: Vec<(Vec<u8>, Bytes)>) -> Result<()>;
+
     /// Reads many keys with one request. Returns how many exist.
     async fn get_many(&self, keys: Vec<Vec<u8>>) -> Result<usize>;
-    /// Retries so far.
+
+    /// The number of retries since the client connected.
     fn retries(&self) -> u64;
 }
 
+/// How a [`Target`] sends its requests.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientOptions {
     pub api: RpcMode,
@@ -81,13 +90,14 @@ pub struct ClientOptions {
     pub replica_read: bool,
 }
 
-/// A system with its clients.
+/// A client of the system under test.
 pub enum Target {
     Skerry(Box<LoadClient>),
     Other(Box<dyn OtherClient>),
 }
 
 impl Target {
+    /// Connects to Skerry's schedulers, or to the members of another system, at `addresses`.
     pub async fn connect(
         system: System,
         addresses: &[String],
@@ -96,8 +106,8 @@ impl Target {
         match system {
             System::Skerry => {
                 let ClientOptions { api, connections, timeout, replica_read } = options;
-                let cluster = LoadClient::connect(addresses, api, connections, timeout).await?;
-                Ok(Target::Skerry(Box::new(cluster.with_replica_reads(replica_read))))
+                let client = LoadClient::connect(addresses, api, connections, timeout).await?;
+                Ok(Target::Skerry(Box::new(client.with_replica_reads(replica_read))))
             }
             System::Other(other) => Ok(Target::Other(other.connect(addresses, options)?)),
         }
@@ -106,28 +116,29 @@ impl Target {
     /// Returns the Skerry client, or an error if the target is another system.
     pub fn as_skerry(&self) -> Result<&LoadClient> {
         match self {
-            Target::Skerry(cluster) => Ok(cluster),
-            _ => Err(Error("this is measured on Skerry alone".to_string())),
+            Target::Skerry(client) => Ok(client),
+            Target::Other(_) => Err(Error("this benchmark supports only Skerry".to_string())),
         }
     }
 
     pub(super) async fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         match self {
-            Target::Skerry(cluster) => Ok(cluster.get(key).await?.map(Bytes::from)),
+            Target::Skerry(client) => Ok(client.get(key).await?.map(Bytes::from)),
             Target::Other(client) => client.get(key).await,
         }
     }
 
     pub async fn put(&self, key: &[u8], value: Bytes) -> Result<()> {
         match self {
-            Target::Skerry(cluster) => Ok(cluster.put(key, value).await?),
+            Target::Skerry(client) => Ok(client.put(key, value).await?),
             Target::Other(client) => client.put(key, value).await,
         }
     }
 
+    /// Reads up to `limit` pairs, starting at `key`. Returns how many were read.
     pub(super) async fn scan(&self, key: &[u8], limit: u32) -> Result<usize> {
         match self {
-            Target::Skerry(cluster) => Ok(cluster.scan(key, "", limit as usize).await?.len()),
+            Target::Skerry(client) => Ok(client.scan(key, "", limit as usize).await?.len()),
             Target::Other(client) => client.scan(key, limit).await,
         }
     }
@@ -135,23 +146,23 @@ impl Target {
     /// Writes many pairs in one request. For Skerry, that is one concurrent request per region.
     pub(super) async fn put_many(&self, pairs: Vec<(Vec<u8>, Bytes)>) -> Result<()> {
         match self {
-            Target::Skerry(cluster) => Ok(cluster.put_many(pairs).await?),
+            Target::Skerry(client) => Ok(client.put_many(pairs).await?),
             Target::Other(client) => client.put_many(pairs).await,
         }
     }
 
-    /// Reads many keys, batched like `put_many`. Returns how many exist.
+    /// Reads many keys in one request (for Skerry, one per region). Returns how many exist.
     pub(super) async fn get_many(&self, keys: Vec<Vec<u8>>) -> Result<usize> {
         match self {
-            Target::Skerry(cluster) => Ok(cluster.get_many(keys).await?.len()),
+            Target::Skerry(client) => Ok(client.get_many(keys).await?.len()),
             Target::Other(client) => client.get_many(keys).await,
         }
     }
 
-    /// Retries so far.
+    /// The number of retries since the client connected.
     pub(super) fn retries(&self) -> u64 {
         match self {
-            Target::Skerry(cluster) => cluster.retries(),
+            Target::Skerry(client) => client.retries(),
             Target::Other(client) => client.retries(),
         }
     }
@@ -159,7 +170,7 @@ impl Target {
     /// The number of independently written shards.
     pub(super) fn region_count(&self) -> usize {
         match self {
-            Target::Skerry(cluster) => cluster.region_cache().count(),
+            Target::Skerry(client) => client.region_cache().count(),
             Target::Other(_) => 1,
         }
     }

@@ -17,7 +17,7 @@ pub enum Workload {
     Get,
     /// Read ranges of keys
     Scan,
-    /// Half reads, half overwrites, or as --reads says
+    /// Reads and overwrites, in the ratio set by --reads
     Mixed,
     /// 50% reads, 50% overwrites, zipfian
     YcsbA,
@@ -25,7 +25,7 @@ pub enum Workload {
     YcsbB,
     /// Reads only, zipfian
     YcsbC,
-    /// 95% reads of the latest, 5% inserts
+    /// 95% reads of the latest keys, 5% inserts
     YcsbD,
     /// 95% scans, 5% inserts, zipfian
     YcsbE,
@@ -35,16 +35,19 @@ pub enum Workload {
     TxnOneRegion,
     /// Transactions that write two keys of two regions, in two phases
     TxnTwoRegions,
-    /// Four raw puts in the order of such a transaction: the least that it could cost
+    /// Four raw puts that imitate a two-phase transaction, as a lower bound on its cost
     FourPuts,
     /// Transactions that move money between accounts; 1% check that the total is unchanged
     Bank,
 }
 
+/// One unit of work, whose latency is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Operation {
     Get,
+    /// Overwrites a key of the data set.
     Put,
+    /// Adds a new key to the data set.
     Insert,
     Scan,
     ReadModifyWrite,
@@ -52,18 +55,39 @@ pub(super) enum Operation {
     TxnOneRegion,
     /// A transaction that writes the key and one in another region.
     TxnTwoRegions,
-    /// The raw puts that stand for its prewrites and commits.
+    /// Raw puts that imitate the two prewrites and two commits of a two-region transaction.
     FourPuts,
-    /// Money moves between two accounts.
+    /// Moves money between two accounts.
     Transfer,
-    /// All accounts are summed.
+    /// Checks the sum of all accounts.
     Audit,
 }
 
-/// Operations with their percentages.
-type Mix = [(u64, Operation); 2];
+/// A random choice between two operations.
+#[derive(Debug)]
+struct Mix {
+    /// How often `first` is chosen. The remaining operations are `second`.
+    first_percent: u64,
+    first: Operation,
+    second: Operation,
+}
+
+impl Mix {
+    fn new(first_percent: u64, first: Operation, second: Operation) -> Mix {
+        Mix { first_percent, first, second }
+    }
+
+    fn only(operation: Operation) -> Mix {
+        Mix::new(100, operation, operation)
+    }
+
+    fn choose(&self, rng: &mut Rng) -> Operation {
+        if rng.next_u64() % 100 < self.first_percent { self.first } else { self.second }
+    }
+}
 
 impl Workload {
+    /// The workload's name on the command line.
     pub fn name(self) -> String {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_string())
     }
@@ -73,7 +97,7 @@ impl Workload {
         self != Workload::Put && !self.is_transactional()
     }
 
-    /// Whether it runs transactions, or imitates them.
+    /// Whether the workload runs transactions, or imitates them.
     pub(super) fn is_transactional(self) -> bool {
         self.spans_regions() || matches!(self, Workload::TxnOneRegion | Workload::Bank)
     }
@@ -102,25 +126,21 @@ impl Workload {
         }
     }
 
-    fn mix(self, reads: u64) -> Mix {
-        use Operation::{
-            Audit, FourPuts, Get, Insert, Put, ReadModifyWrite, Scan, Transfer, TxnOneRegion,
-            TxnTwoRegions,
-        };
+    fn mix(self, read_percent: u64) -> Mix {
         match self {
-            Workload::Put => [(100, Put), (0, Put)],
-            Workload::Get | Workload::YcsbC => [(100, Get), (0, Get)],
-            Workload::Scan => [(100, Scan), (0, Scan)],
-            Workload::Mixed => [(reads, Get), (100 - reads, Put)],
-            Workload::YcsbA => [(50, Get), (50, Put)],
-            Workload::YcsbB => [(95, Get), (5, Put)],
-            Workload::YcsbD => [(95, Get), (5, Insert)],
-            Workload::YcsbE => [(95, Scan), (5, Insert)],
-            Workload::YcsbF => [(50, Get), (50, ReadModifyWrite)],
-            Workload::TxnOneRegion => [(100, TxnOneRegion), (0, TxnOneRegion)],
-            Workload::TxnTwoRegions => [(100, TxnTwoRegions), (0, TxnTwoRegions)],
-            Workload::FourPuts => [(100, FourPuts), (0, FourPuts)],
-            Workload::Bank => [(99, Transfer), (1, Audit)],
+            Workload::Put => Mix::only(Operation::Put),
+            Workload::Get | Workload::YcsbC => Mix::only(Operation::Get),
+            Workload::Scan => Mix::only(Operation::Scan),
+            Workload::Mixed => Mix::new(read_percent, Operation::Get, Operation::Put),
+            Workload::YcsbA => Mix::new(50, Operation::Get, Operation::Put),
+            Workload::YcsbB => Mix::new(95, Operation::Get, Operation::Put),
+            Workload::YcsbD => Mix::new(95, Operation::Get, Operation::Insert),
+            Workload::YcsbE => Mix::new(95, Operation::Scan, Operation::Insert),
+            Workload::YcsbF => Mix::new(50, Operation::Get, Operation::ReadModifyWrite),
+            Workload::TxnOneRegion => Mix::only(Operation::TxnOneRegion),
+            Workload::TxnTwoRegions => Mix::only(Operation::TxnTwoRegions),
+            Workload::FourPuts => Mix::only(Operation::FourPuts),
+            Workload::Bank => Mix::new(99, Operation::Transfer, Operation::Audit),
         }
     }
 
@@ -145,26 +165,29 @@ pub(super) struct OperationGenerator {
 }
 
 impl OperationGenerator {
-    /// `distribution` overrides the workload's default.
+    /// Creates a generator for a data set of `keys` keys. `distribution` overrides the workload's default.
     pub(super) fn new(
         workload: Workload,
         keys: u64,
-        reads: u64,
+        read_percent: u64,
         distribution: Option<Distribution>,
     ) -> OperationGenerator {
-        let own = workload.distribution();
-        let distribution = distribution.or(own).unwrap_or(Distribution::Uniform);
-        let chooser = KeyChooser::new(distribution, keys);
-        OperationGenerator { mix: workload.mix(reads), chooser, keys: AtomicU64::new(keys) }
+        let distribution =
+            distribution.or(workload.distribution()).unwrap_or(Distribution::Uniform);
+        OperationGenerator {
+            mix: workload.mix(read_percent),
+            chooser: KeyChooser::new(distribution, keys),
+            keys: AtomicU64::new(keys),
+        }
     }
 
     /// Returns the next operation and its key number.
     pub(super) fn next(&self, rng: &mut Rng) -> (Operation, u64) {
-        let [(part, often), (_, seldom)] = self.mix;
-        let operation = if rng.next_u64() % 100 < part { often } else { seldom };
+        let operation = self.mix.choose(rng);
         (operation, self.key(operation, rng))
     }
 
+    /// Returns a key number for `operation`: a new one for an insert, otherwise an existing one.
     fn key(&self, operation: Operation, rng: &mut Rng) -> u64 {
         match operation {
             // The key is counted before it is written, so a read may miss it. That is not an error.
@@ -181,13 +204,13 @@ impl OperationGenerator {
         count: usize,
         rng: &mut Rng,
     ) -> Vec<u64> {
-        let there = self.keys.load(Ordering::Relaxed);
+        let key_count = self.keys.load(Ordering::Relaxed);
         let mut keys = BTreeSet::from([first]);
         while keys.len() < count {
             let mut key = self.key(operation, rng);
-            // If a hot key is drawn twice, take the next number, which hashes to a different place.
+            // If a hot key is drawn twice, take the next number, which hashes to an unrelated key.
             while !keys.insert(key) {
-                key = (key + 1) % there;
+                key = (key + 1) % key_count;
             }
         }
         keys.into_iter().collect()
@@ -200,21 +223,28 @@ const LOAD_BATCH_MAX: u64 = 256;
 pub const BATCH_SIZE_MAX: u64 = 1_024;
 /// Maximum key and value bytes per batch request: below the limit of every measured system.
 pub(super) const REQUEST_BYTES_MAX: u64 = 1 << 20;
+
 /// Parameters of a run, common to all workloads.
 #[derive(Clone, Debug)]
 pub struct RunParams {
     pub clients: usize,
     /// Keys per operation, for workloads that support batches.
     pub batch_size: usize,
+    /// The initial number of keys in the data set.
     pub keys: u64,
     pub key_size: usize,
     pub value_size: usize,
+    /// Overrides the workload's default distribution.
     pub distribution: Option<Distribution>,
+    /// The share of reads in [`Workload::Mixed`].
     pub read_percent: u64,
     pub scan_length: u32,
+    /// How long clients run before the measurement starts.
     pub warm_up: Duration,
     pub duration: Duration,
+    /// If set, the workload ends after this many operations.
     pub operations: Option<u64>,
+    /// If set, the fixed number of operations per second across all clients.
     pub rate: Option<u64>,
     pub seed: u64,
     /// Suppresses progress output.
@@ -238,9 +268,9 @@ mod tests {
     use super::*;
 
     fn share(workload: Workload, operation: Operation) -> f64 {
-        let plan = OperationGenerator::new(workload, 1_000, 80, None);
+        let generator = OperationGenerator::new(workload, 1_000, 80, None);
         let mut rng = Rng::new(1);
-        let hits = (0..10_000).filter(|_| plan.next(&mut rng).0 == operation).count();
+        let hits = (0..10_000).filter(|_| generator.next(&mut rng).0 == operation).count();
         hits as f64 / 10_000.0
     }
 
@@ -257,18 +287,18 @@ mod tests {
             (Workload::YcsbF, Operation::ReadModifyWrite, 0.5),
             (Workload::Bank, Operation::Audit, 0.01),
         ] {
-            let seen = share(workload, operation);
-            assert!((seen - part).abs() < 0.02, "{workload:?}: {seen}");
+            let actual = share(workload, operation);
+            assert!((actual - part).abs() < 0.02, "{workload:?}: {actual}");
         }
     }
 
     /// Draws 10,000 operations over 1,000 keys. Returns the hottest key's count and its number.
-    fn favourite(workload: Workload, asked: Option<Distribution>) -> (usize, u64) {
-        let plan = OperationGenerator::new(workload, 1_000, 50, asked);
+    fn favourite(workload: Workload, distribution: Option<Distribution>) -> (usize, u64) {
+        let generator = OperationGenerator::new(workload, 1_000, 50, distribution);
         let mut rng = Rng::new(3);
         let mut counts = std::collections::BTreeMap::<u64, usize>::new();
         for _ in 0..10_000 {
-            *counts.entry(plan.next(&mut rng).1).or_default() += 1;
+            *counts.entry(generator.next(&mut rng).1).or_default() += 1;
         }
         let most = counts.into_iter().max_by_key(|(_, count)| *count).expect("there are keys");
         (most.1, most.0)
@@ -291,24 +321,24 @@ mod tests {
     #[test]
     fn keys_of_one_operation_differ_even_if_it_wants_all_there_are() {
         for workload in [Workload::Get, Workload::YcsbA, Workload::YcsbD] {
-            let plan = OperationGenerator::new(workload, 10, 50, None);
+            let generator = OperationGenerator::new(workload, 10, 50, None);
             let mut rng = Rng::new(1);
-            let mut keys = plan.batch_keys(Operation::Get, 7, 10, &mut rng);
+            let mut keys = generator.batch_keys(Operation::Get, 7, 10, &mut rng);
             keys.sort_unstable();
             assert_eq!(keys, (0..10).collect::<Vec<_>>(), "{workload:?}");
         }
-        let plan = OperationGenerator::new(Workload::YcsbD, 10, 0, None);
+        let generator = OperationGenerator::new(Workload::YcsbD, 10, 0, None);
         let mut rng = Rng::new(1);
-        let first = plan.key(Operation::Insert, &mut rng);
-        let keys = plan.batch_keys(Operation::Insert, first, 3, &mut rng);
+        let first = generator.key(Operation::Insert, &mut rng);
+        let keys = generator.batch_keys(Operation::Insert, first, 3, &mut rng);
         assert_eq!(keys, [10, 11, 12], "inserts take keys that were never there");
     }
 
     #[test]
     fn an_insert_takes_a_key_that_was_never_there() {
-        let plan = OperationGenerator::new(Workload::YcsbD, 10, 0, None);
+        let generator = OperationGenerator::new(Workload::YcsbD, 10, 0, None);
         let mut rng = Rng::new(1);
-        let next = (0..1_000).map(|_| plan.next(&mut rng));
+        let next = (0..1_000).map(|_| generator.next(&mut rng));
         let inserted: Vec<u64> = next
             .filter(|(operation, _)| *operation == Operation::Insert)
             .map(|(_, key)| key)

@@ -19,13 +19,13 @@ const CONFIG_FILE: &str = "settings.toml";
 /// Printed by Skerry servers when they are ready.
 const READY_LINE: &str = "Ready:";
 
-/// Returns one command per process to start.
+/// Returns one command per process to start. For Skerry, also writes the configuration file into `directory`.
 pub(super) fn server_commands(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCommand>> {
     match spec.system {
         System::Skerry => {
             let path = directory.join(CONFIG_FILE);
             std::fs::write(&path, &spec.settings)
-                .map_err(|error| Error(format!("{} cannot be written: {error}", path.display())))?;
+                .map_err(|error| Error(format!("cannot write {}: {error}", path.display())))?;
             if spec.is_separate {
                 separate_commands(spec, directory)
             } else {
@@ -40,61 +40,81 @@ fn loopback_address(port: u16) -> String {
     format!("127.0.0.1:{port}")
 }
 
-fn to_args<const COUNT: usize>(words: [&str; COUNT]) -> Vec<OsString> {
-    words.map(OsString::from).to_vec()
+fn to_args<const COUNT: usize>(args: [&str; COUNT]) -> Vec<OsString> {
+    args.map(OsString::from).to_vec()
 }
 
+/// Returns the executable to start: the one that `spec` names, or else this one.
 fn skerry_binary(spec: &ServerSpec) -> Result<OsString> {
-    let path = spec.program.clone().map_or_else(std::env::current_exe, Ok);
-    let path = path.map_err(|error| Error(format!("cannot locate this executable: {error}")));
-    Ok(path?.into_os_string())
+    let path = match &spec.program {
+        Some(program) => program.clone(),
+        None => std::env::current_exe()
+            .map_err(|error| Error(format!("cannot locate this executable: {error}")))?,
+    };
+    Ok(path.into_os_string())
 }
 
-fn with_paths(mut words: Vec<OsString>, directory: &Path, data: &str) -> Vec<OsString> {
-    words.extend(["--config".into(), directory.join(CONFIG_FILE).into_os_string()]);
-    words.extend(["--data-dir".into(), directory.join(data).into_os_string()]);
-    words.extend(security::scratch_cert_flags(directory));
-    words
+/// Appends the flags for the configuration file, the data directory and any certificates, all inside `directory`.
+fn with_paths(mut args: Vec<OsString>, directory: &Path, data_name: &str) -> Vec<OsString> {
+    args.extend(["--config".into(), directory.join(CONFIG_FILE).into_os_string()]);
+    args.extend(["--data-dir".into(), directory.join(data_name).into_os_string()]);
+    args.extend(security::scratch_cert_flags(directory));
+    args
 }
 
+/// Returns the command for one process that runs the scheduler and all stores.
 fn playground_command(spec: &ServerSpec, directory: &Path) -> Result<ServerCommand> {
     let stores = spec.stores;
-    let first = free_ports(PORTS, 1 + 2 * stores, |_| false)?;
-    let scheduler = loopback_address(first);
-    let store = loopback_address(first + 1);
-    let status = loopback_address(first + 1 + stores);
-    let mut words = to_args(["playground", "--scheduler-addr", &scheduler]);
-    words.extend(["--store-addr", &store, "--status-addr", &status].map(OsString::from));
-    words.extend(["--stores".into(), stores.to_string().into()]);
+    // The ports are consecutive: the scheduler's, then the stores' client ports, then their status ports.
+    let first_port = free_ports(PORTS, 1 + 2 * stores, |_| false)?;
+    let first_status_port = first_port + 1 + stores;
+    let scheduler = loopback_address(first_port);
+    let store = loopback_address(first_port + 1);
+    let status = loopback_address(first_status_port);
+
+    let mut args = to_args(["playground", "--scheduler-addr", &scheduler]);
+    args.extend(["--store-addr", &store, "--status-addr", &status].map(OsString::from));
+    args.extend(["--stores".into(), stores.to_string().into()]);
     Ok(ServerCommand {
         name: "playground".to_string(),
         program: skerry_binary(spec)?,
-        args: with_paths(words, directory, "data"),
+        args: with_paths(args, directory, "data"),
         address: scheduler,
         ready_line: Some(READY_LINE),
         status_addresses: (0..stores)
-            .map(|number| loopback_address(first + 1 + stores + number))
+            .map(|number| loopback_address(first_status_port + number))
             .collect(),
     })
 }
 
+/// Returns the scheduler's command, followed by one command per store.
 fn separate_commands(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCommand>> {
-    let first = free_ports(PORTS, 1 + 2 * spec.stores, |_| false)?;
-    let scheduler = loopback_address(first);
-    let words = to_args(["scheduler", "--addr", &scheduler]);
-    let mut calls = vec![ServerCommand {
+    // The ports are consecutive: the scheduler's, then the stores' client ports, then their status ports.
+    let first_port = free_ports(PORTS, 1 + 2 * spec.stores, |_| false)?;
+    let scheduler = loopback_address(first_port);
+
+    let args = to_args(["scheduler", "--addr", &scheduler]);
+    let mut commands = vec![ServerCommand {
         name: SCHEDULER.to_string(),
         program: skerry_binary(spec)?,
-        args: with_paths(words, directory, SCHEDULER),
+        args: with_paths(args, directory, SCHEDULER),
         address: scheduler.clone(),
         ready_line: Some(READY_LINE),
         status_addresses: Vec::new(),
     }];
+
     for number in 1..=spec.stores {
-        let port = first + number;
-        calls.push(store_command(spec, number, &scheduler, port, port + spec.stores, directory)?);
+        let port = first_port + number;
+        commands.push(store_command(
+            spec,
+            number,
+            &scheduler,
+            port,
+            port + spec.stores,
+            directory,
+        )?);
     }
-    Ok(calls)
+    Ok(commands)
 }
 
 /// Returns the command for a Skerry store.
@@ -103,16 +123,17 @@ pub(super) fn store_command(
     number: u16,
     scheduler: &str,
     port: u16,
-    status: u16,
+    status_port: u16,
     directory: &Path,
 ) -> Result<ServerCommand> {
     let address = loopback_address(port);
-    let status = loopback_address(status);
+    let status = loopback_address(status_port);
     let name = format!("store-{number}");
-    let mut words = to_args(["server", "--addr", &address, "--status-addr", &status]);
-    words.extend(["--scheduler-addr", scheduler].map(OsString::from));
+
+    let mut args = to_args(["server", "--addr", &address, "--status-addr", &status]);
+    args.extend(["--scheduler-addr", scheduler].map(OsString::from));
     Ok(ServerCommand {
-        args: with_paths(words, directory, &name),
+        args: with_paths(args, directory, &name),
         name,
         program: skerry_binary(spec)?,
         address,
@@ -127,13 +148,13 @@ pub struct ServerSpec {
     pub system: System,
     /// Number of stores, or of members of another system.
     pub stores: u16,
-    /// One process per server, as in production; otherwise a playground.
+    /// Whether each server has its own process, as in production. Otherwise all run in one playground.
     pub is_separate: bool,
     pub has_tls: bool,
     /// The build of Skerry to start, if not this one.
     pub program: Option<PathBuf>,
     /// Skerry's configuration, as TOML.
     pub settings: String,
-    /// Where the scratch directory is made.
+    /// The parent of the temporary directory that holds the servers' data.
     pub scratch: PathBuf,
 }

@@ -13,6 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
+use skerry_proto::pdpb;
 use skerry_server::scheduler_client::SchedulerClient;
 
 use self::commands::ServerSpec;
@@ -25,15 +26,19 @@ use crate::supervisor::{Supervisor, free_ports};
 
 pub mod commands;
 
+/// The default number of replicas per region. A cluster with fewer stores has one replica on each.
+pub(super) const REPLICAS: u16 = 3;
 /// Polling interval while waiting for readiness.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long servers may take until they serve.
+/// How long servers may take to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// High enough to list all regions.
+/// A scan limit that is high enough to list all regions.
 const REGIONS_MAX: i32 = 1 << 20;
 
+/// The server processes of one benchmark.
 pub struct Servers {
     spec: ServerSpec,
+    /// All servers in start order, including killed ones. For Skerry, the first one runs the scheduler.
     servers: Vec<ServerCommand>,
     supervisor: Supervisor,
 }
@@ -43,18 +48,18 @@ impl Servers {
     pub fn start(spec: &ServerSpec) -> Result<Servers> {
         let mut supervisor = Supervisor::new(&spec.scratch, "skerry-bench-", spec.has_tls)?;
         let servers = commands::server_commands(spec, supervisor.directory())?;
-        for call in &servers {
-            supervisor.start(&call.name, &call.program, &call.args)?;
+        for command in &servers {
+            supervisor.start(&command.name, &command.program, &command.args)?;
         }
         Ok(Servers { spec: spec.clone(), servers, supervisor })
     }
 
     /// The addresses that clients connect to first: the scheduler's, or those of all members.
     pub fn addresses(&self) -> Vec<String> {
-        let all = self.servers.iter().map(|server| server.address.clone());
+        let addresses = self.servers.iter().map(|server| server.address.clone());
         match self.spec.system {
-            System::Skerry => all.take(1).collect(),
-            System::Other(_) => all.collect(),
+            System::Skerry => addresses.take(1).collect(),
+            System::Other(_) => addresses.collect(),
         }
     }
 
@@ -64,49 +69,57 @@ impl Servers {
         names.filter(|name| name != commands::SCHEDULER).collect()
     }
 
-    /// Where the server of this name serves clients.
+    /// Returns the client address of the server `name`.
     pub fn address(&self, name: &str) -> Result<String> {
         Ok(self.servers[self.index_of(name)?].address.clone())
     }
 
     /// The total resource usage of the running servers.
     pub fn resource_usage(&self) -> ResourceUsage {
-        let running =
-            self.servers.iter().filter_map(|server| self.supervisor.process_id(&server.name));
-        ResourceUsage::from_pids(&running.collect::<Vec<_>>())
+        let pids: Vec<_> = self
+            .servers
+            .iter()
+            .filter_map(|server| self.supervisor.process_id(&server.name))
+            .collect();
+        ResourceUsage::from_pids(&pids)
     }
 
+    /// Returns the resource usage of the server `name`, which is zero if it is not running.
     pub fn resource_usage_of(&self, name: &str) -> Result<ResourceUsage> {
         self.index_of(name)?;
         Ok(ResourceUsage::from_pids(self.supervisor.process_id(name).as_slice()))
     }
 
+    /// The status addresses of all Skerry stores.
     pub fn status_addresses(&self) -> Vec<String> {
         self.servers.iter().flat_map(|server| server.status_addresses.clone()).collect()
     }
 
+    /// The temporary directory that holds the servers' data.
     pub fn directory(&self) -> &Path {
         self.supervisor.directory()
     }
 
     /// Fails if a server has exited unexpectedly.
     pub fn check_running(&mut self) -> Result<()> {
-        self.first_unready().map(drop)
+        self.first_unready()?;
+        Ok(())
     }
 
     /// Waits until all servers are ready and every region has its replicas and a leader.
     pub async fn wait_until_ready(&mut self) -> Result<()> {
         let clock = SystemClock;
-        let began = clock.monotonic();
+        let started_at = clock.monotonic();
         loop {
-            let missing = match self.first_unready()? {
+            let readiness = match self.first_unready()? {
                 None => self.probe().await,
-                Some(name) => Some(format!("{name} is not ready")),
+                Some(name) => Err(Error(format!("{name} is not ready"))),
             };
-            let Some(missing) = missing else { return Ok(()) };
-            if clock.monotonic() - began > START_TIMEOUT {
+            let Err(problem) = readiness else { return Ok(()) };
+
+            if clock.monotonic() - started_at > START_TIMEOUT {
                 let seconds = START_TIMEOUT.as_secs();
-                return Err(Error(format!("after {seconds} s {missing}")));
+                return Err(Error(format!("timed out after {seconds} s: {problem}")));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -121,96 +134,99 @@ impl Servers {
 
     /// Restarts a killed server on its data, without waiting for it to be ready.
     pub fn restart(&mut self, name: &str) -> Result<()> {
-        let call = &self.servers[self.index_of(name)?];
-        self.supervisor.start(name, &call.program, &call.args)
+        let command = &self.servers[self.index_of(name)?];
+        self.supervisor.start(name, &command.program, &command.args)
     }
 
     /// Starts another Skerry store and returns its name.
     pub fn add_store(&mut self) -> Result<String> {
         let scheduler = self.address(commands::SCHEDULER)?;
         let number = self.stores().len() as u16 + 1;
-        let ports = free_ports(commands::PORTS, 2, |port| self.uses_port(port))?;
-        let call = commands::store_command(
+        let first_port = free_ports(commands::PORTS, 2, |port| self.uses_port(port))?;
+        let command = commands::store_command(
             &self.spec,
             number,
             &scheduler,
-            ports,
-            ports + 1,
+            first_port,
+            first_port + 1,
             self.supervisor.directory(),
         )?;
-        self.supervisor.start(&call.name, &call.program, &call.args)?;
-        let name = call.name.clone();
-        self.servers.push(call);
+
+        self.supervisor.start(&command.name, &command.program, &command.args)?;
+        let name = command.name.clone();
+        self.servers.push(command);
         Ok(name)
     }
 
     /// Whether `port` is assigned to a server, which may not be listening yet.
     fn uses_port(&self, port: u16) -> bool {
-        let end = format!(":{port}");
+        let suffix = format!(":{port}");
         self.servers.iter().any(|server| {
-            let statuses = server.status_addresses.iter();
-            statuses.chain([&server.address]).any(|address| address.ends_with(&end))
+            let status_addresses = server.status_addresses.iter();
+            status_addresses.chain([&server.address]).any(|address| address.ends_with(&suffix))
         })
     }
 
+    /// Returns the position of the server `name`. Fails if there is no such server.
     fn index_of(&self, name: &str) -> Result<usize> {
-        let place = self.servers.iter().position(|server| server.name == name);
-        place.ok_or_else(|| Error(format!("no server {name} was started")))
+        let index = self.servers.iter().position(|server| server.name == name);
+        index.ok_or_else(|| Error(format!("no server {name} was started")))
     }
 
     /// Returns the first server that has not printed its ready line. Fails if a server has exited.
     fn first_unready(&mut self) -> Result<Option<String>> {
         for ServerCommand { name, ready_line, .. } in &self.servers {
             self.supervisor.check_running(name)?;
-            let is_silent = |line| !self.supervisor.output(name, "stdout").contains(line);
-            if self.supervisor.process_id(name).is_some() && ready_line.is_some_and(is_silent) {
+            let is_missing = |line| !self.supervisor.output(name, "stdout").contains(line);
+            if self.supervisor.process_id(name).is_some() && ready_line.is_some_and(is_missing) {
                 return Ok(Some(name.clone()));
             }
         }
         Ok(None)
     }
 
-    /// Checks whether clients can be served. Returns the reason if not.
-    async fn probe(&self) -> Option<String> {
+    /// Fails with the reason if clients cannot be served yet.
+    async fn probe(&self) -> Result<()> {
         match self.spec.system {
             System::Skerry => {
-                let replicas = usize::from(self.spec.stores.min(3));
-                check_replicated(&self.addresses(), replicas)
-                    .await
-                    .err()
-                    .map(|error| error.to_string())
+                let replicas = usize::from(self.spec.stores.min(REPLICAS));
+                check_replicated(&self.addresses(), replicas).await
             }
             System::Other(other) => {
-                other.leader(&self.addresses()).await.err().map(|error| error.to_string())
+                other.leader(&self.addresses()).await?;
+                Ok(())
             }
         }
     }
 }
 
 /// Checks that every region has a leader and `replicas` caught-up replicas.
-pub async fn check_replicated(scheduler: &[String], replicas: usize) -> Result<()> {
-    let scheduler = SchedulerClient::connect_with(scheduler, dialer()).await?;
+pub async fn check_replicated(schedulers: &[String], replicas: usize) -> Result<()> {
+    let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
     let regions = scheduler.scan_regions(b"", REGIONS_MAX).await?;
-    let is_led = |it: &&skerry_proto::pdpb::Region| it.leader.is_some_and(|peer| peer.id != 0);
-    let has_all = |it: &&skerry_proto::pdpb::Region| {
-        let peers = it.region.as_ref().map_or(0, |region| region.peers.len());
-        peers >= replicas && it.pending_peers.is_empty()
+
+    let has_leader = |info: &&pdpb::Region| info.leader.is_some_and(|peer| peer.id != 0);
+    let is_replicated = |info: &&pdpb::Region| {
+        let peers = info.region.as_ref().map_or(0, |region| region.peers.len());
+        peers >= replicas && info.pending_peers.is_empty()
     };
-    let all = regions.len();
-    let led = regions.iter().filter(is_led).count();
-    let whole = regions.iter().filter(has_all).count();
-    if all > 0 && led == all && whole == all {
+
+    let total = regions.len();
+    let with_leader = regions.iter().filter(has_leader).count();
+    let replicated = regions.iter().filter(is_replicated).count();
+    if total > 0 && with_leader == total && replicated == total {
         Ok(())
     } else {
         Err(Error(format!(
-            "of {all} regions, {led} have a leader and {whole} have all {replicas} replicas"
+            "of {total} regions, {with_leader} have a leader and {replicated} have all {replicas} replicas"
         )))
     }
 }
 
+/// Reads a text file. The error names its path.
 pub fn read_file(path: &Path) -> Result<String> {
     std::fs::read_to_string(path)
-        .map_err(|error| Error(format!("{} cannot be read: {error}", path.display())))
+        .map_err(|error| Error(format!("cannot read {}: {error}", path.display())))
 }
 
 /// Starts the servers and waits until they are ready.
@@ -224,6 +240,7 @@ pub async fn start(spec: &ServerSpec, signals: &mut StopSignals) -> Result<Serve
         System::Skerry => eprintln!("starting a playground, scheduler {addresses}"),
         System::Other(other) => eprintln!("starting {}, {addresses}", other.name()),
     }
+
     tokio::select! {
         ready = servers.wait_until_ready() => ready?,
         () = signals.next() => return Err(interrupted_error()),
@@ -232,5 +249,5 @@ pub async fn start(spec: &ServerSpec, signals: &mut StopSignals) -> Result<Serve
 }
 
 pub(super) fn interrupted_error() -> Error {
-    Error("interrupted before it began".to_string())
+    Error("interrupted before the benchmark started".to_string())
 }
