@@ -11,7 +11,7 @@ use skerry_base::time::splitmix64;
 
 use super::clients::ClientLoad;
 use super::cluster::REPLICAS;
-use super::cluster_view::{ClusterView, Region};
+use super::cluster_view::ClusterView;
 use super::runner::{DemoRunner, StopReason};
 use crate::error::Error;
 
@@ -26,6 +26,8 @@ leader-schedule-limit = 2
 ";
 
 const REGIONS_PER_STORE: usize = 12;
+/// The stores count as balanced when their replica counts differ by at most this much.
+const REPLICA_IMBALANCE_MAX: usize = 3;
 
 const LOAD: ClientLoad = ClientLoad {
     clients: 4,
@@ -34,94 +36,106 @@ const LOAD: ClientLoad = ClientLoad {
     write_interval: Duration::from_millis(25),
 };
 
-pub(super) async fn run(director: &mut DemoRunner, stores: u16) -> Result<String, StopReason> {
+/// Runs the demo and returns its summary.
+pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, StopReason> {
     let stores = usize::from(stores);
-    prepare_cluster(director, stores, REGIONS_PER_STORE * stores).await?;
-    director.start_clients(LOAD).await?;
+    prepare_cluster(runner, stores, REGIONS_PER_STORE * stores).await?;
+    runner.start_clients(LOAD).await?;
 
-    let before = director.view().clone();
-    let newcomer = director.cluster().add_store()?;
-    director.set_caption(format!(
-        "a store joins at {newcomer}: replicas move to it until stores are even"
+    let before = runner.view().clone();
+    let new_address = runner.cluster().add_store()?;
+    runner.set_caption(format!(
+        "a store joins at {new_address}: replicas move to it until the stores are balanced"
     ));
-    let joined = |view: &ClusterView| view.up_stores().count() == stores + 1;
-    let filling = director
-        .run_until_quiet(|view| {
-            joined(view)
-                && is_fully_replicated(view)
-                && view.imbalance(ClusterView::replica_count) <= 3
-        })
-        .await?;
-    let moved = count_new_replicas(&before, director.view());
+    let rebalance_time =
+        runner.run_until_quiet(|view| is_healthy(view, stores + 1) && is_balanced(view)).await?;
+    let moved_replicas = count_new_replicas(&before, runner.view());
 
-    let before = director.view().clone();
-    let place = splitmix64(director.seed()) as usize % before.stores.len();
-    let victim = before.stores[place].clone();
-    let held = before.replica_count(victim.id);
-    director.set_caption(format!(
-        "store {} is killed; after 4 s without a heartbeat its {held} replicas are rebuilt elsewhere",
+    let before = runner.view().clone();
+    let victim_index = splitmix64(runner.seed()) as usize % before.stores.len();
+    let victim = before.stores[victim_index].clone();
+    let victim_replicas = before.replica_count(victim.id);
+    runner.set_caption(format!(
+        "store {} is killed; after 4 s without a heartbeat its {victim_replicas} replicas are rebuilt elsewhere",
         victim.id
     ));
-    director.cluster().kill(&victim.address);
-    let healing = director
-        .run_until_quiet(|view| {
-            let is_left = view.replica_count(victim.id) > 0;
-            !is_left && view.up_stores().count() == stores && is_fully_replicated(view)
-        })
+    runner.cluster().kill(&victim.address);
+    let repair_time = runner
+        .run_until_quiet(|view| view.replica_count(victim.id) == 0 && is_healthy(view, stores))
         .await?;
-    let renewed = count_new_replicas(&before, director.view());
+    let rebuilt_replicas = count_new_replicas(&before, runner.view());
 
-    director.set_caption("every key that was acknowledged is read back");
-    let check = director.stop_and_verify().await?;
-    director.run_until_quiet(is_fully_replicated).await?;
-    let regions = director.view().regions.len();
-    director.record_result("regions", regions);
-    director.record_result("moved_to_newcomer", moved);
-    director.record_result("filling_seconds", filling.as_secs_f64());
-    director.record_result("killed_store", victim.id);
-    director.record_result("held_by_killed", held);
-    director.record_result("healing_seconds", healing.as_secs_f64());
+    runner.set_caption("reading back every acknowledged write");
+    let verification = runner.stop_and_verify().await?;
+    runner.run_until_quiet(is_fully_replicated).await?;
+
+    let regions = runner.view().regions.len();
+    runner.record_result("regions", regions);
+    runner.record_result("moved_to_newcomer", moved_replicas);
+    runner.record_result("filling_seconds", rebalance_time.as_secs_f64());
+    runner.record_result("killed_store", victim.id);
+    runner.record_result("held_by_killed", victim_replicas);
+    runner.record_result("healing_seconds", repair_time.as_secs_f64());
     Ok(format!(
-        "A store joined: {moved} replicas of {regions} regions were moved in {:.1} s. Store {} was killed: \
-         {renewed} replicas were rebuilt in {:.1} s, including the 4 s timeout. {} keys read back, lost: {}",
-        filling.as_secs_f64(),
+        "A store joined: {moved_replicas} replicas of {regions} regions were moved in {:.1} s. Store {} was killed: \
+         {rebuilt_replicas} replicas were rebuilt in {:.1} s, including the 4 s timeout. {} keys read back, lost: {}",
+        rebalance_time.as_secs_f64(),
         victim.id,
-        healing.as_secs_f64(),
-        check.keys,
-        check.lost
+        repair_time.as_secs_f64(),
+        verification.keys,
+        verification.lost
     ))
 }
 
 /// Waits for the cluster to start, splits the keys into `regions` regions, and waits until they are balanced.
 pub(super) async fn prepare_cluster(
-    director: &mut DemoRunner,
+    runner: &mut DemoRunner,
     stores: usize,
     regions: usize,
 ) -> Result<(), StopReason> {
-    director.set_caption(format!("a scheduler and {stores} stores start, with a region or two"));
-    director
-        .run_until(|view, _| view.up_stores().count() == stores && is_fully_replicated(view))
-        .await?;
-    director
-        .set_caption(format!("the keys are split into {regions} regions, and these are spread"));
-    // Client keys are hex digits, so split that range evenly.
-    let cut = |number: usize| {
+    wait_for_startup(runner, stores).await?;
+
+    runner
+        .set_caption(format!("the keys are split into {regions} regions, which are then balanced"));
+    // Client keys consist of hex digits, so split that range evenly. The API takes each key hex-encoded once more.
+    let split_key = |number: usize| {
         let digits = format!("{:04x}", number * 0x1_0000 / regions);
         digits.bytes().map(|byte| format!("{byte:02X}")).collect::<String>()
     };
-    let cuts: Vec<String> = (1..regions).map(cut).collect();
-    let done = director.split(cuts).await?;
-    if done.shape.processed_percentage != 100 {
-        return Err(StopReason::Failed(Error(format!("the region was not split: {}", done.json))));
+    let split_keys: Vec<String> = (1..regions).map(split_key).collect();
+    let outcome = runner.split(split_keys).await?;
+    if outcome.shape.processed_percentage != 100 {
+        return Err(StopReason::Failed(Error(format!(
+            "the region was not split: {}",
+            outcome.json
+        ))));
     }
-    director
+
+    runner
         .run_until_quiet(|view| {
-            view.regions.len() >= regions
-                && is_fully_replicated(view)
-                && view.imbalance(ClusterView::replica_count) <= 3
+            view.regions.len() >= regions && is_fully_replicated(view) && is_balanced(view)
         })
         .await?;
     Ok(())
+}
+
+/// Displays the cluster until all stores are up and the initial regions are replicated.
+pub(super) async fn wait_for_startup(
+    runner: &mut DemoRunner,
+    stores: usize,
+) -> Result<(), StopReason> {
+    runner.set_caption(format!("a scheduler and {stores} stores start, with a region or two"));
+    runner.run_until(|view, _| is_healthy(view, stores)).await?;
+    Ok(())
+}
+
+/// Whether exactly `stores` stores are up and every region has all its replicas.
+pub(super) fn is_healthy(view: &ClusterView, stores: usize) -> bool {
+    view.up_stores().count() == stores && is_fully_replicated(view)
+}
+
+fn is_balanced(view: &ClusterView) -> bool {
+    view.imbalance(ClusterView::replica_count) <= REPLICA_IMBALANCE_MAX
 }
 
 /// Whether every region has all its replicas.
@@ -129,14 +143,16 @@ pub(super) fn is_fully_replicated(view: &ClusterView) -> bool {
     !view.regions.is_empty() && view.healthy_region_count(REPLICAS) == view.regions.len()
 }
 
-/// Replicas on stores where their regions had none before.
+/// Counts the replicas in `after` that are on a store where their region had none in `before`.
 fn count_new_replicas(before: &ClusterView, after: &ClusterView) -> usize {
-    let known = |region: &Region, store: u64| {
-        let former = before.regions.iter().find(|it| it.id == region.id);
-        former.is_some_and(|former| former.replica(store).is_some())
-    };
-    let new = |region: &Region| {
-        region.replicas.iter().filter(|replica| !known(region, replica.store)).count()
-    };
-    after.regions.iter().map(new).sum()
+    let mut count = 0;
+    for region in &after.regions {
+        let old_region = before.regions.iter().find(|old| old.id == region.id);
+        for replica in &region.replicas {
+            if old_region.is_none_or(|old| old.replica(replica.store).is_none()) {
+                count += 1;
+            }
+        }
+    }
+    count
 }

@@ -28,28 +28,36 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECTIONS: usize = 2;
 /// Throughput samples kept, one per [`SAMPLE_INTERVAL`].
 const SAMPLES_MAX: usize = 120;
-/// Sampling interval.
+/// How often throughput is sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// Each value starts with the sequence number of its write, which takes this many bytes.
+const SEQUENCE_BYTES: usize = size_of::<u64>();
 
+/// How many clients a demo runs, and what they write.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClientLoad {
     pub(super) clients: usize,
     /// Keys per client, written round-robin.
     pub(super) keys: u64,
-    /// In bytes.
+    /// The size of a value, in bytes.
     pub(super) value_size: usize,
     /// Delay between a client's writes.
     pub(super) write_interval: Duration,
 }
 
+/// The running clients. Dropping this aborts them.
 pub(super) struct DemoClients {
     shared: Arc<Shared>,
     tasks: JoinSet<()>,
+    /// The time of the last throughput sample.
     sampled_at: Duration,
-    sampled: u64,
+    /// The number of acknowledged writes at `sampled_at`.
+    sampled_writes: u64,
+    /// Acknowledged writes per second, the newest sample last.
     rates: Vec<u64>,
 }
 
+/// The state that all client tasks share.
 struct Shared {
     cluster: LoadClient,
     load: ClientLoad,
@@ -62,21 +70,22 @@ struct Shared {
     last_writes: Mutex<BTreeMap<Bytes, LastWrite>>,
 }
 
-/// The last numbers written to a key.
+/// The sequence numbers of the last writes to a key, or 0 if there was none.
 #[derive(Clone, Copy, Debug, Default)]
 struct LastWrite {
     acknowledged: u64,
     attempted: u64,
 }
 
+/// The clients' statistics, as displayed in a frame.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct ClientStats {
     pub(super) acknowledged: u64,
     /// Writes with an unknown outcome.
     pub(super) failed: u64,
-    /// That watchers have got.
+    /// The number of events that watchers have received.
     pub(super) events: u64,
-    /// The longest wait for an acknowledgement since the last mark.
+    /// The longest wait for an acknowledgement since the last reset.
     pub(super) latency_max: Duration,
     /// Acknowledged writes per second, the newest last.
     pub(super) rates: Vec<u64>,
@@ -88,10 +97,12 @@ pub(super) struct ClientStats {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Verification {
     pub(super) keys: usize,
+    /// The number of keys that have lost an acknowledged write.
     pub(super) lost: usize,
 }
 
 impl DemoClients {
+    /// Connects to the cluster and starts one writing task per client.
     pub(super) async fn start(scheduler: &str, load: ClientLoad, seed: u64) -> Result<DemoClients> {
         let schedulers = [scheduler.to_string()];
         let cluster =
@@ -106,12 +117,18 @@ impl DemoClients {
             latency_us_max: AtomicU64::new(0),
             last_writes: Mutex::default(),
         });
+
         let mut tasks = JoinSet::new();
         for client in 0..load.clients {
             tasks.spawn(Arc::clone(&shared).write(client as u64));
         }
-        let sampled_at = SystemClock.monotonic();
-        Ok(DemoClients { shared, tasks, sampled_at, sampled: 0, rates: Vec::new() })
+        Ok(DemoClients {
+            shared,
+            tasks,
+            sampled_at: SystemClock.monotonic(),
+            sampled_writes: 0,
+            rates: Vec::new(),
+        })
     }
 
     /// Resets the longest wait. Writes in flight count with their full duration.
@@ -122,16 +139,17 @@ impl DemoClients {
     /// Returns the statistics, and samples throughput when due. Called many times a second.
     pub(super) fn stats(&mut self) -> ClientStats {
         let acknowledged = self.shared.acknowledged.load(Ordering::Relaxed);
-        let passed = SystemClock.monotonic() - self.sampled_at;
-        if passed >= SAMPLE_INTERVAL {
-            let rate = (acknowledged - self.sampled) as f64 / passed.as_secs_f64();
+        let elapsed = SystemClock.monotonic() - self.sampled_at;
+        if elapsed >= SAMPLE_INTERVAL {
+            let rate = (acknowledged - self.sampled_writes) as f64 / elapsed.as_secs_f64();
             self.rates.push(rate.round() as u64);
-            self.sampled_at += passed;
-            self.sampled = acknowledged;
+            self.sampled_at += elapsed;
+            self.sampled_writes = acknowledged;
             if self.rates.len() > SAMPLES_MAX {
                 self.rates.remove(0);
             }
         }
+
         ClientStats {
             acknowledged,
             failed: self.shared.failed.load(Ordering::Relaxed),
@@ -149,39 +167,48 @@ impl DemoClients {
 
     /// Reads back every key with an acknowledged write.
     pub(super) async fn verify(&self) -> Result<Verification> {
-        let ledger = self.shared.last_writes.lock().clone();
-        let mut check = Verification::default();
-        for (key, written) in ledger.into_iter().filter(|(_, written)| written.acknowledged > 0) {
-            let found = self.shared.cluster.get(&key).await?;
-            let head = found.as_deref().and_then(|value| value.first_chunk::<8>());
-            let number = head.map_or(0, |head| u64::from_le_bytes(*head));
-            check.keys += 1;
-            let is_kept = (written.acknowledged..=written.attempted).contains(&number);
-            check.lost += usize::from(!is_kept);
+        let last_writes = self.shared.last_writes.lock().clone();
+        let mut verification = Verification::default();
+        for (key, last_write) in
+            last_writes.into_iter().filter(|(_, last_write)| last_write.acknowledged > 0)
+        {
+            let value = self.shared.cluster.get(&key).await?;
+            let prefix = value.as_deref().and_then(|value| value.first_chunk::<SEQUENCE_BYTES>());
+            let sequence = prefix.map_or(0, |prefix| u64::from_le_bytes(*prefix));
+
+            verification.keys += 1;
+            // A later write may have been applied although its response was lost.
+            if !(last_write.acknowledged..=last_write.attempted).contains(&sequence) {
+                verification.lost += 1;
+            }
         }
-        Ok(check)
+        Ok(verification)
     }
 }
 
 impl Shared {
+    /// Writes the keys of one client round-robin, until the clients are stopped.
     async fn write(self: Arc<Shared>, client: u64) {
         let mut rng = Rng::new(splitmix64(self.seed) ^ client);
-        for number in 1_u64.. {
+        for sequence in 1_u64.. {
             if self.is_stopped.load(Ordering::Relaxed) {
                 return;
             }
-            let key = self.key(client, number % self.load.keys);
-            let mut value = value_bytes(&mut rng, self.load.value_size.max(8));
-            value[..8].copy_from_slice(&number.to_le_bytes());
-            self.record_write(&key, |written| written.attempted = number);
-            let began = SystemClock.monotonic();
-            let done = self.cluster.put(&key, value).await;
-            let took = SystemClock.monotonic() - began;
-            let took = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-            self.latency_us_max.fetch_max(took, Ordering::Relaxed);
-            match done {
+
+            let key = self.key(client, sequence % self.load.keys);
+            let mut value = value_bytes(&mut rng, self.load.value_size.max(SEQUENCE_BYTES));
+            value[..SEQUENCE_BYTES].copy_from_slice(&sequence.to_le_bytes());
+            self.record_write(&key, |last_write| last_write.attempted = sequence);
+
+            let started_at = SystemClock.monotonic();
+            let result = self.cluster.put(&key, value).await;
+            let latency = SystemClock.monotonic() - started_at;
+            let latency_us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
+            self.latency_us_max.fetch_max(latency_us, Ordering::Relaxed);
+
+            match result {
                 Ok(()) => {
-                    self.record_write(&key, |written| written.acknowledged = number);
+                    self.record_write(&key, |last_write| last_write.acknowledged = sequence);
                     self.acknowledged.fetch_add(1, Ordering::Relaxed);
                 }
                 Err(_) => {
@@ -196,9 +223,9 @@ impl Shared {
         change(self.last_writes.lock().entry(key.clone()).or_default());
     }
 
-    /// Sixteen hexadecimal digits: spread over all regions.
+    /// Returns a client's key `number`. It is a hash in sixteen hex digits, so that keys spread over all regions.
     fn key(&self, client: u64, number: u64) -> Bytes {
-        let mixed = splitmix64(splitmix64(self.seed ^ client << 48) ^ number);
-        Bytes::from(format!("{mixed:016x}"))
+        let hash = splitmix64(splitmix64(self.seed ^ (client << 48)) ^ number);
+        Bytes::from(format!("{hash:016x}"))
     }
 }

@@ -1,5 +1,5 @@
 //! The cluster of a demo: schedulers and stores under a [`Supervisor`]. Each is a process of this same program, so that
-//! a demo can kill it with SIGKILL. Checked by
+//! a demo can kill it with SIGKILL. No process or file outlives the demo. Checked by
 //! `q_leaves_the_terminal_as_it_was_and_nothing_behind`.
 
 use std::ffi::OsString;
@@ -15,12 +15,14 @@ pub(super) const REPLICAS: usize = 3;
 const PORTS: Range<u16> = 10_000..20_000;
 const CONFIG_FILE: &str = "skerry.toml";
 
+/// The processes of a demo. Dropping this kills them and removes their data.
 pub(super) struct DemoCluster {
-    /// Their addresses.
+    /// The addresses of the schedulers.
     schedulers: Vec<String>,
+    /// The address of each store's etcd API.
     etcd_addresses: Vec<String>,
     servers: Vec<Server>,
-    /// Assigned to servers, which may not be listening.
+    /// The ports assigned so far. They may look free, because their servers may not be listening.
     ports: Vec<u16>,
     supervisor: Supervisor,
 }
@@ -49,13 +51,16 @@ impl DemoCluster {
             ports: Vec::new(),
             supervisor,
         };
+
+        // Each scheduler is given the addresses of all, so assign them before starting any.
         cluster.schedulers =
             (0..schedulers).map(|_| cluster.free_address()).collect::<Result<_>>()?;
-        let all = cluster.schedulers.join(",");
+        let members = cluster.schedulers.join(",");
         for (address, number) in cluster.schedulers().iter().zip(1..) {
-            let words = ["scheduler", "--addr", address, "--join", &all];
-            cluster.add(format!("scheduler-{number}"), address, &words)?;
+            let args = ["scheduler", "--addr", address, "--join", &members];
+            cluster.add(format!("scheduler-{number}"), address, &args)?;
         }
+
         for _ in 0..stores {
             cluster.add_store()?;
         }
@@ -67,19 +72,26 @@ impl DemoCluster {
         let address = self.free_address()?;
         let status = self.free_address()?;
         let etcd = self.free_address()?;
-        let scheduler = &self.schedulers.join(",");
-        let words =
-            ["server", "--addr", &address, "--status-addr", &status, "--scheduler-addr", scheduler];
-        let number = self.servers.len() - self.schedulers.len() + 1;
-        self.add(
-            format!("store-{number}"),
+        let schedulers = self.schedulers.join(",");
+        let args = [
+            "server",
+            "--addr",
             &address,
-            &[&words[..], &["--etcd-addr", &etcd]].concat(),
-        )?;
+            "--status-addr",
+            &status,
+            "--scheduler-addr",
+            &schedulers,
+            "--etcd-addr",
+            &etcd,
+        ];
+
+        let number = self.servers.len() - self.schedulers.len() + 1;
+        self.add(format!("store-{number}"), &address, &args)?;
         self.etcd_addresses.push(etcd);
         Ok(address)
     }
 
+    /// Registers and starts a server. The flags that all servers share are appended to `args`.
     fn add(&mut self, name: String, address: &str, args: &[&str]) -> Result<()> {
         let scratch = self.supervisor.directory();
         let mut args: Vec<_> =
@@ -87,13 +99,14 @@ impl DemoCluster {
         args.extend(["--config".into(), scratch.join(CONFIG_FILE).into_os_string()]);
         args.extend(["--data-dir".into(), scratch.join(&name).into_os_string()]);
         args.extend(security::scratch_cert_flags(scratch));
+
         self.servers.push(Server { name, address: address.to_string(), args });
         self.start_server(address)
     }
 
     /// Kills the process at `address` with SIGKILL.
     pub(super) fn kill(&mut self, address: &str) {
-        for server in self.servers.iter().filter(|it| it.address == address) {
+        for server in self.servers.iter().filter(|server| server.address == address) {
             self.supervisor.kill(&server.name);
         }
     }
@@ -101,11 +114,13 @@ impl DemoCluster {
     /// Starts the process at `address`, on its data if it has run before.
     pub(super) fn start_server(&mut self, address: &str) -> Result<()> {
         let program = std::env::current_exe().map_err(start_error)?;
-        let mut found = self.servers.iter().filter(|it| it.address == address);
-        found.try_for_each(|it| self.supervisor.start(&it.name, program.as_os_str(), &it.args))
+        for server in self.servers.iter().filter(|server| server.address == address) {
+            self.supervisor.start(&server.name, program.as_os_str(), &server.args)?;
+        }
+        Ok(())
     }
 
-    /// Where the first scheduler listens.
+    /// The address of the first scheduler.
     pub(super) fn scheduler(&self) -> &str {
         &self.schedulers[0]
     }
@@ -123,6 +138,7 @@ impl DemoCluster {
         self.servers.iter().try_for_each(|server| self.supervisor.check_running(&server.name))
     }
 
+    /// Assigns an unused port, and returns its loopback address.
     fn free_address(&mut self) -> Result<String> {
         let port = free_ports(PORTS, 1, |port| self.ports.contains(&port))?;
         self.ports.push(port);
@@ -131,5 +147,5 @@ impl DemoCluster {
 }
 
 fn start_error(error: std::io::Error) -> Error {
-    Error(format!("the cluster of the demo cannot be started: {error}"))
+    Error(format!("cannot start the demo cluster: {error}"))
 }

@@ -15,10 +15,12 @@ use skerry_scheduler::state::stores::Liveness;
 use crate::error::Result;
 use crate::http::HttpClient;
 
-/// How long finished operators are shown, and (below) how many at most.
+/// How long a finished operator stays on display.
 const FINISHED_OPERATOR_SECONDS: u64 = 20;
+/// The maximum number of finished operators on display.
 const FINISHED_OPERATORS_MAX: usize = 32;
 
+/// The cluster's state at one poll.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct ClusterView {
     /// Sorted by id.
@@ -43,12 +45,13 @@ pub(super) struct Store {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Region {
     pub(super) id: u64,
-    /// In hexadecimal.
+    /// The inclusive start of the region's range, in hexadecimal.
     pub(super) start_key: String,
+    /// The exclusive end of the region's range, in hexadecimal.
     pub(super) end_key: String,
     pub(super) conf_ver: u64,
     pub(super) version: u64,
-    /// The store that leads it.
+    /// The id of the store that has the region's leader.
     pub(super) leader: Option<u64>,
     /// Sorted by store.
     pub(super) replicas: Vec<Replica>,
@@ -70,6 +73,7 @@ pub(super) enum ReplicaState {
     Lost,
 }
 
+/// A sequence of steps by which the scheduler changes one region, for example to move a replica.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Operator {
     pub(super) region: u64,
@@ -81,6 +85,7 @@ pub(super) struct Operator {
     pub(super) outcome: Option<String>,
 }
 
+/// The last decision of one of the scheduler's balancers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Balancer {
     pub(super) name: String,
@@ -90,20 +95,22 @@ pub(super) struct Balancer {
 }
 
 impl ClusterView {
+    /// Fetches the current state from the scheduler's HTTP API.
     pub(super) async fn poll(http: &HttpClient) -> Result<ClusterView> {
         let stores = http.all_stores().await?;
         let regions: RegionList = http.get(paths::REGIONS).await?;
         let operators: Vec<OperatorInfo> =
             http.get(&format!("{}?object=true", paths::OPERATORS)).await?;
         let since = (SystemClock.wall_ms() / 1_000).saturating_sub(FINISHED_OPERATOR_SECONDS);
-        let ended: Vec<FinishedOperatorInfo> =
+        let finished: Vec<FinishedOperatorInfo> =
             http.get(&format!("{}?object=true&from={since}", paths::OPERATOR_RECORDS)).await?;
         let balancers: Vec<BalancerDiagnosis> = http.get(paths::BALANCER_DIAGNOSTICS).await?;
+
         let mut view = ClusterView {
             stores: stores.into_iter().map(convert_store).collect(),
             regions: regions.regions.into_iter().map(convert_region).collect(),
             operators: operators.into_iter().map(convert_operator).collect(),
-            finished_operators: ended.into_iter().map(convert_finished_operator).collect(),
+            finished_operators: finished.into_iter().map(convert_finished_operator).collect(),
             balancers: balancers.into_iter().map(convert_balancer).collect(),
         };
         view.finished_operators.reverse();
@@ -114,22 +121,24 @@ impl ClusterView {
 
     /// Marks replicas on disconnected stores as lost, even if their leaders have not noticed yet.
     pub(super) fn mark_lost(&mut self) {
-        let is_silent =
+        let is_unreachable =
             |store: &&Store| matches!(store.state, Liveness::Disconnected | Liveness::Down);
-        let silent: Vec<u64> = self.stores.iter().filter(is_silent).map(|it| it.id).collect();
+        let unreachable_stores: Vec<u64> =
+            self.stores.iter().filter(is_unreachable).map(|store| store.id).collect();
+
         for replica in self.regions.iter_mut().flat_map(|region| &mut region.replicas) {
-            if silent.contains(&replica.store) {
+            if unreachable_stores.contains(&replica.store) {
                 replica.state = ReplicaState::Lost;
             }
         }
     }
 
-    /// Regions that a store leads.
+    /// Counts the regions whose leader is on `store`.
     pub(super) fn leader_count(&self, store: u64) -> usize {
         self.regions.iter().filter(|region| region.leader == Some(store)).count()
     }
 
-    /// Regions that have a replica on a store.
+    /// Counts the regions that have a replica on `store`.
     pub(super) fn replica_count(&self, store: u64) -> usize {
         self.regions.iter().filter(|region| region.replica(store).is_some()).count()
     }
@@ -140,46 +149,56 @@ impl ClusterView {
 
     /// Counts the regions that have a leader and exactly `replicas` replicas, all caught up.
     pub(super) fn healthy_region_count(&self, replicas: usize) -> usize {
-        let is_well = |replica: &Replica| {
+        let is_caught_up = |replica: &Replica| {
             matches!(replica.state, ReplicaState::Leader | ReplicaState::Follower)
         };
-        let is_whole = |region: &&Region| {
+        let is_healthy = |region: &&Region| {
             region.replicas.len() == replicas
-                && region.replicas.iter().all(is_well)
+                && region.replicas.iter().all(is_caught_up)
                 && region.replicas.iter().any(|replica| replica.state == ReplicaState::Leader)
         };
-        self.regions.iter().filter(is_whole).count()
+        self.regions.iter().filter(is_healthy).count()
     }
 
     /// Returns the difference between the highest and lowest `count` among the stores that are up.
     pub(super) fn imbalance(&self, count: impl Fn(&ClusterView, u64) -> usize) -> usize {
         let counts: Vec<usize> = self.up_stores().map(|store| count(self, store.id)).collect();
-        let most = counts.iter().max().copied().unwrap_or(0);
-        most - counts.iter().min().copied().unwrap_or(0)
+        let highest = counts.iter().max().copied().unwrap_or(0);
+        let lowest = counts.iter().min().copied().unwrap_or(0);
+        highest - lowest
     }
 
     pub(super) fn json(&self) -> Value {
-        let store = |store: &Store| {
+        let store_json = |store: &Store| {
             json!({
-                "id": store.id, "address": store.address, "state": store.state,
-                "leaders": self.leader_count(store.id), "replicas": self.replica_count(store.id),
+                "id": store.id,
+                "address": store.address,
+                "state": store.state,
+                "leaders": self.leader_count(store.id),
+                "replicas": self.replica_count(store.id),
             })
         };
-        let region = |region: &Region| {
+        let region_json = |region: &Region| {
             json!({
-                "id": region.id, "start_key": region.start_key, "end_key": region.end_key,
-                "conf_ver": region.conf_ver, "version": region.version, "leader_store": region.leader,
+                "id": region.id,
+                "start_key": region.start_key,
+                "end_key": region.end_key,
+                "conf_ver": region.conf_ver,
+                "version": region.version,
+                "leader_store": region.leader,
                 "stores": region.replicas.iter().map(|replica| replica.store).collect::<Vec<_>>(),
             })
         };
+
         json!({
-            "stores": self.stores.iter().map(store).collect::<Vec<_>>(),
-            "regions": self.regions.iter().map(region).collect::<Vec<_>>(),
+            "stores": self.stores.iter().map(store_json).collect::<Vec<_>>(),
+            "regions": self.regions.iter().map(region_json).collect::<Vec<_>>(),
         })
     }
 }
 
 impl Region {
+    /// Returns the region's replica on `store`, if it has one.
     pub(super) fn replica(&self, store: u64) -> Option<&Replica> {
         self.replicas.iter().find(|replica| replica.store == store)
     }
@@ -187,63 +206,63 @@ impl Region {
 
 // ---- Parsing responses ------------------------------------------------------------------------------
 
-fn convert_store(found: StoreInfo) -> Store {
-    let store = found.store;
+fn convert_store(info: StoreInfo) -> Store {
+    let store = info.store;
     Store { id: store.id, address: store.address, state: store.state_name }
 }
 
-fn convert_region(found: RegionInfo) -> Region {
-    let leader = found.leader_store();
-    let is_down = |id| found.down_peers.iter().any(|down| down.peer.id == id);
-    let is_pending = |id| found.pending_peers.iter().any(|peer| peer.id == id);
-    let replica = |peer: PeerInfo| {
+fn convert_region(info: RegionInfo) -> Region {
+    let leader = info.leader_store();
+    let is_down = |id| info.down_peers.iter().any(|down| down.peer.id == id);
+    let is_pending = |id| info.pending_peers.iter().any(|peer| peer.id == id);
+    let convert_peer = |peer: PeerInfo| {
         let id = peer.id;
         let store = peer.store_id;
-        let has_vote = ["Voter", "IncomingVoter"].contains(&&peer.role_name[..]);
+        let is_voter = matches!(&peer.role_name[..], "Voter" | "IncomingVoter");
         let state = if leader == Some(store) {
             ReplicaState::Leader
         } else if is_down(id) {
             ReplicaState::Lost
-        } else if is_pending(id) || !has_vote {
+        } else if is_pending(id) || !is_voter {
             ReplicaState::CatchingUp
         } else {
             ReplicaState::Follower
         };
         Replica { store, state }
     };
-    let mut replicas: Vec<Replica> = found.peers.into_iter().map(replica).collect();
+
+    let mut replicas: Vec<Replica> = info.peers.into_iter().map(convert_peer).collect();
     replicas.sort_by_key(|replica| replica.store);
     Region {
-        id: found.id,
-        start_key: found.start_key,
-        end_key: found.end_key,
-        conf_ver: found.epoch.conf_ver,
-        version: found.epoch.version,
+        id: info.id,
+        start_key: info.start_key,
+        end_key: info.end_key,
+        conf_ver: info.epoch.conf_ver,
+        version: info.epoch.version,
         leader,
         replicas,
     }
 }
 
-fn convert_operator(found: OperatorInfo) -> Operator {
+fn convert_operator(info: OperatorInfo) -> Operator {
     Operator {
-        region: found.region_id,
-        name: found.desc,
-        reason: found.why,
-        steps: found.steps,
-        completed_steps: found.done,
+        region: info.region_id,
+        name: info.desc,
+        reason: info.why,
+        steps: info.steps,
+        completed_steps: info.done,
         outcome: None,
     }
 }
 
-fn convert_finished_operator(found: FinishedOperatorInfo) -> Operator {
-    Operator { outcome: Some(found.ending), ..convert_operator(found.operator) }
+fn convert_finished_operator(info: FinishedOperatorInfo) -> Operator {
+    Operator { outcome: Some(info.ending), ..convert_operator(info.operator) }
 }
 
-fn convert_balancer(found: BalancerDiagnosis) -> Balancer {
-    let name = found.name;
+fn convert_balancer(diagnosis: BalancerDiagnosis) -> Balancer {
     Balancer {
-        name: name.trim_end_matches("-scheduler").to_string(),
-        summary: found.summary,
-        blocked_reason: found.reasons.into_iter().next(),
+        name: diagnosis.name.trim_end_matches("-scheduler").to_string(),
+        summary: diagnosis.summary,
+        blocked_reason: diagnosis.reasons.into_iter().next(),
     }
 }

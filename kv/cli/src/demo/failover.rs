@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use super::balance::{is_fully_replicated, prepare_cluster};
+use super::balance::{is_fully_replicated, is_healthy, prepare_cluster};
 use super::clients::ClientLoad;
 use super::cluster_view::{ClusterView, Store};
 use super::runner::{DemoRunner, StopReason};
@@ -31,74 +31,76 @@ pub(super) const LOAD: ClientLoad = ClientLoad {
 /// How long clients write before the kill, and after it.
 pub(super) const WRITE_DURATION: Duration = Duration::from_secs(3);
 
-pub(super) async fn run(director: &mut DemoRunner, stores: u16) -> Result<String, StopReason> {
+/// Runs the demo and returns its summary.
+pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, StopReason> {
     let stores = usize::from(stores);
-    prepare_cluster(director, stores, REGIONS_PER_STORE * stores).await?;
-    director.set_caption("clients write to all regions");
-    director.start_clients(LOAD).await?;
-    director.run_until(|_, count| count.acknowledged > 0).await?;
-    director.reset_latency_max();
-    director.run_for(WRITE_DURATION).await?;
-    let calm = director.client_stats();
+    prepare_cluster(runner, stores, REGIONS_PER_STORE * stores).await?;
 
-    let victim = store_with_most_leaders(director.view(), director.seed());
-    let led = director.view().leader_count(victim.id);
-    director.set_caption(format!(
-        "store {}, which leads {led} regions, is killed; the others elect new leaders",
+    runner.set_caption("clients write to all regions");
+    runner.start_clients(LOAD).await?;
+    runner.run_until(|_, stats| stats.acknowledged > 0).await?;
+    // The baseline latency should not include the clients' start.
+    runner.reset_latency_max();
+    runner.run_for(WRITE_DURATION).await?;
+    let stats_before = runner.client_stats();
+
+    let victim = store_with_most_leaders(runner.view(), runner.seed());
+    let victim_leaders = runner.view().leader_count(victim.id);
+    runner.set_caption(format!(
+        "store {}, which leads {victim_leaders} regions, is killed; the others elect new leaders",
         victim.id
     ));
-    director.reset_latency_max();
-    director.cluster().kill(&victim.address);
-    let electing = director
+    runner.reset_latency_max();
+    runner.cluster().kill(&victim.address);
+    let election_time = runner
         .run_until(|view, _| view.leader_count(victim.id) == 0 && view.up_stores().count() < stores)
         .await?;
-    director.set_caption("clients have found the new leaders and go on");
-    director.run_for(WRITE_DURATION).await?;
-    let gap = director.client_stats();
+    runner.set_caption("clients have found the new leaders and continue");
+    runner.run_for(WRITE_DURATION).await?;
+    let stats_after = runner.client_stats();
 
-    director.set_caption(format!("store {} is started again and catches up", victim.id));
-    director.cluster().start_server(&victim.address)?;
-    let catching_up = director
-        .run_until(|view, _| view.up_stores().count() == stores && is_fully_replicated(view))
-        .await?;
-    director.set_caption("every key that was acknowledged is read back");
-    let check = director.stop_and_verify().await?;
-    director.set_caption("the writing has stopped; the scheduler spreads the leaders again");
-    director.run_until_quiet(is_fully_replicated).await?;
+    runner.set_caption(format!("store {} is started again and catches up", victim.id));
+    runner.cluster().start_server(&victim.address)?;
+    let catch_up_time = runner.run_until(|view, _| is_healthy(view, stores)).await?;
 
-    director.record_result("killed_store", victim.id);
-    director.record_result("regions_led_by_killed", led);
-    director.record_result("longest_wait_before_ms", milliseconds(calm.latency_max));
-    director.record_result("gap_ms", milliseconds(gap.latency_max));
-    director.record_result("acknowledged_before", calm.acknowledged);
-    director.record_result(
-        "acknowledged_after",
-        director.client_stats().acknowledged - calm.acknowledged,
-    );
-    director.record_result("catching_up_seconds", catching_up.as_secs_f64());
+    runner.set_caption("reading back every acknowledged write");
+    let verification = runner.stop_and_verify().await?;
+    runner.set_caption("writes have stopped; the scheduler rebalances the leaders");
+    runner.run_until_quiet(is_fully_replicated).await?;
+
+    let acknowledged_after = runner.client_stats().acknowledged - stats_before.acknowledged;
+    runner.record_result("killed_store", victim.id);
+    runner.record_result("regions_led_by_killed", victim_leaders);
+    runner.record_result("longest_wait_before_ms", milliseconds(stats_before.latency_max));
+    runner.record_result("gap_ms", milliseconds(stats_after.latency_max));
+    runner.record_result("acknowledged_before", stats_before.acknowledged);
+    runner.record_result("acknowledged_after", acknowledged_after);
+    runner.record_result("catching_up_seconds", catch_up_time.as_secs_f64());
+
     Ok(format!(
-        "{} writes were acknowledged before store {} was killed, {} after. The unluckiest waited {} ms (before: \
-         {} ms); the scheduler saw new leaders of its {led} regions after {:.1} s. {} keys read back, lost: {}",
-        calm.acknowledged,
+        "{} writes were acknowledged before store {} was killed, {acknowledged_after} after. The slowest took {} ms \
+         (before: {} ms); the scheduler saw new leaders of its {victim_leaders} regions after {:.1} s. \
+         {} keys read back, lost: {}",
+        stats_before.acknowledged,
         victim.id,
-        director.client_stats().acknowledged - calm.acknowledged,
-        milliseconds(gap.latency_max),
-        milliseconds(calm.latency_max),
-        electing.as_secs_f64(),
-        check.keys,
-        check.lost
+        milliseconds(stats_after.latency_max),
+        milliseconds(stats_before.latency_max),
+        election_time.as_secs_f64(),
+        verification.keys,
+        verification.lost
     ))
 }
 
 /// Returns the store with the most leaders. The seed breaks ties.
 fn store_with_most_leaders(view: &ClusterView, seed: u64) -> Store {
-    let most = view.stores.iter().map(|store| view.leader_count(store.id)).max().unwrap_or(0);
+    let leaders_max =
+        view.stores.iter().map(|store| view.leader_count(store.id)).max().unwrap_or(0);
     let mut candidates: Vec<_> =
-        view.stores.iter().filter(|store| view.leader_count(store.id) == most).collect();
-    let place = seed as usize % candidates.len();
-    candidates.swap_remove(place).clone()
+        view.stores.iter().filter(|store| view.leader_count(store.id) == leaders_max).collect();
+    let index = seed as usize % candidates.len();
+    candidates.swap_remove(index).clone()
 }
 
-pub(super) fn milliseconds(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+pub(super) fn milliseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

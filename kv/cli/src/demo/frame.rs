@@ -4,7 +4,7 @@
 //!   the demo's title and the caption of the current step
 //!   stores    a line each: its state, and bars for its leaders and replicas
 //!   regions   a line per store and a column per region, in key order
-//!   scheduler what is being done and why, what the balancers say, what was done
+//!   scheduler running operators and their reasons, balancer decisions, finished operators
 //!   clients   writes, their rate, the longest wait
 //! ```
 //!
@@ -23,11 +23,20 @@ use skerry_scheduler::state::stores::Liveness;
 use super::clients::ClientStats;
 use super::cluster_view::{ClusterView, Operator, Region, ReplicaState, Store};
 
+/// The lines or columns that a panel's border takes, on both sides together.
+const BORDER: u16 = 2;
+/// The height of a panel with one line of content.
+const ONE_LINE_PANEL: u16 = 1 + BORDER;
+/// The lines reserved for the scheduler panel, however many regions there are.
+const SCHEDULER_HEIGHT: u16 = 4;
+const LEGEND_HEIGHT: u16 = 1;
+/// Width reserved for a store's state, and for each of its labelled counts.
+const FIELD_WIDTH: usize = 14;
 /// Width of the store name column.
 const NAME_WIDTH: usize = 12;
 /// Maximum columns per region.
 const REGION_WIDTH_MAX: usize = 4;
-/// Assigned to stores round-robin.
+/// The colours that are assigned to stores, round-robin.
 const COLOURS: [Color; 6] =
     [Color::Cyan, Color::Green, Color::Magenta, Color::Yellow, Color::Blue, Color::LightRed];
 /// Bar heights, from empty to full.
@@ -47,41 +56,49 @@ pub(super) struct Scene {
     pub(super) client_stats: Option<ClientStats>,
 }
 
+/// Draws the whole scene into `frame`.
 pub(super) fn draw(frame: &mut Frame, scene: &Scene) {
     let view = &scene.view;
     let area = frame.area();
-    let inner = usize::from(area.width.saturating_sub(2));
-    let stores = rows(view.stores.len().max(1));
-    let clients = if scene.client_stats.is_some() { 3 } else { 0 };
-    // Reserve four lines for the scheduler panel, however many regions there are.
-    let taken = 3 + stores + 2 + clients + 6 + 1;
-    let space = usize::from(area.height.saturating_sub(taken));
-    let bands = RegionLayout::new(view, inner.saturating_sub(NAME_WIDTH), space);
-    let [head, of_stores, of_regions, of_scheduler, of_clients, foot] = Layout::vertical([
-        Constraint::Length(3),
-        Constraint::Length(stores + 2),
-        Constraint::Length(rows(bands.height()) + 2),
-        Constraint::Min(3),
-        Constraint::Length(clients),
-        Constraint::Length(1),
-    ])
-    .areas(area);
-    frame.render_widget(heading(scene), head);
-    frame.render_widget(panel("stores".to_string(), store_lines(view, inner)), of_stores);
-    frame.render_widget(panel(bands.title(), bands.lines(view)), of_regions);
-    let lines = scheduler_lines(view, usize::from(of_scheduler.height.saturating_sub(2)));
-    frame.render_widget(panel("scheduler: what and why".to_string(), lines), of_scheduler);
-    if let Some(count) = &scene.client_stats {
+    let inner_width = usize::from(area.width.saturating_sub(BORDER));
+    let stores_height = to_height(view.stores.len().max(1)) + BORDER;
+    let clients_height = if scene.client_stats.is_some() { ONE_LINE_PANEL } else { 0 };
+
+    // The regions get the lines that remain after the other panels and their own border.
+    let reserved_height =
+        ONE_LINE_PANEL + stores_height + BORDER + SCHEDULER_HEIGHT + clients_height + LEGEND_HEIGHT;
+    let free_height = usize::from(area.height.saturating_sub(reserved_height));
+    let region_layout =
+        RegionLayout::new(view, inner_width.saturating_sub(NAME_WIDTH), free_height);
+
+    let [heading_area, stores_area, regions_area, scheduler_area, clients_area, legend_area] =
+        Layout::vertical([
+            Constraint::Length(ONE_LINE_PANEL),
+            Constraint::Length(stores_height),
+            Constraint::Length(to_height(region_layout.height()) + BORDER),
+            Constraint::Min(ONE_LINE_PANEL),
+            Constraint::Length(clients_height),
+            Constraint::Length(LEGEND_HEIGHT),
+        ])
+        .areas(area);
+
+    frame.render_widget(heading(scene), heading_area);
+    frame.render_widget(panel("stores".to_string(), store_lines(view, inner_width)), stores_area);
+    frame.render_widget(panel(region_layout.title(), region_layout.lines(view)), regions_area);
+    let lines = scheduler_lines(view, usize::from(scheduler_area.height.saturating_sub(BORDER)));
+    frame.render_widget(panel("scheduler: what and why".to_string(), lines), scheduler_area);
+    if let Some(stats) = &scene.client_stats {
         frame.render_widget(
-            panel("clients".to_string(), vec![client_stats_line(count, inner)]),
-            of_clients,
+            panel("clients".to_string(), vec![client_stats_line(stats, inner_width)]),
+            clients_area,
         );
     }
-    frame.render_widget(legend(), foot);
+    frame.render_widget(legend(), legend_area);
 }
 
-fn rows(count: usize) -> u16 {
-    u16::try_from(count).unwrap_or(u16::MAX - 4)
+/// Converts a line count to a height. An oversized count becomes a height to which borders can still be added.
+fn to_height(lines: usize) -> u16 {
+    u16::try_from(lines).unwrap_or(u16::MAX - 2 * BORDER)
 }
 
 fn panel(title: String, lines: Vec<Line<'static>>) -> Paragraph<'static> {
@@ -92,8 +109,9 @@ fn panel(title: String, lines: Vec<Line<'static>>) -> Paragraph<'static> {
     Paragraph::new(lines).block(block)
 }
 
+/// Returns the top panel, with the demo's title, seed, elapsed time and caption.
 fn heading(scene: &Scene) -> Paragraph<'static> {
-    let clock = format!(" seed {} · {} ", scene.seed, format_elapsed(scene.elapsed));
+    let seed_and_time = format!(" seed {} · {} ", scene.seed, format_elapsed(scene.elapsed));
     let block = Block::bordered()
         .border_type(BorderType::Rounded)
         .border_style(Style::new().fg(Color::Cyan))
@@ -101,9 +119,10 @@ fn heading(scene: &Scene) -> Paragraph<'static> {
             format!(" skerry demo {} ", scene.title),
             Style::new().fg(Color::Cyan).add_modifier(Modifier::BOLD),
         ))
-        .title(Line::from(clock).right_aligned());
-    let act = Style::new().add_modifier(Modifier::BOLD);
-    Paragraph::new(Line::from(vec![Span::from("▶ "), Span::styled(scene.caption.clone(), act)]))
+        .title(Line::from(seed_and_time).right_aligned());
+
+    let bold = Style::new().add_modifier(Modifier::BOLD);
+    Paragraph::new(Line::from(vec![Span::from("▶ "), Span::styled(scene.caption.clone(), bold)]))
         .block(block)
 }
 
@@ -112,13 +131,14 @@ fn legend() -> Line<'static> {
     Line::styled(" █ leads  ▒ follows  ░ is catching up  × is lost      q ends", dim)
 }
 
-fn format_elapsed(passed: Duration) -> String {
-    format!("{:02}:{:02}", passed.as_secs() / 60, passed.as_secs() % 60)
+fn format_elapsed(elapsed: Duration) -> String {
+    format!("{:02}:{:02}", elapsed.as_secs() / 60, elapsed.as_secs() % 60)
 }
 
+/// Returns the colour that identifies `store` in all panels.
 fn colour(view: &ClusterView, store: u64) -> Color {
-    let place = view.stores.iter().position(|it| it.id == store).unwrap_or(0);
-    COLOURS[place % COLOURS.len()]
+    let index = view.stores.iter().position(|candidate| candidate.id == store).unwrap_or(0);
+    COLOURS[index % COLOURS.len()]
 }
 
 fn state_style(state: Liveness) -> Style {
@@ -132,18 +152,21 @@ fn state_style(state: Liveness) -> Style {
 
 // ---- Stores -----------------------------------------------------------------------------------------
 
+/// Returns one line per store. The bars are scaled to the store with the highest count.
 fn store_lines(view: &ClusterView, width: usize) -> Vec<Line<'static>> {
     if view.stores.is_empty() {
         return vec![Line::from(" none yet")];
     }
-    let most = |count: fn(&ClusterView, u64) -> usize| {
+
+    let highest = |count: fn(&ClusterView, u64) -> usize| {
         view.stores.iter().map(|store| count(view, store.id)).max().unwrap_or(0).max(1)
     };
-    let leaders_most = most(ClusterView::leader_count);
-    let replicas_most = most(ClusterView::replica_count);
+    let leaders_max = highest(ClusterView::leader_count);
+    let replicas_max = highest(ClusterView::replica_count);
     // Leave room for the name, the state and two labelled counts.
-    let bar_width = width.saturating_sub(NAME_WIDTH + 14 + 2 * 14) / 2;
-    let line = |store: &Store| {
+    let bar_width = width.saturating_sub(NAME_WIDTH + 3 * FIELD_WIDTH) / 2;
+
+    let store_line = |store: &Store| {
         let colour = colour(view, store.id);
         let leaders = view.leader_count(store.id);
         let replicas = view.replica_count(store.id);
@@ -152,12 +175,12 @@ fn store_lines(view: &ClusterView, width: usize) -> Vec<Line<'static>> {
             Span::styled("● ", state_style(store.state)),
             Span::styled(format!("{:<12}", store.state.to_string()), state_style(store.state)),
             Span::from(format!(" leads {leaders:>3} ")),
-            Span::styled(bar(leaders, leaders_most, bar_width), Style::new().fg(colour)),
+            Span::styled(bar(leaders, leaders_max, bar_width), Style::new().fg(colour)),
             Span::from(format!("  holds {replicas:>4} ")),
-            Span::styled(bar(replicas, replicas_most, bar_width), Style::new().fg(colour)),
+            Span::styled(bar(replicas, replicas_max, bar_width), Style::new().fg(colour)),
         ])
     };
-    view.stores.iter().map(line).collect()
+    view.stores.iter().map(store_line).collect()
 }
 
 fn store_label(view: &ClusterView, store: u64) -> Span<'static> {
@@ -165,11 +188,11 @@ fn store_label(view: &ClusterView, store: u64) -> Span<'static> {
     Span::styled(format!("{text:<NAME_WIDTH$}"), Style::new().fg(colour(view, store)))
 }
 
-/// Draws a bar with a resolution of an eighth of a column.
-fn bar(count: usize, most: usize, width: usize) -> String {
-    const PARTS: [&str; 8] = ["", "▏", "▎", "▍", "▌", "▋", "▊", "▉"];
-    let eighths = count * width * 8 / most.max(1);
-    let text = "█".repeat(eighths / 8) + PARTS[eighths % 8];
+/// Draws a bar that fills `width` when `count` is `count_max`, with a resolution of an eighth of a column.
+fn bar(count: usize, count_max: usize, width: usize) -> String {
+    const PARTIAL_BLOCKS: [&str; 8] = ["", "▏", "▎", "▍", "▌", "▋", "▊", "▉"];
+    let eighths = count * width * 8 / count_max.max(1);
+    let text = "█".repeat(eighths / 8) + PARTIAL_BLOCKS[eighths % 8];
     format!("{text:<width$}")
 }
 
@@ -185,15 +208,16 @@ struct RegionLayout {
 }
 
 impl RegionLayout {
-    /// For `width` columns and `height` lines.
+    /// Fits as many regions as possible into `width` columns and `height` lines.
     fn new(view: &ClusterView, width: usize, height: usize) -> RegionLayout {
         let regions = view.regions.len();
         let stores = view.stores.len();
         let region_width = (width / regions.max(1)).clamp(1, REGION_WIDTH_MAX);
         let per_band = (width / region_width).max(1);
+
         // A band has one line per store, and a blank line before the next band.
-        let fitting = ((height + 1) / (stores + 1)).max(1);
-        let bands = regions.div_ceil(per_band).clamp(1, fitting);
+        let bands_max = ((height + 1) / (stores + 1)).max(1);
+        let bands = regions.div_ceil(per_band).clamp(1, bands_max);
         RegionLayout { regions, stores, region_width, per_band, bands }
     }
 
@@ -202,11 +226,11 @@ impl RegionLayout {
     }
 
     fn title(&self) -> String {
-        let shown = self.regions.min(self.per_band * self.bands);
-        if shown == self.regions {
+        let visible = self.regions.min(self.per_band * self.bands);
+        if visible == self.regions {
             format!("{} regions, in the order of their keys", self.regions)
         } else {
-            format!("the first {shown} of {} regions, by their keys", self.regions)
+            format!("the first {visible} of {} regions, by their keys", self.regions)
         }
     }
 
@@ -214,6 +238,7 @@ impl RegionLayout {
         if view.regions.is_empty() {
             return vec![Line::from(" none yet")];
         }
+
         let mut lines = Vec::new();
         for band in view.regions.chunks(self.per_band).take(self.bands) {
             if !lines.is_empty() {
@@ -228,22 +253,24 @@ impl RegionLayout {
         lines
     }
 
+    /// Draws the state of the region's replica on `store`, or a dot if there is none.
     fn cell(&self, view: &ClusterView, region: &Region, store: u64) -> Span<'static> {
-        let own = Style::new().fg(colour(view, store));
+        let store_style = Style::new().fg(colour(view, store));
         let (symbol, style) = match region.replica(store).map(|replica| replica.state) {
-            Some(ReplicaState::Leader) => ("█", own),
-            Some(ReplicaState::Follower) => ("▒", own),
+            Some(ReplicaState::Leader) => ("█", store_style),
+            Some(ReplicaState::Follower) => ("▒", store_style),
             Some(ReplicaState::CatchingUp) => ("░", Style::new().fg(Color::White)),
             Some(ReplicaState::Lost) => ("×", Style::new().fg(Color::Red)),
             None => ("·", Style::new().fg(Color::DarkGray)),
         };
+
         // Leave a gap between regions if there is space.
         let gap = usize::from(self.region_width > 1);
-        let wide = match symbol {
+        let text = match symbol {
             "·" => symbol.to_string() + &" ".repeat(self.region_width - 1 - gap),
             symbol => symbol.repeat(self.region_width - gap),
         };
-        Span::styled(wide + &" ".repeat(gap), style)
+        Span::styled(text + &" ".repeat(gap), style)
     }
 }
 
@@ -253,80 +280,88 @@ impl RegionLayout {
 fn scheduler_lines(view: &ClusterView, height: usize) -> Vec<Line<'static>> {
     let mut lines: Vec<Line> = Vec::new();
     let running = view.operators.len();
-    let shown = running.min(height.div_ceil(2));
-    for operator in view.operators.iter().take(shown) {
+    let visible = running.min(height.div_ceil(2));
+    for operator in view.operators.iter().take(visible) {
         lines.push(operator_line("▶", Color::Yellow, operator));
     }
-    if running > shown {
-        lines.push(Line::from(format!(" … and {} more", running - shown)));
+    if running > visible {
+        lines.push(Line::from(format!(" … and {} more", running - visible)));
     }
+
     let dim = Style::new().fg(Color::DarkGray);
-    for balancer in view.balancers.iter().filter(|it| !it.summary.is_empty()) {
-        let obstacle =
-            balancer.blocked_reason.iter().map(|it| format!(" ({it})")).collect::<String>();
-        let text = format!(" ○ {}: {}{obstacle}", balancer.name, balancer.summary);
+    for balancer in view.balancers.iter().filter(|balancer| !balancer.summary.is_empty()) {
+        let blocked_reason = match &balancer.blocked_reason {
+            Some(reason) => format!(" ({reason})"),
+            None => String::new(),
+        };
+        let text = format!(" ○ {}: {}{blocked_reason}", balancer.name, balancer.summary);
         lines.push(Line::styled(text, dim));
     }
+
     for operator in &view.finished_operators {
         let is_done = operator.outcome.as_deref() == Some("done");
         let (mark, colour) = if is_done { ("✓", Color::Green) } else { ("✗", Color::Red) };
         lines.push(operator_line(mark, colour, operator));
     }
+
     lines.truncate(height);
     lines
 }
 
 fn operator_line(mark: &'static str, colour: Color, operator: &Operator) -> Line<'static> {
-    let all = operator.steps.len();
-    let now = match (&operator.outcome, operator.steps.get(operator.completed_steps)) {
-        (Some(ending), _) => ending.clone(),
+    let step_count = operator.steps.len();
+    let progress = match (&operator.outcome, operator.steps.get(operator.completed_steps)) {
+        (Some(outcome), _) => outcome.clone(),
         (None, step) => format!(
-            "{} ({} of {all} steps done)",
+            "{} ({} of {step_count} steps done)",
             step.map_or("ending", String::as_str),
             operator.completed_steps
         ),
     };
+
     Line::from(vec![
         Span::styled(format!(" {mark} "), Style::new().fg(colour)),
         Span::styled(
             format!("{} of region {}", operator.name, operator.region),
             Style::new().add_modifier(Modifier::BOLD),
         ),
-        Span::from(format!(", because {}: {now}", operator.reason)),
+        Span::from(format!(", because {}: {progress}", operator.reason)),
     ])
 }
 
 // ---- Clients ----------------------------------------------------------------------------------------
 
-fn client_stats_line(count: &ClientStats, width: usize) -> Line<'static> {
-    let rate = count.rates.last().copied().unwrap_or(0);
+/// Returns the clients' statistics, followed by as much of their recent throughput as fits into `width`.
+fn client_stats_line(stats: &ClientStats, width: usize) -> Line<'static> {
+    let rate = stats.rates.last().copied().unwrap_or(0);
     let mut text = format!(
         " {} writes acknowledged, {rate}/s, longest wait {} ms",
-        count.acknowledged,
-        count.latency_max.as_millis()
+        stats.acknowledged,
+        stats.latency_max.as_millis()
     );
-    if count.events > 0 {
-        text += &format!(", {} events", count.events);
+    if stats.events > 0 {
+        text += &format!(", {} events", stats.events);
     }
-    if count.failed > 0 {
-        text += &format!(", {} given up", count.failed);
+    if stats.failed > 0 {
+        text += &format!(", {} given up", stats.failed);
     }
-    if let Some(check) = count.verification {
-        text += &format!(", {} keys read back, lost: {}", check.keys, check.lost);
+    if let Some(verification) = stats.verification {
+        text += &format!(", {} keys read back, lost: {}", verification.keys, verification.lost);
     }
     text += "  ";
-    let space = width.saturating_sub(text.chars().count() + 1);
-    let from = count.rates.len().saturating_sub(space);
+
+    let sparkline_width = width.saturating_sub(text.chars().count() + 1);
+    let first_sample = stats.rates.len().saturating_sub(sparkline_width);
     Line::from(vec![
         Span::from(text),
-        Span::styled(sparkline(&count.rates[from..]), Style::new().fg(Color::Cyan)),
+        Span::styled(sparkline(&stats.rates[first_sample..]), Style::new().fg(Color::Cyan)),
     ])
 }
 
 /// Draws the rates as a sparkline.
 fn sparkline(rates: &[u64]) -> String {
-    let most = rates.iter().max().copied().unwrap_or(0).max(1);
-    let level = |rate: &u64| SPARKLINE_LEVELS[usize::try_from(rate * 8 / most).unwrap_or(8)];
+    let rate_max = rates.iter().max().copied().unwrap_or(0).max(1);
+    let level = |rate: &u64| SPARKLINE_LEVELS[usize::try_from(rate * 8 / rate_max).unwrap_or(8)];
     rates.iter().map(level).collect()
 }
 
@@ -335,7 +370,7 @@ fn sparkline(rates: &[u64]) -> String {
 /// Renders the scene as one line, for plain output.
 pub(super) fn status_line(scene: &Scene) -> String {
     let view = &scene.view;
-    let store = |store: &Store| {
+    let describe_store = |store: &Store| {
         let state = match store.state {
             Liveness::Up => String::new(),
             state => format!(" {}", state.to_string().to_lowercase()),
@@ -344,7 +379,7 @@ pub(super) fn status_line(scene: &Scene) -> String {
         let replicas = view.replica_count(store.id);
         format!("store {}{state} {leaders}/{replicas}", store.id)
     };
-    let stores: Vec<String> = view.stores.iter().map(store).collect();
+    let stores: Vec<String> = view.stores.iter().map(describe_store).collect();
     let mut text = format!(
         "{:>5.1} s  {} {}, leaders/replicas: {}",
         scene.elapsed.as_secs_f64(),
@@ -352,16 +387,14 @@ pub(super) fn status_line(scene: &Scene) -> String {
         if view.regions.len() == 1 { "region" } else { "regions" },
         stores.join(", ")
     );
-    let first = view.operators.first();
-    if let Some(first) = first {
+
+    if let Some(Operator { name, region, reason, .. }) = view.operators.first() {
         let count = view.operators.len();
-        let name = &first.name;
-        let why = &first.reason;
-        text += &format!("; {count} under way: {name} of region {}, because {why}", first.region);
+        text += &format!("; {count} under way: {name} of region {region}, because {reason}");
     }
-    if let Some(count) = &scene.client_stats {
-        let rate = count.rates.last().copied().unwrap_or(0);
-        text += &format!("; {} writes, {rate}/s", count.acknowledged);
+    if let Some(stats) = &scene.client_stats {
+        let rate = stats.rates.last().copied().unwrap_or(0);
+        text += &format!("; {} writes, {rate}/s", stats.acknowledged);
     }
     text
 }
@@ -441,11 +474,11 @@ mod tests {
     }
 
     #[derive(Default)]
-    struct Stand {
+    struct ScriptRunner {
         scene: Scene,
     }
 
-    impl Stand {
+    impl ScriptRunner {
         fn region(&mut self, id: u64, stores: &[String]) {
             let mut leader = None;
             let replica = |text: &String| {
@@ -463,6 +496,15 @@ mod tests {
             self.scene.view.regions.push(Region { id, leader, replicas, ..Region::default() });
         }
 
+        fn add_regions(&mut self, count: u64, stores: u64) {
+            for id in 0..count {
+                let store = |offset: u64| 1 + (id + offset) % stores;
+                let replicas =
+                    [format!("{}L", store(0)), store(1).to_string(), store(2).to_string()];
+                self.region(id, &replicas);
+            }
+        }
+
         fn draw(&self, width: u16, height: u16) -> String {
             let mut terminal = Terminal::new(TestBackend::new(width, height)).expect("in memory");
             terminal.draw(|frame| draw(frame, &self.scene)).expect("in memory");
@@ -475,7 +517,7 @@ mod tests {
         }
     }
 
-    impl goldenscript::Runner for Stand {
+    impl goldenscript::Runner for ScriptRunner {
         type Command = Command;
 
         fn run(
@@ -486,65 +528,53 @@ mod tests {
             let view = &mut self.scene.view;
             match command {
                 Command::Scene { title, seconds, act: caption } => {
-                    let elapsed = Duration::from_secs(*seconds);
-                    let title = title.clone();
-                    let caption = caption.clone();
-                    self.scene = Scene { title, caption, elapsed, seed: 7, ..Scene::default() };
+                    self.scene = Scene {
+                        title: title.clone(),
+                        caption: caption.clone(),
+                        elapsed: Duration::from_secs(*seconds),
+                        seed: 7,
+                        ..Scene::default()
+                    };
                 }
                 Command::Store { id, state } => {
-                    let id = *id;
-                    let state = state.clone();
-                    let state = serde_json::from_value(serde_json::Value::String(state))?;
-                    view.stores.push(Store { id, state, ..Store::default() });
+                    let state = serde_json::from_value(serde_json::Value::String(state.clone()))?;
+                    view.stores.push(Store { id: *id, state, ..Store::default() });
                 }
                 Command::Region { id, stores } => self.region(*id, stores),
-                Command::Regions { count, stores } => {
-                    for id in 0..*count {
-                        let store = |place: u64| 1 + (id + place) % stores;
-                        let held =
-                            [format!("{}L", store(0)), store(1).to_string(), store(2).to_string()];
-                        self.region(id, &held);
+                Command::Regions { count, stores } => self.add_regions(*count, *stores),
+                Command::Operator { region, name, why, done, ending, steps } => {
+                    let operator = Operator {
+                        region: *region,
+                        name: name.clone(),
+                        reason: why.clone(),
+                        steps: steps.clone(),
+                        completed_steps: *done,
+                        outcome: ending.clone(),
+                    };
+                    if ending.is_some() {
+                        view.finished_operators.push(operator);
+                    } else {
+                        view.operators.push(operator);
                     }
                 }
-                Command::Operator { region, name, why: reason, done, ending: outcome, steps } => {
-                    let outcome = outcome.clone();
-                    let list = if outcome.is_some() {
-                        &mut view.finished_operators
-                    } else {
-                        &mut view.operators
-                    };
-                    let name = name.clone();
-                    let reason = reason.clone();
-                    let steps = steps.clone();
-                    list.push(Operator {
-                        region: *region,
-                        name,
-                        reason,
-                        steps,
-                        completed_steps: *done,
-                        outcome,
+                Command::Balancer { name, summary, obstacle } => {
+                    view.balancers.push(Balancer {
+                        name: name.clone(),
+                        summary: summary.clone(),
+                        blocked_reason: obstacle.clone(),
                     });
                 }
-                Command::Balancer { name, summary, obstacle: blocked_reason } => {
-                    let name = name.clone();
-                    let summary = summary.clone();
-                    let blocked_reason = blocked_reason.clone();
-                    view.balancers.push(Balancer { name, summary, blocked_reason });
-                }
-                Command::Clients { acknowledged, longest: latency_max, rates } => {
-                    let latency_max = Duration::from_millis(*latency_max);
-                    let acknowledged = *acknowledged;
-                    let rates = rates.clone();
+                Command::Clients { acknowledged, longest, rates } => {
                     self.scene.client_stats = Some(ClientStats {
-                        acknowledged,
-                        latency_max,
-                        rates,
+                        acknowledged: *acknowledged,
+                        latency_max: Duration::from_millis(*longest),
+                        rates: rates.clone(),
                         ..ClientStats::default()
                     });
                 }
                 Command::Read { keys, lost } => {
-                    let count = self.scene.client_stats.as_mut().ok_or("there are no clients")?;
-                    count.verification = Some(Verification { keys: *keys, lost: *lost });
+                    let stats = self.scene.client_stats.as_mut().ok_or("there are no clients")?;
+                    stats.verification = Some(Verification { keys: *keys, lost: *lost });
                 }
                 Command::Draw { width, height } => return Ok(self.draw(*width, *height)),
                 Command::Line => return Ok(status_line(&self.scene) + "\n"),
@@ -556,7 +586,7 @@ mod tests {
     #[test]
     fn scripts() -> std::io::Result<()> {
         for script in ["balance", "failover", "split", "sizes"] {
-            goldenscript::run(&mut Stand::default(), format!("src/demo/scripts/{script}"))?;
+            goldenscript::run(&mut ScriptRunner::default(), format!("src/demo/scripts/{script}"))?;
         }
         Ok(())
     }

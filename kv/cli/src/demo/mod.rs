@@ -43,7 +43,7 @@ pub(super) struct Arguments {
     /// For failover: run three schedulers, and kill their leader instead of a store
     #[arg(long)]
     scheduler: bool,
-    /// Random seed; decides what clients write and, where any would do, which store dies
+    /// Random seed; decides what clients write, and which store is killed if there is a choice
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Run the cluster with mutual TLS
@@ -73,6 +73,7 @@ enum Scenario {
 }
 
 impl Scenario {
+    /// The server settings that the demo adds to [`COMMON_CONFIG`].
     fn config(self) -> &'static str {
         match self {
             Scenario::Split => split::CONFIG,
@@ -91,12 +92,14 @@ impl Scenario {
     }
 }
 
+/// Runs `skerry demo`.
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     let runtime = crate::process::build_runtime(0)?;
-    let shown = runtime.block_on(run_scenario(&arguments));
+    let result = runtime.block_on(run_scenario(&arguments));
+
     // By now the terminal is restored and the cluster stopped.
-    match shown {
-        Ok(words) => print_stdout(&words),
+    match result {
+        Ok(output) => print_stdout(&output),
         Err(StopReason::Quit) => {
             print_stdout("quit early; the cluster is stopped and its data removed\n")
         }
@@ -111,28 +114,32 @@ async fn run_scenario(arguments: &Arguments) -> std::result::Result<String, Stop
     if scheduler && !matches!(demo, Scenario::Failover) {
         return Err(Error("--scheduler applies only to the failover demo".to_string()).into());
     }
+
     let schedulers = if scheduler { scheduler_failover::SCHEDULERS } else { 1 };
     let config = [COMMON_CONFIG, demo.config()].concat();
     let screen = Screen::open(arguments.plain, arguments.json)?;
-    let mut director =
+    let mut runner =
         DemoRunner::start(demo.title(), seed, schedulers, stores, &config, tls, screen)?;
+
     let summary = match demo {
-        Scenario::Split => split::run(&mut director, stores).await?,
-        Scenario::Balance => balance::run(&mut director, stores).await?,
-        Scenario::Failover if scheduler => scheduler_failover::run(&mut director, stores).await?,
-        Scenario::Failover => failover::run(&mut director, stores).await?,
-        Scenario::Watch => watch::run(&mut director, stores).await?,
+        Scenario::Split => split::run(&mut runner, stores).await?,
+        Scenario::Balance => balance::run(&mut runner, stores).await?,
+        Scenario::Failover if scheduler => scheduler_failover::run(&mut runner, stores).await?,
+        Scenario::Failover => failover::run(&mut runner, stores).await?,
+        Scenario::Watch => watch::run(&mut runner, stores).await?,
     };
-    let words =
-        if arguments.json { format!("{}\n", director.json()) } else { format!("{summary}\n") };
+
+    let output =
+        if arguments.json { format!("{}\n", runner.json()) } else { format!("{summary}\n") };
     if !arguments.hold {
-        return Ok(words);
+        return Ok(output);
     }
+
     // In plain mode, print the summary now. In full-screen mode it must wait until the terminal is restored.
-    let is_printed = director.print_summary(&words);
-    director.set_caption("finished; the cluster runs until you quit");
-    match director.run_until_quit().await {
+    let is_printed = runner.print_summary(&output);
+    runner.set_caption("finished; the cluster runs until you quit");
+    match runner.run_until_quit().await {
         StopReason::Failed(error) => Err(StopReason::Failed(error)),
-        StopReason::Quit => Ok(if is_printed { String::new() } else { words }),
+        StopReason::Quit => Ok(if is_printed { String::new() } else { output }),
     }
 }

@@ -1,9 +1,9 @@
 //! Runs a demo: polls and displays the cluster ten times a second, until each step's condition holds.
 //!
-//! 1. [`DemoRunner::start`] starts the cluster and opens the screen.
-//! 2. A step has a caption and a condition. [`DemoRunner::run_until`] displays the cluster until the condition holds. On a
-//!    timeout the demo fails and reports the last state.
-//! 3. The user may quit at any time ([`StopReason::Quit`]). Dropping the director stops the cluster and restores the
+//! 1. [`DemoRunner::start`] starts the cluster and takes over the screen.
+//! 2. A step has a caption and a condition. [`DemoRunner::run_until`] displays the cluster until the condition holds.
+//!    On a timeout the demo fails and reports the last state.
+//! 3. The user may quit at any time ([`StopReason::Quit`]). Dropping the runner stops the cluster and restores the
 //!    terminal.
 
 use std::time::Duration;
@@ -48,6 +48,7 @@ impl From<Error> for StopReason {
     }
 }
 
+/// Owns a demo's cluster, clients and screen.
 pub(super) struct DemoRunner {
     // Dropped in this order: the clients, then the terminal, then the cluster.
     clients: Option<DemoClients>,
@@ -57,15 +58,16 @@ pub(super) struct DemoRunner {
     signals: Signals,
     scene: Scene,
     started_at: Duration,
-    /// The clients' final statistics, once they have stopped.
+    /// The statistics displayed while `clients` is `None`: their final ones, or those of a demo's own clients.
     last_stats: Option<ClientStats>,
     /// Results for the JSON summary.
     results: Map<String, Value>,
 }
 
+/// The signals that end a demo.
 struct Signals {
     stop: StopSignals,
-    /// The terminal is gone.
+    /// SIGHUP, which arrives when the terminal is closed.
     hangup: Signal,
 }
 
@@ -90,8 +92,9 @@ impl DemoRunner {
         screen: Screen,
     ) -> Result<DemoRunner> {
         let hangup = signal(SignalKind::hangup())
-            .map_err(|error| Error(format!("signals cannot be caught: {error}")))?;
+            .map_err(|error| Error(format!("cannot install the SIGHUP handler: {error}")))?;
         let signals = Signals { stop: StopSignals::install()?, hangup };
+
         let cluster = DemoCluster::start(schedulers, stores, config, has_tls)?;
         let http = http_client(cluster.schedulers());
         Ok(DemoRunner {
@@ -121,13 +124,14 @@ impl DemoRunner {
         self.scene.seed
     }
 
+    /// The clients' statistics at the last poll.
     pub(super) fn client_stats(&self) -> ClientStats {
         self.scene.client_stats.clone().or_else(|| self.last_stats.clone()).unwrap_or_default()
     }
 
     /// Displays the statistics of a demo's own clients.
-    pub(super) fn set_client_stats(&mut self, count: ClientStats) {
-        self.last_stats = Some(count);
+    pub(super) fn set_client_stats(&mut self, stats: ClientStats) {
+        self.last_stats = Some(stats);
     }
 
     /// Time since the demo began.
@@ -136,31 +140,32 @@ impl DemoRunner {
     }
 
     /// Records a result for the JSON summary.
-    pub(super) fn record_result(&mut self, name: &str, fact: impl Into<Value>) {
-        self.results.insert(name.to_string(), fact.into());
+    pub(super) fn record_result(&mut self, name: &str, value: impl Into<Value>) {
+        self.results.insert(name.to_string(), value.into());
     }
 
     /// Sets the caption of the current step.
-    pub(super) fn set_caption(&mut self, sentence: impl Into<String>) {
-        self.scene.caption = sentence.into();
+    pub(super) fn set_caption(&mut self, caption: impl Into<String>) {
+        self.scene.caption = caption.into();
     }
 
-    /// Displays the cluster until `holds`. Returns how long that took.
+    /// Displays the cluster until `condition` holds for a newly polled state. Returns how long that took.
     pub(super) async fn run_until(
         &mut self,
-        mut holds: impl FnMut(&ClusterView, &ClientStats) -> bool,
+        mut condition: impl FnMut(&ClusterView, &ClientStats) -> bool,
     ) -> std::result::Result<Duration, StopReason> {
-        let began = self.elapsed();
+        let started_at = self.elapsed();
         loop {
-            let seen = self.poll().await?;
-            let took = self.elapsed() - began;
-            let count = self.scene.client_stats.clone().unwrap_or_default();
-            if seen && holds(&self.scene.view, &count) {
-                return Ok(took);
+            let is_fresh = self.poll().await?;
+            let elapsed = self.elapsed() - started_at;
+            let stats = self.scene.client_stats.clone().unwrap_or_default();
+            if is_fresh && condition(&self.scene.view, &stats) {
+                return Ok(elapsed);
             }
-            if took > STEP_TIMEOUT {
+            if elapsed > STEP_TIMEOUT {
                 return Err(self.timeout_error());
             }
+
             tokio::select! {
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
                 () = self.signals.next() => return Err(StopReason::Quit),
@@ -168,38 +173,43 @@ impl DemoRunner {
         }
     }
 
+    /// Returns the error for a step that has timed out, with its caption and the last cluster state.
     pub(super) fn timeout_error(&self) -> StopReason {
-        let act = &self.scene.caption;
-        let seen = frame::status_line(&self.scene);
+        let caption = &self.scene.caption;
+        let status = frame::status_line(&self.scene);
         StopReason::Failed(Error(format!(
-            "timed out after {STEP_TIMEOUT:?}: {act}; last seen: {seen}"
+            "timed out after {STEP_TIMEOUT:?}: {caption}; last seen: {status}"
         )))
     }
 
-    /// Displays the cluster for `time`.
-    pub(super) async fn run_for(&mut self, time: Duration) -> std::result::Result<(), StopReason> {
-        let end = SystemClock.monotonic() + time;
-        self.run_until(|_, _| SystemClock.monotonic() >= end).await.map(drop)
+    /// Displays the cluster for `duration`.
+    pub(super) async fn run_for(
+        &mut self,
+        duration: Duration,
+    ) -> std::result::Result<(), StopReason> {
+        let end = SystemClock.monotonic() + duration;
+        self.run_until(|_, _| SystemClock.monotonic() >= end).await?;
+        Ok(())
     }
 
-    /// Displays the cluster until `holds` has been true, with no operator running, for [`QUIET_PERIOD`]. Returns how long that
-    /// took, excluding the quiet period.
+    /// Displays the cluster until `condition` has held, with no operator running, for [`QUIET_PERIOD`]. Returns how
+    /// long that took, excluding the quiet period.
     pub(super) async fn run_until_quiet(
         &mut self,
-        mut holds: impl FnMut(&ClusterView) -> bool,
+        mut condition: impl FnMut(&ClusterView) -> bool,
     ) -> std::result::Result<Duration, StopReason> {
         let mut quiet_since = None;
-        let took = self
+        let elapsed = self
             .run_until(|view, _| {
                 let now = SystemClock.monotonic();
-                if !view.operators.is_empty() || !holds(view) {
+                if !view.operators.is_empty() || !condition(view) {
                     quiet_since = None;
                     return false;
                 }
                 now - *quiet_since.get_or_insert(now) >= QUIET_PERIOD
             })
             .await?;
-        Ok(took.saturating_sub(QUIET_PERIOD))
+        Ok(elapsed.saturating_sub(QUIET_PERIOD))
     }
 
     /// Polls and redraws once. Returns false if the scheduler did not report a cluster.
@@ -208,20 +218,24 @@ impl DemoRunner {
             return Err(StopReason::Quit);
         }
         self.cluster.check_running()?;
-        let seen = tokio::select! {
-            seen = ClusterView::poll(&self.http) => seen,
+
+        let result = tokio::select! {
+            result = ClusterView::poll(&self.http) => result,
             () = self.signals.next() => return Err(StopReason::Quit),
         };
         // Polling fails until the scheduler is up and the first store has joined.
-        let is_seen = seen.is_ok();
-        self.scene.view = seen.unwrap_or_else(|_| std::mem::take(&mut self.scene.view));
-        self.scene.elapsed = SystemClock.monotonic() - self.started_at;
+        let is_fresh = result.is_ok();
+        if let Ok(view) = result {
+            self.scene.view = view;
+        }
+        self.scene.elapsed = self.elapsed();
         self.scene.client_stats = match &mut self.clients {
-            Some(crowd) => Some(crowd.stats()),
+            Some(clients) => Some(clients.stats()),
             None => self.last_stats.clone(),
         };
+
         self.screen.show(&self.scene)?;
-        Ok(is_seen)
+        Ok(is_fresh)
     }
 
     /// Splits regions at hexadecimal keys.
@@ -230,7 +244,7 @@ impl DemoRunner {
         keys: Vec<String>,
     ) -> std::result::Result<WithJson<SplitOutcome>, StopReason> {
         tokio::select! {
-            answer = self.http.split_regions(keys) => Ok(answer?),
+            response = self.http.split_regions(keys) => Ok(response?),
             () = self.signals.next() => Err(StopReason::Quit),
         }
     }
@@ -243,7 +257,9 @@ impl DemoRunner {
 
     /// Resets the clients' longest wait.
     pub(super) fn reset_latency_max(&self) {
-        self.clients.iter().for_each(DemoClients::reset_latency_max);
+        if let Some(clients) = &self.clients {
+            clients.reset_latency_max();
+        }
     }
 
     /// Stops the clients, reads back their acknowledged writes, and records the results.
@@ -251,38 +267,40 @@ impl DemoRunner {
         &mut self,
     ) -> std::result::Result<Verification, StopReason> {
         self.poll().await?;
-        let Some(mut crowd) = self.clients.take() else { return Ok(Verification::default()) };
-        let reading = async {
-            crowd.stop().await;
-            (crowd.stats(), crowd.verify().await)
+        let Some(mut clients) = self.clients.take() else { return Ok(Verification::default()) };
+
+        let stop_and_read = async {
+            clients.stop().await;
+            (clients.stats(), clients.verify().await)
         };
-        let (count, check) = tokio::select! {
-            read = reading => read,
+        let (stats, verification) = tokio::select! {
+            results = stop_and_read => results,
             () = self.signals.next() => return Err(StopReason::Quit),
         };
-        let check = check?;
-        self.record_result("writes_acknowledged", count.acknowledged);
-        self.record_result("writes_given_up", count.failed);
-        self.record_result("keys_read_back", check.keys);
-        self.record_result("lost", check.lost);
-        self.last_stats = Some(ClientStats { verification: Some(check), ..count });
-        Ok(check)
+        let verification = verification?;
+
+        self.record_result("writes_acknowledged", stats.acknowledged);
+        self.record_result("writes_given_up", stats.failed);
+        self.record_result("keys_read_back", verification.keys);
+        self.record_result("lost", verification.lost);
+        self.last_stats = Some(ClientStats { verification: Some(verification), ..stats });
+        Ok(verification)
     }
 
     /// Prints the summary, unless the full-screen display is active. Returns whether it printed.
-    pub(super) fn print_summary(&self, words: &str) -> bool {
-        let is_free = matches!(self.screen, Screen::Plain(_));
-        if is_free {
-            print_stdout(words);
+    pub(super) fn print_summary(&self, summary: &str) -> bool {
+        let is_plain = matches!(self.screen, Screen::Plain(_));
+        if is_plain {
+            print_stdout(summary);
         }
-        is_free
+        is_plain
     }
 
     /// Displays the cluster until the user quits.
     pub(super) async fn run_until_quit(&mut self) -> StopReason {
         loop {
-            if let Err(stop) = self.run_for(STEP_TIMEOUT / 2).await {
-                return stop;
+            if let Err(reason) = self.run_for(STEP_TIMEOUT / 2).await {
+                return reason;
             }
         }
     }

@@ -1,7 +1,7 @@
 //! `skerry demo failover --scheduler`: the leader of three schedulers is killed while clients write.
 //!
-//! Raw writes do not notice. Transactions need timestamps, so the demo measures how long the next one takes, and checks
-//! that it is higher than the last one of the dead leader.
+//! Raw writes are not affected. Transactions need timestamps, so the demo measures how long it takes to get one after
+//! the kill, and checks that it is higher than the last timestamp from the old leader.
 
 use std::time::Duration;
 
@@ -19,51 +19,62 @@ use crate::security::dialer;
 
 pub(super) const SCHEDULERS: usize = 3;
 
-/// The group is checked this often, and at most this many times, until it is complete.
+/// How often the scheduler group is checked for missing members.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The number of checks after which a missing member fails the demo.
 const POLLS_MAX: u32 = 300;
 
-pub(super) async fn run(director: &mut DemoRunner, stores: u16) -> Result<String, StopReason> {
+/// Runs the demo and returns its summary.
+pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, StopReason> {
     let stores = usize::from(stores);
-    let http = http_client(director.cluster().schedulers());
-    prepare_cluster(director, stores, REGIONS_PER_STORE * stores).await?;
-    wait_for_all_members(director, &http).await?;
-    let client = Client::connect_with(director.cluster().scheduler(), dialer())
-        .await
-        .map_err(Error::from)?;
-    let victim = member_address(&http.get::<MemberInfo>(paths::LEADER).await?.client_urls);
-    director.set_caption(format!("clients write; of three schedulers, the one at {victim} leads"));
-    director.start_clients(LOAD).await?;
-    director.run_for(WRITE_DURATION).await?;
+    let http = http_client(runner.cluster().schedulers());
+    prepare_cluster(runner, stores, REGIONS_PER_STORE * stores).await?;
+    wait_for_all_members(runner, &http).await?;
 
-    let before = client.timestamp().await.map_err(Error::from)?;
-    director.cluster().kill(&victim);
+    let client =
+        Client::connect_with(runner.cluster().scheduler(), dialer()).await.map_err(Error::from)?;
+    let victim = leader_address(&http).await?;
+    runner.set_caption(format!("clients write; of three schedulers, the one at {victim} leads"));
+    runner.start_clients(LOAD).await?;
+    runner.run_for(WRITE_DURATION).await?;
+
+    let ts_before = client.timestamp().await.map_err(Error::from)?;
+    runner.cluster().kill(&victim);
     let killed_at = SystemClock.monotonic();
-    let after = client.timestamp().await.map_err(Error::from)?;
+    let ts_after = client.timestamp().await.map_err(Error::from)?;
     let gap_ms = milliseconds(SystemClock.monotonic() - killed_at);
-    if after <= before {
-        return Err(Error(format!("timestamps went back from {before} to {after}")).into());
+    if ts_after <= ts_before {
+        return Err(Error(format!("timestamps went back from {ts_before} to {ts_after}")).into());
     }
-    let successor = member_address(&http.get::<MemberInfo>(paths::LEADER).await?.client_urls);
-    director
-        .set_caption(format!("it was killed; the one at {successor} took over after {gap_ms} ms"));
-    director.run_for(WRITE_DURATION).await?;
 
-    director.set_caption("the killed scheduler is started again and catches up");
-    director.cluster().start_server(&victim)?;
-    wait_for_all_members(director, &http).await?;
-    director.set_caption("every key that was acknowledged is read back");
-    let check = director.stop_and_verify().await?;
-    director.record_result("gap_ms", gap_ms);
+    let new_leader = leader_address(&http).await?;
+    runner.set_caption(format!(
+        "the leader was killed; the scheduler at {new_leader} took over after {gap_ms} ms"
+    ));
+    runner.run_for(WRITE_DURATION).await?;
+
+    runner.set_caption("the killed scheduler is started again and catches up");
+    runner.cluster().start_server(&victim)?;
+    wait_for_all_members(runner, &http).await?;
+
+    runner.set_caption("reading back every acknowledged write");
+    let verification = runner.stop_and_verify().await?;
+    runner.record_result("gap_ms", gap_ms);
     Ok(format!(
-        "The scheduler at {victim} was killed. {gap_ms} ms later the one at {successor} issued the next, higher \
+        "The scheduler at {victim} was killed. {gap_ms} ms later the one at {new_leader} issued the next, higher \
          timestamp. {} keys read back, lost: {}",
-        check.keys, check.lost
+        verification.keys, verification.lost
     ))
 }
 
+async fn leader_address(http: &HttpClient) -> Result<String, StopReason> {
+    let leader: MemberInfo = http.get(paths::LEADER).await?;
+    Ok(member_address(&leader.client_urls))
+}
+
+/// Displays the cluster until no member of the scheduler group is missing.
 async fn wait_for_all_members(
-    director: &mut DemoRunner,
+    runner: &mut DemoRunner,
     http: &HttpClient,
 ) -> Result<(), StopReason> {
     let mut polls = 0;
@@ -72,7 +83,7 @@ async fn wait_for_all_members(
         if polls > POLLS_MAX {
             return Err(Error(format!("timed out: {missing}")).into());
         }
-        director.run_for(POLL_INTERVAL).await?;
+        runner.run_for(POLL_INTERVAL).await?;
     }
     Ok(())
 }

@@ -16,18 +16,21 @@ use crate::process::print_stdout;
 /// Minimum interval between status lines.
 const LINE_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Where a demo is displayed. Dropping this restores the terminal.
 pub(super) enum Screen {
+    /// Redraws the full screen for every scene.
     Terminal(Box<DefaultTerminal>),
     /// Prints a line whenever something has changed.
     Plain(PlainOutput),
 }
 
-/// The last output, kept to skip repeats.
+/// Line-by-line output. It remembers what it printed last, to skip repeats.
 #[derive(Debug, Default)]
 pub(super) struct PlainOutput {
     /// Set when stdout is reserved for JSON.
     uses_stderr: bool,
     caption: String,
+    /// The last status line, without its leading time.
     line: String,
     printed_at: Duration,
 }
@@ -41,19 +44,18 @@ impl Screen {
                 ..PlainOutput::default()
             }));
         }
+
         Ok(Screen::Terminal(Box::new(ratatui::try_init().map_err(terminal_error)?)))
     }
 
     pub(super) fn show(&mut self, scene: &Scene) -> Result<()> {
         match self {
             Screen::Terminal(terminal) => {
-                terminal.draw(|frame| frame::draw(frame, scene)).map(drop).map_err(terminal_error)
+                terminal.draw(|frame| frame::draw(frame, scene)).map_err(terminal_error)?;
             }
-            Screen::Plain(lines) => {
-                lines.show(scene);
-                Ok(())
-            }
+            Screen::Plain(output) => output.show(scene),
         }
+        Ok(())
     }
 
     /// Whether a quit key was pressed. Never blocks.
@@ -79,17 +81,19 @@ impl Drop for Screen {
 }
 
 impl PlainOutput {
+    /// Prints a new caption at once, and a changed status at most once per [`LINE_INTERVAL`].
     fn show(&mut self, scene: &Scene) {
         if self.caption != scene.caption {
             self.caption.clone_from(&scene.caption);
             self.print_line(&format!("{:>5.1} s  {}", scene.elapsed.as_secs_f64(), scene.caption));
         }
+
         let line = frame::status_line(scene);
         // Compare without the leading time.
-        let (_, news) = line.split_once(" s  ").unwrap_or(("", &line));
-        if news != self.line && scene.elapsed.saturating_sub(self.printed_at) >= LINE_INTERVAL {
+        let (_, status) = line.split_once(" s  ").unwrap_or(("", &line));
+        if status != self.line && scene.elapsed.saturating_sub(self.printed_at) >= LINE_INTERVAL {
             self.print_line(&line);
-            self.line = news.to_string();
+            self.line = status.to_string();
             self.printed_at = scene.elapsed;
         }
     }
@@ -99,12 +103,12 @@ impl PlainOutput {
     }
 }
 
-/// In raw mode, Ctrl-C arrives as a key rather than a signal.
+/// Whether `key` quits a full-screen display. This includes Ctrl-C, which in raw mode is a key rather than a signal.
 pub(crate) fn is_quit_key(key: KeyEvent) -> bool {
     let is_interrupt = key.modifiers.contains(KeyModifiers::CONTROL)
         && matches!(key.code, KeyCode::Char('c') | KeyCode::Char('d'));
-    let is_word = matches!(key.code, KeyCode::Char('q') | KeyCode::Char('Q') | KeyCode::Esc);
-    key.kind != KeyEventKind::Release && (is_interrupt || is_word)
+    let is_quit = matches!(key.code, KeyCode::Char('q') | KeyCode::Char('Q') | KeyCode::Esc);
+    key.kind != KeyEventKind::Release && (is_interrupt || is_quit)
 }
 
 pub(crate) fn terminal_error(error: std::io::Error) -> Error {

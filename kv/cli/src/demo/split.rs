@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use super::balance::wait_for_startup;
 use super::clients::ClientLoad;
 use super::cluster::REPLICAS;
 use super::cluster_view::ClusterView;
@@ -20,8 +21,10 @@ split-size = "320KiB"
 region-size-max = "448KiB"
 "#;
 
-/// The clients stop at this count.
+/// The clients stop once there are this many regions per store.
 const REGIONS_PER_STORE: usize = 8;
+/// Leaders count as balanced when the stores' leader counts differ by at most this much.
+const LEADER_IMBALANCE_MAX: usize = 2;
 
 const LOAD: ClientLoad = ClientLoad {
     clients: 8,
@@ -30,47 +33,45 @@ const LOAD: ClientLoad = ClientLoad {
     write_interval: Duration::from_millis(12),
 };
 
-pub(super) async fn run(director: &mut DemoRunner, stores: u16) -> Result<String, StopReason> {
+/// Runs the demo and returns its summary.
+pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, StopReason> {
     let stores = usize::from(stores);
-    director.set_caption(format!("a scheduler and {stores} stores start, with a region or two"));
-    director
-        .run_until(|view, _| {
-            view.up_stores().count() == stores
-                && !view.regions.is_empty()
-                && view.healthy_region_count(REPLICAS) == view.regions.len()
-        })
-        .await?;
-    let first = director.view().regions.len();
+    wait_for_startup(runner, stores).await?;
+    let initial_regions = runner.view().regions.len();
 
-    let wanted = REGIONS_PER_STORE * stores;
-    director.set_caption("clients write; a region that has grown beyond 448 KiB is split in two");
-    director.start_clients(LOAD).await?;
-    let took = director.run_until(|view, _| view.regions.len() >= wanted).await?;
+    let target_regions = REGIONS_PER_STORE * stores;
+    runner.set_caption("clients write; a region that has grown beyond 448 KiB is split in two");
+    runner.start_clients(LOAD).await?;
+    let split_time = runner.run_until(|view, _| view.regions.len() >= target_regions).await?;
 
-    director.set_caption("every key that was acknowledged is read back");
-    let check = director.stop_and_verify().await?;
-    director.set_caption("the writing has stopped; the scheduler spreads the regions");
-    director
+    runner.set_caption("reading back every acknowledged write");
+    let verification = runner.stop_and_verify().await?;
+    runner.set_caption("writes have stopped; the scheduler balances the regions");
+    runner
         .run_until_quiet(|view| view.healthy_region_count(REPLICAS) == view.regions.len())
         .await?;
 
-    let regions = director.view().regions.len();
-    director.record_result("regions_at_first", first);
-    director.record_result("regions", regions);
-    director.record_result("splitting_seconds", took.as_secs_f64());
+    let regions = runner.view().regions.len();
+    runner.record_result("regions_at_first", initial_regions);
+    runner.record_result("regions", regions);
+    runner.record_result("splitting_seconds", split_time.as_secs_f64());
     Ok(format!(
-        "{first} regions became {regions} in {:.1} s of writing; leaders stand {} (stores lead {}). \
+        "{initial_regions} regions became {regions} in {:.1} s of writing; leaders are spread {} (per store: {}). \
          {} keys read back, lost: {}",
-        took.as_secs_f64(),
-        describe_balance(director.view()),
-        format_leader_counts(director.view()),
-        check.keys,
-        check.lost
+        split_time.as_secs_f64(),
+        describe_balance(runner.view()),
+        format_leader_counts(runner.view()),
+        verification.keys,
+        verification.lost
     ))
 }
 
 fn describe_balance(view: &ClusterView) -> &'static str {
-    if view.imbalance(ClusterView::leader_count) <= 2 { "evenly" } else { "unevenly" }
+    if view.imbalance(ClusterView::leader_count) <= LEADER_IMBALANCE_MAX {
+        "evenly"
+    } else {
+        "unevenly"
+    }
 }
 
 fn format_leader_counts(view: &ClusterView) -> String {

@@ -2,8 +2,8 @@
 //!
 //! 1. Each store gets a writer and some watchers, which use etcd's API.
 //! 2. The leader's store is killed. Its watchers resume on the next store after their last event, as etcd's clients do.
-//!    The other watches go on.
-//! 3. Every watcher must have got each acknowledged write at its revision, in order, and once.
+//!    The other watches continue.
+//! 3. Every watcher must have received each acknowledged write at its revision, in order, and once.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tonic::transport::{Channel, Endpoint};
 
-use super::balance::is_fully_replicated;
+use super::balance::{is_fully_replicated, is_healthy, wait_for_startup};
 use super::clients::ClientStats;
 use super::cluster_view::ClusterView;
 use super::failover::{WRITE_DURATION, milliseconds};
@@ -33,97 +33,112 @@ use super::runner::{DemoRunner, STEP_TIMEOUT, StopReason};
 use crate::error::Error;
 use crate::security;
 
+/// The only key that is written and watched.
 const KEY: &str = "/demo";
 const WATCHERS_PER_STORE: usize = 4;
-/// Between a client's calls.
+/// The delay between a client's requests.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
+/// How often throughput is sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A revision, and the value that it has written.
-type Write = (i64, Bytes);
+/// A write of [`KEY`]. Writes are ordered by revision.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Write {
+    revision: i64,
+    value: Bytes,
+}
 
+/// The state that the writers and watchers share.
 struct Clients {
-    /// To each store.
+    /// One channel to each store's etcd API.
     channels: Vec<Channel>,
     history: Mutex<WatchHistory>,
 }
 
+/// The writes and events that the clients have observed.
 #[derive(Default)]
 struct WatchHistory {
     stats: ClientStats,
     acknowledged: BTreeSet<Write>,
-    /// By watcher.
+    /// For each watcher, its events in the order of arrival.
     events: Vec<Vec<Write>>,
+    /// How many times a watch was resumed after its stream broke.
     resumed: usize,
     /// The longest time between two events of a watcher.
     gap_max: Duration,
 }
 
-pub(super) async fn run(director: &mut DemoRunner, stores: u16) -> Result<String, StopReason> {
+/// Runs the demo and returns its summary.
+pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, StopReason> {
     let stores = usize::from(stores);
     let watchers = WATCHERS_PER_STORE * stores;
-    let is_well =
-        |view: &ClusterView| view.up_stores().count() == stores && is_fully_replicated(view);
-    director.set_caption(format!("a scheduler and {stores} stores start, with a region or two"));
-    director.run_until(|view, _| is_well(view)).await?;
+    let is_all_up = |view: &ClusterView| is_healthy(view, stores);
+    wait_for_startup(runner, stores).await?;
 
-    director
+    runner
         .set_caption(format!("{stores} clients write to an etcd tenant, and {watchers} watch it"));
-    let clients = Arc::new(Clients::new(director.cluster().etcd_addresses(), watchers));
-    let mut writers: JoinSet<_> = (0..stores).map(|it| clients.clone().write(it)).collect();
-    let _watchers: JoinSet<_> = (0..watchers).map(|it| clients.clone().watch(it)).collect();
-    clients.run_until(director, WRITE_DURATION, 1, is_well).await?;
+    let clients = Arc::new(Clients::new(runner.cluster().etcd_addresses(), watchers));
+    let mut writers: JoinSet<_> = (0..stores).map(|index| clients.clone().write(index)).collect();
+    let _watchers: JoinSet<_> = (0..watchers).map(|index| clients.clone().watch(index)).collect();
+    clients.run_until(runner, WRITE_DURATION, 1, is_all_up).await?;
 
     let leader = clients.leader().await?;
-    let victim = director.view().stores.iter().find(|store| store.id == leader);
+    let victim = runner.view().stores.iter().find(|store| store.id == leader);
     let address = victim.map(|store| store.address.clone()).unwrap_or_default();
-    director.set_caption(format!(
+    runner.set_caption(format!(
         "store {leader}, which leads the tenant, is killed; its watchers resume elsewhere"
     ));
-    director.cluster().kill(&address);
-    // Each writer may have one write in flight. The next is a new leader's.
-    let after = clients.revision() + stores as i64 + 1;
+    runner.cluster().kill(&address);
+    // Each writer may have one write in flight. A revision beyond those must come from a new leader.
+    let failover_revision = clients.revision() + stores as i64 + 1;
     clients
-        .run_until(director, WRITE_DURATION, after, |view| view.up_stores().count() < stores)
+        .run_until(runner, WRITE_DURATION, failover_revision, |view| {
+            view.up_stores().count() < stores
+        })
         .await?;
 
-    director.set_caption(format!("store {leader} is started again and catches up"));
-    director.cluster().start_server(&address)?;
-    clients.run_until(director, SAMPLE_INTERVAL, after, is_well).await?;
-    director
-        .set_caption("the writing has stopped; each watcher's events are compared with the writes");
-    writers.shutdown().await;
-    clients.run_until(director, SAMPLE_INTERVAL, clients.revision(), is_well).await?;
-    director.run_until_quiet(is_fully_replicated).await?;
+    runner.set_caption(format!("store {leader} is started again and catches up"));
+    runner.cluster().start_server(&address)?;
+    clients.run_until(runner, SAMPLE_INTERVAL, failover_revision, is_all_up).await?;
 
-    let record = clients.history.lock();
-    let writes = record.acknowledged.len();
-    let resumed = record.resumed;
-    let gap = milliseconds(record.gap_max);
-    let events = record.stats.events;
-    let (missed, repeated) = record.count_missed_and_repeated();
-    director.record_result("killed_store", leader);
-    director.record_result("writes_acknowledged", writes);
-    director.record_result("events", events);
-    director.record_result("watches_resumed", resumed);
-    director.record_result("gap_ms", gap);
-    director.record_result("missed", missed);
-    director.record_result("repeated", repeated);
+    runner.set_caption("writes have stopped; each watcher's events are compared with the writes");
+    writers.shutdown().await;
+    clients.run_until(runner, SAMPLE_INTERVAL, clients.revision(), is_all_up).await?;
+    runner.run_until_quiet(is_fully_replicated).await?;
+
+    let history = clients.history.lock();
+    let writes = history.acknowledged.len();
+    let resumed = history.resumed;
+    let gap_ms = milliseconds(history.gap_max);
+    let events = history.stats.events;
+    let (missed, repeated) = history.count_missed_and_repeated();
+
+    runner.record_result("killed_store", leader);
+    runner.record_result("writes_acknowledged", writes);
+    runner.record_result("events", events);
+    runner.record_result("watches_resumed", resumed);
+    runner.record_result("gap_ms", gap_ms);
+    runner.record_result("missed", missed);
+    runner.record_result("repeated", repeated);
     Ok(format!(
         "{watchers} watchers got {events} events for {writes} acknowledged writes. Store {leader} was killed, and \
-         {resumed} watches resumed elsewhere; the longest pause was {gap} ms. Events missed: {missed}, repeated or out \
-         of order: {repeated}"
+         {resumed} watches resumed elsewhere; the longest pause was {gap_ms} ms. Events missed: {missed}, repeated or \
+         out of order: {repeated}"
     ))
 }
 
 impl WatchHistory {
     /// Returns how many events were missed, and how many were not newer than the one before.
     fn count_missed_and_repeated(&self) -> (usize, usize) {
-        self.events.iter().fold((0, 0), |(missed, repeated), events| {
-            let got: BTreeSet<_> = events.iter().cloned().collect();
-            let old = events.windows(2).filter(|pair| pair[1].0 <= pair[0].0);
-            (missed + self.acknowledged.difference(&got).count(), repeated + old.count())
-        })
+        let mut missed = 0;
+        let mut repeated = 0;
+        for events in &self.events {
+            let received: BTreeSet<_> = events.iter().cloned().collect();
+            missed += self.acknowledged.difference(&received).count();
+            repeated +=
+                events.windows(2).filter(|pair| pair[1].revision <= pair[0].revision).count();
+        }
+        (missed, repeated)
     }
 }
 
@@ -131,17 +146,19 @@ impl Clients {
     fn new(addresses: &[String], watchers: usize) -> Clients {
         let dial = |address| {
             let endpoint = Endpoint::from_shared(format!("http://{address}"));
-            security::dialer().connect_lazy(&endpoint.expect("the stage has made the address"))
+            security::dialer().connect_lazy(&endpoint.expect("a loopback address is valid"))
         };
-        let record = WatchHistory { events: vec![Vec::new(); watchers], ..WatchHistory::default() };
-        Clients { channels: addresses.iter().map(dial).collect(), history: Mutex::new(record) }
+        let history =
+            WatchHistory { events: vec![Vec::new(); watchers], ..WatchHistory::default() };
+        Clients { channels: addresses.iter().map(dial).collect(), history: Mutex::new(history) }
     }
 
     /// Returns the newest revision that was acknowledged.
     fn revision(&self) -> i64 {
-        self.history.lock().acknowledged.last().map_or(0, |write| write.0)
+        self.history.lock().acknowledged.last().map_or(0, |write| write.revision)
     }
 
+    /// Waits until the tenant has a leader, and returns the id of its store.
     async fn leader(&self) -> Result<u64, Error> {
         loop {
             let status =
@@ -153,47 +170,59 @@ impl Clients {
         }
     }
 
-    /// Displays the cluster and the clients for `time`, and on until `holds` and all watchers have reached `revision`.
+    /// Displays the cluster and the clients for at least `duration`, until `condition` holds and all watchers have
+    /// reached `revision`.
     async fn run_until(
         &self,
-        director: &mut DemoRunner,
-        time: Duration,
+        runner: &mut DemoRunner,
+        duration: Duration,
         revision: i64,
-        holds: impl Fn(&ClusterView) -> bool,
+        condition: impl Fn(&ClusterView) -> bool,
     ) -> Result<(), StopReason> {
-        let began = SystemClock.monotonic();
+        let started_at = SystemClock.monotonic();
         loop {
-            let before = self.history.lock().stats.acknowledged;
+            let acknowledged_before = self.history.lock().stats.acknowledged;
             let sampled_at = SystemClock.monotonic();
-            director.run_for(SAMPLE_INTERVAL).await?;
-            let mut record = self.history.lock();
+            runner.run_for(SAMPLE_INTERVAL).await?;
+
+            let mut history = self.history.lock();
             let now = SystemClock.monotonic();
-            let rate = (record.stats.acknowledged - before) * 1000 / milliseconds(now - sampled_at);
-            record.stats.rates.push(rate);
-            director.set_client_stats(record.stats.clone());
-            let reached = record.events.iter().map(|it| it.last().map_or(0, |write| write.0)).min();
-            if now >= began + time && reached >= Some(revision) && holds(director.view()) {
+            let rate = (history.stats.acknowledged - acknowledged_before) * 1000
+                / milliseconds(now - sampled_at);
+            history.stats.rates.push(rate);
+            runner.set_client_stats(history.stats.clone());
+
+            let slowest_revision = history
+                .events
+                .iter()
+                .map(|events| events.last().map_or(0, |write| write.revision))
+                .min();
+            if now >= started_at + duration
+                && slowest_revision >= Some(revision)
+                && condition(runner.view())
+            {
                 return Ok(());
-            } else if now > began + STEP_TIMEOUT {
-                return Err(director.timeout_error());
+            }
+            if now > started_at + STEP_TIMEOUT {
+                return Err(runner.timeout_error());
             }
         }
     }
 
+    /// Writes unique values until aborted. Moves to the next store after a failure.
     async fn write(self: Arc<Self>, writer: usize) {
         let mut store = writer;
         for number in 0_u64.. {
             let value = Bytes::from(format!("{writer}-{number}"));
-            let began = SystemClock.monotonic();
+            let started_at = SystemClock.monotonic();
             let put = PutRequest { key: KEY.into(), value: value.clone(), ..PutRequest::default() };
-            if let Ok(done) = KvClient::new(self.channels[store].clone()).put(put).await {
-                let mut record = self.history.lock();
-                record
-                    .acknowledged
-                    .insert((done.get_ref().header.unwrap_or_default().revision, value));
-                record.stats.acknowledged += 1;
-                record.stats.latency_max =
-                    record.stats.latency_max.max(SystemClock.monotonic() - began);
+            if let Ok(response) = KvClient::new(self.channels[store].clone()).put(put).await {
+                let mut history = self.history.lock();
+                let revision = response.get_ref().header.unwrap_or_default().revision;
+                history.acknowledged.insert(Write { revision, value });
+                history.stats.acknowledged += 1;
+                history.stats.latency_max =
+                    history.stats.latency_max.max(SystemClock.monotonic() - started_at);
             } else {
                 self.history.lock().stats.failed += 1;
                 store = (store + 1) % self.channels.len();
@@ -202,38 +231,45 @@ impl Clients {
         }
     }
 
+    /// Watches until aborted. Moves to the next store whenever the stream breaks.
     async fn watch(self: Arc<Self>, watcher: usize) {
-        let mut last_at = None;
+        let mut last_event_at = None;
         for channel in self.channels.iter().cycle().skip(watcher) {
-            self.watch_at(channel.clone(), watcher, &mut last_at).await;
+            self.watch_at(channel.clone(), watcher, &mut last_event_at).await;
             sleep(REQUEST_INTERVAL).await;
         }
     }
 
-    /// Returns when the stream breaks.
+    /// Records events from one store, starting after the watcher's last event. Returns `None` when the stream breaks.
     async fn watch_at(
         &self,
         channel: Channel,
         watcher: usize,
-        last_at: &mut Option<Duration>,
+        last_event_at: &mut Option<Duration>,
     ) -> Option<()> {
         let start_revision =
-            self.history.lock().events[watcher].last().map_or(1, |write| write.0 + 1);
+            self.history.lock().events[watcher].last().map_or(1, |write| write.revision + 1);
         let create = WatchCreateRequest { key: KEY.into(), start_revision, ..Default::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let responses =
             WatchClient::new(channel).watch(futures_util::stream::iter([request])).await;
         let mut responses = responses.ok()?.into_inner();
+
         loop {
             let response = responses.message().await.ok()??;
-            let mut record = self.history.lock();
+            let mut history = self.history.lock();
             let now = SystemClock.monotonic();
-            record.resumed += usize::from(response.created && last_at.is_some());
+            if response.created && last_event_at.is_some() {
+                history.resumed += 1;
+            }
+
             for event in response.events {
                 let kv = Event::decode(event).ok()?.kv?;
-                record.events[watcher].push((kv.mod_revision, kv.value));
-                record.stats.events += 1;
-                record.gap_max = record.gap_max.max(now - last_at.replace(now).unwrap_or(now));
+                history.events[watcher].push(Write { revision: kv.mod_revision, value: kv.value });
+                history.stats.events += 1;
+                if let Some(previous_at) = last_event_at.replace(now) {
+                    history.gap_max = history.gap_max.max(now - previous_at);
+                }
             }
         }
     }
@@ -245,14 +281,18 @@ mod tests {
 
     #[test]
     fn a_missed_and_a_repeated_event_are_counted_but_not_a_write_whose_response_was_lost() {
-        let writes =
-            |revisions: &[i64]| revisions.iter().map(|it| (*it, Bytes::new())).collect::<Vec<_>>();
+        let writes = |revisions: &[i64]| {
+            revisions
+                .iter()
+                .map(|&revision| Write { revision, value: Bytes::new() })
+                .collect::<Vec<_>>()
+        };
         let events = vec![writes(&[2, 3, 4]), writes(&[4]), writes(&[2, 2, 4, 3])];
-        let record = WatchHistory {
+        let history = WatchHistory {
             acknowledged: writes(&[2, 4]).into_iter().collect(),
             events,
             ..WatchHistory::default()
         };
-        assert_eq!(record.count_missed_and_repeated(), (1, 2));
+        assert_eq!(history.count_missed_and_repeated(), (1, 2));
     }
 }
