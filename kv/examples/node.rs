@@ -64,7 +64,7 @@ use skerry_raftstore::store::threads::{RunningStore, StoreHandle};
 use skerry_raftstore::store::{Store, StoreOptions};
 use slog::{Discard, Logger, o};
 
-use crate::wire::{Kind, Wire, accept, read_frame, store_in, write_frame};
+use crate::wire::{FrameKind, Wire, accept, read_frame, store_in, write_frame};
 
 // Kept in a subdirectory: cargo would treat `examples/wire.rs` as another example.
 #[path = "node/wire.rs"]
@@ -73,16 +73,17 @@ mod wire;
 /// The only region. It holds every key.
 const REGION: RegionId = RegionId::new(1);
 /// Delay between retries, and between membership checks.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a put or a get may take.
-const REQUEST_TIME: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for each wait in the scenario, and for readers to finish at shutdown.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
 // ---- 1. A node -------------------------------------------------------------------------------------------------
 
+/// The configuration of one node.
 #[derive(Clone)]
 struct Settings {
     id: u64,
@@ -102,15 +103,18 @@ struct Node {
 }
 
 impl Node {
+    /// Opens the engines, bootstraps the cluster if necessary, and starts the store and the node's threads.
     fn start(settings: &Settings) -> Result<Node> {
         let listener = TcpListener::bind(&settings.addresses[&settings.id])?;
         let Settings { id, addresses, directory } = settings;
         let engine = RocksEngine::open(&directory.join("data"), &RocksConfig::small(), None)?;
         let log = RaftEngineLog::open(&directory.join("log"), &RaftEngineConfig::default())?;
+
         let is_empty = engine.get(ColumnFamily::Raft, &keys::region_state(REGION.get()))?.is_none();
         if addresses.keys().next() == Some(id) && is_empty {
             bootstrap(&engine, &log, &first_region(*id))?;
         }
+
         let engine = Arc::new(engine);
         let store = Store::open(StoreOptions {
             store_id: StoreId::new(*id),
@@ -124,15 +128,18 @@ impl Node {
             seed: *id,
             logger: Logger::root(Discard, o!()),
         })?;
+
+        // The store and the wire need each other, so the wire gets its handle once the store runs.
         let wire = Wire::open(*id, addresses);
         let running = store.run(wire.clone(), Arc::new(NoScheduler));
-        wire.slot.set(running.handle().downgrade()).map_err(|_| "a node starts once")?;
+        wire.slot.set(running.handle().downgrade()).map_err(|_| "the node is already started")?;
+
         let (stop, stopped) = bounded(0);
-        let accepting = wire.clone();
-        let looking = wire.clone();
+        let accept_wire = wire.clone();
+        let membership_wire = wire.clone();
         let threads = [
-            spawn("accept", move || accept(&listener, &accepting)),
-            spawn("membership", move || run_membership(&looking, &stopped)),
+            spawn("accept", move || accept(&listener, &accept_wire)),
+            spawn("membership", move || run_membership(&membership_wire, &stopped)),
         ];
         Ok(Node { wire, engine, running, stop, threads })
     }
@@ -147,32 +154,33 @@ impl Node {
         for thread in threads {
             thread.join().expect("a panic ends the process");
         }
+
         running.stop();
-        engine.close(PATIENCE)?;
+        engine.close(WAIT_TIMEOUT)?;
         // A connection thread holds the store until it has handled its current frame.
-        wait_until("the store is let go", || Arc::strong_count(&engine) == 1);
+        wait_until("the store is released", || Arc::strong_count(&engine) == 1);
         Ok(())
     }
 
     /// Reads this replica's applied index and log truncation point.
     fn apply_state(&self) -> RaftApplyState {
-        let stored = self.engine.get(ColumnFamily::Raft, &keys::apply_state(REGION.get()));
-        let stored = stored.expect("the engine reads").unwrap_or_default();
-        RaftApplyState::decode(stored).expect("the store wrote it")
+        let bytes = self.engine.get(ColumnFamily::Raft, &keys::apply_state(REGION.get()));
+        let bytes = bytes.expect("the apply state is readable").unwrap_or_default();
+        RaftApplyState::decode(bytes).expect("the apply state is valid")
     }
 
-    fn leads(&self) -> bool {
+    fn is_leader(&self) -> bool {
         self.running.handle().local_leader(REGION).is_some()
     }
 }
 
-/// The initial region: all keys, with one replica on `founder`. A replica's id is its node's id.
-fn first_region(founder: u64) -> metapb::Region {
+/// The initial region: all keys, with one replica on `node_id`. A replica's id is its node's id.
+fn first_region(node_id: u64) -> metapb::Region {
     let epoch = metapb::RegionEpoch { conf_ver: 1, version: 1 };
     metapb::Region {
         id: REGION.get(),
         region_epoch: Some(epoch),
-        peers: vec![replica(founder, PeerRole::Voter)],
+        peers: vec![replica(node_id, PeerRole::Voter)],
         ..metapb::Region::default()
     }
 }
@@ -181,7 +189,8 @@ fn replica(id: u64, role: PeerRole) -> metapb::Peer {
     metapb::Peer { id, store_id: id, role: role.into() }
 }
 
-/// Elections within a second, and a log so short that a node that was away needs a snapshot.
+/// Returns settings that elect a leader within a second, and keep the log so short that a node that was down needs a
+/// snapshot.
 fn config() -> RaftConfig {
     RaftConfig {
         tick_ms: 50,
@@ -200,7 +209,7 @@ struct NoScheduler;
 impl ReportSink for NoScheduler {
     fn report(&self, _reports: Vec<RegionReport>) {}
 
-    fn request_splits(&self, _asks: Vec<AskSplit>) {}
+    fn request_splits(&self, _requests: Vec<AskSplit>) {}
 }
 
 // ---- 2. The membership -----------------------------------------------------------------------------------------
@@ -208,11 +217,12 @@ impl ReportSink for NoScheduler {
 /// While this node leads, gives every node a voting replica. Refused changes are retried: the learner may not have
 /// caught up, or another change may be in progress.
 fn run_membership(wire: &Wire, stopped: &Receiver<()>) {
-    while stopped.recv_timeout(PAUSE) == Err(RecvTimeoutError::Timeout) {
+    while stopped.recv_timeout(RETRY_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         let Some(store) = store_in(&wire.slot) else { return };
         if store.local_leader(REGION).is_none() {
             continue;
         }
+
         for &id in wire.addresses.keys() {
             let Some(region) = region_of(&store) else { break };
             match region.peer_on_store(StoreId::new(id)) {
@@ -226,11 +236,13 @@ fn run_membership(wire: &Wire, stopped: &Receiver<()>) {
     }
 }
 
+/// Returns the region as this store knows it, or `None` if the store has no replica yet.
 fn region_of(store: &StoreHandle) -> Option<Arc<metapb::Region>> {
     store.regions().into_iter().find(|region| region.region_id() == REGION)
 }
 
 impl Wire {
+    /// Proposes that node `id` has a replica with the given role.
     fn change_peer(&self, store: &StoreHandle, region: &metapb::Region, id: u64, role: PeerRole) {
         let kind = match role {
             PeerRole::Learner => ConfChangeType::AddLearnerNode,
@@ -239,28 +251,29 @@ impl Wire {
         let change = ChangePeerRequest { change_type: kind.into(), peer: Some(replica(id, role)) };
         let request =
             admin_request::Command::ChangePeerV2(ChangePeerV2Request { changes: vec![change] });
-        let make = |reply| CommandKind::Admin { request, reply };
+        let make_command = |reply| CommandKind::Admin { request, reply };
         // Ignore the outcome: the next membership check retries if needed.
-        let _ = self.ask(store, region, REQUEST_TIME, make);
+        let _ = self.submit(store, region, REQUEST_TIMEOUT, make_command);
     }
 
     /// Submits a command to the store and waits for its outcome. Returns `None` on a timeout.
-    fn ask<T: Send + 'static>(
+    fn submit<T: Send + 'static>(
         &self,
         store: &StoreHandle,
         region: &metapb::Region,
-        time: Duration,
-        make: impl FnOnce(Reply<T>) -> CommandKind,
+        timeout: Duration,
+        make_command: impl FnOnce(Reply<T>) -> CommandKind,
     ) -> Option<Outcome<T>> {
-        let (answer, outcomes) = bounded(1);
+        let (sender, receiver) = bounded(1);
         let reply = self.replies.reply(move |outcome| {
             // The caller may have timed out.
-            let _ = answer.send(outcome);
+            let _ = sender.send(outcome);
         });
+
         let context =
             RequestContext { region_id: REGION, epoch: region.epoch(), ..Default::default() };
-        store.send_command(Command { context, kind: make(reply) });
-        outcomes.recv_timeout(time).ok()
+        store.send_command(Command { context, kind: make_command(reply) });
+        receiver.recv_timeout(timeout).ok()
     }
 }
 
@@ -280,8 +293,9 @@ struct Forwarded {
     left_ms: u64,
 }
 
+/// The final result of a request.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-enum Answer {
+enum Response {
     /// The request succeeded. For a get, holds the value if there is one.
     Done(Option<String>),
     /// The request was not applied and never will be.
@@ -292,127 +306,136 @@ enum Answer {
 
 /// The result of one attempt.
 enum Attempt {
-    Answered(Answer),
-    AskLeader(u64),
+    Finished(Response),
+    /// Not applied, because the node with this id is the leader.
+    Redirect(u64),
     /// Not applied, so safe to retry. Holds the reason.
-    Again(String),
+    Retry(String),
 }
 
 impl Wire {
-    /// Executes `request` within `time`, forwarding and retrying as needed.
-    fn execute(&self, request: &Request, time: Duration) -> Answer {
-        let deadline = SystemClock.monotonic() + time;
-        let mut reason = "there was no time".to_string();
+    /// Executes `request` within `timeout`, forwarding and retrying as needed.
+    fn execute(&self, request: &Request, timeout: Duration) -> Response {
+        let deadline = SystemClock.monotonic() + timeout;
+        let mut reason = "no attempt was made".to_string();
         loop {
-            let left = deadline.saturating_sub(SystemClock.monotonic());
-            if left.is_zero() {
-                return Answer::NotDone(format!("deadline passed: {reason}"));
+            let remaining = deadline.saturating_sub(SystemClock.monotonic());
+            if remaining.is_zero() {
+                return Response::NotDone(format!("deadline passed: {reason}"));
             }
-            let attempt = match self.attempt(request, left) {
-                Attempt::AskLeader(id) => self.forward(id, request, left),
-                here => here,
+
+            let attempt = match self.attempt(request, remaining) {
+                Attempt::Redirect(id) => self.forward(id, request, remaining),
+                local_attempt => local_attempt,
             };
             match attempt {
-                Attempt::Answered(answer) => return answer,
-                Attempt::AskLeader(id) => reason = format!("node {id} leads"),
-                Attempt::Again(why) => reason = why,
+                Attempt::Finished(response) => return response,
+                Attempt::Redirect(id) => reason = format!("the leader is node {id}"),
+                Attempt::Retry(retry_reason) => reason = retry_reason,
             }
-            pause(PAUSE.min(left));
+            pause(RETRY_INTERVAL.min(remaining));
         }
     }
 
     /// Tries the request on this node's store.
-    fn attempt(&self, request: &Request, left: Duration) -> Attempt {
+    fn attempt(&self, request: &Request, remaining: Duration) -> Attempt {
         let Some(store) = store_in(&self.slot) else {
-            return Attempt::Answered(Answer::NotDone("the node stops".to_string()));
+            return Attempt::Finished(Response::NotDone("the node is stopping".to_string()));
         };
         let Some(region) = region_of(&store) else {
-            return Attempt::Again("this node has no replica yet".to_string());
+            return Attempt::Retry("this node has no replica yet".to_string());
         };
+
         match request {
             Request::Put { key, value } => {
                 let mut batch = WriteBatch::new();
                 let key = keys::data_key(key.as_bytes());
                 batch.put(ColumnFamily::Default, key, value.clone());
-                let make = |reply| CommandKind::Write { batch, reply };
-                match self.ask(&store, &region, left, make) {
-                    Some(Outcome::Done(_)) => Attempt::Answered(Answer::Done(None)),
-                    Some(Outcome::Refused(refusal)) => self.refused(&refusal),
+                let make_command = |reply| CommandKind::Write { batch, reply };
+                match self.submit(&store, &region, remaining, make_command) {
+                    Some(Outcome::Done(_)) => Attempt::Finished(Response::Done(None)),
+                    Some(Outcome::Refused(refusal)) => self.handle_refusal(&refusal),
                     Some(Outcome::Unknown(reason)) => unknown(reason),
-                    None => unknown("it took too long"),
+                    None => unknown("the request timed out"),
                 }
             }
             Request::Get { key } => {
-                let consistency = Consistency::Replica;
-                let make = |reply| CommandKind::Read { consistency, reply };
-                match self.ask(&store, &region, left, make) {
-                    Some(Outcome::Done(view)) => {
+                let make_command =
+                    |reply| CommandKind::Read { consistency: Consistency::Replica, reply };
+                match self.submit(&store, &region, remaining, make_command) {
+                    Some(Outcome::Done(region_view)) => {
                         let key = keys::data_key(key.as_bytes());
-                        read(view.view.get(ColumnFamily::Default, &key))
+                        finish_read(region_view.view.get(ColumnFamily::Default, &key))
                     }
-                    Some(Outcome::Refused(refusal)) => Attempt::Again(refusal.to_string()),
+                    Some(Outcome::Refused(refusal)) => Attempt::Retry(refusal.to_string()),
                     // A read changes nothing, so it is safe to retry.
-                    Some(Outcome::Unknown(reason)) => Attempt::Again(reason.to_string()),
-                    None => Attempt::Again("it took too long".to_string()),
+                    Some(Outcome::Unknown(reason)) => Attempt::Retry(reason.to_string()),
+                    None => Attempt::Retry("the request timed out".to_string()),
                 }
             }
         }
     }
 
-    fn refused(&self, refusal: &Refusal) -> Attempt {
+    /// Redirects a refused put if another node is known to lead. Otherwise the put is retried here.
+    fn handle_refusal(&self, refusal: &Refusal) -> Attempt {
         match refusal {
             Refusal::NotLeader { leader: Some(peer), .. } if peer.store_id != self.id => {
-                Attempt::AskLeader(peer.store_id)
+                Attempt::Redirect(peer.store_id)
             }
-            other => Attempt::Again(other.to_string()),
+            other => Attempt::Retry(other.to_string()),
         }
     }
 
     /// Forwards the request to node `id`. A retry is safe only if it was never sent or was refused.
-    fn forward(&self, id: u64, request: &Request, left: Duration) -> Attempt {
+    fn forward(&self, id: u64, request: &Request, remaining: Duration) -> Attempt {
         let mut stream = match self.connect(id) {
             Ok(stream) => stream,
-            Err(error) => return Attempt::Again(format!("node {id} is not there: {error}")),
+            Err(error) => return Attempt::Retry(format!("node {id} is unreachable: {error}")),
         };
-        let left_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
+
+        let left_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
         let content = serde_json::to_vec(&Forwarded { request: request.clone(), left_ms })
-            .expect("strings have a JSON form");
-        let mut exchange = || -> Result<Answer> {
-            stream.set_read_timeout(Some(left))?;
-            write_frame(&mut stream, Kind::Request, &content)?;
+            .expect("a request can be serialised");
+
+        let mut exchange = || -> Result<Response> {
+            stream.set_read_timeout(Some(remaining))?;
+            write_frame(&mut stream, FrameKind::Request, &content)?;
             let (_, content) = read_frame(&mut stream)?;
             Ok(serde_json::from_slice(&content)?)
         };
         match exchange() {
-            Ok(Answer::NotDone(reason)) => Attempt::Again(reason),
-            Ok(answer) => Attempt::Answered(answer),
-            Err(error) => unknown(&format!("node {id} did not answer: {error}")),
+            Ok(Response::NotDone(reason)) => Attempt::Retry(reason),
+            Ok(response) => Attempt::Finished(response),
+            Err(error) => unknown(&format!("node {id} did not respond: {error}")),
         }
     }
 }
 
+/// Finishes a put whose outcome is unknown, and which therefore must not be retried.
 fn unknown(reason: &str) -> Attempt {
-    Attempt::Answered(Answer::Unknown(reason.to_string()))
+    Attempt::Finished(Response::Unknown(reason.to_string()))
 }
 
-fn read(found: skerry_raftstore::Result<Option<bytes::Bytes>>) -> Attempt {
-    let text = |value: bytes::Bytes| String::from_utf8_lossy(&value).into_owned();
-    Attempt::Answered(match found {
-        Ok(value) => Answer::Done(value.map(text)),
-        Err(error) => Answer::NotDone(error.to_string()),
+/// Converts the result of an engine read to the response of a get.
+fn finish_read(result: skerry_raftstore::Result<Option<bytes::Bytes>>) -> Attempt {
+    let to_text = |value: bytes::Bytes| String::from_utf8_lossy(&value).into_owned();
+    Attempt::Finished(match result {
+        Ok(value) => Response::Done(value.map(to_text)),
+        Err(error) => Response::NotDone(error.to_string()),
     })
 }
 
-fn pause(time: Duration) {
-    let _ = never::<()>().recv_timeout(time);
+/// Blocks this thread for `duration`.
+fn pause(duration: Duration) {
+    let _ = never::<()>().recv_timeout(duration);
 }
 
-/// Polls until `holds`. Panics on a timeout.
-fn wait_until(what: &str, holds: impl Fn() -> bool) {
-    let deadline = SystemClock.monotonic() + PATIENCE;
-    while !holds() {
-        assert!(SystemClock.monotonic() < deadline, "not true in time: {what}");
-        pause(PAUSE);
+/// Polls until `condition` holds. Panics on a timeout.
+fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let deadline = SystemClock.monotonic() + WAIT_TIMEOUT;
+    while !condition() {
+        assert!(SystemClock.monotonic() < deadline, "timed out waiting until {description}");
+        pause(RETRY_INTERVAL);
     }
 }
 
@@ -436,8 +459,8 @@ struct Arguments {
 }
 
 fn parse_peer(text: &str) -> std::result::Result<(u64, String), String> {
-    let (id, address) = text.split_once('=').ok_or("write ID=HOST:PORT")?;
-    Ok((id.parse().map_err(|_| format!("{id} is no number"))?, address.to_string()))
+    let (id, address) = text.split_once('=').ok_or("expected ID=HOST:PORT")?;
+    Ok((id.parse().map_err(|_| format!("invalid node id {id}"))?, address.to_string()))
 }
 
 fn main() -> Result<()> {
@@ -446,14 +469,16 @@ fn main() -> Result<()> {
         let directory = tempfile::tempdir()?;
         return scenario(directory.path());
     };
+
     let mut addresses: BTreeMap<u64, String> = peers.into_iter().collect();
     addresses.insert(id, address);
     let directory = data_dir.unwrap_or_else(|| PathBuf::from(format!("node-{id}")));
     let node = Node::start(&Settings { id, addresses, directory })?;
+
     println!("node {id} listens; put KEY VALUE, get KEY; the end of input stops it");
     for line in std::io::stdin().lock().lines() {
         match parse_line(&line?) {
-            Some(request) => println!("{:?}", node.wire.execute(&request, REQUEST_TIME)),
+            Some(request) => println!("{:?}", node.wire.execute(&request, REQUEST_TIMEOUT)),
             None => println!("put KEY VALUE, or get KEY"),
         }
     }
@@ -475,6 +500,7 @@ fn parse_line(line: &str) -> Option<Request> {
 struct Scenario {
     settings: BTreeMap<u64, Settings>,
     nodes: BTreeMap<u64, Node>,
+    /// The number of keys written so far. They are numbered from 0.
     puts: u64,
 }
 
@@ -495,18 +521,24 @@ impl Scenario {
     }
 
     fn stop(&mut self, id: u64) -> Result<()> {
-        self.nodes.remove(&id).expect("it runs").stop()
+        self.nodes.remove(&id).expect("the node is running").stop()
     }
 
     /// Puts through each node in turn.
     fn put(&mut self, count: u64) {
         for number in self.puts..self.puts + count {
-            let turn = usize::try_from(number).expect("a small number") % self.nodes.len();
-            let node = self.nodes.values().nth(turn).expect("so many run");
+            let index =
+                usize::try_from(number).expect("the number fits a usize") % self.nodes.len();
+            let node = self.nodes.values().nth(index).expect("the index is in range");
             let key = format!("key-{number}");
             let value = format!("value-{number}");
-            let answer = node.wire.execute(&Request::Put { key, value }, REQUEST_TIME);
-            assert_eq!(answer, Answer::Done(None), "put {number} through node {}", node.wire.id);
+            let response = node.wire.execute(&Request::Put { key, value }, REQUEST_TIMEOUT);
+            assert_eq!(
+                response,
+                Response::Done(None),
+                "put {number} through node {}",
+                node.wire.id
+            );
         }
         self.puts += count;
         println!("{count} puts through nodes {:?}", self.nodes.keys());
@@ -517,14 +549,15 @@ impl Scenario {
         for (id, node) in &self.nodes {
             for number in 0..self.puts {
                 let get = Request::Get { key: format!("key-{number}") };
-                let answer = node.wire.execute(&get, REQUEST_TIME);
-                let expected = Answer::Done(Some(format!("value-{number}")));
-                assert_eq!(answer, expected, "get {number} from node {id}");
+                let response = node.wire.execute(&get, REQUEST_TIMEOUT);
+                let expected = Response::Done(Some(format!("value-{number}")));
+                assert_eq!(response, expected, "get {number} from node {id}");
             }
         }
         println!("{} gets from each of nodes {:?}", self.puts, self.nodes.keys());
     }
 
+    /// Waits until every running node sees all nodes as voters.
     fn wait_for_voters(&self) {
         let are_voters = |node: &Node| {
             let region = region_of(&node.running.handle());
@@ -537,8 +570,9 @@ impl Scenario {
         println!("three voters");
     }
 
+    /// Waits until a running node is the leader, and returns its id.
     fn wait_for_leader(&self) -> u64 {
-        let leader = || self.nodes.iter().find(|(_, node)| node.leads()).map(|(id, _)| *id);
+        let leader = || self.nodes.iter().find(|(_, node)| node.is_leader()).map(|(id, _)| *id);
         wait_until("a node leads", || leader().is_some());
         leader().or_else(leader).expect("leadership does not move while nothing fails")
     }
@@ -546,11 +580,18 @@ impl Scenario {
 
 /// Yields free ports below the ephemeral range. Concurrent runs start searching far apart.
 fn free_addresses() -> impl Iterator<Item = String> {
-    let first = 12_000 + std::process::id().wrapping_mul(37) % 8_000;
-    let all = (first..20_000).chain(12_000..first).map(|port| format!("127.0.0.1:{port}"));
-    all.filter(|address| TcpListener::bind(address).is_ok())
+    const PORTS: std::ops::Range<u32> = 12_000..20_000;
+    /// The distance between the first ports of consecutive process ids.
+    const STRIDE: u32 = 37;
+
+    let first = PORTS.start + std::process::id().wrapping_mul(STRIDE) % (PORTS.end - PORTS.start);
+    (first..PORTS.end)
+        .chain(PORTS.start..first)
+        .map(|port| format!("127.0.0.1:{port}"))
+        .filter(|address| TcpListener::bind(address).is_ok())
 }
 
+/// Grows a cluster from one node to three, then takes it through a failover, a catch-up by snapshot and a full restart.
 fn scenario(directory: &Path) -> Result<()> {
     let mut scenario = Scenario::new(directory);
     scenario.start(1)?;
@@ -562,33 +603,42 @@ fn scenario(directory: &Path) -> Result<()> {
     scenario.check();
 
     let leader = scenario.wait_for_leader();
-    let applied = scenario.nodes[&leader].apply_state().applied_index;
+    let applied_index = scenario.nodes[&leader].apply_state().applied_index;
     scenario.stop(leader)?;
     println!("node {leader}, which led, is stopped");
-    let heir = scenario.wait_for_leader();
-    assert_ne!(heir, leader);
-    println!("node {heir} leads");
+    let new_leader = scenario.wait_for_leader();
+    assert_ne!(new_leader, leader);
+    println!("node {new_leader} leads");
     scenario.put(100);
     scenario.check();
+
     // Wait until all logs have dropped the entries that the stopped node lacks.
-    let truncated = |node: &Node| node.apply_state().truncated_state.map_or(0, |end| end.index);
-    wait_until("the logs are cut", || {
-        scenario.nodes.values().all(|node| truncated(node) > applied + 20)
+    let truncated_index =
+        |node: &Node| node.apply_state().truncated_state.map_or(0, |state| state.index);
+    wait_until("the logs are truncated", || {
+        scenario.nodes.values().all(|node| truncated_index(node) > applied_index + 20)
     });
 
     scenario.start(leader)?;
     scenario.check();
     let received = scenario.nodes[&leader].wire.snapshots_received.load(Ordering::Relaxed);
-    assert!(received > 0, "it could only catch up by a snapshot");
+    assert!(received > 0, "the old leader should have received a snapshot");
     println!("node {leader} is back and has caught up by a snapshot");
 
-    (1..=3).try_for_each(|id| scenario.stop(id))?;
+    for id in 1..=3 {
+        scenario.stop(id)?;
+    }
     println!("all nodes are stopped");
-    (1..=3).try_for_each(|id| scenario.start(id))?;
+    for id in 1..=3 {
+        scenario.start(id)?;
+    }
     scenario.check();
     scenario.put(5);
     scenario.check();
-    (1..=3).try_for_each(|id| scenario.stop(id))?;
+
+    for id in 1..=3 {
+        scenario.stop(id)?;
+    }
     println!("node: every step was checked");
     Ok(())
 }

@@ -20,9 +20,11 @@ use super::{MEMBERS, Result};
 /// Entries kept in memory below the snapshot index, for members that lag only a little.
 const KEPT_ENTRIES: u64 = 5;
 
+/// One member's raft log, hard state and snapshot.
 pub(super) struct Disk {
     path: PathBuf,
     file: File,
+    /// The in-memory copy of the entries and the hard state.
     memory: MemStorage,
     /// The newest snapshot; its index is 0 if there is none.
     snapshot: Snapshot,
@@ -37,6 +39,7 @@ enum Record {
 }
 
 impl Disk {
+    /// Recovers the state in `directory`, or creates an empty one.
     pub(super) fn open(directory: &Path) -> Result<Disk> {
         fs::create_dir_all(directory)?;
         let path = directory.join("log");
@@ -47,12 +50,13 @@ impl Disk {
         } else {
             Snapshot::default()
         };
-        let file = begin(&path, &snapshot, &memory)?;
+
+        // Rewriting the file removes a torn last record, so that new records do not follow it.
+        let file = rewrite_file(&path, &snapshot, &memory)?;
         Ok(Disk { path, file, memory, snapshot })
     }
 
-    /// The newest snapshot.
-    pub(super) fn newest(&self) -> &Snapshot {
+    pub(super) fn latest_snapshot(&self) -> &Snapshot {
         &self.snapshot
     }
 
@@ -60,13 +64,14 @@ impl Disk {
     pub(super) fn append(&mut self, entries: &[Entry], state: Option<&HardState>) -> Result<()> {
         let mut lines = Vec::new();
         for entry in entries {
-            add(&mut lines, &Record::Entry(entry.write_to_bytes()?))?;
+            encode_record(&mut lines, &Record::Entry(entry.write_to_bytes()?))?;
         }
         self.memory.wl().append(entries)?;
         if let Some(state) = state {
-            add(&mut lines, &Record::State(state.write_to_bytes()?))?;
+            encode_record(&mut lines, &Record::State(state.write_to_bytes()?))?;
             self.memory.wl().set_hardstate(state.clone());
         }
+
         if !lines.is_empty() {
             self.file.write_all(&lines)?;
             self.file.sync_data()?;
@@ -86,7 +91,7 @@ impl Disk {
         if let Some(state) = state {
             self.memory.wl().set_hardstate(state.clone());
         }
-        self.begin_with(snapshot.clone())
+        self.replace_snapshot(snapshot.clone())
     }
 
     /// Saves `map` as the snapshot at `index`, and truncates the log.
@@ -95,42 +100,46 @@ impl Disk {
         snapshot.mut_metadata().index = index;
         snapshot.mut_metadata().term = self.memory.term(index)?;
         snapshot.mut_metadata().mut_conf_state().voters = MEMBERS.to_vec();
+
         self.memory.wl().compact(index.saturating_sub(KEPT_ENTRIES))?;
-        self.begin_with(snapshot)
+        self.replace_snapshot(snapshot)
     }
 
-    fn begin_with(&mut self, snapshot: Snapshot) -> Result<()> {
-        self.file = begin(&self.path, &snapshot, &self.memory)?;
+    fn replace_snapshot(&mut self, snapshot: Snapshot) -> Result<()> {
+        self.file = rewrite_file(&self.path, &snapshot, &self.memory)?;
         self.snapshot = snapshot;
         Ok(())
     }
 }
 
 /// Writes a new file with the snapshot and the entries after it. A crash leaves either the old file or the new one.
-fn begin(path: &Path, snapshot: &Snapshot, memory: &MemStorage) -> Result<File> {
+fn rewrite_file(path: &Path, snapshot: &Snapshot, memory: &MemStorage) -> Result<File> {
     let mut lines = Vec::new();
-    add(&mut lines, &Record::Snapshot(snapshot.write_to_bytes()?))?;
-    let next = snapshot.get_metadata().index + 1;
-    let end = memory.last_index()? + 1;
-    let behind = if next < end {
-        memory.entries(next, end, None, GetEntriesContext::empty(false))?
+    encode_record(&mut lines, &Record::Snapshot(snapshot.write_to_bytes()?))?;
+    let first_index = snapshot.get_metadata().index + 1;
+    let end_index = memory.last_index()? + 1;
+    let entries = if first_index < end_index {
+        memory.entries(first_index, end_index, None, GetEntriesContext::empty(false))?
     } else {
         Vec::new()
     };
-    for entry in behind {
-        add(&mut lines, &Record::Entry(entry.write_to_bytes()?))?;
+    for entry in entries {
+        encode_record(&mut lines, &Record::Entry(entry.write_to_bytes()?))?;
     }
-    add(&mut lines, &Record::State(memory.rl().hard_state().write_to_bytes()?))?;
-    let unfinished = path.with_extension("tmp");
-    let mut file = File::create(&unfinished)?;
+    encode_record(&mut lines, &Record::State(memory.rl().hard_state().write_to_bytes()?))?;
+
+    // Sync the contents before the rename exposes them, then sync the directory to make the rename durable.
+    let temporary_path = path.with_extension("tmp");
+    let mut file = File::create(&temporary_path)?;
     file.write_all(&lines)?;
     file.sync_all()?;
-    fs::rename(&unfinished, path)?;
-    File::open(path.parent().ok_or("a file lies in a directory")?)?.sync_all()?;
+    fs::rename(&temporary_path, path)?;
+    File::open(path.parent().ok_or("the log has no parent directory")?)?.sync_all()?;
     Ok(file)
 }
 
-fn add(lines: &mut Vec<u8>, record: &Record) -> Result<()> {
+/// Appends `record` to `lines` as one line of JSON.
+fn encode_record(lines: &mut Vec<u8>, record: &Record) -> Result<()> {
     serde_json::to_writer(&mut *lines, record)?;
     lines.push(b'\n');
     Ok(())
@@ -152,7 +161,7 @@ fn replay(file: &[u8], memory: &MemStorage) -> Result<Snapshot> {
             Record::State(bytes) => memory.wl().set_hardstate(HardState::parse_from_bytes(&bytes)?),
         }
     }
-    snapshot.ok_or("it has no snapshot".into())
+    snapshot.ok_or("the snapshot record is missing".into())
 }
 
 /// Delegates to `MemStorage`, except for the snapshot, whose data `MemStorage` does not keep.
@@ -184,9 +193,9 @@ impl Storage for Disk {
     }
 
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
-        let is_recent = self.snapshot.get_metadata().index >= request_index;
-        is_recent
-            .then(|| self.snapshot.clone())
-            .ok_or(StorageError::SnapshotTemporarilyUnavailable.into())
+        if self.snapshot.get_metadata().index < request_index {
+            return Err(StorageError::SnapshotTemporarilyUnavailable.into());
+        }
+        Ok(self.snapshot.clone())
     }
 }

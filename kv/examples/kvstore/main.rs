@@ -50,15 +50,15 @@ use disk::Disk;
 const MEMBERS: [u64; 3] = [1, 2, 3];
 /// Raft's unit of time. A follower that hears nothing for 10 to 20 ticks starts an election.
 const TICK: Duration = Duration::from_millis(50);
-/// Entries after which the map is saved as a snapshot.
+/// The number of committed entries between two snapshots of the map.
 const SNAPSHOT_EVERY: u64 = 20;
 /// When a queue is full, proposals are refused, messages are dropped, and commits block.
 const QUEUE_CAPACITY: usize = 256;
 /// How long a put waits before its caller must retry.
 const PUT_TIMEOUT: Duration = Duration::from_secs(1);
 
-type Failure = Box<dyn Error + Send + Sync>;
-type Result<T> = std::result::Result<T, Failure>;
+type BoxError = Box<dyn Error + Send + Sync>;
+type Result<T> = std::result::Result<T, BoxError>;
 
 // ---- 1. The map ------------------------------------------------------------------------------------------------
 
@@ -92,6 +92,7 @@ struct KvStore {
     shared: Arc<Mutex<Shared>>,
 }
 
+/// The state that callers share with the apply thread.
 #[derive(Default)]
 struct Shared {
     map: BTreeMap<String, String>,
@@ -103,13 +104,17 @@ impl KvStore {
     /// Replicates a put to every member. After an error the outcome is unknown: the put may still be applied.
     fn put(&self, key: &str, value: &str) -> Result<()> {
         let put = Put { id: entropy(), key: key.to_string(), value: value.to_string() };
-        let (applied, wait) = bounded(1);
-        self.shared.lock().waiting.insert(put.id, applied);
-        let proposed = self.proposals.send_timeout(serde_json::to_vec(&put)?, PUT_TIMEOUT);
-        let proposed = proposed.map_err(|error| Failure::from(error.to_string()));
-        let answer = proposed.and_then(|()| Ok(wait.recv_timeout(PUT_TIMEOUT)?));
+
+        // Register before proposing, because the put may be applied at any time after that.
+        let (applied_sender, applied_receiver) = bounded(1);
+        self.shared.lock().waiting.insert(put.id, applied_sender);
+
+        let result = match self.proposals.send_timeout(serde_json::to_vec(&put)?, PUT_TIMEOUT) {
+            Ok(()) => applied_receiver.recv_timeout(PUT_TIMEOUT).map_err(BoxError::from),
+            Err(error) => Err(error.to_string().into()),
+        };
         self.shared.lock().waiting.remove(&put.id);
-        answer
+        result
     }
 
     /// Reads the local copy, which may be stale.
@@ -117,7 +122,7 @@ impl KvStore {
         self.shared.lock().map.get(key).cloned()
     }
 
-    /// The whole map, for a snapshot.
+    /// Serialises the whole map for a snapshot.
     fn save(&self) -> Result<Vec<u8>> {
         Ok(serde_json::to_vec(&self.shared.lock().map)?)
     }
@@ -127,7 +132,9 @@ impl KvStore {
         for Commit { change, done } in commits {
             match change {
                 Change::Entries(entries) => self.apply(&entries)?,
-                Change::Load(saved) => self.shared.lock().map = serde_json::from_slice(&saved)?,
+                Change::Load(snapshot) => {
+                    self.shared.lock().map = serde_json::from_slice(&snapshot)?
+                }
             }
             // The raft thread keeps only the receiver of the latest batch.
             let _ = done.send(());
@@ -135,6 +142,7 @@ impl KvStore {
         Ok(())
     }
 
+    /// Applies committed puts, and wakes the callers that wait for them on this member.
     fn apply(&self, entries: &[Vec<u8>]) -> Result<()> {
         let mut shared = self.shared.lock();
         for entry in entries {
@@ -151,13 +159,14 @@ impl KvStore {
 
 // ---- 2. Raft ---------------------------------------------------------------------------------------------------
 
+/// The state of a member's raft thread.
 struct RaftNode {
     group: RawNode<Disk>,
     network: Arc<Network>,
     commits: Sender<Commit>,
     /// Serialises the map for a snapshot.
     save: Box<dyn Fn() -> Result<Vec<u8>> + Send>,
-    /// The last entry that was handed to the map.
+    /// The index of the last entry that was handed to the map.
     committed: u64,
     /// Receives the map's acknowledgement of the latest batch.
     last_done: Option<Receiver<()>>,
@@ -185,10 +194,11 @@ impl RaftNode {
     fn run(mut self, inputs: &Inputs) -> Result<()> {
         let ticks = tick(TICK);
         // Restore the map from the snapshot. Later entries follow once they are known to be committed.
-        let saved = self.group.store().newest().clone();
-        if !saved.is_empty() {
-            self.load(&saved)?;
+        let snapshot = self.group.store().latest_snapshot().clone();
+        if !snapshot.is_empty() {
+            self.load(&snapshot)?;
         }
+
         loop {
             select! {
                 recv(ticks) -> _ => { self.group.tick(); }
@@ -204,6 +214,7 @@ impl RaftNode {
                 },
                 recv(inputs.stop) -> _ => return Ok(()),
             }
+
             while self.group.has_ready() {
                 self.handle_ready()?;
             }
@@ -217,6 +228,7 @@ impl RaftNode {
         let mut ready = self.group.ready();
         // A leader may send entries before syncing them itself: any majority of disks can commit them.
         self.send(ready.take_messages());
+
         if !ready.snapshot().is_empty() {
             self.group.mut_store().install(ready.snapshot(), ready.hs())?;
             self.load(ready.snapshot())?;
@@ -224,28 +236,32 @@ impl RaftNode {
         }
         self.group.mut_store().append(ready.entries(), ready.hs())?;
         self.publish(ready.take_committed_entries())?;
+
         // Votes and append responses may be sent only now, after the sync.
         self.send(ready.take_persisted_messages());
-        let mut light = self.group.advance(ready);
-        if let Some(commit) = light.commit_index() {
+
+        // Reporting the sync to raft may commit more entries and produce more messages.
+        let mut light_ready = self.group.advance(ready);
+        if let Some(commit) = light_ready.commit_index() {
             self.group.mut_store().commit(commit);
         }
-        self.send(light.take_messages());
-        self.publish(light.take_committed_entries())?;
+        self.send(light_ready.take_messages());
+        self.publish(light_ready.take_committed_entries())?;
         self.group.advance_apply();
         Ok(())
     }
 
+    /// Sends messages, and reports failed deliveries to raft.
     fn send(&mut self, messages: Vec<Message>) {
         for message in messages {
             let to = message.to;
             let kind = message.get_msg_type();
-            let sent = self.network.send(message);
+            let is_sent = self.network.send(message);
             // Raft pauses replication to a member until it learns the snapshot's outcome.
             if kind == MessageType::MsgSnapshot {
-                let fate = if sent { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
-                self.group.report_snapshot(to, fate);
-            } else if !sent {
+                let status = if is_sent { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
+                self.group.report_snapshot(to, status);
+            } else if !is_sent {
                 self.group.report_unreachable(to);
             }
         }
@@ -259,28 +275,34 @@ impl RaftNode {
         self.commit(Change::Entries(entries.filter(|data| !data.is_empty()).collect()))
     }
 
+    /// Hands a snapshot to the map, to replace its contents.
     fn load(&mut self, snapshot: &Snapshot) -> Result<()> {
         self.committed = snapshot.get_metadata().index;
         self.commit(Change::Load(snapshot.data.to_vec()))
     }
 
+    /// Queues a change for the apply thread.
     fn commit(&mut self, change: Change) -> Result<()> {
-        let (done, wait) = bounded(1);
-        self.last_done = Some(wait);
-        self.commits.send(Commit { change, done }).map_err(|_| "the map has ended".into())
+        let (done, done_receiver) = bounded(1);
+        self.last_done = Some(done_receiver);
+        self.commits
+            .send(Commit { change, done })
+            .map_err(|_| "the apply thread has stopped".into())
     }
 
     /// Takes a snapshot if the log has grown enough, after waiting for the map to catch up.
     fn save_if_due(&mut self) -> Result<()> {
-        if self.committed < self.group.store().newest().get_metadata().index + SNAPSHOT_EVERY {
+        let snapshot_index = self.group.store().latest_snapshot().get_metadata().index;
+        if self.committed < snapshot_index + SNAPSHOT_EVERY {
             return Ok(());
         }
+
+        // The snapshot must contain exactly the entries up to `committed`.
         if let Some(last_done) = self.last_done.take() {
-            last_done.recv().map_err(|_| "the map has ended")?;
+            last_done.recv().map_err(|_| "the apply thread has stopped")?;
         }
         let map = (self.save)()?;
-        let index = self.committed;
-        self.group.mut_store().save(index, map)
+        self.group.mut_store().save(self.committed, map)
     }
 }
 
@@ -306,45 +328,55 @@ struct Member {
     store: KvStore,
     status: Arc<Status>,
     /// Fatal errors from the member's threads.
-    errors: Receiver<Failure>,
+    errors: Receiver<BoxError>,
+    /// Dropped to stop the raft thread, which in turn stops the apply thread.
     stop: Sender<()>,
     threads: [JoinHandle<()>; 2],
 }
 
 impl Member {
+    /// Starts the member's raft and apply threads on the state in `directory`.
     fn start(id: u64, directory: &Path, network: &Arc<Network>) -> Member {
-        let (proposals, proposed) = bounded(QUEUE_CAPACITY);
+        let (proposals, proposal_receiver) = bounded(QUEUE_CAPACITY);
         let (inbox, messages) = bounded(QUEUE_CAPACITY);
-        let (commits, committed) = bounded(QUEUE_CAPACITY);
+        let (commits, commit_receiver) = bounded(QUEUE_CAPACITY);
         // One slot per thread, so that neither blocks.
-        let (failed, errors) = bounded(2);
-        let (stop, stopped) = bounded(0);
+        let (error_sender, errors) = bounded(2);
+        let (stop, stop_receiver) = bounded(0);
+
         let store = KvStore { proposals, shared: Arc::default() };
         network.inboxes.lock().insert(id, inbox);
-        let inputs = Inputs { proposals: proposed, messages, stop: stopped };
+        let inputs = Inputs { proposals: proposal_receiver, messages, stop: stop_receiver };
         let status = Arc::<Status>::default();
-        let raft = spawn(&format!("raft-{id}"), {
+
+        let raft_thread = spawn(&format!("raft-{id}"), {
             let directory = directory.to_path_buf();
             let network = network.clone();
-            let failed = failed.clone();
+            let error_sender = error_sender.clone();
             let map = store.clone();
             let status = status.clone();
             move || {
-                let save = Box::new(move || map.save());
-                let committed = 0;
-                let last_done = None;
-                let run = open(id, &directory).and_then(|group| {
-                    RaftNode { group, network, commits, save, committed, last_done, status }
-                        .run(&inputs)
+                let result = open(id, &directory).and_then(|group| {
+                    let node = RaftNode {
+                        group,
+                        network,
+                        commits,
+                        save: Box::new(move || map.save()),
+                        committed: 0,
+                        last_done: None,
+                        status,
+                    };
+                    node.run(&inputs)
                 });
-                report(run, &failed);
+                report(result, &error_sender);
             }
         });
+
         let map = store.clone();
-        let apply = spawn(&format!("apply-{id}"), move || {
-            report(map.apply_all(&committed), &failed);
+        let apply_thread = spawn(&format!("apply-{id}"), move || {
+            report(map.apply_all(&commit_receiver), &error_sender);
         });
-        Member { id, store, status, errors, stop, threads: [raft, apply] }
+        Member { id, store, status, errors, stop, threads: [raft_thread, apply_thread] }
     }
 
     /// Stops the member abruptly. Only synced state survives a restart.
@@ -364,7 +396,7 @@ fn open(id: u64, directory: &Path) -> Result<RawNode<Disk>> {
         election_tick: 10,
         heartbeat_tick: 2,
         // Entries covered by the snapshot are not applied again.
-        applied: disk.newest().get_metadata().index,
+        applied: disk.latest_snapshot().get_metadata().index,
         max_inflight_msgs: QUEUE_CAPACITY,
         max_size_per_msg: 1 << 20,
         check_quorum: true,
@@ -374,13 +406,14 @@ fn open(id: u64, directory: &Path) -> Result<RawNode<Disk>> {
     Ok(RawNode::new(&config, disk, &Logger::root(Discard, o!()))?)
 }
 
-fn report(ended: Result<()>, errors: &Sender<Failure>) {
-    if let Err(failure) = ended {
+/// Sends the error with which a thread has ended, if any.
+fn report(result: Result<()>, errors: &Sender<BoxError>) {
+    if let Err(error) = result {
         // The receiver may be gone already.
-        let _ = errors.try_send(failure);
+        let _ = errors.try_send(error);
     }
 }
 
 fn main() -> Result<()> {
-    scenario::tell()
+    scenario::run()
 }

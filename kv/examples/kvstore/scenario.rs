@@ -11,10 +11,13 @@ use crossbeam_channel::RecvTimeoutError;
 
 use super::{MEMBERS, Member, Network, Result};
 
-/// The polling interval and, below, the number of polls before a wait fails.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The number of polls after which a wait fails.
 const POLLS_MAX: u32 = 3_000;
+/// How many times a put is tried before the scenario fails.
+const PUT_ATTEMPTS_MAX: u32 = 60;
 
+/// The running members and their expected contents.
 struct Scenario {
     directory: PathBuf,
     network: Arc<Network>,
@@ -24,28 +27,32 @@ struct Scenario {
 }
 
 impl Scenario {
-    fn home(&self, id: u64) -> PathBuf {
+    fn member_directory(&self, id: u64) -> PathBuf {
         self.directory.join(format!("member-{id}"))
     }
 
     fn start(&mut self, id: u64) {
-        let member = Member::start(id, &self.home(id), &self.network);
+        let member = Member::start(id, &self.member_directory(id), &self.network);
         self.members.insert(id, member);
     }
 
     fn kill(&mut self, id: u64) {
         self.network.inboxes.lock().remove(&id);
-        self.members.remove(&id).expect("it runs").kill();
+        self.members.remove(&id).expect("the member is running").kill();
     }
 
-    /// Polls until `holds` is true for every member. Panics on a timeout or a member's error.
-    fn wait_until(&self, what: &str, holds: impl Fn(&Member) -> bool) {
+    /// Polls until `condition` holds for every member. Panics on a timeout or a member's error.
+    fn wait_until(&self, description: &str, condition: impl Fn(&Member) -> bool) {
         for member in self.members.values() {
             let mut polls = 0;
-            while !holds(member) {
+            while !condition(member) {
                 polls += 1;
-                assert!(polls < POLLS_MAX, "member {}: not true in time: {what}", member.id);
-                let error = member.errors.recv_timeout(PAUSE);
+                assert!(
+                    polls < POLLS_MAX,
+                    "member {}: timed out waiting until {description}",
+                    member.id
+                );
+                let error = member.errors.recv_timeout(POLL_INTERVAL);
                 assert!(matches!(error, Err(RecvTimeoutError::Timeout)), "{error:?}");
             }
         }
@@ -54,9 +61,9 @@ impl Scenario {
     /// Waits until every running member follows a running leader.
     fn wait_for_leader(&self) -> u64 {
         let leader_of = |member: &Member| member.status.leader.load(Ordering::Relaxed);
-        let is_alive = |member: &Member| self.members.contains_key(&leader_of(member));
-        self.wait_until("it follows a living leader", is_alive);
-        let leader = leader_of(self.members.values().next().expect("some run"));
+        let has_running_leader = |member: &Member| self.members.contains_key(&leader_of(member));
+        self.wait_until("it follows a running leader", has_running_leader);
+        let leader = leader_of(self.members.values().next().expect("a member is running"));
         println!("member {leader} leads");
         leader
     }
@@ -66,9 +73,11 @@ impl Scenario {
         for number in numbers.clone() {
             let key = format!("key-{number:03}");
             let value = format!("value-{number}");
-            let turn = usize::try_from(number).expect("a small number") % self.members.len();
-            let member = self.members.values().nth(turn).expect("so many run");
-            let is_done = (0..60).any(|_| member.store.put(&key, &value).is_ok());
+            let index =
+                usize::try_from(number).expect("the number fits a usize") % self.members.len();
+            let member = self.members.values().nth(index).expect("the index is in range");
+
+            let is_done = (0..PUT_ATTEMPTS_MAX).any(|_| member.store.put(&key, &value).is_ok());
             assert!(is_done, "{key} could not be put through member {}", member.id);
             assert_eq!(member.store.get(&key).as_ref(), Some(&value));
             self.expected.insert(key, value);
@@ -85,8 +94,8 @@ impl Scenario {
     }
 }
 
-/// Elect, put, kill the leader, put, bring it back by a snapshot, stop all, start all, refuse a corrupted file.
-pub(super) fn tell() -> Result<()> {
+/// Takes three members through a failover, a catch-up by snapshot, a full restart, and a start on a corrupted log.
+pub(super) fn run() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut scenario = Scenario {
         directory: directory.path().to_path_buf(),
@@ -94,23 +103,29 @@ pub(super) fn tell() -> Result<()> {
         members: BTreeMap::new(),
         expected: BTreeMap::new(),
     };
+
     for id in MEMBERS {
         scenario.start(id);
     }
     let leader = scenario.wait_for_leader();
     scenario.put(0..10);
     scenario.check_maps();
+
+    // The two remaining members are a majority, so they elect a leader and accept puts.
     scenario.kill(leader);
     println!("member {leader} is killed");
-    let heir = scenario.wait_for_leader();
-    assert_ne!(heir, leader);
+    let new_leader = scenario.wait_for_leader();
+    assert_ne!(new_leader, leader);
     scenario.put(10..70);
+
     // By now the others have truncated the entries that the dead member lacks.
     scenario.start(leader);
     scenario.check_maps();
     let received = scenario.members[&leader].status.snapshots_received.load(Ordering::Relaxed);
-    assert!(received > 0, "it could only catch up by a snapshot");
+    assert!(received > 0, "the old leader should have received a snapshot");
     println!("member {leader} is back and has caught up by a snapshot");
+
+    // After a full restart, the data can only come from the disks.
     for id in MEMBERS {
         scenario.kill(id);
     }
@@ -121,12 +136,15 @@ pub(super) fn tell() -> Result<()> {
     scenario.wait_for_leader();
     scenario.check_maps();
     println!("all members are started again, and nothing is lost");
+
+    // A corrupted log must be reported, not treated as empty.
     scenario.kill(1);
-    fs::write(scenario.home(1).join("log"), "this was never a log")?;
+    fs::write(scenario.member_directory(1).join("log"), "this was never a log")?;
     scenario.start(1);
-    let error = scenario.members[&1].errors.recv_timeout(PAUSE * POLLS_MAX)?;
+    let error = scenario.members[&1].errors.recv_timeout(POLL_INTERVAL * POLLS_MAX)?;
     assert!(error.to_string().contains("corrupted"), "{error}");
     println!("member 1 refuses a corrupted log and says so on its error channel");
+
     for id in MEMBERS {
         scenario.kill(id);
     }
