@@ -1,4 +1,4 @@
-//! A running cluster as `skerry-backup` needs it.
+//! [`AdminClient`]: implements the [`Cluster`] and [`Admin`] traits of `skerry-backup` for a running cluster.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -44,52 +44,56 @@ use crate::error::{Error, Result};
 use crate::etcd::EtcdAdmin;
 use crate::http::{HttpClient, decode_json};
 
-/// Long enough for a store to restart. A backup would rather wait than begin again.
-const TIMEOUT: Duration = Duration::from_secs(60);
-/// A restore keeps the disks busy, and sending its large writes again would not help them.
+/// The timeout of a data request. It outlasts the restart of a store, so that a backup waits instead of starting over.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout of one attempt. It is long because a restore keeps the disks busy, and retries would add to the load.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a call to the scheduler is repeated, which outlasts an election, and the pause in between.
+/// How long a request to the scheduler is retried. This outlasts an election.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// How long to wait for splits and moves, and how often to look. Later ones have data to copy, but do no harm.
+/// How long a restore waits for regions to split and move. A later move has data to copy, but does no harm.
 const SCATTER_TIMEOUT: Duration = Duration::from_secs(20);
 const SCATTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A region that was just split may not be ready to move. One that has no other store to go to never is.
+/// Scattering is retried because a region that was just split may not be ready to move. The retries are limited because
+/// a region may have no other store to move to.
 const SCATTER_ATTEMPTS_MAX: usize = 5;
 
+/// The connections to one cluster that backups, restores and standbys need.
 pub struct AdminClient {
     pub client: Client,
     pub scheduler: Arc<SchedulerClient>,
     http: HttpClient,
     etcd: EtcdAdmin,
-    id: u64,
+    cluster_id: u64,
     /// The data format in use; 0 for TiKV's PD, which reports none.
     format: Cell<u32>,
+    /// The cluster's time, as last reported by the scheduler.
     clock: Arc<ClusterClock>,
     /// Set in the process of the leading scheduler, whose records and time are then read without a request.
     local_leader: Option<Weak<LeaderState>>,
 }
 
 impl AdminClient {
+    /// Connects to the cluster of `schedulers`, and reads its data format and time.
     pub async fn connect(schedulers: &[String], dialer: Dialer) -> Result<AdminClient> {
         let http = HttpClient::new(schedulers.to_vec(), dialer.clone());
         let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer).await?);
         let options =
-            Options::default().with_timeout(TIMEOUT).with_attempt_timeout(ATTEMPT_TIMEOUT);
+            Options::default().with_timeout(REQUEST_TIMEOUT).with_attempt_timeout(ATTEMPT_TIMEOUT);
         let client = Client::from_scheduler(Arc::clone(&scheduler), GrpcOptions::UNARY).await?;
 
-        let connected = AdminClient {
+        let admin = AdminClient {
             client: client.with_options(options),
             etcd: EtcdAdmin::new(Arc::clone(&scheduler), http.clone()),
-            id: scheduler.cluster_id().await?,
+            cluster_id: scheduler.cluster_id().await?,
             scheduler,
             http,
             format: Cell::new(0),
             clock: Arc::new(ClusterClock::new(Arc::new(SystemClock))),
             local_leader: None,
         };
-        connected.refresh_status().await?;
-        Ok(connected)
+        admin.refresh_status().await?;
+        Ok(admin)
     }
 
     /// Connects the leading scheduler at `address` to its own cluster. Its node may not reach every store directly.
@@ -98,40 +102,42 @@ impl AdminClient {
         dialer: Dialer,
         leader: Weak<LeaderState>,
     ) -> Result<AdminClient> {
-        let connected = AdminClient::connect(&[address], dialer).await?;
+        let admin = AdminClient::connect(&[address], dialer).await?;
         Ok(AdminClient {
-            client: connected.client.with_forwarding(),
+            client: admin.client.with_forwarding(),
             local_leader: Some(leader),
-            ..connected
+            ..admin
         })
     }
 
     /// Returns a client of the keyspace with this name.
     pub async fn in_keyspace(&self, name: &str) -> Result<Client> {
-        let found: KeyspaceInfo =
+        let keyspace: KeyspaceInfo =
             self.http.get_v2(&paths::with_parameter(paths::KEYSPACE, name)).await?;
-        let id = keyspace_id(found.id)
+        let id = keyspace_id(keyspace.id)
             .ok_or_else(|| Error::Refused(format!("there is no keyspace {name}")))?;
         Ok(self.client.in_keyspace(Some(id)))
     }
 
-    /// A log and a standby run for months, in which the clock drifts and the cluster is upgraded.
+    /// Reads the cluster's data format and time again. A backup log or a standby runs for months, during which the
+    /// clock drifts and the cluster may be upgraded.
     async fn refresh_status(&self) -> Result<SchedulerStatus> {
         let status: SchedulerStatus = self.http.get(paths::STATUS).await?;
         self.format.set(status.format);
-        // A PD does not tell the time.
+        // TiKV's PD does not report its time.
         if let Some(now_ms) = status.now_ms {
             self.clock.set(now_ms);
         }
         Ok(status)
     }
 
-    /// Makes a change that is safe to repeat.
+    /// Sends a POST request with retries. The request must be idempotent.
     async fn post<T: DeserializeOwned>(&self, path: &str, body: impl Serialize) -> Result<T> {
         let body = json!(body);
         decode_json(with_retries(&|| Box::pin(self.http.post(path, &body))).await?)
     }
 
+    /// Splits regions at `boundaries`, scatters them over the stores, and waits for the moves. It has no timeout.
     async fn prepare_regions(&self, mut boundaries: Vec<Bytes>) -> Result<()> {
         let scheduler = &self.scheduler;
         boundaries.sort();
@@ -139,6 +145,7 @@ impl AdminClient {
         while !scheduler.split_regions(boundaries.clone()).await? {
             sleep(SCATTER_POLL_INTERVAL).await;
         }
+
         if scheduler.stores().await?.len() == 1 {
             return Ok(());
         }
@@ -147,6 +154,7 @@ impl AdminClient {
         for boundary in &boundaries {
             regions.push(self.client.look_up_region(boundary).await?.id);
         }
+
         let mut unmoved = regions.clone();
         for _ in 0..SCATTER_ATTEMPTS_MAX {
             unmoved = scheduler.scatter_regions("restore".to_string(), unmoved).await?;
@@ -164,19 +172,20 @@ impl AdminClient {
         Ok(())
     }
 
+    /// Returns metadata in which only the keyspaces are set. A cluster with API V1 has none.
     async fn list_keyspaces(&self) -> Result<ClusterMetadata> {
-        let mut about = ClusterMetadata::default();
+        let mut metadata = ClusterMetadata::default();
         if self.client.keyspace().is_none() {
-            return Ok(about);
+            return Ok(metadata);
         }
 
-        let listed: KeyspaceList = self.http.get_v2(paths::KEYSPACES).await?;
-        for KeyspaceInfo { id, name, state, config, .. } in listed.keyspaces {
+        let response: KeyspaceList = self.http.get_v2(paths::KEYSPACES).await?;
+        for KeyspaceInfo { id, name, state, config, .. } in response.keyspaces {
             let Some(id) = keyspace_id(id) else { continue };
-            about.keyspaces.insert(name.clone(), id.get());
-            about.keyspace_settings.insert(name, KeyspaceSettings { state, config });
+            metadata.keyspaces.insert(name.clone(), id.get());
+            metadata.keyspace_settings.insert(name, KeyspaceSettings { state, config });
         }
-        Ok(about)
+        Ok(metadata)
     }
 }
 
@@ -186,7 +195,7 @@ impl Cluster for AdminClient {
     }
 
     fn id(&self) -> u64 {
-        self.id
+        self.cluster_id
     }
 
     fn random(&self) -> u64 {
@@ -197,8 +206,8 @@ impl Cluster for AdminClient {
         box_call(self.post(paths::BACKUP_OWNER, check))
     }
 
-    fn set_barrier(&self, name: String, ts: u64, time: Duration) -> CallFuture<'_, bool> {
-        let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
+    fn set_barrier(&self, name: String, ts: u64, ttl: Duration) -> CallFuture<'_, bool> {
+        let seconds = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
         box_call(async move { Ok(self.scheduler.set_barrier(&name, ts, seconds).await? <= ts) })
     }
 
@@ -216,6 +225,7 @@ impl Cluster for AdminClient {
             let rules: Value = self.http.get(paths::RULES).await?;
             let status = self.refresh_status().await?;
             let now = self.client.timestamp().await?;
+
             Ok(ClusterMetadata {
                 clock_lead_ms: now.physical_ms().saturating_sub(self.clock.wall_ms()),
                 lacks_deletion_records: status.format == 0,
@@ -229,7 +239,7 @@ impl Cluster for AdminClient {
 
     fn etcd_tenants(&self) -> CallFuture<'_, Vec<EtcdTenantInfo>> {
         box_call(async {
-            // TiKV's PD has none.
+            // TiKV's PD, which reports no data format, has no tenants.
             if self.format.get() == 0 {
                 return Ok(Vec::new());
             }
@@ -270,7 +280,7 @@ impl Admin for AdminClient {
             scheduler: Arc::clone(&self.scheduler),
             etcd: EtcdAdmin::new(Arc::clone(&self.scheduler), http.clone()),
             http,
-            id: self.id,
+            cluster_id: self.cluster_id,
             format: self.format.clone(),
             clock: Arc::clone(&self.clock),
             local_leader: self.local_leader.clone(),
@@ -280,13 +290,13 @@ impl Admin for AdminClient {
     fn backup_state(&self) -> CallFuture<'_, BackupState> {
         box_call(async {
             let Some(local) = &self.local_leader else {
-                return decode_json(
-                    with_retries(&|| Box::pin(self.http.get(paths::BACKUP))).await?,
-                );
+                let response = with_retries(&|| Box::pin(self.http.get(paths::BACKUP))).await?;
+                return decode_json(response);
             };
-            let leader = local
-                .upgrade()
-                .ok_or_else(|| Error::Unavailable("this scheduler no longer leads".into()))?;
+
+            let leader = local.upgrade().ok_or_else(|| {
+                Error::Unavailable("this scheduler is no longer the leader".into())
+            })?;
             self.clock.set(leader.now().wall_ms);
             Ok(leader.cluster().backup_state())
         })
@@ -302,8 +312,8 @@ impl Admin for AdminClient {
                 let stats = self.scheduler.store_and_stats(StoreId::new(store_id)).await?.stats;
                 Ok(StoreStats { store_id, ..stats.unwrap_or_default() })
             };
-            try_join_all(self.scheduler.stores().await?.iter().map(|store| stats_of(store.id)))
-                .await
+            let stores = self.scheduler.stores().await?;
+            try_join_all(stores.iter().map(|store| stats_of(store.id))).await
         })
     }
 
@@ -313,14 +323,16 @@ impl Admin for AdminClient {
             stores.retain(|store| {
                 can_receive_secrets(&store.address, self.scheduler.dialer().is_tls())
             });
+
             let ids: Vec<StoreId> = stores.iter().map(|store| StoreId::new(store.id)).collect();
-            Ok(StoreWorkers::new(repository, &self.client, self.id, &ids))
+            Ok(StoreWorkers::new(repository, &self.client, self.cluster_id, &ids))
         })
     }
 
     fn split_and_scatter(&self, boundaries: Vec<Bytes>) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {
             if !boundaries.is_empty() {
+                // Errors are ignored, because a restore is only slower without this step.
                 let _ = timeout(SCATTER_TIMEOUT, self.prepare_regions(boundaries)).await;
             }
         })
@@ -328,7 +340,10 @@ impl Admin for AdminClient {
 
     fn raise_timestamps(&self, ts: u64) -> CallFuture<'_, ()> {
         let body = ResetTsRequest { tso: ts.to_string(), force_use_larger: true };
-        box_call(async { self.post::<Value>(paths::RESET_TS, body).await.map(drop) })
+        box_call(async {
+            self.post::<Value>(paths::RESET_TS, body).await?;
+            Ok(())
+        })
     }
 
     fn record_deletion_of_all_keys(&self) -> CallFuture<'_, ()> {
@@ -369,6 +384,7 @@ impl Admin for AdminClient {
                 json!(RenameKeyspaceRequest { name: new_name }),
             ),
         };
+
         box_call(async move { self.http.change_keyspace(method, &path, &body).await })
     }
 
@@ -378,14 +394,17 @@ impl Admin for AdminClient {
 
     fn configure_tenant<'a>(&'a self, name: &'a str, settings: EtcdSettings) -> CallFuture<'a, ()> {
         box_call(async move {
-            self.post::<Value>(&paths::with_parameter(paths::ETCD_TENANT, name), settings)
-                .await
-                .map(drop)
+            let path = paths::with_parameter(paths::ETCD_TENANT, name);
+            self.post::<Value>(&path, settings).await?;
+            Ok(())
         })
     }
 
     fn delete_tenant<'a>(&'a self, name: &'a str) -> CallFuture<'a, ()> {
-        box_call(async { self.etcd.delete(name).await.map(drop) })
+        box_call(async {
+            self.etcd.delete(name).await?;
+            Ok(())
+        })
     }
 
     fn is_tenant_loading(&self, tenant_id: u32) -> CallFuture<'_, bool> {
@@ -401,13 +420,13 @@ impl Admin for AdminClient {
     }
 }
 
-/// Opens a folder or a bucket. Its files are compressed and hashed on the runtime's blocking threads.
+/// Opens the backup repository in a directory or a bucket. Its files are compressed and hashed on blocking threads.
 pub fn open_location(url: &str, key_file: Option<&Path>) -> skerry_backup::Result<Repository> {
     let key = key_file.map(EncryptionKey::read).transpose()?;
     Ok(Repository::open(url)?.with_key(key).with_spawn_blocking(on_blocking_thread))
 }
 
-/// Like [`open_location`], but creates a missing folder.
+/// Like [`open_location`], but creates a missing directory.
 pub fn open_or_create_location(
     url: &str,
     key_file: Option<&Path>,
@@ -417,22 +436,26 @@ pub fn open_or_create_location(
 }
 
 fn on_blocking_thread(work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
-    Box::pin(async { drop(tokio::task::spawn_blocking(work).await) })
+    Box::pin(async {
+        let _ = tokio::task::spawn_blocking(work).await;
+    })
 }
 
+/// Boxes a future, and converts its error to the error type of `skerry-backup`.
 fn box_call<'a, T>(work: impl Future<Output = Result<T>> + 'a) -> CallFuture<'a, T> {
     Box::pin(async { Ok(work.await?) })
 }
 
+/// Calls `attempt` until it succeeds, fails permanently, or [`RETRY_TIMEOUT`] has passed.
 async fn with_retries<'a>(
     attempt: &dyn Fn() -> LocalBoxFuture<'a, Result<Value>>,
 ) -> Result<Value> {
     let deadline = SystemClock.monotonic() + RETRY_TIMEOUT;
     loop {
-        let result = timeout(ATTEMPT_TIMEOUT, attempt()).await;
-        match result
-            .unwrap_or_else(|_| Err(Error::Unavailable("the scheduler is not responding".into())))
-        {
+        let result = timeout(ATTEMPT_TIMEOUT, attempt())
+            .await
+            .unwrap_or_else(|_| Err(Error::Unavailable("the scheduler is not responding".into())));
+        match result {
             Err(error) if error.is_temporary() && SystemClock.monotonic() < deadline => {
                 sleep(RETRY_DELAY).await
             }
@@ -441,6 +464,7 @@ async fn with_retries<'a>(
     }
 }
 
+/// Whether the repository's credentials may be sent to the store at `address`: only over TLS or loopback.
 fn can_receive_secrets(address: &str, is_tls: bool) -> bool {
     is_tls || address.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
 }
@@ -455,11 +479,9 @@ mod tests {
 
     #[test]
     fn secrets_leave_the_machine_only_with_tls() {
-        assert!(
-            can_receive_secrets("127.0.0.1:1", false) && can_receive_secrets("10.0.0.1:1", true)
-        );
-        assert!(
-            !can_receive_secrets("10.0.0.1:1", false) && !can_receive_secrets("store:1", false)
-        );
+        assert!(can_receive_secrets("127.0.0.1:1", false));
+        assert!(can_receive_secrets("10.0.0.1:1", true));
+        assert!(!can_receive_secrets("10.0.0.1:1", false));
+        assert!(!can_receive_secrets("store:1", false));
     }
 }

@@ -5,10 +5,11 @@ use skerry_client_core::grpc::scheduler_client::SchedulerError;
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// Why an admin call has failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// No response came, or no leader could give one. The call may have been executed.
+    /// There was no response, or no leader. The call may still have been executed.
     #[error("{0}")]
     Unavailable(String),
 
@@ -20,10 +21,11 @@ pub enum Error {
     #[error("{0}")]
     Refused(String),
 
-    #[error("no scheduler answers at that address; is it the port of a store?")]
+    /// The server at the address does not speak the scheduler's JSON API.
+    #[error("no scheduler responds at that address; is it the port of a store?")]
     NoScheduler,
 
-    /// The response has another shape than expected.
+    /// The response is not the expected JSON.
     #[error(transparent)]
     Json(#[from] serde_json::Error),
 
@@ -35,7 +37,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the same call may succeed a little later. A scheduler that dies amid a call looks like none at all.
+    /// Whether a retry may succeed. This includes `NoScheduler`, which a scheduler that dies during a call also causes.
     pub(crate) fn is_temporary(&self) -> bool {
         matches!(self, Error::Unavailable(_) | Error::NoScheduler)
     }
@@ -43,7 +45,7 @@ impl Error {
 
 impl From<Error> for skerry_backup::Error {
     fn from(error: Error) -> skerry_backup::Error {
-        let of_cluster = match error {
+        let client_error = match error {
             Error::Denied(reason) | Error::Scheduler(SchedulerError::PermissionDenied(reason)) => {
                 return skerry_backup::Error::Denied(reason);
             }
@@ -56,6 +58,6 @@ impl From<Error> for skerry_backup::Error {
                 skerry_client::Error::Invalid(ErrorDetails::from_source(ErrorKind::Other, error))
             }
         };
-        of_cluster.into()
+        client_error.into()
     }
 }

@@ -1,5 +1,5 @@
-//! The tenants of etcd's API, as an admin reaches them: their records at the scheduler, and their data on the main
-//! ports of stores. `ctl etcd`, backups and restores use it.
+//! The admin client for etcd tenants. It reaches their records at the scheduler, and their data through the main ports
+//! of the stores. `ctl etcd`, backups and restores use it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -35,23 +35,24 @@ use tonic::{Code, Status};
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, decode_json};
 
-/// Longer than a store retries a command itself.
+/// How long to wait for a response. This is longer than the store's own retries of a command.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const ATTEMPTS_MAX: u32 = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// After this time a store has heard of a new tenant by itself.
+/// The timeout for announcing a new tenant to a store. After this time the store has learned of it anyway.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// What a store with the default settings takes at once.
+/// The size of a load command that a store with the default settings accepts.
 const LOAD_BYTES: usize = 1 << 20;
 
+/// Creates, loads, reads and deletes etcd tenants.
 pub struct EtcdAdmin {
     pub scheduler: Arc<SchedulerClient>,
     pub http: HttpClient,
-    /// By address.
+    /// The connections to stores, by address.
     channels: ConnectionPool<String>,
-    /// Shrinks if the stores take less.
+    /// The size limit of a load command. It shrinks when a store rejects a command as too large.
     load_bytes: Cell<usize>,
-    /// The stores at which a backup has failed to read, the latest last.
+    /// The stores whose last backup read failed, from the oldest failure to the newest.
     failed_stores: RefCell<Vec<StoreId>>,
 }
 
@@ -78,16 +79,19 @@ impl EtcdAdmin {
         decode_json(self.http.delete(&paths::with_parameter(paths::ETCD_TENANT, name)).await?)
     }
 
-    /// Returns when the tenant serves, or takes loads.
+    /// Creates a tenant, and waits until it serves clients or accepts loads.
     pub async fn create(&self, new: NewEtcdTenant) -> Result<EtcdTenantInfo> {
         let tenant: EtcdTenantInfo = decode_json(self.http.post(paths::ETCD_TENANTS, &new).await?)?;
-        // A store may still have an earlier tenant of this name. A command for the new id makes it ask.
+
+        // A store may have cached an earlier tenant of this name. A command for the new id makes it refresh its cache.
         let announce = async |store: &Store| {
             let request = ExecuteRequest { tenant_id: tenant.id, command: Some(probe_command()) };
             let mut client = EtcdClient::new(self.channel(&store.address).ok()?);
             timeout(ANNOUNCE_TIMEOUT, client.execute(request)).await.ok()
         };
         join_all(self.scheduler.stores().await?.iter().map(announce)).await;
+
+        // Either result shows that the tenant's region responds.
         self.is_loading(tenant.id).await.map_err(|error| {
             Error::Unavailable(format!(
                 "the etcd tenant {} exists, but does not serve yet: {error}",
@@ -97,7 +101,7 @@ impl EtcdAdmin {
         Ok(tenant)
     }
 
-    /// Asks the tenant itself, because the scheduler hears late of the end of a load.
+    /// Whether the tenant is still being loaded. Queries the tenant itself, because the scheduler's record lags behind.
     pub async fn is_loading(&self, tenant_id: u32) -> Result<bool> {
         match self.execute(tenant_id, probe_command()).await {
             Ok(_) => Ok(false),
@@ -106,7 +110,8 @@ impl EtcdAdmin {
         }
     }
 
-    /// Creates a tenant from data of this `revision`, which `fill` passes to [`EtcdAdmin::load`].
+    /// Creates a tenant from data that was read at `revision`. `fill` receives the tenant's id, and writes the data
+    /// with [`EtcdAdmin::load`]. If `fill` fails, the tenant is deleted.
     pub async fn create_and_load<E: From<Error>>(
         &self,
         new: NewEtcdTenant,
@@ -115,24 +120,30 @@ impl EtcdAdmin {
     ) -> Result<EtcdTenantInfo, E> {
         let tenant = self.create(NewEtcdTenant { needs_load: true, ..new }).await?;
         if let Err(error) = fill(tenant.id).await {
-            // The name may be another tenant's by now. If this one stays, it serves no client.
-            if self.get(&tenant.name).await.is_ok_and(|it| it.id == tenant.id) {
+            // The name may belong to another tenant by now. A failed deletion is safe: a loading tenant serves nobody.
+            if self.get(&tenant.name).await.is_ok_and(|current| current.id == tenant.id) {
                 let _ = self.delete(&tenant.name).await;
             }
             return Err(error);
         }
+
         let revision = self.finish_load(tenant.id, revision).await?;
-        let state = EtcdTenantState::Serving;
-        Ok(EtcdTenantInfo { state, revision: Some(revision), stored_bytes: None, ..tenant })
+        Ok(EtcdTenantInfo {
+            state: EtcdTenantState::Serving,
+            revision: Some(revision),
+            stored_bytes: None,
+            ..tenant
+        })
     }
 
-    /// Ends the load of data of this `revision`. Returns the tenant's first revision.
+    /// Ends the load of data that was read at `revision`. Returns the tenant's first revision.
     async fn finish_load(&self, tenant_id: u32, revision: i64) -> Result<i64> {
         let revision = first_revision(revision, self.scheduler.timestamp().await?.physical_ms());
-        self.load(tenant_id, Load { revision, ..Load::default() }).await.map(|()| revision)
+        self.load(tenant_id, Load { revision, ..Load::default() }).await?;
+        Ok(revision)
     }
 
-    /// Writes leases and keys, in as many commands as it takes.
+    /// Writes leases and keys into a loading tenant. A load that is too large is halved until its parts are accepted.
     pub async fn load(&self, tenant_id: u32, load: Load) -> Result<()> {
         let mut stack = vec![load];
         while let Some(mut load) = stack.pop() {
@@ -140,14 +151,16 @@ impl EtcdAdmin {
                 0 => (load.leases.len() + load.kvs.len()) / 2,
                 changes => changes / 2,
             };
-            if half == 0 || load.encoded_len() <= self.load_bytes.get() {
+            let can_split = half > 0;
+
+            if !can_split || load.encoded_len() <= self.load_bytes.get() {
                 let command = Command { request: Some(Request::Load(load.clone())) };
                 match self.execute(tenant_id, command).await {
                     Ok(_) => continue,
                     Err(status)
                         if is_etcd_error(&status, skerry_etcd::Error::REQUEST_TOO_LARGE) =>
                     {
-                        if half == 0 {
+                        if !can_split {
                             return Err(too_large_error(&load));
                         }
                         self.load_bytes.set(load.encoded_len() / 2);
@@ -155,16 +168,20 @@ impl EtcdAdmin {
                     Err(status) => return Err(status_to_error(&status)),
                 }
             }
+
+            // The second half is pushed first, so that the halves are sent in order.
             if !load.changes.is_empty() {
+                // Each half of the changes carries the leases that it refers to.
                 let halves = [load.changes.split_off(half), load.changes];
                 stack.extend(halves.map(|changes| {
-                    let used: BTreeSet<_> = changes.iter().map(|kv| kv.lease).collect();
-                    let leases = load.leases.iter().filter(|lease| used.contains(&lease.id));
+                    let lease_ids: BTreeSet<_> = changes.iter().map(|kv| kv.lease).collect();
+                    let leases = load.leases.iter().filter(|lease| lease_ids.contains(&lease.id));
                     Load { leases: leases.copied().collect(), changes, ..Load::default() }
                 }));
                 continue;
             }
-            // Leases stay before keys.
+
+            // Split the sequence of all leases followed by all keys, so that no key arrives before its lease.
             let leases = load.leases.split_off(half.min(load.leases.len()));
             let kvs = load.kvs.split_off(half - load.leases.len());
             stack.extend([Load { leases, kvs, ..Load::default() }, load]);
@@ -173,29 +190,30 @@ impl EtcdAdmin {
     }
 
     pub(crate) async fn count_keys(&self, tenant_id: u32) -> Result<u64> {
-        let all = RangeRequest {
+        let all_keys = RangeRequest {
             key: "\0".into(),
             range_end: "\0".into(),
             count_only: true,
             ..RangeRequest::default()
         };
-        let reply = self.execute(tenant_id, Command { request: Some(Request::Range(all)) }).await;
+
+        let reply =
+            self.execute(tenant_id, Command { request: Some(Request::Range(all_keys)) }).await;
         match reply.map_err(|status| status_to_error(&status))?.response {
             Some(Response::Range(range)) => Ok(range.count.unsigned_abs()),
-            _ => Err(Error::Refused("the store has not counted the keys".to_string())),
+            _ => Err(Error::Refused("unexpected response to a request to count keys".to_string())),
         }
     }
 
-    /// Makes one attempt.
+    /// Reads a tenant's changes for a backup, without retries.
     pub(crate) async fn changes(&self, request: ChangesRequest) -> Result<ChangesResponse> {
         let (store, mut client) = self.backup_client(request.tenant_id).await?;
-        Ok(self
-            .read_from_store(store, request.tenant_id, client.changes(request))
-            .await?
-            .into_inner())
+        let response =
+            self.read_from_store(store, request.tenant_id, client.changes(request)).await?;
+        Ok(response.into_inner())
     }
 
-    /// Makes one attempt.
+    /// Streams a tenant's data for a backup, without retries.
     pub(crate) fn export(
         &self,
         request: ExportRequest,
@@ -213,12 +231,12 @@ impl EtcdAdmin {
         stream::once(open).try_flatten().boxed_local()
     }
 
-    /// Returns the voter from which a backup reads a tenant. Any of them serves it, so one that has not failed is
-    /// preferred even to the leader, which may lie across a broken link.
+    /// Chooses the store from which a backup reads a tenant. Any voter can serve the read, so one that has not failed
+    /// is preferred even to the leader, which may be unreachable from here.
     async fn backup_client(&self, tenant_id: u32) -> Result<(StoreId, BackupClient)> {
-        let found = self.scheduler.region(&TenantId(tenant_id).start_key()).await?;
-        let leader = found.leader.map(|leader| leader.store());
-        let peers = found.region.map(|region| region.peers).unwrap_or_default();
+        let route = self.scheduler.region(&TenantId(tenant_id).start_key()).await?;
+        let leader = route.leader.map(|leader| leader.store());
+        let peers = route.region.map(|region| region.peers).unwrap_or_default();
         let voters = peers.iter().filter(|peer| !peer.is_learner()).map(|peer| peer.store());
 
         let last_failure =
@@ -231,6 +249,7 @@ impl EtcdAdmin {
         Ok((store, BackupClient::new(channel).max_decoding_message_size(usize::MAX)))
     }
 
+    /// Awaits `call` with a timeout, and records its outcome in `failed_stores`.
     async fn read_from_store<T>(
         &self,
         store: StoreId,
@@ -238,6 +257,7 @@ impl EtcdAdmin {
         call: impl Future<Output = tonic::Result<T>>,
     ) -> Result<T> {
         let result = with_timeout(call).await;
+
         let mut failed_stores = self.failed_stores.borrow_mut();
         failed_stores.retain(|failed| *failed != store);
         result.map_err(|status| {
@@ -248,7 +268,7 @@ impl EtcdAdmin {
         })
     }
 
-    /// `command` must be safe to repeat.
+    /// Executes `command` at the tenant's leader, with retries. The command must be idempotent.
     async fn execute(&self, tenant_id: u32, command: Command) -> tonic::Result<Reply> {
         let request = ExecuteRequest { tenant_id, command: Some(command) };
         let call = async || {
@@ -262,8 +282,8 @@ impl EtcdAdmin {
     }
 
     async fn leader_channel(&self, tenant_id: u32) -> Result<Channel> {
-        let found = self.scheduler.region(&TenantId(tenant_id).start_key()).await?;
-        let leader = found.leader.filter(|leader| leader.store_id != 0);
+        let route = self.scheduler.region(&TenantId(tenant_id).start_key()).await?;
+        let leader = route.leader.filter(|leader| leader.store_id != 0);
         let leader =
             leader.ok_or_else(|| Error::Unavailable("its region has no leader".to_string()))?;
         self.channel(&self.scheduler.store(leader.store()).await?.address)
@@ -277,7 +297,7 @@ impl EtcdAdmin {
     }
 }
 
-/// Repeats a call to an etcd while it fails for a reason that may pass.
+/// Calls an etcd, and retries with backoff after temporary failures.
 pub async fn with_retries<T>(call: impl AsyncFn() -> tonic::Result<T>) -> tonic::Result<T> {
     let mut backoff = Backoff::linear(RETRY_DELAY, RETRY_DELAY);
     for _ in 1..ATTEMPTS_MAX {
@@ -289,10 +309,11 @@ pub async fn with_retries<T>(call: impl AsyncFn() -> tonic::Result<T>) -> tonic:
     with_timeout(call()).await
 }
 
+/// Awaits `call`, and reports a timeout as the status `Unavailable`.
 pub async fn with_timeout<T>(call: impl Future<Output = tonic::Result<T>>) -> tonic::Result<T> {
     timeout(RESPONSE_TIMEOUT, call)
         .await
-        .map_err(|_| Status::unavailable("there is no response"))?
+        .map_err(|_| Status::unavailable("timed out waiting for a response"))?
 }
 
 /// Explains why the stores refuse a load that has only one key.
@@ -312,13 +333,14 @@ fn status_to_error(status: &Status) -> Error {
 }
 
 fn is_temporary(status: &Status) -> bool {
-    // A connection that breaks has any of these codes.
-    let is_lost = matches!(
+    // A broken connection can produce any of these codes.
+    let is_unavailable = matches!(
         status.code(),
         Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal
     );
-    is_lost && !is_etcd_error(status, skerry_etcd::Error::TENANT_LOADING)
-        || is_etcd_error(status, skerry_etcd::Error::TOO_MANY_REQUESTS)
+    let is_loading = is_etcd_error(status, skerry_etcd::Error::TENANT_LOADING);
+    let is_overloaded = is_etcd_error(status, skerry_etcd::Error::TOO_MANY_REQUESTS);
+    (is_unavailable && !is_loading) || is_overloaded
 }
 
 /// Whether `status` is the given error. etcd's protocol has many errors per gRPC code, and only their text differs.
@@ -326,6 +348,7 @@ pub fn is_etcd_error(status: &Status, error: skerry_etcd::Error) -> bool {
     status.message() == error.message
 }
 
+/// Returns a cheap read, which shows whether a tenant serves requests.
 fn probe_command() -> Command {
     let range = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
     Command { request: Some(Request::Range(range)) }

@@ -20,70 +20,83 @@ use crate::error::{Error, Result};
 use crate::http1::{self, HttpError};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// A query that has no answer after this time is also sent to the next scheduler.
+/// A query that has no response after this time is also sent to the next scheduler.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
 
 /// A response together with its JSON, so that `--json` also prints the fields that this release does not know.
 #[derive(Default, Serialize)]
 #[serde(transparent)]
 pub struct WithJson<T> {
+    /// The decoded response.
     #[serde(skip)]
     pub shape: T,
+    /// The response as it was received.
     pub json: Value,
 }
 
 impl<'de, T: DeserializeOwned> Deserialize<'de> for WithJson<T> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> std::result::Result<Self, D::Error> {
-        let json = Value::deserialize(from)?;
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
+        let json = Value::deserialize(deserializer)?;
         Ok(WithJson { shape: decode_json(json.clone()).map_err(de::Error::custom)?, json })
     }
 }
 
-/// Reads a response as its type. A field that is null counts as missing: PD writes an empty list so.
+/// Decodes a JSON response. A null field counts as missing, because PD writes an empty list as null.
 pub fn decode_json<T: DeserializeOwned>(mut json: Value) -> Result<T> {
-    T::deserialize(&json).or_else(|_| {
-        remove_nulls(&mut json);
-        Ok(T::deserialize(&json)?)
-    })
+    if let Ok(decoded) = T::deserialize(&json) {
+        return Ok(decoded);
+    }
+
+    remove_nulls(&mut json);
+    Ok(T::deserialize(&json)?)
 }
 
 fn remove_nulls(json: &mut Value) {
     match json {
         Value::Object(fields) => {
             fields.retain(|_, value| !value.is_null());
-            fields.values_mut().for_each(remove_nulls);
+            for value in fields.values_mut() {
+                remove_nulls(value);
+            }
         }
-        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        Value::Array(items) => {
+            for item in items {
+                remove_nulls(item);
+            }
+        }
         _ => {}
     }
 }
 
-/// The JSON interface of the schedulers at these addresses.
+/// A client for the JSON API of a group of schedulers.
+///
+/// A write goes to the first scheduler that accepts a connection. A query is hedged, and the first response wins.
 #[derive(Clone)]
 pub struct HttpClient {
     addresses: Vec<String>,
     dialer: Dialer,
-    /// The index of the address that answered the last query.
+    /// The index of the address that responded to the last query.
     preferred: Arc<AtomicUsize>,
-    /// Named in every change, unless it is 0.
+    /// The id of the standby's writer, which is sent with every write; 0 for other clients.
     standby_writer: u64,
 }
 
 impl HttpClient {
-    /// A change goes to the first address that accepts a connection, a query to the first that answers it.
     pub fn new(addresses: Vec<String>, dialer: Dialer) -> HttpClient {
         HttpClient { addresses, dialer, preferred: Arc::default(), standby_writer: 0 }
     }
 
+    /// Returns a client whose writes identify it as the writer of a standby.
     pub(crate) fn as_standby_writer(&self, standby_writer: u64) -> HttpClient {
         HttpClient { standby_writer, ..self.clone() }
     }
 
+    /// Sends a GET request to `path` in version 1 of the API, and decodes the response.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         decode_json(self.query(&format!("{PREFIX}{path}")).await?)
     }
 
-    /// Most changes return a sentence. Other responses are for `decode_json`.
+    /// Sends a POST request. Most responses are a message string; decode the others with [`decode_json`].
     pub async fn post(&self, path: &str, body: &impl Serialize) -> Result<Value> {
         self.send_write("POST", &format!("{PREFIX}{path}"), Some(&json!(body))).await
     }
@@ -97,18 +110,18 @@ impl HttpClient {
         decode_json(self.query(&format!("{KEYSPACES_PREFIX}{path}")).await?)
     }
 
+    /// Sends a write to `path` in version 2 of the API, and discards the response.
     pub async fn change_keyspace(
         &self,
         method: &str,
         path: &str,
         body: &impl Serialize,
     ) -> Result<()> {
-        self.send_write(method, &format!("{KEYSPACES_PREFIX}{path}"), Some(&json!(body)))
-            .await
-            .map(drop)
+        self.send_write(method, &format!("{KEYSPACES_PREFIX}{path}"), Some(&json!(body))).await?;
+        Ok(())
     }
 
-    /// Returns a part of the data behind the scheduler's page.
+    /// Like [`HttpClient::get`], for a path outside the versioned API, such as the data of the web UI.
     pub async fn get_unprefixed<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         decode_json(self.query(path).await?)
     }
@@ -121,10 +134,8 @@ impl HttpClient {
 
     /// Splits regions at hexadecimal keys, and waits as long as the scheduler allows.
     pub async fn split_regions(&self, split_keys: Vec<String>) -> Result<WithJson<SplitOutcome>> {
-        decode_json(
-            self.post(paths::REGIONS_SPLIT, &SplitRegionsBody { split_keys, retry_limit: 100 })
-                .await?,
-        )
+        let body = SplitRegionsBody { split_keys, retry_limit: 100 };
+        decode_json(self.post(paths::REGIONS_SPLIT, &body).await?)
     }
 
     async fn send_write(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
@@ -133,58 +144,72 @@ impl HttpClient {
             0 => path.to_string(),
             writer => format!("{path}{separator}{}={writer}", paths::STANDBY_WRITER),
         };
-        parse_response(&HttpClient::round_trip(self.connect().await?, method, &path, body).await?)
+
+        let connection = self.connect().await?;
+        let response = HttpClient::round_trip(connection, method, &path, body).await?;
+        parse_response(&response)
     }
 
     async fn query(&self, path: &str) -> Result<Value> {
         parse_response(&self.get_raw(path).await?)
     }
 
-    /// Returns the whole response to a GET, with its head.
+    /// Returns the undecoded response to a GET request, with its status and headers.
     ///
-    /// Asks one scheduler after the other, without waiting long for one that is frozen or cut off from the leader.
+    /// Tries the schedulers in turn, without waiting long for one that is frozen or cut off from the leader.
     pub async fn get_raw(&self, path: &str) -> Result<Response<Bytes>> {
-        let ask = async |(index, address): (usize, &str)| {
-            let answer = async {
-                let connection = self.dialer.connect_http(address).await;
-                let connection =
-                    connection.map_err(|error| Error::Unavailable(error.to_string()))?;
-                let answer = HttpClient::round_trip(connection, "GET", path, None).await?;
-                match answer.status() {
-                    StatusCode::SERVICE_UNAVAILABLE => parse_response(&answer).map(|_| answer),
-                    _ => Ok(answer),
-                }
+        let attempt =
+            async |(index, address): (usize, &str)| match self.get_from(address, path).await {
+                Ok(response) => Ok((index, response)),
+                Err(error) => Err(format!("{address}: {error}")),
             };
-            answer
-                .await
-                .map(|answer| (index, answer))
-                .map_err(|error| format!("{address}: {error}"))
-        };
-        let mut rest = self.ordered_addresses().into_iter();
-        let mut asked = FuturesUnordered::new();
+
+        let mut untried = self.ordered_addresses().into_iter();
+        let mut in_flight = FuturesUnordered::new();
         let mut failures = Vec::new();
         loop {
-            if let Some(next) = rest.next() {
-                asked.push(ask(next));
+            // Each failure or delay adds one scheduler. Slow requests stay in flight, and may still win.
+            if let Some(next) = untried.next() {
+                in_flight.push(attempt(next));
             }
-            match tokio::time::timeout(HEDGE_DELAY, asked.next()).await {
-                Ok(Some(Ok((index, answer)))) => {
+
+            match tokio::time::timeout(HEDGE_DELAY, in_flight.next()).await {
+                Ok(Some(Ok((index, response)))) => {
                     self.preferred.store(index, Ordering::Relaxed);
-                    return Ok(answer);
+                    return Ok(response);
                 }
                 Ok(Some(Err(failure))) => failures.push(failure),
                 Ok(None) => return Err(unreachable_error(&failures)),
-                Err(_slow) => {}
+                Err(_elapsed) => {}
             }
         }
     }
 
+    /// Sends a GET request to one scheduler. Status 503 is an error, so that the caller tries another scheduler.
+    async fn get_from(&self, address: &str, path: &str) -> Result<Response<Bytes>> {
+        let connection = self
+            .dialer
+            .connect_http(address)
+            .await
+            .map_err(|error| Error::Unavailable(error.to_string()))?;
+
+        let response = HttpClient::round_trip(connection, "GET", path, None).await?;
+        if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+            parse_response(&response)?;
+        }
+        Ok(response)
+    }
+
     /// Returns the addresses with their indexes, the preferred one first.
     fn ordered_addresses(&self) -> Vec<(usize, &str)> {
-        let mut all: Vec<_> =
-            self.addresses.iter().map(|it| it.trim_start_matches("http://")).enumerate().collect();
-        all.rotate_left(self.preferred.load(Ordering::Relaxed));
-        all
+        let mut addresses: Vec<_> = self
+            .addresses
+            .iter()
+            .map(|address| address.trim_start_matches("http://"))
+            .enumerate()
+            .collect();
+        addresses.rotate_left(self.preferred.load(Ordering::Relaxed));
+        addresses
     }
 
     async fn round_trip(
@@ -194,12 +219,13 @@ impl HttpClient {
         body: Option<&Value>,
     ) -> Result<Response<Bytes>> {
         let exchange = http1::send(connection, method, path, body);
-        // A change may take long, such as thousands of splits. A query does not, unless the scheduler hangs.
+        // A write, such as thousands of splits, may take long. A slow query means that the scheduler hangs.
         let limit = if method == "GET" { QUERY_TIMEOUT } else { Duration::MAX };
-        let answer = tokio::time::timeout(limit, exchange)
+        let response = tokio::time::timeout(limit, exchange)
             .await
             .unwrap_or(Err(HttpError::Io(ErrorKind::TimedOut.into())));
-        answer.map_err(|error| match &error {
+
+        response.map_err(|error| match &error {
             // A store speaks HTTP/2 only.
             HttpError::NotHttp => Error::NoScheduler,
             HttpError::Io(cause) if cause.kind() == ErrorKind::ConnectionReset => {
@@ -209,6 +235,7 @@ impl HttpClient {
         })
     }
 
+    /// Connects to the first scheduler that accepts a connection.
     async fn connect(&self) -> Result<ClientConnection> {
         let mut failures = Vec::new();
         for (_, address) in self.ordered_addresses() {
@@ -230,14 +257,16 @@ fn parse_response(response: &Response<Bytes>) -> Result<Value> {
     let status = response.status().as_u16();
     let body = String::from_utf8_lossy(response.body());
     let json = serde_json::from_str::<Value>(&body);
+
     if status == 200 {
         return json.map_err(|_| Error::NoScheduler);
     }
     if status == 404 && json.is_err() {
         return Err(Error::NoScheduler);
     }
-    let sentence = json.ok().and_then(|json| Some(decode_json::<ErrorResponse>(json).ok()?.error));
-    let reason = sentence.unwrap_or_else(|| format!("the scheduler answers {status}: {body}"));
+
+    let message = json.ok().and_then(|json| Some(decode_json::<ErrorResponse>(json).ok()?.error));
+    let reason = message.unwrap_or_else(|| format!("the scheduler returned {status}: {body}"));
     Err(match status {
         401 | 403 => Error::Denied(reason),
         421 | 429 | 502..=504 => Error::Unavailable(reason),
@@ -252,10 +281,10 @@ mod tests {
     #[test]
     fn fields_may_be_missing_null_or_unknown() {
         let store = json!({ "store": { "id": 4, "labels": null, "new": 1 } });
-        let found: StoreList<WithJson<StoreInfo>> =
+        let list: StoreList<WithJson<StoreInfo>> =
             decode_json(json!({ "stores": [store] })).unwrap();
-        assert_eq!((found.count, found.stores[0].shape.store.id), (0, 4));
-        assert_eq!(json!(found.stores), json!([store]));
+        assert_eq!((list.count, list.stores[0].shape.store.id), (0, 4));
+        assert_eq!(json!(list.stores), json!([store]));
     }
 
     #[test]

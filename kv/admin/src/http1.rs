@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 /// The characters that a URL cannot contain. A name that a user has typed may bring them into a path.
 const INVALID_IN_URL: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
 
-/// Why a request has got no response.
+/// Why a request has received no response.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
     #[error(transparent)]

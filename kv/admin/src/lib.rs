@@ -1,5 +1,6 @@
-//! The admin's client of a running cluster. It gives `skerry-backup` its sockets, clock and threads, for the command
-//! line and for an embedded cluster alike. It also has the procedures in which a server acts as its own admin.
+//! The admin client of a running cluster. It provides the network, clock and threads that `skerry-backup` needs, both
+//! for the command line and for an embedded cluster. It also has the procedures in which a server uses the admin API
+//! itself, such as healing.
 //!
 //! Layers, from the bottom:
 //!
@@ -8,11 +9,11 @@
 //! | `error` | why a call has failed |
 //! | `http1` | one HTTP request on a connection of its own |
 //! | `http` | the client of the scheduler's JSON interface |
-//! | `etcd` | the tenants of etcd's API, as an admin reaches them |
-//! | `cluster` | all of these as the interface that backups, restores and standbys use |
-//! | `service`, `worker` | run the backup schedule in a scheduler; run its jobs in a store |
+//! | `etcd` | the admin client for etcd tenants |
+//! | `cluster` | combines these clients into the interface that backups, restores and standbys use |
+//! | `service`, `worker` | run the backup schedule in a scheduler, and its jobs in a store |
 //! | `store` | heals a store, lets it rejoin, and coordinates its restarts |
-//! | `recover` | asks the stores for what a lost scheduler knew |
+//! | `recover` | collects the information from the stores that rebuilds a lost scheduler |
 //!
 //! What it does not do: it decides nothing about backups, so that the simulator can run every decision.
 

@@ -1,4 +1,4 @@
-//! Asks every store what it knows of its cluster, so that a lost scheduler can be rebuilt
+//! Reads the cluster's metadata from the status page of every store, so that a lost scheduler can be rebuilt
 //! ([`skerry_scheduler::recovery::rebuild`]).
 
 use std::collections::BTreeSet;
@@ -13,12 +13,12 @@ use skerry_scheduler::state::keyspace::VERSION_LABEL;
 
 use crate::http1::{self, HttpError};
 
-/// How long a store may take to answer.
+/// How long a store may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A store has not reported what it knows.
+/// The status page of the store at `address` could not be read.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot ask the store at {address}: {source}")]
+#[error("cannot query the store at {address}: {source}")]
 pub struct QueryError {
     pub address: String,
     pub source: StatusError,
@@ -58,28 +58,33 @@ async fn query_store(address: &str, dialer: &Dialer) -> Result<StoreRecoveryInfo
         Err(HttpError::Io(error)) => return Err(error.into()),
         Err(HttpError::NotHttp) => return Err(StatusError::NotStatusPage),
     };
+
     let status: Option<Value> = serde_json::from_slice(response.body()).ok();
     status.as_ref().and_then(parse_status).ok_or(StatusError::NotStatusPage)
 }
 
+/// Extracts the recovery information from a status page. Returns `None` if a required field is missing or invalid.
 fn parse_status(status: &Value) -> Option<StoreRecoveryInfo> {
     let number = |name: &str| status[name].as_u64();
+    let text = |name: &str| status[name].as_str().map(str::to_string);
+
     let regions = status["regions"].as_array()?;
     let peers = regions.iter().flat_map(|region| region["peers"].as_array().into_iter().flatten());
     let referenced_stores: BTreeSet<u64> =
         peers.clone().filter_map(|peer| peer["store_id"].as_u64()).collect();
     let ids = regions.iter().chain(peers).filter_map(|item| item["id"].as_u64());
     let keys = regions.iter().flat_map(|region| [&region["start_key"], &region["end_key"]]);
-    let text = |name: &str| status[name].as_str().map(str::to_string);
-    let key = VERSION_LABEL.to_string();
-    let value = number("api_version")?.to_string();
+
+    let version_label =
+        StoreLabel { key: VERSION_LABEL.to_string(), value: number("api_version")?.to_string() };
     let store = Store {
         id: number("store_id")?,
         address: text("address")?,
         version: text("protocol_version")?,
-        labels: vec![StoreLabel { key, value }],
+        labels: vec![version_label],
         ..Store::default()
     };
+
     Some(StoreRecoveryInfo {
         cluster_id: number("cluster_id")?,
         store,
@@ -112,10 +117,10 @@ mod tests {
                 { "id": 60, "start_key": r"r\x00\\", "end_key": "", "peers": [peer(61, 4)] },
             ],
         });
-        let witness = parse_status(&status).expect("it is whole");
-        assert_eq!((witness.id_max, witness.referenced_stores), (88, [1, 4].into()));
-        assert_eq!(witness.boundaries, [vec![], b"r\0\\".to_vec()].into());
-        assert_eq!((witness.timestamp, witness.wall_ms, witness.safe_point), (0, 9, 5));
+        let info = parse_status(&status).expect("the status is complete");
+        assert_eq!((info.id_max, info.referenced_stores), (88, [1, 4].into()));
+        assert_eq!(info.boundaries, [vec![], b"r\0\\".to_vec()].into());
+        assert_eq!((info.timestamp, info.wall_ms, info.safe_point), (0, 9, 5));
         assert_eq!(super::parse_status(&json!({ "cluster_id": 7 })), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Runs [`skerry_backup::service`] in a scheduler, for as long as that leads and has a schedule.
+//! Runs [`skerry_backup::service`] in a scheduler, while that scheduler is the leader and has a backup schedule.
 //!
 //! It gets a thread and a runtime of its own, because compressing and hashing would delay the scheduler's timestamps.
 
@@ -19,27 +19,29 @@ use tokio::time::sleep;
 
 use crate::cluster::{AdminClient, open_or_create_location};
 
-/// How often a scheduler looks whether it leads and has a schedule.
+/// How often a scheduler checks whether it is the leader and has a backup schedule.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause before a service that has failed is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
 
-/// How a scheduler reaches its own port.
+/// The task that runs scheduled backups, as a client of the scheduler in the same process.
 #[derive(Clone)]
 pub struct BackupService {
+    /// The address at which the scheduler reaches its own port.
     pub address: String,
     pub dialer: Dialer,
     pub logger: Logger,
 }
 
 impl BackupService {
-    /// Runs until the future is dropped. `leader_state` returns nothing unless this scheduler leads.
+    /// Runs until the future is dropped. `leader_state` must return `None` unless this scheduler is the leader.
     pub async fn run(self, leader_state: impl Fn() -> Option<Arc<LeaderState>>) -> Infallible {
-        // Weak, because a leader's state holds its data directory open.
+        // The reference is weak, because a leader's state holds its data directory open.
         let leader_with_work = || {
             let leader = leader_state()?;
             let state = leader.cluster().backup_state();
-            (state.schedule.is_some() || state.has_stopped_log).then(|| Arc::downgrade(&leader))
+            let has_work = state.schedule.is_some() || state.has_stopped_log;
+            has_work.then(|| Arc::downgrade(&leader))
         };
 
         loop {
@@ -50,21 +52,23 @@ impl BackupService {
             let (running, stopped) = oneshot::channel::<()>();
             self.clone().spawn(leader.clone(), stopped);
             while !running.is_closed()
-                && leader_with_work().is_some_and(|present| present.ptr_eq(&leader))
+                && leader_with_work().is_some_and(|current| current.ptr_eq(&leader))
             {
                 sleep(POLL_INTERVAL).await;
             }
         }
     }
 
+    /// Starts the service's thread, which runs until the service fails or the sender of `stopped` is dropped.
     fn spawn(self, leader: Weak<LeaderState>, mut stopped: oneshot::Receiver<()>) {
         time::spawn("skerry-backup", move || {
-            match Builder::new_multi_thread()
+            let runtime = Builder::new_multi_thread()
                 .worker_threads(1)
                 .thread_name("skerry-backup")
                 .enable_all()
-                .build()
-            {
+                .build();
+
+            match runtime {
                 Ok(runtime) => runtime.block_on(async {
                     tokio::select! {
                         () = self.serve_until_failure(leader) => sleep(RESTART_DELAY).await,
@@ -77,15 +81,14 @@ impl BackupService {
     }
 
     async fn serve_until_failure(&self, leader: Weak<LeaderState>) {
-        let cluster =
-            match AdminClient::connect_on_leader(self.address.clone(), self.dialer.clone(), leader)
-                .await
-            {
-                Ok(cluster) => cluster,
-                Err(error) => return warn!(self.logger, "backups cannot start"; "error" => %error),
-            };
+        let connect =
+            AdminClient::connect_on_leader(self.address.clone(), self.dialer.clone(), leader);
+        let cluster = match connect.await {
+            Ok(cluster) => cluster,
+            Err(error) => return warn!(self.logger, "backups cannot start"; "error" => %error),
+        };
 
-        // The client of an object store panics on some settings. That must not end one scheduler after the other.
+        // The object store's client panics on some settings. Such a schedule must not crash each new leader in turn.
         let Err(_panic) = AssertUnwindSafe(run(&cluster, &open_or_create_location, &self.logger))
             .catch_unwind()
             .await;

@@ -18,19 +18,28 @@ use tokio::sync::{Semaphore, oneshot};
 
 use crate::cluster::ATTEMPT_TIMEOUT;
 
-/// A repository, with its secrets, stays in memory for this long after a job, so that the next has its connections.
+/// How long a repository and its secrets stay in memory after a job, so that the next job can reuse its connections.
 const REPOSITORY_CACHE_TTL: Duration = Duration::from_secs(5);
 
+/// The state that the backup jobs of one store share.
 struct Worker {
     client: Client,
+    /// Limits the number of jobs that run at the same time.
     job_permits: Arc<Semaphore>,
-    /// The last job's access and repository.
-    cached_repository: Mutex<Weak<(Bytes, Repository)>>,
+    /// The repository of the last job. A timer task keeps it alive for [`REPOSITORY_CACHE_TTL`].
+    cached_repository: Mutex<Weak<OpenRepository>>,
+}
+
+/// A repository, with the encoded location and secrets that it was opened from.
+struct OpenRepository {
+    access: Bytes,
+    repository: Repository,
 }
 
 /// Runs one job.
 pub type RunJob = Box<dyn Fn(JobRequest) -> BoxFuture<'static, JobResponse> + Send + Sync>;
 
+/// Creates a store's backup worker, and returns the function that runs a job on it.
 pub fn start(scheduler: Arc<SchedulerClient>) -> RunJob {
     let client = Client::new(Arc::new(GrpcTransport::new(scheduler, GrpcOptions::UNARY)), None);
     let client = client.with_options(Options::default().with_attempt_timeout(ATTEMPT_TIMEOUT));
@@ -39,13 +48,13 @@ pub fn start(scheduler: Arc<SchedulerClient>) -> RunJob {
         job_permits: Semaphore::new(STORE_JOBS_MAX).into(),
         cached_repository: Mutex::default(),
     });
+
     Box::new(move |request| {
         let job = tokio::time::timeout(JOB_TIMEOUT, Arc::clone(&worker).run(request));
         Box::pin(async {
-            match job
-                .await
-                .unwrap_or_else(|_| Err(Error::Storage("the job has taken too long".to_string())))
-            {
+            let result =
+                job.await.unwrap_or_else(|_| Err(Error::Storage("the job timed out".to_string())));
+            match result {
                 Ok(output) => JobResponse { output, ..Default::default() },
                 Err(error) => JobResponse { error: error.to_string(), ..Default::default() },
             }
@@ -54,42 +63,52 @@ pub fn start(scheduler: Arc<SchedulerClient>) -> RunJob {
 }
 
 impl Worker {
+    /// Waits for a permit, and runs the job on a blocking thread. Dropping the future cancels the job.
     async fn run(self: Arc<Self>, request: JobRequest) -> Result<Bytes> {
-        let arrived = self.client.runtime().now();
-        let turn = Arc::clone(&self.job_permits).acquire_owned().await;
+        let arrived_at = self.client.runtime().now();
+        let permit = Arc::clone(&self.job_permits).acquire_owned().await;
+
         let (mut sender, receiver) = oneshot::channel();
         tokio::task::spawn_blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             let job = async {
                 let opened = self.open(request.access)?;
-                let writer = request.context.map_or(0, |it| it.standby_writer);
+                let writer = request.context.map_or(0, |context| context.standby_writer);
                 let client = self.client.as_standby_writer(writer);
-                let output = serve_job(&request.job, arrived, &client, &opened.1).await;
+                let output = serve_job(&request.job, arrived_at, &client, &opened.repository).await;
+
                 tokio::spawn(async move {
                     tokio::time::sleep(REPOSITORY_CACHE_TTL).await;
                     drop(opened);
                 });
                 output
             };
+
             Handle::current().block_on(async {
                 tokio::select! {
                     biased;
                     () = sender.closed() => {}
-                    output = job => drop(sender.send(output)),
+                    output = job => {
+                        let _ = sender.send(output);
+                    }
                 }
             });
         });
+
         // The client of an object store panics on some settings.
         receiver.await.map_err(|_| Error::Storage("the job has panicked".to_string()))?
     }
 
-    fn open(&self, access: Bytes) -> Result<Arc<(Bytes, Repository)>> {
-        let mut last = self.cached_repository.lock();
-        if let Some(opened) = last.upgrade().filter(|opened| opened.0 == access) {
+    /// Returns the cached repository if it has the same `access`, and otherwise opens and caches a new one.
+    fn open(&self, access: Bytes) -> Result<Arc<OpenRepository>> {
+        let mut cached = self.cached_repository.lock();
+        if let Some(opened) = cached.upgrade().filter(|opened| opened.access == access) {
             return Ok(opened);
         }
-        let opened = Arc::new((access.clone(), access::open(&access)?));
-        *last = Arc::downgrade(&opened);
+
+        let repository = access::open(&access)?;
+        let opened = Arc::new(OpenRepository { access, repository });
+        *cached = Arc::downgrade(&opened);
         Ok(opened)
     }
 }

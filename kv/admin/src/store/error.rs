@@ -10,7 +10,7 @@ pub enum StartError {
     #[error(transparent)]
     Server(#[from] skerry_server::Error),
 
-    /// The directory does not say which store it belongs to, so the scheduler cannot be asked to release it.
+    /// The directory does not record its store id, so the scheduler cannot release its replicas.
     #[error("{0}")]
     UnknownOwner(Corruption),
 

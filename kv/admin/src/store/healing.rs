@@ -89,8 +89,11 @@ fn may_run_unhealed(kind: &CorruptionKind) -> bool {
 /// Which parts of a data directory are present.
 #[derive(Clone, Copy, Debug)]
 struct DirectoryParts {
+    /// Whether `data/` has any file.
     has_data: bool,
+    /// Whether RocksDB's `data/CURRENT` exists.
     has_current_file: bool,
+    /// Whether `raft/` has any file.
     has_raft: bool,
 }
 
@@ -137,12 +140,14 @@ pub(super) struct Healer<'a> {
 }
 
 impl Healer<'_> {
+    /// Opens the engines without looking at the marker.
     pub(super) fn open(&self) -> skerry_server::Result<StoreEngines> {
         block_in_place(|| {
             StoreEngines::open(self.config, self.connectivity, self.directory, self.logger)
         })
     }
 
+    /// Opens the engines. Heals them first if they are corrupted, or if the marker records earlier corruption.
     pub(super) async fn open_and_heal(&self) -> Result<StoreEngines> {
         let marker = Marker::new(self.directory);
         let (engines, corruption) = match (self.open(), marker.read()) {
@@ -152,7 +157,7 @@ impl Healer<'_> {
             {
                 // An existing marker takes precedence, because it may forbid deleting anything.
                 if recorded.is_none() {
-                    // Without space for the marker, only an interrupted healing needs an operator.
+                    // The disk may be full. Healing works without the marker, unless it is interrupted.
                     let _ = marker.write(&detected);
                 }
                 (None, recorded.unwrap_or(*detected))
@@ -181,6 +186,7 @@ impl Healer<'_> {
         let Some((cluster_id, store_id)) = owner_of(self.directory) else {
             return Err(StartError::UnknownOwner(corruption.clone()));
         };
+
         let engines = match remedy_for(&corruption.kind) {
             Remedy::Stop => {
                 let marker = marker.path.clone();
@@ -194,7 +200,7 @@ impl Healer<'_> {
                 engines => engines,
             },
             Remedy::WipeStore => {
-                // They hold the directory's lock, which the wipe needs.
+                // The engines hold the directory's lock, which the wipe needs.
                 drop(engines);
                 None
             }
@@ -210,6 +216,7 @@ impl Healer<'_> {
             return Ok(engines);
         }
 
+        // A replica must leave its region before it is deleted, because it forgets its votes and entries.
         self.wait_for_release(store_id, &release_all, corruption).await?;
         let purpose = DirectoryPurpose::replicated_store(&self.config.raft_engine);
         DataDirectory::wipe(self.directory, purpose)?;
@@ -240,19 +247,20 @@ impl Healer<'_> {
         release_all: &ReleaseRequest,
         corruption: &Corruption,
     ) -> Result<bool> {
-        let Some(local) = engines.locate_corruption(&corruption.kind)? else { return Ok(false) };
-        let replicas = local.regions.iter().map(|region| CorruptedReplica::new(region, store_id));
+        let Some(affected) = engines.locate_corruption(&corruption.kind)? else { return Ok(false) };
+        let replicas =
+            affected.regions.iter().map(|region| CorruptedReplica::new(region, store_id));
         let request = ReleaseRequest {
-            what: local.description.clone(),
+            what: affected.description.clone(),
             replicas: Some(replicas.collect()),
             ..release_all.clone()
         };
         self.wait_for_release(store_id, &request, corruption).await?;
 
-        match engines.discard_corrupted_replicas(store_id, &local) {
+        match engines.discard_corrupted_replicas(store_id, &affected) {
             Ok(()) => {
                 warn!(self.logger, "gave up corrupted replicas; the scheduler adds new ones";
-                    "event" => "healing-dropped-replicas", "regions" => local.regions.len());
+                    "event" => "healing-dropped-replicas", "regions" => affected.regions.len());
                 Ok(true)
             }
             Err(ServerError::Store(StoreError::Corrupted(_))) => Ok(false),
@@ -284,12 +292,13 @@ impl Healer<'_> {
                 "Another store was probably started from an old copy, and this one has stopped. {advice}"
             ),
         };
+
         let raise = async {
             while self.scheduler.post(paths::ALARMS, &alarm).await.is_err() {
                 sleep(RETRY_DELAY).await;
             }
         };
-        // Without the alarm, the cluster is still unhealthy for lack of this store.
+        // If the alarm cannot be raised, the health check still reports that this store is down.
         let _ = timeout(RELEASE_TIMEOUT, raise).await;
         StartError::Diverged { corruption: corruption.clone(), advice }
     }
@@ -303,21 +312,26 @@ impl Healer<'_> {
         corruption: &Corruption,
     ) -> Result<()> {
         let path = paths::with_parameter(paths::STORE_CORRUPTION, store_id.get());
-        let mut fewest = usize::MAX;
-        let mut since = SystemClock.monotonic();
+        let mut fewest_remaining = usize::MAX;
+        let mut last_progress = SystemClock.monotonic();
+
         let reason = loop {
             let response = timeout(RELEASE_TIMEOUT, self.scheduler.post(&path, &request)).await;
-            let (left, reason) = match response.map(|result| result.map(decode_json)) {
+            // From the outside in, the results are those of the timeout, the request and the decoding.
+            let (remaining, reason) = match response.map(|result| result.map(decode_json)) {
                 Ok(Ok(Ok(ReleaseResponse::Done))) => return Ok(()),
                 Ok(Ok(Ok(ReleaseResponse::Refused(reason)))) => break reason,
                 Ok(Ok(Ok(ReleaseResponse::Waiting { left, reason }))) => (left, reason),
-                Ok(Err(error)) => (fewest, error.to_string()),
-                Ok(Ok(Err(_))) | Err(_) => (fewest, "the scheduler is not responding".to_string()),
+                Ok(Err(error)) => (fewest_remaining, error.to_string()),
+                Ok(Ok(Err(_))) | Err(_) => {
+                    (fewest_remaining, "the scheduler is not responding".to_string())
+                }
             };
-            if left < fewest {
-                fewest = left;
-                since = SystemClock.monotonic();
-            } else if SystemClock.monotonic().saturating_sub(since) > RELEASE_TIMEOUT {
+
+            if remaining < fewest_remaining {
+                fewest_remaining = remaining;
+                last_progress = SystemClock.monotonic();
+            } else if SystemClock.monotonic().saturating_sub(last_progress) > RELEASE_TIMEOUT {
                 break reason;
             }
             sleep(RETRY_DELAY).await;

@@ -21,11 +21,13 @@ impl Marker {
         Marker { path: directory.join("DAMAGED") }
     }
 
+    /// Returns the recorded corruption, or `None` if the file is missing, empty or unreadable.
     pub(super) fn read(&self) -> Option<Corruption> {
         let bytes = fs::read(&self.path).ok().filter(|bytes| !bytes.is_empty())?;
         Some(decode(&String::from_utf8_lossy(&bytes), &self.path.with_file_name("data")))
     }
 
+    /// Replaces the file atomically.
     pub(super) fn write(&self, corruption: &Corruption) -> io::Result<()> {
         replace_file(&self.path, encode(corruption).as_bytes())
     }
@@ -87,6 +89,7 @@ mod legacy {
         rest.split(' ').next()?.parse().ok()
     }
 
+    /// Returns the path of the first table file in `data_path` that `text` mentions.
     fn first_table(text: &str, data_path: &Path) -> Option<String> {
         let prefix = format!("{}/", data_path.display());
         text.split(&prefix).skip(1).find_map(|rest| {

@@ -40,10 +40,11 @@ const REPLACE_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// When a store may join the cluster as a new one without an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RejoinPolicy {
+    /// The store exits instead.
     Never,
-    /// With an empty disk, it waits until it can replace the old store at its address.
+    /// A store with an empty disk waits until it can replace the old store at its address.
     AfterDiskLoss,
-    /// In addition, it empties the directory of a store that was drained.
+    /// Like `AfterDiskLoss`, and a store that was drained also empties its directory and joins again.
     AfterDiskLossOrDrain,
 }
 
@@ -55,7 +56,7 @@ enum Retry {
 }
 
 impl RejoinPolicy {
-    /// Returns `None` if `error` is final.
+    /// Decides how to retry a start that has failed with `error`. Returns `None` if the error is final.
     fn retry_for(self, error: &ServerError) -> Option<Retry> {
         match error {
             ServerError::AddressTaken { .. } if self != RejoinPolicy::Never => {
@@ -72,8 +73,9 @@ impl RejoinPolicy {
 /// Starts the only store of a server process.
 pub struct StoreLauncher<'a> {
     pub directory: &'a Path,
-    /// The API version that the operator has asked for, if any.
+    /// The API version that the operator has requested, if any.
     pub api_version: Option<ApiVersion>,
+    /// The flags to suggest if a port is in use.
     pub port_flags: PortFlags,
     pub rejoin: RejoinPolicy,
     /// Restarts the program after corruption was recorded. It returns only if that has failed.
@@ -96,6 +98,7 @@ impl StoreLauncher<'_> {
                 Err(StartError::Server(error)) => error,
                 started => return started,
             };
+
             match self.rejoin.retry_for(&error) {
                 Some(Retry::AfterDelay) => {
                     warn!(self.logger, "waiting to replace the old store at this address"; "reason" => %error);
@@ -128,6 +131,7 @@ impl StoreLauncher<'_> {
             scheduler,
             logger: self.logger,
         };
+
         let engines = if config.storage.heal_corruption {
             restart_on_corruption(self.directory, self.restart);
             healer.open_and_heal().await?

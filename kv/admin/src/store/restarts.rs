@@ -24,11 +24,11 @@ use super::error::StopError;
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, decode_json};
 
-/// The pause before the scheduler is asked again.
+/// The delay between requests to the scheduler.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long one scheduler may take to answer.
+/// How long one scheduler may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Far longer than an election. Schedulers that do not answer for this long are being shut down too.
+/// Schedulers that do not respond for this long, far longer than an election, are assumed to be shutting down too.
 const NO_SCHEDULER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Coordinates the start and the stop of a running store with the scheduler.
@@ -47,8 +47,9 @@ impl RestartCoordinator<'_> {
         let schedulers = self.config.server.schedulers();
         let storage = self.node.storage();
         let store_id = StoreId::new(self.node.store_id());
-        let mut logged = String::new();
+        let mut last_reason = String::new();
         let mut lagging: BTreeSet<_> = storage.regions().iter().map(|region| region.id).collect();
+
         loop {
             lagging = find_lagging_regions(storage, store_id, &lagging).await;
             let reason = if lagging.is_empty() {
@@ -60,7 +61,7 @@ impl RestartCoordinator<'_> {
             } else {
                 format!("replicas that have not caught up: {}", lagging.len())
             };
-            self.log_and_sleep("not ready", reason, &mut logged).await;
+            self.log_and_sleep("not ready", reason, &mut last_reason).await;
         }
         info!(self.logger, "the store has caught up, and is ready");
     }
@@ -71,52 +72,57 @@ impl RestartCoordinator<'_> {
         if schedulers.is_empty() {
             return Ok(());
         }
+
         match timeout(limit, self.take_restart_lock(&schedulers)).await {
             Ok(result) => result.map_err(StopError::Scheduler),
             Err(_elapsed) => Err(StopError::TimedOut),
         }
     }
 
+    /// Requests the restart lock until it is granted. Fails if no scheduler responds for [`NO_SCHEDULER_TIMEOUT`].
     async fn take_restart_lock(&self, schedulers: &[String]) -> Result<()> {
-        let mut answered = SystemClock.monotonic();
-        let mut logged = String::new();
+        let mut last_response = SystemClock.monotonic();
+        let mut last_reason = String::new();
+
         loop {
             let reason = match self.query_schedulers(paths::STORE_PREPARE_STOP, schedulers).await {
                 Ok(None) => return Ok(()),
                 Ok(Some(reason)) => {
-                    answered = SystemClock.monotonic();
+                    last_response = SystemClock.monotonic();
                     reason
                 }
-                Err(error) if SystemClock.monotonic() > answered + NO_SCHEDULER_TIMEOUT => {
+                Err(error) if SystemClock.monotonic() > last_response + NO_SCHEDULER_TIMEOUT => {
                     return Err(error);
                 }
                 Err(error) => error.to_string(),
             };
-            self.log_and_sleep("waiting to stop", reason, &mut logged).await;
+            self.log_and_sleep("waiting to stop", reason, &mut last_reason).await;
         }
     }
 
-    /// Asks one scheduler after the other. The former address of a pod neither accepts nor refuses a connection.
+    /// Tries the schedulers in turn. Each has its own timeout, because the former address of a pod neither accepts nor
+    /// refuses a connection.
     async fn query_schedulers(&self, path: &str, schedulers: &[String]) -> Result<WaitReason> {
         let path = paths::with_parameter(path, self.node.store_id());
         let request = RestartRequest { member: self.own_scheduler.map(String::from) };
+
         let mut failure = Error::Unavailable("no scheduler responds".to_string());
         for address in schedulers {
             let scheduler = HttpClient::new(vec![address.clone()], self.dialer.clone());
             match timeout(RESPONSE_TIMEOUT, scheduler.post(&path, &request)).await {
                 Ok(Ok(response)) => return decode_json(response),
                 Ok(Err(error)) => failure = error,
-                Err(_late) => {}
+                Err(_elapsed) => {}
             }
         }
         Err(failure)
     }
 
     /// Logs `reason` unless it was the last one logged, and pauses before the next attempt.
-    async fn log_and_sleep(&self, state: &str, reason: String, logged: &mut String) {
-        if reason != *logged {
+    async fn log_and_sleep(&self, state: &str, reason: String, last_reason: &mut String) {
+        if reason != *last_reason {
             info!(self.logger, "{state}"; "reason" => &reason);
-            *logged = reason;
+            *last_reason = reason;
         }
         sleep(RETRY_DELAY).await;
     }
@@ -126,9 +132,13 @@ impl RestartCoordinator<'_> {
 /// when the cluster is being uninstalled and all others are gone.
 fn schedulers_for_stop(config: &Config, own_scheduler: Option<&str>) -> Vec<String> {
     match own_scheduler {
-        Some(own) => {
-            config.scheduler.join.iter().filter(|address| *address != own).cloned().collect()
-        }
+        Some(own_address) => config
+            .scheduler
+            .join
+            .iter()
+            .filter(|address| *address != own_address)
+            .cloned()
+            .collect(),
         None => config.server.schedulers(),
     }
 }
