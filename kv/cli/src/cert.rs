@@ -1,4 +1,4 @@
-//! `skerry cert`: creates and revokes certificates, and prints the lines that servers and clients need.
+//! `skerry cert`: creates and revokes certificates, and shows how servers and clients use them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ pub(crate) const DEFAULT_VALIDITY_DAYS: u64 = 365;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// The folder of certificates. The authority's key is kept beside it, in DIR-authority
+    /// The certificate directory. The authority's key is kept beside it, in DIR-authority
     #[arg(long, global = true, default_value = "certs", value_name = "DIR")]
     dir: PathBuf,
     /// How long new certificates are valid, in days, such as 90d
@@ -35,10 +35,10 @@ pub(super) struct Arguments {
 enum Command {
     /// Create an authority and a certificate for each role and machine; if the authority exists, renew them all
     Create {
-        /// The machines, as others reach them; join several names of one with +, as in db1+10.0.0.1. Earlier hosts stay
+        /// The machines to add, as others reach them; join several names of one machine with +, as in db1+10.0.0.1
         #[arg(value_name = "HOST", value_delimiter = ',')]
         hosts: Vec<String>,
-        /// Leave out these earlier hosts
+        /// Remove these hosts, which an earlier run added
         #[arg(long, value_name = "HOST", value_delimiter = ',')]
         remove: Vec<String>,
     },
@@ -55,123 +55,147 @@ enum Command {
 }
 
 pub(super) fn run(Arguments { dir, days, command }: Arguments) -> Result<()> {
-    let folder = CertDirectory::new(&dir);
-    let shown = shell_quote(&dir.display().to_string());
-    let text = match command {
+    let directory = CertDirectory::new(&dir);
+    let quoted_path = shell_quote(&dir.display().to_string());
+
+    let message = match command {
         Command::Create { hosts, remove } => {
-            let machines = issue_all(&folder, &hosts, &remove, days)?;
-            for machine in machines {
+            for machine in issue_all(&directory, &hosts, &remove, days)? {
                 print_stdout(&format!(
                     "Copy to {machine} alone: {}\n",
-                    folder.machine(&machine).path().display()
+                    directory.machine(&machine).path().display()
                 ));
             }
-            let hosts = folder.hosts()?;
+
+            let hosts = directory.hosts()?;
             print_stdout(&format!(
                 "For servers that must share a key, node.crt names {}.\n",
                 hosts.join(", ")
             ));
-            // The oldest machine is the likeliest to run a scheduler.
-            let host = hosts.iter().find(|host| !is_loopback(host) && !host.starts_with('*'));
-            let host = host.map_or("127.0.0.1", String::as_str).to_string();
-            let host = if host.contains(':') { format!("[{host}]") } else { host };
-            created_message(&folder, &shown, &normalize_scheduler_address(&host), days)
+            created_message(&directory, &quoted_path, &example_scheduler_address(&hosts), days)
         }
         Command::Issue { name } => {
-            let is_file = |letter: char| letter.is_ascii_alphanumeric() || "-_.@".contains(letter);
-            let is_taken =
-                ["ca", NODE.file_stem, ADMIN.file_stem, CLIENT.file_stem, METRICS.file_stem]
-                    .contains(&&*name);
-            if name.is_empty() || is_taken || !name.chars().all(is_file) {
-                return Err(Error(format!("{name:?} cannot name the files; choose another name")));
-            }
-            Authority::open(&folder)?.issue(&name, &CertSubject::client(&name, days))?;
+            validate_client_name(&name)?;
+            Authority::open(&directory)?.issue(&name, &CertSubject::client(&name, days))?;
             format!(
-                "Wrote {name}.crt and {name}.key to {shown}. It has no role until the servers' [security] names it: \
-                 in client-names, admin-names, metrics-names or limited-clients.\n"
+                "Wrote {name}.crt and {name}.key to {quoted_path}. It has no role until the servers' [security] \
+                 names it: in client-names, admin-names, metrics-names or limited-clients.\n"
             )
         }
         Command::Revoke { file } => {
-            Authority::open(&folder)?.revoke(&file)?;
-            let list = folder.crl();
+            Authority::open(&directory)?.revoke(&file)?;
             format!(
                 "Revoked, with any that it has replaced. Copy {} to every server; none needs a restart.\n",
-                list.display()
+                directory.crl().display()
             )
         }
     };
-    print_stdout(&text);
+    print_stdout(&message);
     Ok(())
 }
 
-/// Issues the certificates of all roles. A host may have a port.
-pub(crate) fn create(path: &Path, hosts: &[&str], days: u64) -> Result<CertDirectory> {
-    let folder = CertDirectory::new(path);
-    let hosts = merge_hosts(&folder, hosts.iter().map(|host| bare_host(host)).collect(), &[])?;
-    Authority::open_or_create(&folder)?.issue_roles(&hosts, days)?;
-    Ok(folder)
+/// Guesses a scheduler's address for the example commands. The oldest machine is the most likely to run one.
+fn example_scheduler_address(hosts: &[String]) -> String {
+    let host = hosts
+        .iter()
+        .find(|host| !is_loopback(host) && !host.starts_with('*'))
+        .map_or("127.0.0.1", String::as_str);
+    let is_ipv6 = host.contains(':');
+    let host = if is_ipv6 { format!("[{host}]") } else { host.to_string() };
+    normalize_scheduler_address(&host)
 }
 
-/// Issues the certificates of all roles and of all machines: `added`, or earlier and not revoked. Returns the machines.
+/// Checks that `name` is a plain file name, and would not overwrite the files of the authority or a role.
+fn validate_client_name(name: &str) -> Result<()> {
+    let reserved_names =
+        ["ca", NODE.file_stem, ADMIN.file_stem, CLIENT.file_stem, METRICS.file_stem];
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.@".contains(letter);
+    if name.is_empty() || reserved_names.contains(&name) || !name.chars().all(is_allowed) {
+        return Err(Error(format!(
+            "{name:?} is reserved or is not a valid file name; choose another name"
+        )));
+    }
+    Ok(())
+}
+
+/// Issues the certificates of all roles in the directory `path`. Ports in `hosts` are ignored.
+pub(crate) fn create(path: &Path, hosts: &[&str], days: u64) -> Result<CertDirectory> {
+    let directory = CertDirectory::new(path);
+    let hosts = merge_hosts(&directory, hosts.iter().map(|host| bare_host(host)).collect(), &[])?;
+    Authority::open_or_create(&directory)?.issue_roles(&hosts, days)?;
+    Ok(directory)
+}
+
+/// Issues the certificates of all roles, of the `added` machines, and of the existing machines that are neither revoked
+/// nor `removed`. Returns the names of the machines.
 fn issue_all(
-    folder: &CertDirectory,
+    directory: &CertDirectory,
     added: &[String],
     removed: &[String],
     days: u64,
 ) -> Result<Vec<String>> {
-    let names = |machine: &String| machine.split('+').map(validate_host).collect();
-    let added: Vec<Vec<String>> = added.iter().map(names).collect::<Result<_>>()?;
-    let hosts = merge_hosts(folder, added.concat(), removed)?;
-    let authority = Authority::open_or_create(folder)?;
+    let parse_names = |machine: &String| machine.split('+').map(validate_host).collect();
+    let added: Vec<Vec<String>> = added.iter().map(parse_names).collect::<Result<_>>()?;
+    let hosts = merge_hosts(directory, added.concat(), removed)?;
+
+    let authority = Authority::open_or_create(directory)?;
     authority.issue_roles(&hosts, days)?;
-    let mut earlier = Vec::new();
-    for host in folder.machines() {
-        // The script that copies renewed keys may still reach a stolen machine.
-        if !authority.is_revoked(&folder.machine(&host).cert(NODE.file_stem))? {
-            earlier.push(vec![host]);
+
+    let mut existing = Vec::new();
+    for host in directory.machines() {
+        // A revoked machine gets no new key, because the script that distributes keys may still reach it.
+        if !authority.is_revoked(&directory.machine(&host).cert(NODE.file_stem))? {
+            existing.push(vec![host]);
         }
     }
+
     let mut machines: BTreeMap<_, _> =
-        earlier.into_iter().chain(added).map(|names| (names[0].clone(), names)).collect();
-    // A removed machine keeps its folder, so that it can still be revoked. A wildcard is no machine.
+        existing.into_iter().chain(added).map(|names| (names[0].clone(), names)).collect();
+    // A removed machine keeps its directory, so that it can still be revoked. A wildcard is not a machine.
     machines.retain(|machine, _| hosts.contains(machine) && !machine.starts_with('*'));
+
     for (machine, names) in &machines {
-        authority.issue_machine(
-            machine,
-            &merge_hosts(&folder.machine(machine), names.clone(), removed)?,
-            days,
-        )?;
+        let machine_hosts = merge_hosts(&directory.machine(machine), names.clone(), removed)?;
+        authority.issue_machine(machine, &machine_hosts, days)?;
     }
     Ok(machines.into_keys().collect())
 }
 
-/// Returns the hosts for the next `node.crt` of `folder`. Earlier hosts stay unless they are `removed`: running nodes
-/// would be unreachable without them.
+/// Returns the hosts for the next `node.crt` in `directory`, without duplicates. Existing hosts stay unless they are
+/// `removed`, because running nodes would be unreachable without them.
 fn merge_hosts(
-    folder: &CertDirectory,
+    directory: &CertDirectory,
     added: Vec<String>,
     removed: &[String],
 ) -> Result<Vec<String>> {
     let mut seen: BTreeSet<_> = removed.iter().map(|host| bare_host(host)).collect();
-    Ok(folder.hosts()?.into_iter().chain(added).filter(|host| seen.insert(host.clone())).collect())
+    Ok(directory
+        .hosts()?
+        .into_iter()
+        .chain(added)
+        .filter(|host| seen.insert(host.clone()))
+        .collect())
 }
 
-/// A host also names a folder, so it must not be a path.
+/// Returns the host of `address` if it is an IP address or a DNS name. It names a directory, so it must not be a path.
 fn validate_host(address: &str) -> Result<String> {
     let host = bare_host(address);
     if let Ok(ip) = host.parse::<std::net::IpAddr>() {
         return Ok(ip.to_string());
     }
+
     let is_label = |label: &str| {
-        !label.is_empty() && label.chars().all(|it| it.is_ascii_alphanumeric() || "-_".contains(it))
+        !label.is_empty()
+            && label.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter))
     };
     let is_name = host.strip_prefix("*.").unwrap_or(&host).split_terminator('.').all(is_label);
-    (is_name && !host.is_empty())
-        .then_some(host)
-        .ok_or_else(|| Error(format!("{address:?} is not a host name or an IP address")))
+    if !is_name || host.is_empty() {
+        return Err(Error(format!("{address:?} is not a host name or an IP address")));
+    }
+    Ok(host)
 }
 
-/// Returns the host as a certificate has it: without scheme, port and brackets.
+/// Returns the host as it appears in a certificate: without scheme, port and brackets.
 pub(crate) fn bare_host(address: &str) -> String {
     let address = normalize_address(address);
     let is_bare = address.parse::<std::net::IpAddr>().is_ok() || address.ends_with(']');
@@ -179,24 +203,32 @@ pub(crate) fn bare_host(address: &str) -> String {
     host.trim_matches(['[', ']']).to_string()
 }
 
-fn created_message(folder: &CertDirectory, shown: &str, scheduler: &str, days: u64) -> String {
+/// Returns the summary that `skerry cert create` prints.
+fn created_message(
+    directory: &CertDirectory,
+    quoted_path: &str,
+    scheduler: &str,
+    days: u64,
+) -> String {
     format!(
-        "Wrote the certificates of node, admin, client and metrics to {shown}, valid for {days} days.\n\
+        "Wrote the certificates of node, admin, client and metrics to {quoted_path}, valid for {days} days.\n\
          The authority's key is in {authority}: keep it off the servers.\n\
-         A server takes its folder with --certs.\n\
-         Clients:\n  skerry ctl --scheduler-addr {scheduler} --certs {shown} health\n{}",
-        client_examples(folder, scheduler),
-        authority = folder.authority().path().display(),
+         Pass each server its own directory with --certs.\n\
+         Clients:\n  skerry ctl --scheduler-addr {scheduler} --certs {quoted_path} health\n{}",
+        client_examples(directory, scheduler),
+        authority = directory.authority().path().display(),
     )
 }
 
-/// Returns one line for each kind of client.
-pub(crate) fn client_examples(folder: &CertDirectory, scheduler: &str) -> String {
+/// Returns an example of connecting with these certificates for each kind of client, one per line.
+pub(crate) fn client_examples(directory: &CertDirectory, scheduler: &str) -> String {
     let files = |holder| {
-        [folder.ca(), folder.cert(holder), folder.key(holder)].map(|it| it.display().to_string())
+        [directory.ca(), directory.cert(holder), directory.key(holder)]
+            .map(|path| path.display().to_string())
     };
     let [admin_ca, admin_cert, admin_key] = files(ADMIN.file_stem).map(|path| shell_quote(&path));
-    let as_admin = format!("--cacert {admin_ca} --cert {admin_cert} --key {admin_key}");
+    let admin_flags = format!("--cacert {admin_ca} --cert {admin_cert} --key {admin_key}");
+
     let [ca, cert, key] = files(CLIENT.file_stem);
     let query = format!(
         "ca={}&cert={}&key={}",
@@ -205,9 +237,10 @@ pub(crate) fn client_examples(folder: &CertDirectory, scheduler: &str) -> String
         escape_query_value(&key)
     );
     let juicefs = shell_quote(&format!("tikv://{scheduler}/jfs?{query}"));
+
     format!(
-        "  curl {as_admin} https://{scheduler}/pd/api/v1/stores\n  \
-         pd-ctl -u https://{scheduler} {as_admin} store\n  \
+        "  curl {admin_flags} https://{scheduler}/pd/api/v1/stores\n  \
+         pd-ctl -u https://{scheduler} {admin_flags} store\n  \
          juicefs format {juicefs} jfs\n  \
          Rust:   tikv_client::Config::default().with_security({ca:?}, {cert:?}, {key:?})\n  \
          Go:     config.NewSecurity({ca:?}, {cert:?}, {key:?}, nil)\n  \
@@ -215,7 +248,7 @@ pub(crate) fn client_examples(folder: &CertDirectory, scheduler: &str) -> String
     )
 }
 
-/// Escapes what has a meaning in the query of a URL, and leaves the rest of a path readable.
+/// Escapes the characters that are special in a URL's query, and leaves the rest of `path` readable.
 fn escape_query_value(path: &str) -> String {
     const RESERVED: &AsciiSet = &CONTROLS.add(b'%').add(b'+').add(b'&').add(b'#').add(b';');
     utf8_percent_encode(path, RESERVED).to_string()

@@ -42,21 +42,18 @@ pub(super) fn run(command: Command) -> Result<()> {
         Command::Check { file, flags } => {
             let name = file.display();
             let problems = check(&file, &flags)?;
-            for problem in problems.iter() {
+            for problem in &problems {
                 print_stdout(&format!("{problem}\n"));
             }
-            match problems.len() {
-                0 => print_stdout(&format!("{name}: ok\n")),
-                count => {
-                    let what = if count == 1 { "problem" } else { "problems" };
-                    let reason = format!("{name} cannot be used: {count} {what}");
-                    return Err(Error(reason));
-                }
+
+            if !problems.is_empty() {
+                let count = problems.len();
+                let noun = if count == 1 { "problem" } else { "problems" };
+                return Err(Error(format!("{name} cannot be used: {count} {noun}")));
             }
+            print_stdout(&format!("{name}: ok\n"));
         }
-        Command::Explain { keys } => {
-            print_stdout(&reference::explain_keys(&keys)?);
-        }
+        Command::Explain { keys } => print_stdout(&reference::explain_keys(&keys)?),
         Command::Reference => print_stdout(&reference::markdown()),
         Command::Default => print_stdout(&reference::default_toml()),
     }
@@ -65,15 +62,15 @@ pub(super) fn run(command: Command) -> Result<()> {
 
 /// Returns the problems for which a server with this file and these flags would not start.
 fn check(file: &Path, flags: &SecurityFlags) -> Result<Vec<String>> {
-    let with_lines = load::check(file)?;
-    let Ok(mut loaded) = load::read(Some(file)) else { return Ok(with_lines) };
+    let problems_with_lines = load::check(file)?;
+    let Ok(mut loaded) = load::read(Some(file)) else { return Ok(problems_with_lines) };
 
-    // Flags can supply the paths that the file lacks.
-    let in_file = loaded.config.problems();
+    // Flags can supply paths that the file lacks. If they change nothing, prefer the messages with line numbers.
+    let problems_without_flags = loaded.config.problems();
     flags.apply(&mut loaded.config.security)?;
     let mut problems = loaded.config.problems();
-    if problems == in_file && !with_lines.is_empty() {
-        return Ok(with_lines);
+    if problems == problems_without_flags && !problems_with_lines.is_empty() {
+        return Ok(problems_with_lines);
     }
 
     if problems.is_empty() {
@@ -98,12 +95,13 @@ fn configured_addresses(LoadedConfig { config, explicit_keys, .. }: &LoadedConfi
     addresses
 }
 
-/// Returns the entries of `scheduler.join` that a node could take for its own: those of this machine, or all of them
-/// if the file is checked elsewhere. Returns none if the file sets the scheduler's address.
+/// Returns the entries of `scheduler.join` that could be this node's address: those of this machine, or all of them if
+/// the file is checked on another machine. Returns none if the file sets the scheduler's address.
 fn own_join_entries(LoadedConfig { config, explicit_keys, .. }: &LoadedConfig) -> Vec<&String> {
     if explicit_keys.contains("scheduler.addr") {
         return Vec::new();
     }
+
     let join = &config.scheduler.join;
     let local: Vec<_> =
         join.iter().filter(|entry| TcpListener::bind((bare_host(entry), 0)).is_ok()).collect();
@@ -115,14 +113,15 @@ fn own_join_entries(LoadedConfig { config, explicit_keys, .. }: &LoadedConfig) -
     }
 }
 
+/// Returns the reason why the certificates cannot be loaded or do not match the advertised addresses, if any.
 fn certificate_problem(loaded: &LoadedConfig, logger: &Logger) -> Option<String> {
     let problem_with = |join_entry: Option<&str>| {
         let addresses = configured_addresses(loaded).into_iter().chain(join_entry);
-        let hosts: Vec<_> = addresses.map(bare_host).into_iter().collect();
+        let hosts: Vec<_> = addresses.map(bare_host).collect();
         Security::open(&loaded.config.security, &hosts, logger.clone()).err()
     };
 
-    // A node takes one entry, so there is a problem only if the certificate suits none.
+    // A node uses only one entry, so there is a problem only if the certificate matches none.
     let entries = own_join_entries(loaded);
     if entries.iter().any(|entry| problem_with(Some(entry.as_str())).is_none()) {
         return None;
@@ -130,11 +129,13 @@ fn certificate_problem(loaded: &LoadedConfig, logger: &Logger) -> Option<String>
     problem_with(entries.first().map(|entry| entry.as_str())).map(|error| error.to_string())
 }
 
-/// Checks only a directory that the file names, because a flag usually replaces the default.
+/// Returns the reason why a server would refuse its data directory, if any. Checks only a directory that the file
+/// names, because a flag usually replaces the default.
 fn directory_problem(loaded: &LoadedConfig, logger: &Logger) -> Option<String> {
     if !loaded.explicit_keys.contains("storage.data-dir") {
         return None;
     }
+
     let Config { storage, scheduler, security, .. } = &loaded.config;
     let root = Path::new(&storage.data_dir);
     if let Some(file) = root.ancestors().find(|path| path.is_file()) {
@@ -143,21 +144,24 @@ fn directory_problem(loaded: &LoadedConfig, logger: &Logger) -> Option<String> {
 
     let entries = own_join_entries(loaded);
     let is_scheduler = locate_data(None, storage, ProcessKind::Scheduler, logger).has_cluster();
-    if let Some(own) = entries.first().filter(|_| !is_scheduler) {
-        let node = locate_data(None, storage, ProcessKind::Node { port: port_of(own) }, logger);
-        if let Err(error) = node.check_start(&scheduler.join, own) {
+    if !is_scheduler && let Some(own_address) = entries.first() {
+        let node =
+            locate_data(None, storage, ProcessKind::Node { port: port_of(own_address) }, logger);
+        if let Err(error) = node.check_start(&scheduler.join, own_address) {
             return Some(error.to_string());
         }
     }
 
+    // As in `security::check_ports`, only a new directory is refused for lack of TLS.
     let is_new = !std::fs::read_dir(root).is_ok_and(|mut children| children.next().is_some());
     if !is_new || security.insecure || security.tls_mode() == Some(TlsMode::Require) {
         return None;
     }
+
     let mut listening = entries.into_iter().chain([&loaded.config.server.addr, &scheduler.addr]);
-    let open = listening.find(|address| !is_loopback(&bare_host(address)))?;
+    let exposed = listening.find(|address| !is_loopback(&bare_host(address)))?;
     Some(format!(
-        "{open} would be open to the network without TLS; set the paths in [security], or repeat here the --certs or \
-         --insecure that the server gets"
+        "{exposed} would be open to the network without TLS; set the paths in [security], or pass the same --certs or \
+         --insecure as to the server"
     ))
 }

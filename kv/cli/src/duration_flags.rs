@@ -8,7 +8,7 @@ const VALIDITY_DAYS_MAX: u64 = 3_650;
 /// Why the value of a flag is refused.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum InvalidDuration {
-    #[error("give a duration such as 10m, 1h30m or 7d")]
+    #[error("expected a duration such as 10m, 1h30m or 7d")]
     Malformed,
     #[error("it must be greater than 0")]
     Zero,
@@ -42,7 +42,7 @@ pub(crate) fn parse_validity_days(text: &str) -> Result<u64, InvalidDuration> {
         Err(_) => parse_millis(text)?,
     };
 
-    // Rounding up would make a certificate valid for longer than was asked.
+    // Rounding up would make a certificate valid for longer than requested.
     let days = millis / DAY_MS;
     if !millis.is_multiple_of(DAY_MS) || !(1..=VALIDITY_DAYS_MAX).contains(&days) {
         return Err(InvalidDuration::Validity);

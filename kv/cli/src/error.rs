@@ -2,7 +2,7 @@
 
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// A sentence for the terminal.
+/// An error message for the user. Any other error converts into it.
 #[derive(Debug)]
 pub struct Error(pub String);
 

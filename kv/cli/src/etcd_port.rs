@@ -10,7 +10,7 @@ use crate::security::scheme;
 
 #[derive(Debug, Args)]
 pub(crate) struct EtcdFlags {
-    /// Where to serve etcd's API, or `off`; default: port 20200 for a store on 20160, and so on; else a free port
+    /// Where to serve etcd's API, or `off`; default: port 20200 for a store on 20160, and so on, otherwise a free port
     #[arg(long, value_name = "HOST:PORT")]
     etcd_addr: Option<String>,
     /// The address in etcd's member list, if it differs from --etcd-addr
@@ -25,19 +25,21 @@ impl EtcdFlags {
     }
 }
 
-/// Returns the port's part of the `Ready:` line.
+/// Returns the end of the `Ready:` line that names the etcd port, or an empty string if the port is off.
 pub(crate) fn ready_line_suffix(config: &Config) -> String {
     config.server.advertised_etcd().map(|address| format!(", etcd {address}")).unwrap_or_default()
 }
 
-/// Returns a line to paste. `certs` is the folder with a client's certificate, if this machine has it.
+/// Returns an example `etcdctl` command, or an empty string if the port is off. `certs` is the directory with the
+/// client certificate, if this machine has it.
 pub(crate) fn etcdctl_example(config: &Config, certs: Option<&CertDirectory>) -> String {
     let Some(address) = config.server.advertised_etcd() else { return String::new() };
+
     let mut flags = format!("--endpoints {}://{address}", scheme(config));
     if config.security.tls_mode().is_some() {
         let files = match certs {
-            Some(folder) => {
-                [folder.ca(), folder.cert(CLIENT.file_stem), folder.key(CLIENT.file_stem)]
+            Some(directory) => {
+                [directory.ca(), directory.cert(CLIENT.file_stem), directory.key(CLIENT.file_stem)]
             }
             None => ["ca.crt", "client.crt", "client.key"].map(Into::into),
         };

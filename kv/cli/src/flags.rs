@@ -22,6 +22,7 @@ pub(crate) const DEFAULT_SCHEDULER: &str = "127.0.0.1:2379";
 
 /// The environment variable that supplies the default for `--scheduler-addr`.
 pub(crate) const SCHEDULER_VARIABLE: &str = "SKERRY_SCHEDULER_ADDR";
+
 /// Flags shared by all server commands.
 #[derive(Debug, Args)]
 pub(crate) struct CommonFlags {
@@ -74,15 +75,15 @@ impl From<LogLevelFlag> for LogLevel {
 
 #[derive(Debug, Args)]
 pub(crate) struct SecurityFlags {
-    /// Use TLS with this folder: ca.crt, and node.crt and node.key, or tls.crt and tls.key
+    /// Use TLS with the files in this directory: ca.crt, and either node.crt and node.key or tls.crt and tls.key
     #[arg(long, value_name = "DIR")]
     certs: Option<PathBuf>,
     #[command(flatten)]
     tls_files: TlsFiles,
-    /// With TLS: whether plain connections still work; default `require`
+    /// Whether plaintext connections still work when TLS is configured; default `require`
     #[arg(long, value_enum, value_name = "MODE")]
     tls_mode: Option<TlsModeFlag>,
-    /// Serve a new data directory beyond loopback without requiring TLS
+    /// Allow a server with a new data directory to listen on the network without requiring TLS
     #[arg(long, env = "SKERRY_INSECURE", value_parser = BoolishValueParser::new())]
     insecure: bool,
 }
@@ -92,9 +93,10 @@ impl SecurityFlags {
         self.certs.as_deref().map(CertDirectory::new)
     }
 
+    /// Overrides `config` with these flags. A flag for a single file takes precedence over `--certs`.
     pub(crate) fn apply(&self, config: &mut SecurityConfig) -> Result<()> {
-        if let Some(folder) = self.cert_directory() {
-            config.use_cert_directory(&folder, NODE.file_stem);
+        if let Some(directory) = self.cert_directory() {
+            config.use_cert_directory(&directory, NODE.file_stem);
         }
         if !self.tls_files.is_empty() || self.tls_mode.is_some() {
             self.tls_files.apply(config)?;
@@ -114,11 +116,11 @@ impl SecurityFlags {
 /// The values of `--tls-mode`.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum TlsModeFlag {
-    /// Take plain connections and TLS; dial plain.
+    /// Accept plaintext and TLS; connect in plaintext.
     Accept,
-    /// Take both; dial TLS.
+    /// Accept plaintext and TLS; connect with TLS.
     Prefer,
-    /// Take and dial only TLS.
+    /// Accept and connect with TLS only.
     Require,
 }
 
@@ -130,12 +132,17 @@ pub(crate) struct LabelFlag {
 }
 
 impl LabelFlag {
-    /// Skips empty values, which a template gives for a machine without a zone.
+    /// Adds the labels to `config`. Skips empty values, which a template produces for a machine without a zone.
     pub(crate) fn apply(&self, config: &mut ServerConfig) -> Result<()> {
-        for label in self.labels.iter().map(|label| label.trim()).filter(|label| !label.is_empty())
-        {
-            let wrong = || Error(format!("--labels has {label:?}; write KEY=VALUE"));
-            let (key, value) = label.split_once('=').ok_or_else(wrong)?;
+        for label in &self.labels {
+            let label = label.trim();
+            if label.is_empty() {
+                continue;
+            }
+
+            let Some((key, value)) = label.split_once('=') else {
+                return Err(Error(format!("invalid label {label:?} in --labels; write KEY=VALUE")));
+            };
             if !value.is_empty() {
                 config.labels.insert(key.to_string(), value.to_string());
             }
@@ -144,7 +151,7 @@ impl LabelFlag {
     }
 }
 
-/// Sizes a server for this machine.
+/// Derives the defaults that depend on this machine's memory and CPU cores.
 pub(crate) fn size_for_machine(loaded: &mut LoadedConfig) {
     loaded.size_for_machine(limits::memory_limit(), cores());
 }
@@ -155,8 +162,9 @@ pub(crate) fn requested_api_version(loaded: &mut LoadedConfig, flag: Option<u32>
         loaded.explicit_keys.insert("storage.api-version".to_string());
     }
     apply_flag(&mut loaded.config.storage.api_version, flag);
-    let asked = loaded.explicit_keys.contains("storage.api-version");
-    asked.then_some(loaded.config.storage.api_version)
+
+    let is_explicit = loaded.explicit_keys.contains("storage.api-version");
+    is_explicit.then_some(loaded.config.storage.api_version)
 }
 
 /// Validates the configuration, reporting all problems at once.
@@ -169,17 +177,14 @@ pub(crate) fn validate_config(config: Config) -> Result<Config> {
 /// Parses a list of scheduler addresses. A host without a port gets the default port.
 pub(crate) fn parse_schedulers(addresses: &str) -> Result<Vec<String>> {
     let schedulers: Vec<_> = addresses.split(',').map(normalize_scheduler_address).collect();
-    match schedulers.iter().find(|it| !is_address(it)) {
-        None => Ok(schedulers),
-        Some(wrong) => {
-            let reason = format!("{wrong:?} is not a scheduler address; write HOST:PORT");
-            Err(Error(reason))
-        }
+    if let Some(invalid) = schedulers.iter().find(|address| !is_address(address)) {
+        return Err(Error(format!("{invalid:?} is not a scheduler address; write HOST:PORT")));
     }
+    Ok(schedulers)
 }
 
 /// Reads [`SCHEDULER_VARIABLE`], for a command whose other flags decide whether it applies.
-#[allow(clippy::disallowed_methods)] // The variable is a flag that need not be typed.
+#[allow(clippy::disallowed_methods)] // The variable only supplies the default of a flag.
 pub(crate) fn schedulers_from_env() -> Option<String> {
     std::env::var(SCHEDULER_VARIABLE).ok().filter(|addresses| !addresses.is_empty())
 }

@@ -1,4 +1,4 @@
-//! The scheduler's JSON interface and the stores' status pages, with the certificates of this process.
+//! HTTP requests to the scheduler's JSON API and the stores' status pages, with the certificates of this process.
 
 use axum::http::{Response, StatusCode};
 pub use skerry_admin::http::{HttpClient, WithJson, decode_json};
@@ -6,6 +6,7 @@ use skerry_admin::http1::{self, HttpError};
 use skerry_net::DialerExt as _;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::responses::MemberHealth;
+use skerry_server::config::address::normalize_address;
 
 use crate::error::{Error, Result};
 use crate::security::dialer;
@@ -24,7 +25,7 @@ pub async fn get_body(address: &str, path: &str) -> std::io::Result<String> {
     }
 }
 
-/// Like [`get_body`], but an error's body is an error.
+/// Like [`get_body`], but fails unless the status is 200.
 pub(crate) async fn get_ok_body(address: &str, path: &str) -> Result<String> {
     let response = get_response(address, path).await?;
     match response.status() {
@@ -46,16 +47,18 @@ async fn get_response(
 pub(crate) async fn missing_members(http: &HttpClient, count: usize) -> Option<String> {
     let members: Vec<MemberHealth> = http.get(paths::HEALTH).await.unwrap_or_default();
     let healthy = || members.iter().filter(|member| member.health);
-    let all = healthy().count();
+    let healthy_count = healthy().count();
     let voters = healthy().filter(|member| member.role != "learner").count();
-    // Of an even number, one stays a learner.
-    (all < count || voters + 1 < count + count % 2)
-        .then(|| format!("{all} of {count} schedulers are healthy, and {voters} vote"))
+
+    // In a group with an even number of members, one stays a learner.
+    let expected_voters = if count.is_multiple_of(2) { count.saturating_sub(1) } else { count };
+    if healthy_count >= count && voters >= expected_voters {
+        return None;
+    }
+    Some(format!("{healthy_count} of {count} schedulers are healthy, and {voters} vote"))
 }
 
 /// Returns a member's `host:port`.
 pub(crate) fn member_address(client_urls: &[String]) -> String {
-    skerry_server::config::address::normalize_address(
-        client_urls.first().map_or("", String::as_str),
-    )
+    normalize_address(client_urls.first().map_or("", String::as_str))
 }

@@ -1,5 +1,5 @@
-//! Reads the zone of a Kubernetes node from the API server, for `lifecycle`. The downward API has no labels of nodes,
-//! and the image has no shell for an init container.
+//! `--zone-from-node`: reads the zone of a Kubernetes node from the API server. The store does this itself, because the
+//! downward API does not expose node labels, and the image has no shell for an init container.
 
 use std::error::Error as StdError;
 use std::path::Path;
@@ -18,8 +18,8 @@ const SERVICE_ACCOUNT_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/servicea
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Gives the store in `directory` the zone of `node`. An existing store starts without the API server too: the
-/// scheduler remembers its labels.
+/// Labels the store in `directory` with the zone of `node`. An existing store starts even if the API server is
+/// unreachable, because the scheduler remembers its labels.
 pub(crate) async fn label_zone(
     config: &mut ServerConfig,
     node: &str,
@@ -27,13 +27,17 @@ pub(crate) async fn label_zone(
     logger: &Logger,
 ) -> Result<()> {
     match fetch_zone(node).await {
-        Ok(Some(zone)) => config.labels.extend([("zone".to_string(), zone)]),
+        Ok(Some(zone)) => {
+            config.labels.insert("zone".to_string(), zone);
+        }
         Ok(None) => warn!(logger, "the Kubernetes node {node} has no label {ZONE_LABEL}"),
         Err(error) => {
             let causes = iter::successors(Some(&error as &dyn StdError), |error| (*error).source());
-            let causes = causes.map(ToString::to_string).into_iter().collect::<Vec<_>>().join(": ");
+            let causes = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
             let problem = format!("cannot read the zone of the Kubernetes node {node}: {causes}");
-            if owner_of(directory).is_none() {
+
+            let is_new_store = owner_of(directory).is_none();
+            if is_new_store {
                 return Err(Error(problem));
             }
             warn!(logger, "{problem}; the store keeps its zone");
@@ -58,26 +62,31 @@ enum ZoneError {
     Json(#[from] serde_json::Error),
 }
 
+/// Fetches the zone label of `node`, with the credentials of the pod's service account.
 async fn fetch_zone(node: &str) -> std::result::Result<Option<String>, ZoneError> {
-    let variable = |name: &'static str| {
+    let read_variable = |name: &'static str| {
         let value = env::var_os(name).and_then(|value| value.into_string().ok());
         value.ok_or(ZoneError::MissingVariable(name))
     };
-    let file = |name| {
+    let read_file = |name| {
         let path = format!("{SERVICE_ACCOUNT_DIRECTORY}/{name}");
         fs::read_to_string(&path).map_err(|source| ZoneError::Read { path, source })
     };
-    let host = variable("KUBERNETES_SERVICE_HOST")?;
-    let port = variable("KUBERNETES_SERVICE_PORT")?;
+
+    let host = read_variable("KUBERNETES_SERVICE_HOST")?;
+    let port = read_variable("KUBERNETES_SERVICE_PORT")?;
     let host = if host.contains(':') { format!("[{host}]") } else { host };
-    // An error means that a backup has installed it.
+
+    // This fails only if the backup code has installed the provider already.
     #[allow(deprecated, reason = "ring has no post-quantum key exchange")]
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let authorities = Certificate::from_pem_bundle(file("ca.crt")?.as_bytes())?;
+    let authorities = Certificate::from_pem_bundle(read_file("ca.crt")?.as_bytes())?;
     let client =
         Client::builder().tls_certs_only(authorities).no_proxy().timeout(TIMEOUT).build()?;
+
     let request = client.get(format!("https://{host}:{port}/api/v1/nodes/{node}"));
-    let response = request.bearer_auth(file("token")?.trim()).send().await?.error_for_status()?;
+    let response =
+        request.bearer_auth(read_file("token")?.trim()).send().await?.error_for_status()?;
     let node: Value = serde_json::from_slice(&response.bytes().await?)?;
     Ok(node["metadata"]["labels"][ZONE_LABEL].as_str().map(String::from))
 }

@@ -47,7 +47,7 @@ use skerry_server::metrics;
 
 use crate::error::Result;
 
-/// Replaces the standard macro in this crate, which panics when stderr is a closed pipe.
+/// Replaces the standard `eprintln!`, which panics when stderr is a closed pipe.
 macro_rules! eprintln {
     ($($argument:tt)*) => {{
         let line = format!($($argument)*) + "\n";
@@ -88,7 +88,7 @@ static VERSION: LazyLock<String> = LazyLock::new(|| match option_env!("SKERRY_GI
     None => env!("CARGO_PKG_VERSION").to_string(),
 });
 
-/// Commands of `skerry ctl raw`.
+/// The words for which a usage error suggests `skerry ctl raw`.
 const RAW_SUBCOMMANDS: [&str; 6] = ["get", "put", "set", "delete", "del", "scan"];
 
 /// A replicated, transactional key-value store that speaks TiKV's protocol.
@@ -103,7 +103,7 @@ struct CommandLine {
 enum Command {
     /// Run a whole cluster in this process: a scheduler and its stores
     Playground(playground::plan::Arguments),
-    /// Run a store and a scheduler: the same command on each of three machines is a cluster
+    /// Run a store and a scheduler: run the same command on three machines to form a cluster
     Node(node::Arguments),
     /// Run one store
     Server(server::Arguments),
@@ -139,6 +139,7 @@ pub fn clap_command() -> clap::Command {
 
 /// Runs the command that the process was started with.
 pub fn main() -> ExitCode {
+    // The first call records the start time.
     metrics::process_started_at();
     let line = CommandLine::try_parse().unwrap_or_else(|error| with_suggestion(error).exit());
     match run(line.command) {
@@ -155,13 +156,13 @@ fn with_suggestion(mut error: clap::Error) -> clap::Error {
     let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else {
         return error;
     };
-    let meant = match word.as_str() {
+    let suggestion = match word.as_str() {
         "member" | "members" => "ctl scheduler members".to_string(),
         "expire" | "setex" => "ctl raw put --ttl".to_string(),
         verb if RAW_SUBCOMMANDS.contains(&verb) => format!("ctl raw {verb}"),
         _ => return error,
     };
-    error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(vec![meant]));
+    error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(vec![suggestion]));
     error
 }
 

@@ -9,7 +9,7 @@
 //!
 //! This file has the flags, the probes and the signals. The decisions are made in [`skerry_admin::store`].
 
-use std::os::fd::BorrowedFd;
+use std::os::fd::{BorrowedFd, RawFd};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
@@ -37,7 +37,7 @@ pub(crate) struct LifecycleFlags {
     /// Serve /livez and /readyz here, always without TLS
     #[arg(long, value_name = "HOST:PORT")]
     probe_addr: Option<String>,
-    /// On a signal, go on serving for up to this time, such as 10m, while another store is down or restarts
+    /// After a signal, keep serving for up to this time, such as 10m, while another store is down or restarting
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     safe_stop_timeout: Option<Duration>,
     /// Join as a new store if this one was drained, or has lost its disk
@@ -48,10 +48,12 @@ pub(crate) struct LifecycleFlags {
     zone_from_node: Option<String>,
 }
 
+/// Starts, runs and stops the store of this process.
 pub(crate) struct Lifecycle {
     flags: LifecycleFlags,
-    /// The address of the scheduler in this process.
+    /// The address of the scheduler in this process, if there is one.
     scheduler_address: Option<String>,
+    /// The state that `/readyz` reports.
     is_ready: watch::Sender<bool>,
     logger: Logger,
 }
@@ -60,7 +62,7 @@ impl Lifecycle {
     /// Starts to serve the probes.
     pub(crate) async fn start(
         mut flags: LifecycleFlags,
-        member: Option<&str>,
+        scheduler_address: Option<&str>,
         logger: &Logger,
     ) -> Result<Lifecycle> {
         let is_ready = watch::Sender::new(false);
@@ -69,9 +71,10 @@ impl Lifecycle {
             info!(logger, "probes are served"; "address" => &*address);
             tokio::spawn(probes::serve(listener, is_ready.subscribe(), logger.clone()));
         }
+
         Ok(Lifecycle {
             flags,
-            scheduler_address: member.map(String::from),
+            scheduler_address: scheduler_address.map(String::from),
             is_ready,
             logger: logger.clone(),
         })
@@ -81,9 +84,10 @@ impl Lifecycle {
     pub(crate) async fn start_store(
         &self,
         config: &mut Config,
-        wanted: Option<ApiVersion>,
+        api_version: Option<ApiVersion>,
         directory: &Path,
-        (ports, port_flags): (Listeners, PortFlags),
+        listeners: Listeners,
+        port_flags: PortFlags,
         signals: &mut StopSignals,
     ) -> Result<Option<Node>> {
         let Lifecycle { flags, scheduler_address, logger, .. } = self;
@@ -98,17 +102,18 @@ impl Lifecycle {
         } else {
             RejoinPolicy::Never
         };
+
         let (halt, halted) = watch::channel(false);
         let launcher = StoreLauncher {
             directory,
-            api_version: wanted,
+            api_version,
             port_flags,
             rejoin,
             restart: restart_process,
             halted,
             logger,
         };
-        Ok(signals.halt_on_signal(&halt, launcher.start(config, ports)).await?)
+        Ok(signals.halt_on_signal(&halt, launcher.start(config, listeners)).await?)
     }
 
     /// Reports readiness, and serves until a signal. Returns when the store has stopped.
@@ -123,7 +128,7 @@ impl Lifecycle {
         let own_scheduler = self.scheduler_address.as_deref();
         let coordinator = RestartCoordinator { node: &node, config, own_scheduler, dialer, logger };
 
-        // Goes on after a signal, or two stores that get one while they start would wait for each other.
+        // This continues after a signal. Otherwise two stores stopped during startup would wait for each other.
         let readiness = async {
             if flags.probe_addr.is_some() || flags.safe_stop_timeout.is_some() {
                 coordinator.wait_until_ready().await;
@@ -131,19 +136,19 @@ impl Lifecycle {
             }
             std::future::pending::<()>().await;
         };
-        let turn = async {
+        let permission_to_stop = async {
             signals.next().await;
             let Some(limit) = flags.safe_stop_timeout else { return };
-            if let Err(error) =
-                signals.or_force_exit(coordinator.wait_until_safe_to_stop(limit)).await
-            {
+            let wait = coordinator.wait_until_safe_to_stop(limit);
+            if let Err(error) = signals.or_force_exit(wait).await {
                 warn!(logger, "stopping, although the cluster may need this store"; "reason" => %error);
             }
         };
         tokio::select! {
             () = readiness => {}
-            () = turn => {}
+            () = permission_to_stop => {}
         }
+
         self.is_ready.send_replace(false);
         Ok(signals.or_force_exit(node.stop()).await?)
     }
@@ -151,20 +156,21 @@ impl Lifecycle {
 
 /// Replaces this process with a new run of the same command. Returns only if that has failed.
 fn restart_process() -> io::Result<()> {
+    const STDERR_FD: RawFd = 2;
+
     // The log engine's files would stay open in the new program, and keep their space after they are deleted.
     for entry in fs::read_dir("/dev/fd").into_iter().flatten().flatten() {
-        if let Some(number) = entry
-            .file_name()
-            .to_str()
-            .and_then(|name| name.parse().ok())
-            .filter(|number| *number > 2)
+        let descriptor = entry.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok());
+        if let Some(descriptor) = descriptor
+            && descriptor > STDERR_FD
         {
             #[allow(
                 unsafe_code,
                 reason = "setting this flag is harmless even if the file was closed meanwhile"
             )]
-            let _ = fcntl_setfd(unsafe { BorrowedFd::borrow_raw(number) }, FdFlags::CLOEXEC);
+            let _ = fcntl_setfd(unsafe { BorrowedFd::borrow_raw(descriptor) }, FdFlags::CLOEXEC);
         }
     }
+
     Err(Command::new(env::current_exe()?).args(env::args_os().skip(1)).exec())
 }

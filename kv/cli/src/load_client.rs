@@ -1,4 +1,4 @@
-//! The client as benchmarks and demos use it: with all regions cached in advance, and repeating lost writes.
+//! The client of benchmarks and demos. It caches all regions in advance, and retries raw writes that get no response.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -13,18 +13,19 @@ use skerry_client_core::regions::Route;
 use crate::error::Result;
 use crate::security::dialer;
 
-/// High enough to list all regions.
+/// The limit of a region scan, high enough to list all regions.
 const REGIONS_MAX: i32 = 1 << 20;
 
-/// How requests travel.
+/// How requests are sent to the stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum RpcMode {
-    /// Each as a call of its own
+    /// One gRPC call per request
     Unary,
-    /// Many in one message of a stream, as client libraries send them
+    /// Many requests in each message of a stream, as client libraries send them
     Batch,
 }
 
+/// A [`Client`] that is configured to generate load.
 pub struct LoadClient(Client);
 
 impl Deref for LoadClient {
@@ -36,20 +37,22 @@ impl Deref for LoadClient {
 }
 
 impl LoadClient {
+    /// Connects to a cluster and fills the region cache, so that region lookups are not measured.
     pub(crate) async fn connect(
         schedulers: &[String],
-        api: RpcMode,
+        rpc_mode: RpcMode,
         connections: usize,
         timeout: Duration,
     ) -> Result<LoadClient> {
         let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer()).await?);
-        let transport = GrpcOptions { is_streamed: api == RpcMode::Batch, connections };
+        let transport = GrpcOptions { is_streamed: rpc_mode == RpcMode::Batch, connections };
         let client = Client::from_scheduler(Arc::clone(&scheduler), transport).await?;
-        for found in scheduler.scan_regions(b"", REGIONS_MAX).await? {
-            client
-                .region_cache()
-                .insert(Route::new(found.region.unwrap_or_default(), found.leader));
+
+        for entry in scheduler.scan_regions(b"", REGIONS_MAX).await? {
+            let route = Route::new(entry.region.unwrap_or_default(), entry.leader);
+            client.region_cache().insert(route);
         }
+
         let options = Options::default()
             .with_timeout(timeout)
             // A slow response is measured, not abandoned.
@@ -66,9 +69,10 @@ impl LoadClient {
 
     /// Returns whether two transactional keys are in the same region.
     pub(crate) fn is_same_region(&self, one: &[u8], other: &[u8]) -> bool {
-        let form = self.txn_codec();
-        let region =
-            |key| Some(self.region_cache().find(&form.to_boundary(&form.to_wire(key)))?.region.id);
+        let codec = self.txn_codec();
+        let region = |key| {
+            Some(self.region_cache().find(&codec.to_boundary(&codec.to_wire(key)))?.region.id)
+        };
         region(one) == region(other)
     }
 

@@ -17,37 +17,36 @@ pub(super) struct Completions {
 
 #[derive(Debug, Args)]
 pub(super) struct Manual {
-    /// Write one page for each command into this directory, which is made if it is missing
+    /// Write one page for each command into this directory, which is created if it is missing
     #[arg(value_name = "DIR")]
     directory: Option<PathBuf>,
 }
 
 /// Prints the completion script.
-pub(super) fn completions(arguments: Completions, mut grammar: Command) -> Result<()> {
+pub(super) fn completions(arguments: Completions, mut command: Command) -> Result<()> {
     let mut script = Vec::new();
-    clap_complete::generate(arguments.shell, &mut grammar, "skerry", &mut script);
+    clap_complete::generate(arguments.shell, &mut command, "skerry", &mut script);
     print_stdout(&String::from_utf8_lossy(&script));
     Ok(())
 }
 
 /// Prints the page about the whole program, or writes all pages.
-pub(super) fn manual(arguments: Manual, grammar: Command) -> Result<()> {
+pub(super) fn manual(arguments: Manual, command: Command) -> Result<()> {
     match arguments.directory {
-        Some(directory) => write_pages(&directory, grammar).map_err(|error| {
+        Some(directory) => write_pages(&directory, command).map_err(|error| {
             let directory = directory.display();
-            Error(format!("the manual cannot be written into {directory}: {error}"))
+            Error(format!("cannot write the manual to {directory}: {error}"))
         }),
         None => {
             let mut page = Vec::new();
-            let rendered = Man::new(grammar).render(&mut page);
-            rendered.expect("writing to memory cannot fail");
+            Man::new(command).render(&mut page).expect("writing to memory cannot fail");
             print_stdout(&String::from_utf8_lossy(&page));
             Ok(())
         }
     }
 }
 
-fn write_pages(directory: &Path, grammar: Command) -> std::io::Result<()> {
+fn write_pages(directory: &Path, command: Command) -> std::io::Result<()> {
     std::fs::create_dir_all(directory)?;
-    clap_mangen::generate_to(grammar, directory)
+    clap_mangen::generate_to(command, directory)
 }

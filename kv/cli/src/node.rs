@@ -14,6 +14,7 @@ use skerry_server::config::address::{host_of, local_dial_address, port_of};
 use skerry_server::config::load::LoadedConfig;
 use skerry_server::node::data_dir::{ProcessKind, SCHEDULER_DIR, STORE_DIR};
 use skerry_server::node::{Listeners, PortFlags, bind_scheduler, member};
+use skerry_server::server::listen;
 use skerry_storage::storage::ApiVersion;
 use tokio::net::TcpListener;
 use tokio::task::block_in_place;
@@ -22,7 +23,7 @@ use crate::error::{Error, Result};
 use crate::etcd_port::{EtcdFlags, etcdctl_example, ready_line_suffix};
 use crate::flags::{
     CommonFlags, LabelFlag, apply_flag, locate_data, parse_schedulers, requested_api_version,
-    validate_config,
+    size_for_machine, validate_config,
 };
 use crate::lifecycle::{Lifecycle, LifecycleFlags};
 use crate::process::{StopSignals, print_stdout, serve};
@@ -54,15 +55,15 @@ pub(super) struct Arguments {
     status_addr: Option<String>,
     #[command(flatten)]
     etcd: EtcdFlags,
-    /// The name in lists of members; default: the host
+    /// The scheduler's name in the member list; default: the host
     #[arg(long)]
     name: Option<String>,
     #[command(flatten)]
     labels: LabelFlag,
-    /// Keep data here, in place of `storage.data-dir`; default `./data`
+    /// The data directory, instead of `storage.data-dir`; default `./data`
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// 1 or 2; fixed when the cluster is made
+    /// 1 or 2; fixed when the cluster is created
     #[arg(long, value_name = "VERSION")]
     api_version: Option<u32>,
     /// Write this file when ready: name=value lines for scripts. Removed on exit
@@ -74,10 +75,11 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     let mut loaded = arguments.common.load()?;
-    crate::flags::size_for_machine(&mut loaded);
-    let wanted =
+    size_for_machine(&mut loaded);
+    let api_version =
         requested_api_version(&mut loaded, arguments.api_version).and_then(ApiVersion::from_number);
     let ready_file = ReadyFile::new(arguments.ready_file.clone())?;
+
     serve(&loaded.config.clone(), async |logger| {
         let mut signals = StopSignals::install()?;
         let (mut config, listener) = bind(&arguments, loaded).await?;
@@ -94,7 +96,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             &[config.scheduler.advertised_address(), config.server.advertised()],
             &logger,
         )?;
-        // Bound for the check, which must precede the directory; each attempt to start the store binds them again.
+        // The ports are bound here only for the check, which must run before the data directory is created.
         let ports = Listeners::bind(&mut config.clone(), PORT_FLAGS, &security).await?;
         check_ports(
             [&listener].into_iter().chain(ports.all()),
@@ -103,8 +105,9 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             &logger,
         )?;
         drop(ports);
-        let member = Some(config.scheduler.advertised_address());
-        let lifecycle = Lifecycle::start(arguments.lifecycle, member, &logger).await?;
+
+        let scheduler_address = Some(config.scheduler.advertised_address());
+        let lifecycle = Lifecycle::start(arguments.lifecycle, scheduler_address, &logger).await?;
         let opened = block_in_place(|| {
             member::OpenedScheduler::open(
                 &config.scheduler,
@@ -114,17 +117,28 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
                 logger.clone(),
             )
         })?;
-        let beside = SchedulerTasks::start([(opened.with_old_data_check(&data_dir), listener)]);
-        let served = async {
-            let ports = (Listeners::bind(&mut config, PORT_FLAGS, &security).await?, PORT_FLAGS);
+        let scheduler_tasks =
+            SchedulerTasks::start([(opened.with_old_data_check(&data_dir), listener)]);
+
+        let run_store = async {
+            let listeners = Listeners::bind(&mut config, PORT_FLAGS, &security).await?;
             let directory = data.join(STORE_DIR);
-            let start = lifecycle.start_store(&mut config, wanted, &directory, ports, &mut signals);
+            let start = lifecycle.start_store(
+                &mut config,
+                api_version,
+                &directory,
+                listeners,
+                PORT_FLAGS,
+                &mut signals,
+            );
             let Some(node) = start.await? else { return Ok(()) };
             announce(&config, node.store_id(), data, &arguments.common, &ready_file)?;
             lifecycle.serve(node, &config, &security.dialer(), &mut signals).await
         };
-        let result = served.await;
-        signals.or_force_exit(beside.stop(true)).await;
+        let result = run_store.await;
+
+        // The scheduler stops last, even if the store has failed, because the store needs it until then.
+        signals.or_force_exit(scheduler_tasks.stop(true)).await;
         result
     })
 }
@@ -169,6 +183,7 @@ async fn bind(
         let advice = "list the hosts of all nodes, this one included, in --join or in the file's scheduler.join";
         return Err(Error(format!("this node is not configured: {advice}")));
     }
+
     arguments.labels.apply(server)?;
     apply_flag(&mut scheduler.name, arguments.name.clone());
     apply_flag(&mut scheduler.addr, arguments.addr.clone());
@@ -176,24 +191,23 @@ async fn bind(
     let listener = if arguments.addr.is_some() || explicit_keys.contains("scheduler.addr") {
         bind_scheduler(scheduler, "--addr").await?
     } else {
-        let listener;
-        (listener, scheduler.addr, scheduler.advertise_addr) =
-            bind_own_join_address(&scheduler.join).await?;
-        listener
+        let bound = bind_own_join_address(&scheduler.join).await?;
+        scheduler.addr = bound.listen_address;
+        scheduler.advertise_addr = bound.entry;
+        bound.listener
     };
-    let own = scheduler.advertised_address();
-    let host = host_of(scheduler.advertised_address());
+
+    let own_address = scheduler.advertised_address();
+    let host = host_of(own_address);
     if !explicit_keys.contains("server.addr") {
-        // Nodes on one host take consecutive ports.
-        let below = scheduler
+        // The stores of nodes on one host take consecutive ports, in the order of their schedulers' ports.
+        let rank = scheduler
             .join
             .iter()
-            .filter(|other| host_of(other) == host && port_of(other) < port_of(own));
-        server.addr = format!(
-            "{}:{}",
-            host_of(&scheduler.addr),
-            usize::from(port_of(&server.addr)) + below.count()
-        );
+            .filter(|other| host_of(other) == host && port_of(other) < port_of(own_address))
+            .count();
+        let port = usize::from(port_of(&server.addr)) + rank;
+        server.addr = format!("{}:{port}", host_of(&scheduler.addr));
     }
     apply_flag(&mut server.addr, arguments.store_addr.clone());
     if !explicit_keys.contains("server.advertise-addr")
@@ -201,60 +215,69 @@ async fn bind(
     {
         server.advertise_addr = format!("{host}:{}", port_of(&server.addr));
     }
+
     if !explicit_keys.contains("server.status-addr") {
         apply_flag(&mut server.status_addr, default_status_address(&server.addr));
     }
     apply_flag(&mut server.status_addr, arguments.status_addr.clone());
     arguments.etcd.apply(server);
+
     server.scheduler_addr = match security.tls_mode() {
         None => local_dial_address(&scheduler.addr),
-        // A certificate of another authority than ours may not name the loopback.
-        Some(_) => own.to_string(),
+        // A certificate that `skerry cert` has not issued may not be valid for the loopback address.
+        Some(_) => own_address.to_string(),
     };
     Ok((validate_config(config)?, listener))
 }
 
-/// Binds the first free address of this machine in `join`. Returns the listener, its address and the entry.
-async fn bind_own_join_address(join: &[String]) -> Result<(TcpListener, String, String)> {
+/// The entry of `--join` that this node has taken as its own.
+struct BoundEntry {
+    listener: TcpListener,
+    listen_address: String,
+    /// The address as it is written in the list, which others connect to.
+    entry: String,
+}
+
+/// Binds the first address in `join` that belongs to this machine and is free.
+async fn bind_own_join_address(join: &[String]) -> Result<BoundEntry> {
     let mut reasons = Vec::new();
-    let mut are_elsewhere = true;
+    let mut are_all_remote = true;
     for entry in join {
         match TcpListener::bind(entry).await {
-            // Debian resolves a machine's own name to a loopback address, which the others cannot reach.
-            Ok(listener)
+            Ok(mut listener) => {
+                let mut listen_address = entry.clone();
+                // Debian resolves a machine's own name to a loopback address, which other machines cannot reach.
                 if is_host_name(entry)
-                    && listener.local_addr().is_ok_and(|it| it.ip().is_loopback()) =>
-            {
-                drop(listener);
-                let mut everywhere = format!("0.0.0.0:{}", port_of(entry));
-                return Ok((
-                    skerry_server::server::listen(&mut everywhere, "--addr").await?,
-                    everywhere,
-                    entry.clone(),
-                ));
+                    && listener.local_addr().is_ok_and(|address| address.ip().is_loopback())
+                {
+                    drop(listener);
+                    listen_address = format!("0.0.0.0:{}", port_of(entry));
+                    listener = listen(&mut listen_address, "--addr").await?;
+                }
+                return Ok(BoundEntry { listener, listen_address, entry: entry.clone() });
             }
-            Ok(listener) => return Ok((listener, entry.clone(), entry.clone())),
             Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
                 reasons.push(format!("{entry} is another machine"));
             }
             Err(error) => {
-                are_elsewhere = false;
+                are_all_remote = false;
                 reasons.push(format!("{entry}: {error}"));
             }
         }
     }
-    Err(Error(if are_elsewhere {
-        format!(
+
+    if are_all_remote {
+        return Err(Error(format!(
             "every entry of --join belongs to another machine. To add only a store, run `skerry server` with \
              --scheduler-addr {}. To add a scheduler too, add this machine to the list. Behind NAT, set --addr and \
              --advertise-addr",
             join.join(",")
-        )
-    } else {
-        format!("this node can listen on no entry of --join: {}", reasons.join("; "))
-    }))
+        )));
+    }
+    Err(Error(format!("this node cannot listen on any entry of --join: {}", reasons.join("; "))))
 }
 
+/// Whether the host of `address` is a name other than `localhost`.
 fn is_host_name(address: &str) -> bool {
     address.parse::<SocketAddr>().is_err() && host_of(address) != "localhost"
 }

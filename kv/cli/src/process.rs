@@ -15,12 +15,13 @@ use tokio::sync::watch;
 
 use crate::error::{Error, Result};
 
-/// Up to this many cores, each gets a request thread. Beyond, raft and the engines need half of them.
+/// Up to this many cores, each gets a request thread. A larger machine leaves half of them to raft and the engines.
 const SMALL_MACHINE_CORES: usize = 4;
 /// How long shutdown waits for leftover tasks, which no longer hold any resources.
 const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Signals within this time count as one: `timeout` sends two, and Ctrl-C can be pressed twice by accident.
 const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(400);
+
 /// Prints to stdout. Ignores errors, such as a closed pipe.
 pub fn print_stdout(text: &str) {
     let mut output = std::io::stdout().lock();
@@ -35,15 +36,17 @@ where
     limits::disable_huge_pages();
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     skerry_base::time::spawn("skerry-trim", trim_heap);
+
     let logging: Logging = logging::start(&config.log);
     let runtime = build_runtime(config.server.worker_threads)?;
-    let served = runtime.block_on(serving(logging.logger.clone()));
+    let result = runtime.block_on(serving(logging.logger.clone()));
+
     // Any remaining tasks belong to dropped connections.
     runtime.shutdown_timeout(RUNTIME_STOP_TIMEOUT);
-    served
+    result
 }
 
-/// Returns glibc's free memory to the system, now and then.
+/// Periodically returns glibc's free memory to the operating system.
 ///
 /// RocksDB's blocks come from the arena of the thread that reads them, and glibc keeps each arena at its peak. So a
 /// store would grow towards one block cache for each arena.
@@ -60,17 +63,19 @@ fn trim_heap() {
     }
 }
 
+/// Builds the Tokio runtime. If `threads` is 0, the number of workers depends on the CPU cores.
 pub fn build_runtime(threads: u32) -> Result<Runtime> {
     let threads = match threads {
         0 => cores().min(SMALL_MACHINE_CORES).max(cores() / 2),
         threads => threads as usize,
     };
-    let built = Builder::new_multi_thread()
+
+    Builder::new_multi_thread()
         .worker_threads(threads)
         .thread_name("skerry-edge")
         .enable_all()
-        .build();
-    built.map_err(|error| Error(format!("the runtime cannot be started: {error}")))
+        .build()
+        .map_err(|error| Error(format!("cannot start the runtime: {error}")))
 }
 
 /// Handles SIGINT and SIGTERM from the start of the process.
@@ -83,12 +88,13 @@ pub struct StopSignals {
 
 impl StopSignals {
     pub fn install() -> Result<StopSignals> {
-        let failed = |error| Error(format!("signals cannot be caught: {error}"));
-        let interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
-        let terminate = signal(SignalKind::terminate()).map_err(failed)?;
+        let to_error = |error| Error(format!("cannot install signal handlers: {error}"));
+        let interrupt = signal(SignalKind::interrupt()).map_err(to_error)?;
+        let terminate = signal(SignalKind::terminate()).map_err(to_error)?;
         Ok(StopSignals { interrupt, terminate, temporary_directory: None })
     }
 
+    /// Waits for the next SIGINT or SIGTERM.
     pub async fn next(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
@@ -125,11 +131,12 @@ impl StopSignals {
         }
     }
 
+    /// Waits for a signal that arrives more than [`SIGNAL_DEBOUNCE`] from now.
     async fn second_signal(&mut self) {
-        let begun = SystemClock.monotonic();
+        let started_at = SystemClock.monotonic();
         loop {
             self.next().await;
-            if SystemClock.monotonic().saturating_sub(begun) > SIGNAL_DEBOUNCE {
+            if SystemClock.monotonic().saturating_sub(started_at) > SIGNAL_DEBOUNCE {
                 return;
             }
         }

@@ -9,19 +9,21 @@ use std::time::Duration;
 use ratatui::crossterm::terminal;
 use skerry_base::time::{Clock, SystemClock};
 
-/// Columns of the bar.
+/// The width of the bar, in columns.
 const BAR_WIDTH: u64 = 30;
-/// Used if the terminal's width is unknown.
+/// The width to assume if the terminal's is unknown.
 const DEFAULT_WIDTH: usize = 80;
 /// How long progress must be observed before the time left is estimated.
 const ESTIMATE_DELAY: Duration = Duration::from_secs(1);
 
+/// How much of the work is done, in any unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ProgressCount {
     pub(super) done: u64,
     pub(super) total: u64,
 }
 
+/// Shows the progress of one command on stdout.
 pub(super) struct ProgressBar {
     is_terminal: bool,
     is_silent: bool,
@@ -41,15 +43,17 @@ impl ProgressBar {
         }
     }
 
-    /// Updates the display; `sentence` describes the progress.
-    pub(super) fn show(&mut self, part: ProgressCount, sentence: &str) {
+    /// Updates the display; `message` describes the progress.
+    pub(super) fn show(&mut self, count: ProgressCount, message: &str) {
         let now = SystemClock.monotonic();
-        let (began, first) = *self.first_update.get_or_insert((now, part));
+        let (started_at, first) = *self.first_update.get_or_insert((now, count));
+
         if self.is_terminal {
             let width = terminal::size().map_or(DEFAULT_WIDTH, |(columns, _)| columns.into());
-            self.show_line(&render_line(part, time_left(first, part, now - began), sentence, width))
+            let remaining = time_left(first, count, now - started_at);
+            self.show_line(&render_line(count, remaining, message, width));
         } else {
-            self.show_line(sentence)
+            self.show_line(message);
         }
     }
 
@@ -58,6 +62,7 @@ impl ProgressBar {
         if self.is_silent || line == self.last_line {
             return;
         }
+
         let mut output = stdout().lock();
         // Ignore errors, such as a closed pipe.
         let _ = if self.is_terminal {
@@ -75,27 +80,33 @@ impl ProgressBar {
     }
 }
 
-/// Extrapolates from the rate since the first update. Returns `None` if there is no rate yet.
-fn time_left(first: ProgressCount, now: ProgressCount, watched: Duration) -> Option<Duration> {
-    let gained = now.done.checked_sub(first.done).filter(|gained| *gained > 0)?;
-    let left = now.total.checked_sub(now.done).filter(|left| *left > 0)?;
-    (watched >= ESTIMATE_DELAY).then(|| watched.mul_f64(left as f64 / gained as f64))
+/// Estimates the remaining time from the rate since the first update. Returns `None` if there is no rate yet, or if the
+/// work is done.
+fn time_left(first: ProgressCount, current: ProgressCount, elapsed: Duration) -> Option<Duration> {
+    let completed = current.done.saturating_sub(first.done);
+    let remaining = current.total.saturating_sub(current.done);
+    if completed == 0 || remaining == 0 || elapsed < ESTIMATE_DELAY {
+        return None;
+    }
+    Some(elapsed.mul_f64(remaining as f64 / completed as f64))
 }
 
 /// Renders the line for a terminal of `width` columns.
 fn render_line(
-    part: ProgressCount,
-    left: Option<Duration>,
-    sentence: &str,
+    count: ProgressCount,
+    remaining: Option<Duration>,
+    message: &str,
     width: usize,
 ) -> String {
-    let ProgressCount { done, total } = part;
+    let ProgressCount { done, total } = count;
     let done = done.min(total);
     let filled = (done * BAR_WIDTH).checked_div(total).unwrap_or(BAR_WIDTH);
     let percent = (done * 100).checked_div(total).unwrap_or(100);
     let bar = "█".repeat(filled as usize) + &"░".repeat((BAR_WIDTH - filled) as usize);
-    let left = left.map_or(String::new(), |left| format!(", about {} s", left.as_secs().max(1)));
-    let line = format!("{bar} {percent:>3}%  {sentence}{left}");
+
+    let estimate =
+        remaining.map_or(String::new(), |time| format!(", about {} s", time.as_secs().max(1)));
+    let line = format!("{bar} {percent:>3}%  {message}{estimate}");
     // A line that wraps cannot be redrawn in place.
     line.chars().take(width.saturating_sub(1)).collect()
 }

@@ -6,12 +6,12 @@
 //!
 //! | name | value |
 //! | --- | --- |
-//! | `scheduler` | where clients find the cluster |
-//! | `stores` | where the stores of this process are, separated by commas |
-//! | `status` | their status pages, in the same order |
-//! | `etcd` | their ports for etcd's API |
-//! | `data` | where data is kept |
-//! | `pid` | the process, to be stopped by SIGTERM |
+//! | `scheduler` | the address at which clients find the cluster |
+//! | `stores` | the addresses of the stores of this process, separated by commas |
+//! | `status` | the addresses of their status pages, in the same order |
+//! | `etcd` | their addresses for etcd's API |
+//! | `data` | the data directory |
+//! | `pid` | the process id; send it SIGTERM to stop it |
 
 use std::fs;
 use std::io;
@@ -19,8 +19,11 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Result};
 
-/// Removes the file when dropped.
-pub(super) struct ReadyFile(Option<PathBuf>);
+/// The ready file of this process. Dropping it removes the file.
+pub(super) struct ReadyFile {
+    /// `None` if `--ready-file` was not given.
+    path: Option<PathBuf>,
+}
 
 /// The file's contents. Empty values are omitted.
 #[derive(Default)]
@@ -35,29 +38,30 @@ pub(super) struct ReadyInfo {
 impl ReadyFile {
     /// Removes any file that an earlier process left at `path`.
     pub(super) fn new(path: Option<PathBuf>) -> Result<ReadyFile> {
-        let file = ReadyFile(path);
-        match &file.0 {
-            Some(path) => file.remove().map_err(|error| write_error(path, &error)).map(|()| file),
-            None => Ok(file),
+        let file = ReadyFile { path };
+        if let Some(path) = &file.path {
+            file.remove().map_err(|error| write_error(path, &error))?;
         }
+        Ok(file)
     }
 
     /// Writes the file, if a path was given.
     pub(super) fn write(&self, info: &ReadyInfo) -> Result<()> {
-        let Some(path) = &self.0 else { return Ok(()) };
-        let mut unfinished = path.clone().into_os_string();
-        unfinished.push(".tmp");
-        let written =
-            fs::write(&unfinished, info.lines()).and_then(|()| fs::rename(&unfinished, path));
-        written.map_err(|error| write_error(path, &error))
+        let Some(path) = &self.path else { return Ok(()) };
+
+        let mut temporary_path = path.clone().into_os_string();
+        temporary_path.push(".tmp");
+        fs::write(&temporary_path, info.lines())
+            .and_then(|()| fs::rename(&temporary_path, path))
+            .map_err(|error| write_error(path, &error))
     }
 
     fn remove(&self) -> io::Result<()> {
-        let removed = self.0.as_ref().map_or(Ok(()), fs::remove_file);
-        removed.or_else(|error| match error.kind() {
-            io::ErrorKind::NotFound => Ok(()),
-            _ => Err(error),
-        })
+        let Some(path) = &self.path else { return Ok(()) };
+        match fs::remove_file(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
     }
 }
 
@@ -84,15 +88,19 @@ impl ReadyInfo {
             ("data", data.display().to_string()),
             ("pid", std::process::id().to_string()),
         ];
-        let info = values.iter().filter(|(_, value)| !value.is_empty());
-        info.map(|(name, value)| format!("{name}={}\n", shell_quote(value))).collect()
+
+        values
+            .iter()
+            .filter(|(_, value)| !value.is_empty())
+            .map(|(name, value)| format!("{name}={}\n", shell_quote(value)))
+            .collect()
     }
 }
 
 /// Quotes `word` for a shell, if needed.
 pub(super) fn shell_quote(word: &str) -> String {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+:,[]".contains(&byte);
-    if word.bytes().all(plain) {
+    let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+:,[]".contains(&byte);
+    if word.bytes().all(is_safe) {
         word.to_string()
     } else {
         format!("'{}'", word.replace('\'', r"'\''"))
@@ -117,6 +125,7 @@ mod tests {
         fs::write(&path, "scheduler=of-a-killed-one\n").expect("write");
         let file = ReadyFile::new(Some(path.clone())).expect("it can be removed");
         assert!(!path.exists(), "a script would take it for the new one");
+
         let info = ReadyInfo {
             scheduler: "127.0.0.1:2379".to_string(),
             stores: vec!["127.0.0.1:20160".to_string(), "127.0.0.1:20161".to_string()],
@@ -130,6 +139,7 @@ mod tests {
             std::process::id()
         );
         assert_eq!(text, expected);
+
         drop(file);
         assert_eq!(fs::read_dir(directory.path()).expect("list").count(), 0);
     }

@@ -1,4 +1,5 @@
-//! `skerry scheduler`: the placement driver in a process of its own; a playground starts it beside a store.
+//! `skerry scheduler`: the placement driver in a process of its own. [`SchedulerTasks`] runs schedulers inside
+//! `skerry node` and `skerry playground`.
 
 use std::path::{Path, PathBuf};
 
@@ -15,7 +16,9 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, block_in_place};
 
 use crate::error::Result;
-use crate::flags::{CommonFlags, apply_flag, locate_data, validate_config};
+use crate::flags::{
+    CommonFlags, apply_flag, locate_data, parse_schedulers, size_for_machine, validate_config,
+};
 use crate::process::{StopSignals, print_stdout, serve};
 use crate::ready_file::{ReadyFile, ReadyInfo};
 use crate::security::{self, check_ports};
@@ -30,16 +33,16 @@ pub(super) struct Arguments {
     /// The address given to clients and stores, if it differs from --addr
     #[arg(long, value_name = "HOST:PORT")]
     advertise_addr: Option<String>,
-    /// Keep data here, in place of `storage.data-dir`; default `./data`
+    /// The data directory, instead of `storage.data-dir`; default `./data`
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Other schedulers, to join or to found a cluster with; may include this one
+    /// The schedulers to join or to form a new cluster with; may include this one
     #[arg(long, value_name = "HOST:PORT,...")]
     join: Option<String>,
-    /// The name in lists of members; default: the host
+    /// The scheduler's name in the member list; default: the host
     #[arg(long)]
     name: Option<String>,
-    /// Show how this member would go on alone after most of its group is lost for good, then exit
+    /// Show the plan for continuing with only this member after a majority is permanently lost, then exit
     #[arg(long, conflicts_with = "recover")]
     lost_majority: bool,
     /// Carry out the plan of --lost-majority
@@ -58,17 +61,16 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     let mut loaded = arguments.common.load()?;
-    crate::flags::size_for_machine(&mut loaded);
+    size_for_machine(&mut loaded);
     let mut config = loaded.config;
     apply_flag(&mut config.scheduler.addr, arguments.addr);
     apply_flag(&mut config.scheduler.advertise_addr, arguments.advertise_addr);
-    apply_flag(
-        &mut config.scheduler.join,
-        arguments.join.as_deref().map(crate::flags::parse_schedulers).transpose()?,
-    );
+    let join = arguments.join.as_deref().map(parse_schedulers).transpose()?;
+    apply_flag(&mut config.scheduler.join, join);
     apply_flag(&mut config.scheduler.name, arguments.name);
     let mut config = validate_config(config)?;
     let ready_file = ReadyFile::new(arguments.ready_file)?;
+
     serve(&config.clone(), async |logger| {
         let data_dir = locate_data(
             arguments.data_dir.as_deref(),
@@ -90,13 +92,15 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             &logger,
         )?;
         check_ports([&listener], &directory, &config, &logger)?;
+
         if arguments.recover.is_empty() {
             data_dir.check_start(&config.scheduler.join, config.scheduler.advertised_address())?;
         } else {
             let lost = arguments.lost.iter().copied().collect();
-            let witnesses = recover::query_stores(&arguments.recover, &security.dialer()).await?;
-            member::recover::from_stores(&witnesses, &lost, &config.scheduler, &directory)?;
+            let reports = recover::query_stores(&arguments.recover, &security.dialer()).await?;
+            member::recover::from_stores(&reports, &lost, &config.scheduler, &directory)?;
         }
+
         let opened = OpenedScheduler::open(
             &config.scheduler,
             config.http_budget(),
@@ -105,18 +109,21 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             logger,
         )?
         .with_old_data_check(&data_dir);
-        let reserve = opened.spawn_disk_monitor(&config.storage);
+        let disk_monitor = opened.spawn_disk_monitor(&config.storage);
+
         let scheduler = config.scheduler.advertised_address().to_string();
-        let ready = format!("Ready: scheduler {scheduler}\n");
+        let ready_line = format!("Ready: scheduler {scheduler}\n");
         ready_file.write(&ReadyInfo { scheduler, data: directory, ..ReadyInfo::default() })?;
-        print_stdout(&ready);
-        let served = serve_with_backups(opened, listener, signals.next().map(|()| true)).await;
-        reserve.abort();
-        Ok(served?)
+        print_stdout(&ready_line);
+
+        let result = serve_with_backups(opened, listener, signals.next().map(|()| true)).await;
+        disk_monitor.abort();
+        Ok(result?)
     })
 }
 
-/// Serves until `stop` resolves, and makes the cluster's scheduled backups while this scheduler leads.
+/// Serves until `stop` resolves, and runs the scheduled backups while this scheduler is the leader. The output of
+/// `stop` says whether to transfer leadership first.
 async fn serve_with_backups(
     opened: OpenedScheduler,
     listener: TcpListener,
@@ -129,23 +136,25 @@ async fn serve_with_backups(
     };
     let backups = backups.run(opened.leader_state());
     tokio::select! {
-        served = opened.serve(listener, Box::pin(stop)) => served,
+        result = opened.serve(listener, Box::pin(stop)) => result,
         never = backups => match never {},
     }
 }
 
+/// Prints the plan of `--lost-majority`, and carries it out if `is_confirmed`.
 fn recover_lost_majority(directory: &Path, is_confirmed: bool) -> Result<()> {
     let (plan, applied) = member::recover::from_survivor(directory, is_confirmed)?;
-    let next = if is_confirmed {
+    let next_step = if is_confirmed {
         "Done. Start this scheduler as usual. Remove the scheduler data of the others before they join again."
     } else {
         "Nothing was changed. Make sure that the other members are stopped for good, then repeat with --yes."
     };
+
     print_stdout(&format!(
         "This member has applied the group's log up to index {applied}; of several survivors, use the highest.\n  \
          It becomes the only scheduler, without {}.\n  \
-         Timestamps go on at {} ms since 1970, and ids above {}.\n  \
-         Settings, barriers and keyspaces that it has not received are lost.\n{next}\n",
+         Timestamps continue at {} ms since 1970, and ids above {}.\n  \
+         Settings, barriers and keyspaces that it has not received are lost.\n{next_step}\n",
         plan.dropped_members.join(" and "),
         plan.limit_ms,
         plan.id_bound,
@@ -155,13 +164,13 @@ fn recover_lost_majority(directory: &Path, is_confirmed: bool) -> Result<()> {
 
 /// Schedulers that run beside stores, each on its own task.
 pub(super) struct SchedulerTasks {
-    /// Tells them to stop, and whether to hand over first.
+    /// Becomes `Some` to stop the schedulers. The value says whether a leader transfers its leadership first.
     stop: watch::Sender<Option<bool>>,
     tasks: JoinSet<()>,
 }
 
 impl SchedulerTasks {
-    /// A scheduler that fails ends the process.
+    /// Starts each scheduler on its listener. If one fails, the process exits.
     pub(super) fn start(
         schedulers: impl IntoIterator<Item = (OpenedScheduler, TcpListener)>,
     ) -> SchedulerTasks {
@@ -170,18 +179,19 @@ impl SchedulerTasks {
         for (opened, listener) in schedulers {
             let mut stop = stop.subscribe();
             let stop = async move {
-                stop.wait_for(Option::is_some).await.is_ok_and(|it| *it == Some(true))
+                stop.wait_for(Option::is_some).await.is_ok_and(|request| *request == Some(true))
             };
             tasks.spawn(
                 serve_with_backups(opened, listener, stop)
-                    .map(|served| served.unwrap_or_else(|error| fatal(&error.to_string()))),
+                    .map(|result| result.unwrap_or_else(|error| fatal(&error.to_string()))),
             );
         }
         SchedulerTasks { stop, tasks }
     }
 
-    pub(super) async fn stop(self, hands_over: bool) {
-        self.stop.send_replace(Some(hands_over));
+    /// Stops the schedulers, and waits for their tasks to end.
+    pub(super) async fn stop(self, transfers_leadership: bool) {
+        self.stop.send_replace(Some(transfers_leadership));
         self.tasks.join_all().await;
     }
 }

@@ -1,4 +1,4 @@
-//! The TLS of this process: its dialer, and the refusal of unprotected ports.
+//! The TLS setup of this process: its global dialer, and the check for ports that are exposed without TLS.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -17,61 +17,69 @@ use crate::error::{Error, Result};
 /// The environment variable that supplies the default for a client's `--certs`.
 pub(crate) const CERTS_VARIABLE: &str = "SKERRY_CERTS";
 
-/// The folder of certificates in the scratch directory of a benchmark or a demo.
+/// The certificate directory inside the scratch directory of a benchmark or a demo.
 const SCRATCH_CERTS: &str = "certs";
 
-/// The open files that connections leave, however low the limit is.
+/// The minimum number of file descriptors that etcd connections must leave to the engines.
 const RESERVED_FILES_MIN: u32 = 256;
 
-/// A command talks to one cluster at a time, and sets this before it does.
+/// The dialer for all outgoing connections. A command talks to one cluster at a time, and sets this beforehand.
 static DIALER: Mutex<Option<Dialer>> = Mutex::new(None);
 
-/// Opens the security of a server process, which from now on dials as a node. Others dial it at `advertised`.
-/// The roles follow the changes of `config_file`.
+/// Loads the certificates and roles of a server, and makes this process connect to others as a node. The certificate
+/// must be valid for the `advertised` addresses. The roles are reloaded when `config_file` changes.
 pub(crate) fn open(
     config: &Config,
     config_file: Option<&Path>,
     advertised: &[&str],
     logger: &Logger,
 ) -> Result<Security> {
-    // An engine that finds no free file stops all writes.
-    let files = u32::try_from(raise_open_files_limit()).unwrap_or(u32::MAX);
-    let connections_max = config.security.connections_max.min(files / 2);
-    let left = (files - connections_max).saturating_sub((files / 8).max(RESERVED_FILES_MIN));
-    let etcd_connections_max = config.security.etcd_connections_max.min(left);
+    // Connections must not use up the file descriptors, because an engine that cannot open a file stops all writes.
+    let files_max = u32::try_from(raise_open_files_limit()).unwrap_or(u32::MAX);
+    let connections_max = config.security.connections_max.min(files_max / 2);
+    let reserved_files = (files_max / 8).max(RESERVED_FILES_MIN);
+    let remaining_files = (files_max - connections_max).saturating_sub(reserved_files);
+    let etcd_connections_max = config.security.etcd_connections_max.min(remaining_files);
     let config =
         SecurityConfig { connections_max, etcd_connections_max, ..config.security.clone() };
+
     let hosts: Vec<_> = advertised.iter().map(|address| cert::bare_host(address)).collect();
     let security = Security::open(&config, &hosts, logger.clone())?;
     // A pipe cannot be read a second time.
     if let Some(path) = config_file.filter(|path| path.is_file()) {
         security.reload_roles_from(path, |name, text| Ok(load::parse(name, text)?.config.security));
     }
+
     set_dialer(security.dialer());
     Ok(security)
 }
 
-/// Refuses to serve a new `directory` to a network without TLS. An existing one gets a warning, so that an upgrade
-/// stops no cluster.
+/// Refuses to serve a new `directory` to the network without TLS. For an existing directory it only logs a warning, so
+/// that an upgrade does not stop a cluster.
 pub(crate) fn check_ports<'a>(
     listeners: impl IntoIterator<Item = &'a TcpListener>,
     directory: &Path,
     config: &Config,
     logger: &Logger,
 ) -> Result<()> {
-    let mut addresses = listeners.into_iter().filter_map(|listener| listener.local_addr().ok());
-    let open = addresses.find(|address| !address.ip().to_canonical().is_loopback());
-    let SecurityConfig { insecure, .. } = config.security;
-    let is_settled = insecure || config.security.tls_mode() == Some(TlsMode::Require);
-    let Some(address) = open.filter(|_| !is_settled) else { return Ok(()) };
-    let danger = format!(
+    if config.security.insecure || config.security.tls_mode() == Some(TlsMode::Require) {
+        return Ok(());
+    }
+
+    let exposed_address = listeners
+        .into_iter()
+        .filter_map(|listener| listener.local_addr().ok())
+        .find(|address| !address.ip().to_canonical().is_loopback());
+    let Some(address) = exposed_address else { return Ok(()) };
+
+    let message = format!(
         "{address} is open to the network without TLS, so any machine there can read and destroy all data; require \
          TLS (`skerry cert create HOST`, then --certs), or add --insecure (in a container: SKERRY_INSECURE=true)"
     );
     if !directory.join(MANIFEST).exists() {
-        return Err(Error(danger));
+        return Err(Error(message));
     }
-    warn!(logger, "{danger}");
+    warn!(logger, "{message}");
     Ok(())
 }
 
@@ -80,6 +88,7 @@ pub(crate) fn scheme(config: &Config) -> &'static str {
     if config.security.tls_mode().is_some() { "https" } else { "http" }
 }
 
+/// Returns the dialer of this process. It has no TLS until a command has set one.
 pub fn dialer() -> Dialer {
     DIALER.lock().clone().unwrap_or_default()
 }
@@ -88,7 +97,7 @@ pub(crate) fn set_dialer(dialer: Dialer) {
     *DIALER.lock() = Some(dialer);
 }
 
-/// Adds to the error of a client's command that a certificate was refused, unless the error says so already.
+/// Adds the reason for a recently refused certificate to `error`, unless the message already contains it.
 pub(crate) fn with_tls_refusal(error: Error) -> Error {
     match dialer().recent_refusals().pop_first() {
         Some((server, reason)) if !error.0.contains(&reason) => {
@@ -103,14 +112,14 @@ pub(crate) fn certs_from_env() -> Option<PathBuf> {
     std::env::var_os(CERTS_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
-/// Makes certificates for the servers that this process starts in `scratch`, and dials with them.
+/// Creates certificates for the servers that this process starts in `scratch`, and uses them for its own connections.
 pub(crate) fn create_scratch_certs(scratch: &Path) -> Result<()> {
-    let folder = cert::create(&scratch.join(SCRATCH_CERTS), &[], cert::DEFAULT_VALIDITY_DAYS)?;
-    set_dialer(Dialer::with_folder(folder.path())?);
+    let certs = cert::create(&scratch.join(SCRATCH_CERTS), &[], cert::DEFAULT_VALIDITY_DAYS)?;
+    set_dialer(Dialer::with_folder(certs.path())?);
     Ok(())
 }
 
-/// Returns the flags with which a server uses those certificates, if there are any.
+/// Returns the flags that make a server use the certificates in `scratch`, if there are any.
 pub(crate) fn scratch_cert_flags(scratch: &Path) -> Vec<OsString> {
     let certs = scratch.join(SCRATCH_CERTS);
     if certs.exists() { vec!["--certs".into(), certs.into()] } else { Vec::new() }

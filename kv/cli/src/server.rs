@@ -12,7 +12,7 @@ use crate::error::Result;
 use crate::etcd_port::{EtcdFlags, ready_line_suffix};
 use crate::flags::{
     CommonFlags, LabelFlag, SCHEDULER_VARIABLE, apply_flag, locate_data, requested_api_version,
-    validate_config,
+    size_for_machine, validate_config,
 };
 use crate::lifecycle::{Lifecycle, LifecycleFlags};
 use crate::process::{StopSignals, print_stdout, serve};
@@ -21,6 +21,8 @@ use crate::security::{self, check_ports, scheme};
 
 /// The default offset from a store's port to its status port.
 const STATUS_PORT_OFFSET: u16 = 20;
+
+const PORT_FLAGS: PortFlags = PortFlags { store: "--addr", status: "--status-addr" };
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -42,10 +44,10 @@ pub(super) struct Arguments {
     scheduler_addr: Option<String>,
     #[command(flatten)]
     labels: LabelFlag,
-    /// Keep data here, in place of `storage.data-dir`; default `./data`
+    /// The data directory, instead of `storage.data-dir`; default `./data`
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// 1 or 2; fixed when the store is made
+    /// 1 or 2; fixed when the store is created
     #[arg(long, value_name = "VERSION")]
     api_version: Option<u32>,
     /// Write this file when ready: name=value lines for scripts. Removed on exit
@@ -57,8 +59,10 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     let mut loaded = arguments.common.load()?;
-    crate::flags::size_for_machine(&mut loaded);
-    let wanted = requested_api_version(&mut loaded, arguments.api_version);
+    size_for_machine(&mut loaded);
+    let api_version =
+        requested_api_version(&mut loaded, arguments.api_version).and_then(ApiVersion::from_number);
+
     let mut config = loaded.config;
     apply_flag(&mut config.server.addr, arguments.addr);
     if !loaded.explicit_keys.contains("server.status-addr") {
@@ -71,7 +75,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     arguments.labels.apply(&mut config.server)?;
     let mut config = validate_config(config)?;
     let ready_file = ReadyFile::new(arguments.ready_file)?;
-    let wanted = wanted.and_then(ApiVersion::from_number);
+
     serve(&config.clone(), async |logger| {
         let mut signals = StopSignals::install()?;
         let data_dir = locate_data(
@@ -81,15 +85,15 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             &logger,
         );
         let directory = data_dir.path().to_path_buf();
-        let flags = PortFlags { store: "--addr", status: "--status-addr" };
+
         let security = security::open(
             &config,
             arguments.common.config.as_deref(),
             &[config.server.advertised()],
             &logger,
         )?;
-        let ports = Listeners::bind(&mut config, flags, &security).await?;
-        check_ports(ports.all(), &directory, &config, &logger)?;
+        let listeners = Listeners::bind(&mut config, PORT_FLAGS, &security).await?;
+        check_ports(listeners.all(), &directory, &config, &logger)?;
         let lifecycle = Lifecycle::start(arguments.lifecycle, None, &logger).await?;
 
         let schedulers = config.server.schedulers();
@@ -99,9 +103,16 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             () = signals.next() => return Ok(()),
         }
 
-        let start =
-            lifecycle.start_store(&mut config, wanted, &directory, (ports, flags), &mut signals);
+        let start = lifecycle.start_store(
+            &mut config,
+            api_version,
+            &directory,
+            listeners,
+            PORT_FLAGS,
+            &mut signals,
+        );
         let Some(node) = start.await? else { return Ok(()) };
+
         let address = config.server.advertised();
         let status = config.server.advertised_status();
         ready_file.write(&ReadyInfo {
@@ -111,20 +122,26 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             etcd: config.server.advertised_etcd().into_iter().collect(),
             data: directory,
         })?;
+
         let id = node.store_id();
         let scheme = scheme(&config);
         let etcd = ready_line_suffix(&config);
         print_stdout(&format!(
             "Ready: store {id} at {address}, status {scheme}://{status}{etcd}\n"
         ));
+
         lifecycle.serve(node, &config, &security.dialer(), &mut signals).await
     })
 }
 
-/// Derives the default status address from the store's. The pages are open only to networks that reach the data
-/// itself, and under the same TLS. Returns `None` if the port would be out of range.
+/// Derives the default status address from the store's `address`. It has the same host, so the status pages are exposed
+/// only where the data is, and under the same TLS. Returns `None` if the address or the resulting port is invalid.
 pub(super) fn default_status_address(address: &str) -> Option<String> {
-    let address = Some(normalize_address(address)).filter(|address| is_address(address))?;
+    let address = normalize_address(address);
+    if !is_address(&address) {
+        return None;
+    }
+
     let port = match port_of(&address) {
         // The OS picks both ports.
         0 => 0,

@@ -23,13 +23,14 @@ use tempfile::TempDir;
 use crate::error::{Error, Result};
 use crate::security;
 
-/// Dropping it kills every process and removes the directory.
+/// Owns the server processes and their scratch directory. Dropping it kills the processes and removes the directory.
 pub(crate) struct Supervisor {
-    /// By name. Declared before `directory`, so that the processes end first.
+    /// The processes by name. Declared before `directory`, so that they are killed before it is removed.
     running: BTreeMap<String, Process>,
     directory: TempDir,
 }
 
+/// A child process that is killed when it is dropped.
 struct Process(Child);
 
 impl Drop for Process {
@@ -41,12 +42,12 @@ impl Drop for Process {
 }
 
 impl Supervisor {
-    /// Makes the scratch directory in `parent`, and with TLS the certificates in it.
+    /// Creates the scratch directory in `parent`. If `has_tls`, also creates certificates in it.
     pub(crate) fn new(parent: &Path, prefix: &str, has_tls: bool) -> Result<Supervisor> {
-        let made = tempfile::Builder::new().prefix(prefix).tempdir_in(parent);
-        let directory = made.map_err(|error| {
-            Error(format!("cannot create a scratch directory in {}: {error}", parent.display()))
-        })?;
+        let directory =
+            tempfile::Builder::new().prefix(prefix).tempdir_in(parent).map_err(|error| {
+                Error(format!("cannot create a scratch directory in {}: {error}", parent.display()))
+            })?;
         if has_tls {
             security::create_scratch_certs(directory.path())?;
         }
@@ -58,19 +59,26 @@ impl Supervisor {
     }
 
     /// Starts a process, without waiting for it to be ready.
-    pub(crate) fn start(&mut self, name: &str, program: &OsStr, words: &[OsString]) -> Result<()> {
-        let failed = |error| Error(format!("{name} cannot be started: {error}"));
-        let file = |stream| File::create(self.output_path(name, stream)).map_err(failed);
-        let mut command = Command::new(std::env::current_exe().map_err(failed)?);
+    pub(crate) fn start(
+        &mut self,
+        name: &str,
+        program: &OsStr,
+        arguments: &[OsString],
+    ) -> Result<()> {
+        let to_error = |error| Error(format!("cannot start {name}: {error}"));
+        let output_file = |stream| File::create(self.output_path(name, stream)).map_err(to_error);
+
+        let mut command = Command::new(std::env::current_exe().map_err(to_error)?);
         command
             .arg("guarded")
             .arg(std::process::id().to_string())
             .arg("--")
             .arg(program)
-            .args(words);
-        command.stdin(Stdio::null()).stdout(file("stdout")?).stderr(file("stderr")?);
+            .args(arguments);
+        command.stdin(Stdio::null()).stdout(output_file("stdout")?).stderr(output_file("stderr")?);
+
         // A separate process group keeps Ctrl-C from the servers: they must run until their parent has finished.
-        let child = command.process_group(0).spawn().map_err(failed)?;
+        let child = command.process_group(0).spawn().map_err(to_error)?;
         self.running.insert(name.to_string(), Process(child));
         Ok(())
     }
@@ -80,18 +88,19 @@ impl Supervisor {
         self.running.remove(name);
     }
 
-    /// Returns `None` for a process that was killed.
+    /// Returns the id of the named process, or `None` if it was killed.
     pub(crate) fn process_id(&self, name: &str) -> Option<u32> {
         self.running.get(name).map(|process| process.0.id())
     }
 
-    /// Fails, with its last line, if the process has exited unexpectedly.
+    /// Fails if the process has exited unexpectedly. The error includes the last line of its stderr.
     pub(crate) fn check_running(&mut self, name: &str) -> Result<()> {
-        let waited = self.running.get_mut(name).map(|process| process.0.try_wait());
-        let Some(Ok(Some(status))) = waited else { return Ok(()) };
+        let Some(Process(child)) = self.running.get_mut(name) else { return Ok(()) };
+        let Ok(Some(status)) = child.try_wait() else { return Ok(()) };
+
         let stderr = self.output(name, "stderr");
-        let last = stderr.lines().last().unwrap_or("it said nothing");
-        Err(Error(format!("{name} ended with {status}: {last}")))
+        let last_line = stderr.lines().last().unwrap_or("no output");
+        Err(Error(format!("{name} ended with {status}: {last_line}")))
     }
 
     /// Returns what a process has written to `stdout` or `stderr` since it was last started.
@@ -107,11 +116,13 @@ impl Supervisor {
 /// Returns the first of `count` consecutive ports in `range` that are neither bound nor assigned.
 pub fn free_ports(range: Range<u16>, count: u16, is_taken: impl Fn(u16) -> bool) -> Result<u16> {
     let is_free = |port| !is_taken(port) && TcpListener::bind(("127.0.0.1", port)).is_ok();
+
     // Concurrent runs start searching at different ports.
-    let begin = range.start + (std::process::id() % 500) as u16 * 20;
-    let runs = (begin..range.end).chain(range.start..begin).step_by(usize::from(count));
-    let mut free = runs.filter(|first| (0..count).all(|port| is_free(first + port)));
-    free.next().ok_or_else(|| Error(format!("cannot find {count} consecutive free ports")))
+    let start = range.start + (std::process::id() % 500) as u16 * 20;
+    let mut candidates = (start..range.end).chain(range.start..start).step_by(usize::from(count));
+    candidates
+        .find(|first| (0..count).all(|offset| is_free(first + offset)))
+        .ok_or_else(|| Error(format!("cannot find {count} consecutive free ports")))
 }
 
 // The arguments of `skerry guarded`.
@@ -119,32 +130,35 @@ pub fn free_ports(range: Range<u16>, count: u16, is_taken: impl Fn(u16) -> bool)
 pub struct Arguments {
     /// The parent's process id
     parent: i32,
-    /// What to run
+    /// The program to run, and its arguments
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<OsString>,
 }
 
+/// Runs `skerry guarded`: replaces this process with the given program. Returns only on failure.
 pub fn run(arguments: Arguments) -> Result<()> {
-    ends_with_parent()?;
+    exit_with_parent()?;
     // The parent may have exited before the signal was set up.
     if getppid().map(|parent| parent.as_raw_pid()) != Some(arguments.parent) {
         return Err(Error(format!("process {} has ended", arguments.parent)));
     }
-    let (program, words) = arguments.command.split_first().expect("clap wants at least one");
-    let failure = Command::new(program).args(words).exec();
-    Err(Error(format!("{} cannot be run: {failure}", program.display())))
+
+    let (program, program_arguments) =
+        arguments.command.split_first().expect("clap requires a program");
+    let error = Command::new(program).args(program_arguments).exec();
+    Err(Error(format!("cannot run {}: {error}", program.display())))
 }
 
-/// Uses SIGKILL: the data is discarded, so a clean shutdown is not needed.
+/// Has the kernel send SIGKILL when the parent exits. The data is discarded, so a clean shutdown is not needed.
 #[cfg(any(target_os = "linux", target_os = "freebsd"))]
-fn ends_with_parent() -> Result<()> {
+fn exit_with_parent() -> Result<()> {
     use rustix::process::{Signal, set_parent_process_death_signal};
     set_parent_process_death_signal(Some(Signal::KILL))
-        .map_err(|error| Error(format!("the kernel will not guard a process: {error}")))
+        .map_err(|error| Error(format!("cannot set the parent-death signal: {error}")))
 }
 
 /// Other systems have no parent-death signal; there, only a clean exit stops the servers.
 #[cfg(not(any(target_os = "linux", target_os = "freebsd")))]
-fn ends_with_parent() -> Result<()> {
+fn exit_with_parent() -> Result<()> {
     Ok(())
 }

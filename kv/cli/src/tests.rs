@@ -1,4 +1,4 @@
-//! Unit tests of this crate's root.
+//! Tests of parsing the command line.
 
 use clap::CommandFactory;
 
@@ -31,8 +31,8 @@ fn the_tls_flags_of_ctl_go_anywhere_and_leave_those_of_a_subcommand_alone() {
 #[test]
 fn a_pair_is_put_where_people_look_for_it_or_they_are_sent_there() {
     for words in ["skerry put a b", "skerry ctl put a b", "skerry ctl get a"] {
-        let wrong = CommandLine::try_parse_from(words.split(' ')).expect_err("no such command");
-        let message = with_suggestion(wrong).to_string();
+        let error = CommandLine::try_parse_from(words.split(' ')).expect_err("no such command");
+        let message = with_suggestion(error).to_string();
         assert!(message.contains("'ctl raw "), "{message}");
     }
     let negative = ["skerry", "ctl", "raw", "put", "balance", "-5"];

@@ -1,4 +1,4 @@
-//! Escapes keys and values for a terminal, and parses them back.
+//! Text for a terminal: escaped keys and values, aligned tables, and quoted shell words.
 //!
 //! UTF-8 text is printed as is. Control characters and invalid bytes are printed as `\xNN`, and a backslash is doubled
 //! where it would be ambiguous. `unescape` is the inverse, so one command's output can be pasted into the next. Any
@@ -8,37 +8,44 @@ use serde_json::Value;
 pub(super) use skerry_base::hex::unescape;
 use skerry_proto::etcd::{InvalidTenantName, check_name};
 
-/// Characters of a key that a table shows.
+/// How many characters of a key a table shows.
 const KEY_CHARS_MAX: usize = 32;
 
+/// Returns `bytes` as printable text, which `unescape` converts back.
 pub(super) fn escape(bytes: &[u8]) -> String {
-    let mut printed = EscapedText::default();
+    let mut escaped = EscapedText::default();
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
             if character.is_control() {
-                character.to_string().bytes().for_each(|byte| printed.push_byte(byte))
+                for byte in character.to_string().bytes() {
+                    escaped.push_byte(byte);
+                }
             } else {
-                printed.push_str(character.encode_utf8(&mut [0; 4]))
+                escaped.push_str(character.encode_utf8(&mut [0; 4]));
             }
         }
-        for byte in chunk.invalid().iter() {
-            printed.push_byte(*byte);
+        for byte in chunk.invalid() {
+            escaped.push_byte(*byte);
         }
     }
-    printed.text
+    escaped.text
 }
 
 /// Like [`escape`], but truncates to fit a table column.
 pub(super) fn escape_truncated(bytes: &[u8]) -> String {
     let text = escape(bytes);
     let Some((end, _)) = text.char_indices().nth(KEY_CHARS_MAX) else { return text };
-    let shown = &text[..end];
+    let prefix = &text[..end];
+
     // Do not truncate inside an escape sequence.
-    let whole = shown.rfind("\\x").filter(|at| end - at < r"\xff".len());
-    let whole = whole.or_else(|| shown.ends_with('\\').then_some(end - 1));
-    format!("{}...", &shown[..whole.unwrap_or(end)])
+    let prefix = match prefix.rfind("\\x") {
+        Some(start) if end - start < r"\xff".len() => &prefix[..start],
+        _ => prefix.strip_suffix('\\').unwrap_or(prefix),
+    };
+    format!("{prefix}...")
 }
 
+/// Builds escaped text. It doubles a literal backslash only if the next character would make it an escape sequence.
 #[derive(Default)]
 struct EscapedText {
     text: String,
@@ -51,18 +58,21 @@ impl EscapedText {
         self.push_str(&format!("\\x{byte:02x}"));
     }
 
-    fn push_str(&mut self, piece: &str) {
-        if self.ends_with_backslash && piece.starts_with(['\\', 'x']) {
+    fn push_str(&mut self, fragment: &str) {
+        if self.ends_with_backslash && fragment.starts_with(['\\', 'x']) {
             self.text.push('\\');
         }
-        self.text.push_str(piece);
-        self.ends_with_backslash = piece == "\\";
+        self.text.push_str(fragment);
+        self.ends_with_backslash = fragment == "\\";
     }
 }
 
 /// Returns a JSON string: the bytes unchanged if they are UTF-8, otherwise escaped.
 pub(super) fn bytes_to_json(bytes: &[u8]) -> Value {
-    std::str::from_utf8(bytes).map_or_else(|_| escape(bytes).into(), Value::from)
+    match std::str::from_utf8(bytes) {
+        Ok(text) => Value::from(text),
+        Err(_) => Value::from(escape(bytes)),
+    }
 }
 
 /// No cell is padded beyond this. `format!` panics at a width above 65,535.
@@ -76,6 +86,7 @@ pub fn table(rows: &[Vec<String>]) -> String {
         cells.map(|cell| cell.chars().count()).max().unwrap_or(0).min(COLUMN_WIDTH_MAX)
     };
     let widths: Vec<usize> = (0..columns).map(width).collect();
+
     let mut text = String::new();
     for row in rows {
         let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}"));
@@ -87,7 +98,8 @@ pub fn table(rows: &[Vec<String>]) -> String {
 
 /// Checks the name of an etcd tenant on the command line, where it may become part of a path.
 pub(crate) fn parse_tenant_name(text: &str) -> Result<String, InvalidTenantName> {
-    check_name(text).map(|()| text.to_string())
+    check_name(text)?;
+    Ok(text.to_string())
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ pub(crate) struct TlsFiles {
     /// The certificate for TLS, followed by any intermediate ones
     #[arg(long = "cert", value_name = "FILE")]
     tls_cert: Option<PathBuf>,
-    /// The key of that certificate, without a password
+    /// The private key for --cert, without a password
     #[arg(long = "key", value_name = "FILE")]
     tls_key: Option<PathBuf>,
 }
@@ -41,23 +41,23 @@ impl TlsFiles {
             }
             if setting.is_empty() {
                 return Err(Error(format!(
-                    "{name} is missing; TLS needs --cacert, --cert and --key, or a folder in --certs"
+                    "{name} is missing; TLS needs --cacert, --cert and --key, or a directory in --certs"
                 )));
             }
         }
         Ok(())
     }
 
-    /// Returns a client's dialer. The flags override the files of `folder`. With neither, the dialer has no TLS.
-    pub(crate) fn dialer(&self, folder: Option<&Path>) -> Result<Dialer> {
+    /// Returns a client's dialer. The flags override the files in `directory`. With neither, the dialer has no TLS.
+    pub(crate) fn dialer(&self, directory: Option<&Path>) -> Result<Dialer> {
         let mut config = SecurityConfig::default();
-        match folder.map(CertDirectory::new) {
+        match directory.map(CertDirectory::new) {
             None if self.is_empty() => return Ok(Dialer::default()),
             None => {}
-            Some(folder) if self.tls_key.is_some() => {
-                config.use_cert_directory(&folder, CLIENT.file_stem)
+            Some(directory) if self.tls_key.is_some() => {
+                config.use_cert_directory(&directory, CLIENT.file_stem)
             }
-            Some(folder) => config.use_client_cert_directory(&folder)?,
+            Some(directory) => config.use_client_cert_directory(&directory)?,
         }
         self.apply(&mut config)?;
 
@@ -66,30 +66,28 @@ impl TlsFiles {
         Ok(dialer)
     }
 
-    /// Returns these flags and `--certs` for a command that is pasted in any directory. Each begins with a space.
-    pub(crate) fn to_command_line(&self, folder: Option<&Path>) -> Result<String> {
+    /// Formats these flags and `--certs` with absolute paths, for a command to paste. Each flag begins with a space.
+    pub(crate) fn to_command_line(&self, directory: Option<&Path>) -> Result<String> {
         let mut line = String::new();
         for (flag, path) in [
-            ("--certs", folder),
+            ("--certs", directory),
             ("--cacert", self.tls_ca.as_deref()),
             ("--cert", self.tls_cert.as_deref()),
             ("--key", self.tls_key.as_deref()),
         ] {
             if let Some(path) = path {
-                line += &format!(
-                    " {flag} {}",
-                    shell_quote(&std::path::absolute(path)?.to_string_lossy())
-                );
+                let path = std::path::absolute(path)?;
+                line += &format!(" {flag} {}", shell_quote(&path.to_string_lossy()));
             }
         }
         Ok(line)
     }
 }
 
-// The same flags for the cluster that an import reads from.
+// The TLS flags for the cluster that an import reads from.
 #[derive(Debug, Args)]
 pub(crate) struct SourceTls {
-    /// Use TLS for the source, with a folder like that of --certs
+    /// Like --certs, for the source
     #[arg(long, value_name = "DIR")]
     source_certs: Option<PathBuf>,
     /// Like --cacert, for the source
@@ -127,8 +125,9 @@ pub(crate) struct WithTlsFiles<T> {
 impl<T: Args> Args for WithTlsFiles<T> {
     fn augment_args(command: Command) -> Command {
         let template = TlsFiles::augment_args(Command::new("tls"));
-        let flags = template.get_arguments().map(|flag| flag.clone().help_heading("TLS"));
-        add_recursively(T::augment_args(command), &flags.into_iter().collect::<Vec<_>>())
+        let flags: Vec<_> =
+            template.get_arguments().map(|flag| flag.clone().help_heading("TLS")).collect();
+        add_recursively(T::augment_args(command), &flags)
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -136,16 +135,18 @@ impl<T: Args> Args for WithTlsFiles<T> {
     }
 }
 
+/// Adds `flags` to `command` and all its subcommands, except those that already have a flag of the same name.
 fn add_recursively(command: Command, flags: &[Arg]) -> Command {
     let has_conflict = command
         .get_arguments()
-        .any(|own| flags.iter().any(|flag| flag.get_long() == own.get_long()));
+        .any(|existing| flags.iter().any(|flag| flag.get_long() == existing.get_long()));
     let command = if has_conflict { command } else { command.args(flags) };
     command.mut_subcommands(|subcommand| add_recursively(subcommand, flags))
 }
 
 impl<T: FromArgMatches> FromArgMatches for WithTlsFiles<T> {
     fn from_arg_matches(matches: &ArgMatches) -> std::result::Result<Self, clap::Error> {
+        // If a flag is given at several levels, the innermost subcommand wins.
         let last_value = |id| {
             let levels = std::iter::successors(Some(matches), |level| Some(level.subcommand()?.1));
             levels
@@ -153,6 +154,7 @@ impl<T: FromArgMatches> FromArgMatches for WithTlsFiles<T> {
                 .last()
                 .cloned()
         };
+
         let files = TlsFiles {
             tls_ca: last_value("tls_ca"),
             tls_cert: last_value("tls_cert"),

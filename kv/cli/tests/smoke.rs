@@ -1,4 +1,4 @@
-//! The main ways through the real program, a few seconds each: the only process tests of `make test`.
+//! Smoke tests of the real program, a few seconds each: the only process tests of `make test`.
 //!
 //! They need nothing but the program. `tests/tests/processes/` has each subject in depth.
 
@@ -11,53 +11,53 @@ use skerry_tests::wait::until;
 
 /// Runs a `ctl` command that must succeed, and returns its output.
 #[track_caller]
-fn said(scheduler: SocketAddr, words: &str) -> String {
-    let ended = ctl(scheduler, words);
-    ended.assert_success();
-    ended.stdout
+fn run_ctl(scheduler: SocketAddr, words: &str) -> String {
+    let output = ctl(scheduler, words);
+    output.assert_success();
+    output.stdout
 }
 
 #[test]
 fn a_playground_is_healthy_and_keeps_raw_and_transactional_keys_apart() {
-    let ground = TestEnv::new();
-    let playground = ground.replicated_playground().start();
+    let env = TestEnv::new();
+    let playground = env.replicated_playground().start();
     let scheduler = playground.addresses().scheduler;
-    said(scheduler, "raw put hello raw");
-    said(scheduler, "txn put hello committed");
-    assert_eq!(said(scheduler, "raw get hello"), "raw");
-    assert_eq!(said(scheduler, "txn get hello"), "committed");
-    said(scheduler, "health");
+    run_ctl(scheduler, "raw put hello raw");
+    run_ctl(scheduler, "txn put hello committed");
+    assert_eq!(run_ctl(scheduler, "raw get hello"), "raw");
+    assert_eq!(run_ctl(scheduler, "txn get hello"), "committed");
+    run_ctl(scheduler, "health");
     playground.stop().assert_success();
 }
 
 #[test]
 fn acknowledged_writes_survive_a_kill() {
-    let ground = TestEnv::new();
-    let launch = ground.replicated_playground();
+    let env = TestEnv::new();
+    let launch = env.replicated_playground();
     let playground = launch.start();
     let scheduler = launch.addresses().scheduler;
-    said(scheduler, "raw put raw 1");
-    said(scheduler, "txn put alice 70 bob 30");
+    run_ctl(scheduler, "raw put raw 1");
+    run_ctl(scheduler, "txn put alice 70 bob 30");
     playground.kill();
     let _playground = launch.start();
-    assert_eq!(said(scheduler, "raw get raw"), "1");
-    assert_eq!(said(scheduler, "txn scan"), "alice\t70\nbob\t30");
+    assert_eq!(run_ctl(scheduler, "raw get raw"), "1");
+    assert_eq!(run_ctl(scheduler, "txn scan"), "alice\t70\nbob\t30");
 }
 
 #[test]
 fn three_nodes_with_tls_serve_on_when_one_is_killed() {
-    let ground = TestEnv::new();
-    let certs = ground.path("certs");
+    let env = TestEnv::new();
+    let certs = env.path("certs");
     Launcher::new("cert").arg("create").flag("--dir", &certs).run_to_end().assert_success();
     let all = [(); 3].map(|()| Addresses::free());
-    let quick = ground.write_file("quick.toml", "[server]\nstore-heartbeat-interval = '200ms'\n");
+    let quick = env.write_file("quick.toml", "[server]\nstore-heartbeat-interval = '200ms'\n");
     let start = |ports: Addresses| {
         Launcher::new("node")
-            .flag("--join", all.map(|it| it.scheduler.to_string()).join(","))
+            .flag("--join", all.map(|node| node.scheduler.to_string()).join(","))
             .flag("--addr", ports.scheduler.to_string())
             .flag("--store-addr", ports.store.to_string())
             .flag("--status-addr", ports.status.to_string())
-            .flag("--data-dir", ground.path(&ports.store.port().to_string()))
+            .flag("--data-dir", env.path(&ports.store.port().to_string()))
             .flag("--config", &quick)
             .flag("--certs", &certs)
             .start_until_logged("")
@@ -82,34 +82,35 @@ fn three_nodes_with_tls_serve_on_when_one_is_killed() {
 
 #[test]
 fn a_backup_is_restored_into_an_empty_cluster() {
-    let ground = TestEnv::new();
-    let start = |name| ground.playground().flag("--data-dir", ground.path(name)).start();
+    let env = TestEnv::new();
+    let start = |name| env.playground().flag("--data-dir", env.path(name)).start();
     let old = start("old");
     let new = start("new");
-    let place = ground.path("backups");
+    let location = env.path("backups");
     let from = old.addresses().scheduler;
     let to = new.addresses().scheduler;
-    said(from, "raw put raw 1");
-    said(from, "txn put alice 70 bob 30");
-    said(from, &format!("backup create {}", place.display()));
+    run_ctl(from, "raw put raw 1");
+    run_ctl(from, "txn put alice 70 bob 30");
+    run_ctl(from, &format!("backup create {}", location.display()));
     // A restore to a moment before this timestamp must not take the backup's etcd tenants.
-    let manifest = std::fs::read_to_string(place.join("backups/000001")).unwrap();
+    let manifest = std::fs::read_to_string(location.join("backups/000001")).unwrap();
     let manifest: Value = serde_json::from_str(manifest.lines().next().unwrap()).unwrap();
-    let [ts, end_ts] = ["ts", "progress_ts"].map(|it| Ts::from(manifest[it].as_u64().unwrap()));
+    let [ts, end_ts] =
+        ["ts", "progress_ts"].map(|field| Ts::from(manifest[field].as_u64().unwrap()));
     assert!(end_ts.physical_ms() + 1_000 > ts.physical_ms(), "{manifest}");
-    said(from, "txn put alice 0");
-    said(to, &format!("backup restore {}", place.display()));
-    assert_eq!(said(to, "raw get raw"), "1");
-    assert_eq!(said(to, "txn scan"), "alice\t70\nbob\t30");
+    run_ctl(from, "txn put alice 0");
+    run_ctl(to, &format!("backup restore {}", location.display()));
+    assert_eq!(run_ctl(to, "raw get raw"), "1");
+    assert_eq!(run_ctl(to, "txn scan"), "alice\t70\nbob\t30");
 }
 
 #[test]
 fn a_scheduler_and_a_store_in_their_own_processes_form_a_cluster() {
-    let ground = TestEnv::new();
-    let scheduler = ground.scheduler().start();
+    let env = TestEnv::new();
+    let scheduler = env.scheduler().start();
     let address = scheduler.addresses().scheduler;
-    let store = ground.server(address).start();
-    said(address, "raw put hello world");
+    let store = env.server(address).start();
+    run_ctl(address, "raw put hello world");
     let (status, metrics) = skerry_tests::client::http(store.addresses().status, "GET", "/metrics");
     assert!(status == 200 && metrics.contains("RawPut"), "{metrics}");
     store.stop().assert_success();
@@ -118,22 +119,22 @@ fn a_scheduler_and_a_store_in_their_own_processes_form_a_cluster() {
 
 #[test]
 fn a_data_directory_in_use_is_refused() {
-    let ground = TestEnv::new();
-    let _first = ground.playground().start();
-    ground.playground().run_to_end().assert_refused(&["in use"]);
+    let env = TestEnv::new();
+    let _first = env.playground().start();
+    env.playground().run_to_end().assert_refused(&["in use"]);
 }
 
 #[test]
 fn a_benchmark_starts_its_own_cluster() {
     let launch = Launcher::new("bench").arg("put").arg("get").arg("--json");
-    let ended = launch.flag("--keys", "100").flag("--operations", "200").run_to_end();
-    ended.assert_success();
-    let report: serde_json::Value = serde_json::from_str(&ended.stdout).expect("JSON");
+    let output = launch.flag("--keys", "100").flag("--operations", "200").run_to_end();
+    output.assert_success();
+    let report: serde_json::Value = serde_json::from_str(&output.stdout).expect("JSON");
     let done = |workload: usize| report["results"][workload]["operations"].as_u64();
     assert_eq!([done(0), done(1)], [Some(200); 2], "{report}");
 }
 
-/// The program of the workspace has them, so this also shows that the check can see them.
+/// A workspace build has planted bugs, so this also shows that the check detects them.
 #[test]
 fn a_program_with_planted_bugs_is_not_released() {
     let mut dist =

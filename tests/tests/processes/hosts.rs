@@ -76,7 +76,7 @@ fn a_node_whose_port_is_taken_is_not_told_to_become_a_store() {
     let taken = format!("127.0.0.1:{}", free_port());
     let _listener = std::net::TcpListener::bind(&taken).expect("it is free");
     let node = Launcher::new("node").flag("--join", &taken);
-    node.run_to_end().assert_refused(&["can listen on no entry", &taken, "in use"]);
+    node.run_to_end().assert_refused(&["cannot listen on any entry", &taken, "in use"]);
 }
 
 #[test]

@@ -7,8 +7,12 @@ type Panel = (&'static str, &'static str, &'static [(&'static str, &'static str)
 
 /// The width of Grafana's grid.
 const COLUMNS: usize = 24;
+/// The width and height of a panel with a single number.
+const STAT_SIZE: usize = 4;
+/// The width and height of a graph.
+const GRAPH_SIZE: usize = 8;
 
-/// Single numbers at the top. Those of [`ALERT_PANELS`] are red unless they are 0.
+/// The numbers at the top of the dashboard that are red unless they are 0.
 #[rustfmt::skip]
 const ALERT_PANELS: [Panel; 3] = [
     ("Regions without a leader", "none", &[(r#"sum(skerry_scheduler_faulty_regions{job="$job",fault="no-leader"})"#, "")]),
@@ -16,6 +20,7 @@ const ALERT_PANELS: [Panel; 3] = [
     ("Schedulers not responding", "none", &[("sum(1 - skerry_scheduler_member_up{})", "")]),
 ];
 
+/// The numbers at the top of the dashboard that have no threshold.
 #[rustfmt::skip]
 const INFO_PANELS: [Panel; 3] = [
     ("Regions", "none", &[("sum(skerry_scheduler_regions{})", "")]),
@@ -82,35 +87,36 @@ const ROWS: [(&str, [Panel; 3]); 8] = [
         ("Log and standby lag", "s", &[("max by (copy) (skerry_scheduler_backup_lag_seconds{})", "{{copy}}")]),
     ]),
     ("Processes", [
-        ("Processor cores", "none", &[("rate(process_cpu_seconds_total{}[])", "{{instance}}")]),
+        ("CPU cores", "none", &[("rate(process_cpu_seconds_total{}[])", "{{instance}}")]),
         ("Memory", "bytes", &[("process_resident_memory_bytes{}", "{{instance}}")]),
-        ("Open files, of the limit", "percentunit", &[("process_open_fds{} / process_max_fds{}", "{{instance}}")]),
+        ("File descriptor usage", "percentunit", &[("process_open_fds{} / process_max_fds{}", "{{instance}}")]),
     ]),
 ];
 
+/// Returns the dashboard in the JSON format that Grafana imports.
 pub(super) fn dashboard() -> Value {
     let mut grid = Grid::default();
+
     let color = |color: &str, from: Option<u32>| json!({ "color": color, "value": from });
-    let alarming =
-        ALERT_PANELS.map(|it| (it, json!([color("green", None), color("red", Some(1))])));
-    let neutral = INFO_PANELS.map(|it| (it, json!([color("text", None)])));
-    for (number, steps) in alarming.into_iter().chain(neutral) {
-        let mut number = panel("stat", number);
-        number["fieldConfig"]["defaults"]["thresholds"] =
+    let alarming = ALERT_PANELS
+        .map(|definition| (definition, json!([color("green", None), color("red", Some(1))])));
+    let neutral = INFO_PANELS.map(|definition| (definition, json!([color("text", None)])));
+    for (definition, steps) in alarming.into_iter().chain(neutral) {
+        let mut stat = panel("stat", definition);
+        stat["fieldConfig"]["defaults"]["thresholds"] =
             json!({ "mode": "absolute", "steps": steps });
-        number["options"] = json!({ "reduceOptions": { "calcs": ["last"] }, "graphMode": "none" });
-        grid.place(number, 4, 4);
+        stat["options"] = json!({ "reduceOptions": { "calcs": ["last"] }, "graphMode": "none" });
+        grid.place(stat, STAT_SIZE, STAT_SIZE);
     }
+
     for (title, graphs) in ROWS {
-        grid.place(
-            json!({ "type": "row", "title": title, "collapsed": false, "panels": [] }),
-            COLUMNS,
-            1,
-        );
+        let heading = json!({ "type": "row", "title": title, "collapsed": false, "panels": [] });
+        grid.place(heading, COLUMNS, 1);
         for graph in graphs {
-            grid.place(panel("timeseries", graph), 8, 8);
+            grid.place(panel("timeseries", graph), GRAPH_SIZE, GRAPH_SIZE);
         }
     }
+
     json!({
         "uid": "skerry",
         "title": "Skerry",
@@ -144,9 +150,11 @@ impl Grid {
         panel["id"] = json!(self.panels.len() + 1);
         panel["gridPos"] = json!({ "x": self.x, "y": self.y, "w": width, "h": height });
         self.panels.push(panel);
+
         self.x += width;
         if self.x == COLUMNS {
-            (self.x, self.y) = (0, self.y + height);
+            self.x = 0;
+            self.y += height;
         }
     }
 }
@@ -164,7 +172,7 @@ fn panel(kind: &str, (title, unit, queries): Panel) -> Value {
     })
 }
 
-/// Expands the abbreviations of the tables above.
+/// Expands `{}`, `[]` and a bare histogram name into PromQL; see [`Panel`] and [`ROWS`].
 fn expand_query(query: &str) -> String {
     let query = if query.contains('{') {
         query.to_string()

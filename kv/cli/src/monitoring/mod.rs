@@ -1,5 +1,5 @@
-//! `skerry monitoring`: prints the files for Prometheus and Grafana, and the page about each alert. They are part of
-//! the program, so they always name the metrics of its version.
+//! `skerry monitoring`: prints the files for Prometheus and Grafana, and the runbook for each alert. They are compiled
+//! into the program, so they always match the metrics of its version.
 
 use std::path::PathBuf;
 
@@ -17,10 +17,10 @@ use crate::tls_flags::TlsFiles;
 
 mod dashboard;
 
-/// Ends inside the job, which [`prometheus_config`] completes.
+/// The start of the Prometheus configuration. It ends inside the scrape job, which [`prometheus_config`] completes.
 const PROMETHEUS_TEMPLATE: &str = include_str!("prometheus.yml");
 const ALERTS: &str = include_str!("alerts.yml");
-/// Has one section for each alert, titled with its name.
+/// The runbook. It has one section for each alert, titled with the alert's name.
 const RUNBOOK: &str = include_str!("../../../../docs/operate/alerts.md");
 
 #[derive(Debug, Subcommand)]
@@ -30,7 +30,7 @@ pub(super) enum Command {
         /// All schedulers, separated by commas
         #[arg(long, env = SCHEDULER_VARIABLE, default_value = DEFAULT_SCHEDULER, value_name = "HOST:PORT,...")]
         scheduler_addr: String,
-        /// Use TLS; Prometheus finds ca.crt, metrics.crt and metrics.key, or tls.crt and tls.key, in this folder
+        /// Use TLS; Prometheus reads ca.crt, metrics.crt and metrics.key, or tls.crt and tls.key, from this directory
         #[arg(long, env = CERTS_VARIABLE, value_name = "DIR")]
         certs: Option<PathBuf>,
         #[command(flatten)]
@@ -57,7 +57,9 @@ pub(super) fn run(command: Command) -> Result<()> {
             if !tls_files.is_empty() {
                 tls_files.apply(&mut security)?;
             }
-            print_stdout(&prometheus_config(&parse_schedulers(&scheduler_addr)?, &security)?)
+
+            let schedulers = parse_schedulers(&scheduler_addr)?;
+            print_stdout(&prometheus_config(&schedulers, &security)?);
         }
         Command::Alerts => print_stdout(ALERTS),
         Command::Dashboard => print_stdout(&format!("{:#}\n", dashboard::dashboard())),
@@ -67,9 +69,11 @@ pub(super) fn run(command: Command) -> Result<()> {
     Ok(())
 }
 
+/// Returns a Prometheus configuration that discovers its targets through `schedulers`.
 fn prometheus_config(schedulers: &[String], security: &SecurityConfig) -> Result<String> {
     let has_tls = security.tls_mode().is_some();
     let scheme = if has_tls { "https" } else { "http" };
+
     let mut job = vec![format!("scheme: {scheme}")];
     if has_tls {
         job.push("tls_config: &skerry_tls".into());
@@ -80,17 +84,21 @@ fn prometheus_config(schedulers: &[String], security: &SecurityConfig) -> Result
             job.push(format!("  {kind}_file: {}", json!(path.to_string_lossy())));
         }
     }
+
     job.push("# Each scheduler lists all processes, so any one of them may be down.".into());
     job.push("http_sd_configs:".into());
     for scheduler in schedulers {
         job.push(format!("  - url: {scheme}://{scheduler}{PREFIX}{PROMETHEUS_TARGETS}"));
         job.push("    refresh_interval: 15s".into());
-        job.extend(has_tls.then(|| "    tls_config: *skerry_tls".into()));
+        if has_tls {
+            job.push("    tls_config: *skerry_tls".into());
+        }
     }
+
     Ok(format!("{PROMETHEUS_TEMPLATE}    {}\n", job.join("\n    ")))
 }
 
-/// Returns the name and the text of each alert's page.
+/// Returns the name and the text of each alert's section in the runbook.
 fn runbook_sections() -> impl Iterator<Item = (&'static str, &'static str)> {
     RUNBOOK.split("\n## ").skip(1).filter_map(|section| section.split_once('\n'))
 }

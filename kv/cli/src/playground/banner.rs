@@ -1,4 +1,4 @@
-//! The playground's startup banner: the `Ready:` line that programs wait for, example commands, and the page.
+//! The playground's startup banner: the `Ready:` line that programs wait for, example commands, and the web UI's URL.
 
 use std::path::{Path, PathBuf};
 
@@ -28,29 +28,34 @@ pub(super) fn format_banner(
     } else {
         format!("{binary} ctl --scheduler-addr {scheduler}")
     };
+
     let url = format!("{}://{scheduler}", scheme(&stores[0]));
     let etcdctl = etcdctl_example(&stores[0], certs);
-    let mut more = format!("  curl {url}/kv/raw/hello\n{etcdctl}watch it in a browser: {url}/\n");
-    if let Some(folder) = certs {
-        ctl.push_str(&format!(" --certs {}", shell_quote(&folder.path().display().to_string())));
-        let files = [folder.ca(), folder.cert(CLIENT.file_stem), folder.key(CLIENT.file_stem)];
+    let mut examples =
+        format!("  curl {url}/kv/raw/hello\n{etcdctl}watch it in a browser: {url}/\n");
+    if let Some(directory) = certs {
+        ctl.push_str(&format!(" --certs {}", shell_quote(&directory.path().display().to_string())));
+        let files =
+            [directory.ca(), directory.cert(CLIENT.file_stem), directory.key(CLIENT.file_stem)];
         let [ca, cert, key] = files.map(|path| shell_quote(&path.display().to_string()));
-        more =
+        examples =
             format!("  curl --cacert {ca} --cert {cert} --key {key} {url}/kv/raw/hello\n{etcdctl}");
-        more.push_str(&client_examples(folder, scheduler));
+        examples.push_str(&client_examples(directory, scheduler));
     }
+
     let data = std::path::absolute(data).unwrap_or_else(|_| data.to_path_buf());
     let data = data.display();
-    let fate = match (is_ephemeral, stores.len()) {
+    let data_note = match (is_ephemeral, stores.len()) {
         (true, _) => "all data is removed at the end".to_string(),
-        (false, 1) => format!("data is kept in {data}; remove that folder to start over"),
+        (false, 1) => format!("data is kept in {data}; remove that directory to start over"),
         (false, count) => {
-            format!("data of {count} stores is kept in {data}; remove that folder to start over")
+            format!("data of {count} stores is kept in {data}; remove that directory to start over")
         }
     };
+
     format!(
         "Ready: scheduler {scheduler}, {stores}, status {scheme}://{status}{etcd}, data in {data}\n  \
-         {ctl} raw put hello world\n  {ctl} raw get hello\n{more}{fate}\n",
+         {ctl} raw put hello world\n  {ctl} raw get hello\n{examples}{data_note}\n",
         scheme = scheme(&stores[0]),
         status = stores[0].server.advertised_status(),
         etcd = ready_line_suffix(&stores[0]),
@@ -62,8 +67,9 @@ pub(super) fn format_banner(
 fn format_stores(stores: &[Config]) -> String {
     let addresses: Vec<&str> = stores.iter().map(|config| config.server.advertised()).collect();
     let ports = addresses.iter().map(|address| u32::from(port_of(address)));
-    let is_row = ports.clone().zip(ports.skip(1)).all(|(port, next)| next == port + 1);
-    match (addresses.len(), is_row) {
+    let are_consecutive = ports.clone().zip(ports.skip(1)).all(|(port, next)| next == port + 1);
+
+    match (addresses.len(), are_consecutive) {
         (1, _) => format!("store {}", addresses[0]),
         (count, true) => {
             format!("store {} and {} more on the following ports", addresses[0], count - 1)
@@ -87,7 +93,8 @@ mod tests {
         let usual = format_banner(&[Config::default()], Path::new("/data"), false, None);
         assert!(usual.starts_with("Ready: scheduler 127.0.0.1:2379, store 127.0.0.1:20160"));
         assert!(usual.contains(" ctl raw put hello world\n"), "{usual}");
-        assert!(usual.ends_with("data is kept in /data; remove that folder to start over\n"));
+        assert!(usual.ends_with("data is kept in /data; remove that directory to start over\n"));
+
         let mut moved = Config::default();
         moved.scheduler.addr = "127.0.0.1:2380".to_string();
         let moved = format_banner(&[moved], Path::new("data"), true, None);

@@ -1,8 +1,8 @@
 //! `skerry playground`: a whole cluster in one process, for development, tests and trying Skerry out.
 //!
 //! 1. The [`plan`] sets the number of stores and their addresses. All ports are bound, then the scheduler and the
-//!    stores open their data concurrently ([`skerry_server::node::multi_store`]). The stores then start as usual, and talk
-//!    to the scheduler and each other over loopback.
+//!    stores open their data concurrently ([`skerry_server::node::multi_store`]). The stores then start as usual, and
+//!    talk to the scheduler and each other over loopback.
 //! 2. `Ready:` is printed when every region has its replicas and a leader ([`ready`]), with commands that
 //!    can be pasted ([`banner`]).
 //! 3. A signal stops the stores first, then the scheduler, even during startup.
@@ -18,10 +18,11 @@ use skerry_server::node::{
     Connectivity, Listeners, Node, PortFlags, bind_scheduler, data_dir, member,
 };
 use slog::Logger;
+use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use self::plan::Arguments;
+use self::plan::{Arguments, Plan};
 use crate::error::{Error, Result};
 use crate::process::{StopSignals, print_stdout, serve};
 use crate::ready_file::{ReadyFile, ReadyInfo};
@@ -32,10 +33,8 @@ mod banner;
 pub(crate) mod plan;
 mod ready;
 
-use plan::Plan;
-
 /// The hint shown when the port of this flag is in use.
-macro_rules! instead_of {
+macro_rules! port_hint {
     ($flag:literal) => {
         concat!(
             $flag,
@@ -44,21 +43,21 @@ macro_rules! instead_of {
     };
 }
 
-const SCHEDULER_PORT_HINT: &str = instead_of!("--scheduler-addr");
-const STORE_PORT_HINT: &str = instead_of!("--store-addr");
-const STATUS_PORT_HINT: &str = instead_of!("--status-addr");
+const SCHEDULER_PORT_HINT: &str = port_hint!("--scheduler-addr");
+const STORE_PORT_HINT: &str = port_hint!("--store-addr");
+const STATUS_PORT_HINT: &str = port_hint!("--status-addr");
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     let temporary = if arguments.ephemeral {
-        Some(
-            tempfile::Builder::new()
-                .prefix("skerry-")
-                .tempdir()
-                .map_err(|error| Error(format!("cannot create a temporary directory: {error}")))?,
-        )
+        let directory = tempfile::Builder::new()
+            .prefix("skerry-")
+            .tempdir()
+            .map_err(|error| Error(format!("cannot create a temporary directory: {error}")))?;
+        Some(directory)
     } else {
         None
     };
+
     let mut plan =
         Plan::from_arguments(&arguments, temporary.as_ref().map(|directory| directory.path()))?;
     let data = match &temporary {
@@ -70,15 +69,15 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     } else {
         arguments.common.security.cert_directory()
     };
-    let ready_file = ReadyFile::new(arguments.ready_file)?;
-    let place = PlaygroundFiles {
+
+    let files = PlaygroundFiles {
         data,
         config_file: arguments.common.config,
         certs,
         is_ephemeral: arguments.ephemeral,
-        ready_file,
+        ready_file: ReadyFile::new(arguments.ready_file)?,
     };
-    serve(&plan.first_store().clone(), async |logger| run_cluster(plan, &place, logger).await)
+    serve(&plan.first_store().clone(), async |logger| run_cluster(plan, &files, logger).await)
 }
 
 /// The playground's files on disk.
@@ -91,22 +90,26 @@ struct PlaygroundFiles {
     ready_file: ReadyFile,
 }
 
-async fn run_cluster(mut plan: Plan, place: &PlaygroundFiles, logger: Logger) -> Result<()> {
+/// Starts the schedulers and the stores, serves until a signal, and stops them.
+async fn run_cluster(mut plan: Plan, files: &PlaygroundFiles, logger: Logger) -> Result<()> {
     let mut signals = StopSignals::install()?;
-    signals.temporary_directory = place.is_ephemeral.then(|| place.data.clone());
-    if !place.is_ephemeral {
-        data_dir::check_single_process_cluster(&place.data, &logger)?;
+    signals.temporary_directory = files.is_ephemeral.then(|| files.data.clone());
+    if !files.is_ephemeral {
+        data_dir::check_single_process_cluster(&files.data, &logger)?;
     }
+
     let security = security::open(
         plan.first_store(),
-        place.config_file.as_deref(),
+        files.config_file.as_deref(),
         &[plan.first_store().server.advertised()],
         &logger,
     )?;
-    let (ports, members) = bind(&mut plan, &place.data, &security, &logger).await?;
-    let opening = spawn_blocking({
+    let (scheduler_listeners, stores) = bind(&mut plan, &files.data, &security, &logger).await?;
+
+    // The schedulers open their data while the stores open theirs, to shorten the startup.
+    let opening_schedulers = spawn_blocking({
         let configs = plan.schedulers.clone();
-        let data = place.data.clone();
+        let data = files.data.clone();
         let logger = logger.clone();
         let http_budget = plan.first_store().http_budget();
         let open = move |(config, number)| {
@@ -120,104 +123,119 @@ async fn run_cluster(mut plan: Plan, place: &PlaygroundFiles, logger: Logger) ->
         };
         move || configs.into_iter().zip(1..).map(open).collect::<skerry_server::Result<Vec<_>>>()
     });
-    let members = multi_store::open(members).await;
+    let stores = multi_store::open(stores).await;
     // If both fail, the cause is the same, so one error is enough.
-    let opened = opening
+    let opened_schedulers = opening_schedulers
         .await
         .map_err(|error| Error(format!("the scheduler failed to open: {error}")))??;
-    let members = members?;
-    let schedulers = SchedulerTasks::start(opened.into_iter().zip(ports));
+    let stores = stores?;
+
+    let schedulers = SchedulerTasks::start(opened_schedulers.into_iter().zip(scheduler_listeners));
     let mut nodes = Vec::new();
-    let played = serve_until_signal(&plan, members, place, &logger, &mut signals, &mut nodes).await;
+    let serve_result =
+        serve_until_signal(&plan, stores, files, &logger, &mut signals, &mut nodes).await;
+
+    // The stores that have started are stopped cleanly even if the startup has failed.
     let stopping = async {
         multi_store::stop(nodes).await?;
         schedulers.stop(false).await;
         Ok(())
     };
-    let stopped = signals.or_force_exit(stopping).await;
-    if !place.is_ephemeral && played.is_ok() && stopped.is_ok() {
-        print_stdout(&format!("Stopped. The data stays in {}\n", place.data.display()));
+    let stop_result = signals.or_force_exit(stopping).await;
+
+    if !files.is_ephemeral && serve_result.is_ok() && stop_result.is_ok() {
+        print_stdout(&format!("Stopped. The data stays in {}\n", files.data.display()));
     }
-    played.and(stopped)
+    serve_result.and(stop_result)
 }
 
-/// Binds every port and records the actual addresses in `plan`.
+/// Binds every port, and records the actual addresses in `plan`. Returns the schedulers' listeners, and the stores.
 async fn bind(
     plan: &mut Plan,
     data: &Path,
     security: &Security,
     logger: &Logger,
-) -> Result<(Vec<tokio::net::TcpListener>, Vec<StoreSpec>)> {
-    let mut ports = Vec::new();
+) -> Result<(Vec<TcpListener>, Vec<StoreSpec>)> {
+    let mut scheduler_listeners = Vec::new();
     for config in &mut plan.schedulers {
-        ports.push(bind_scheduler(config, SCHEDULER_PORT_HINT).await?);
+        scheduler_listeners.push(bind_scheduler(config, SCHEDULER_PORT_HINT).await?);
     }
-    if ports.len() > 1 {
-        let all: Vec<String> =
+    if scheduler_listeners.len() > 1 {
+        let addresses: Vec<String> =
             plan.schedulers.iter().map(|config| config.advertised_address().to_string()).collect();
-        for config in plan.schedulers.iter_mut() {
-            config.join = all.clone();
+        for config in &mut plan.schedulers {
+            config.join = addresses.clone();
         }
     }
-    let config = &plan.schedulers[0];
-    let mut members = Vec::new();
+
+    let first_scheduler = &plan.schedulers[0];
+    let mut stores = Vec::new();
     for (number, store) in (1..).zip(&mut plan.stores) {
-        store.scheduler = config.clone();
-        store.server.scheduler_addr = local_dial_address(&config.addr);
+        store.scheduler = first_scheduler.clone();
+        store.server.scheduler_addr = local_dial_address(&first_scheduler.addr);
         let flags = PortFlags { store: STORE_PORT_HINT, status: STATUS_PORT_HINT };
         let listeners = Listeners::bind(store, flags, security).await?;
-        members.push(StoreSpec {
+        stores.push(StoreSpec {
             directory: data.join(plan::store_directory(number)),
             connectivity: Connectivity::Network(listeners),
             logger: logger.new(slog::o!("at" => store.server.addr.clone())),
             config: store.clone(),
         });
     }
-    let of_stores = members.iter().flat_map(|member| match &member.connectivity {
-        Connectivity::Network(ports) => ports.all().collect(),
+
+    let store_listeners = stores.iter().flat_map(|store| match &store.connectivity {
+        Connectivity::Network(listeners) => listeners.all().collect(),
         Connectivity::InProcess(_) => Vec::new(),
     });
     let directory = data.join(plan::scheduler_directory(1));
-    check_ports(ports.iter().chain(of_stores), &directory, plan.first_store(), logger)?;
-    Ok((ports, members))
+    check_ports(
+        scheduler_listeners.iter().chain(store_listeners),
+        &directory,
+        plan.first_store(),
+        logger,
+    )?;
+    Ok((scheduler_listeners, stores))
 }
 
 /// Starts the stores, announces readiness, and returns on a signal at any point. Started stores are left in `nodes`.
 async fn serve_until_signal(
     plan: &Plan,
-    members: Vec<(StoreSpec, StoreEngines)>,
-    place: &PlaygroundFiles,
+    stores: Vec<(StoreSpec, StoreEngines)>,
+    files: &PlaygroundFiles,
     logger: &Logger,
     signals: &mut StopSignals,
     nodes: &mut Vec<Node>,
 ) -> Result<()> {
     let (halt, cancelled) = watch::channel(false);
-    let manner = StartOptions { api_version: plan.api_version, cancelled };
-    signals.halt_on_signal(&halt, multi_store::start(members, &manner, nodes)).await?;
+    let options = StartOptions { api_version: plan.api_version, cancelled };
+    signals.halt_on_signal(&halt, multi_store::start(stores, &options, nodes)).await?;
     for node in nodes.iter() {
         node.enable_backup_jobs(skerry_admin::worker::start);
     }
-    if *manner.cancelled.borrow() {
+
+    if *options.cancelled.borrow() {
         return Ok(());
     }
     tokio::select! {
-        ready = ready::wait_until_ready(plan, nodes, &place.data, logger) => ready?,
+        ready = ready::wait_until_ready(plan, nodes, &files.data, logger) => ready?,
         () = signals.next() => return Ok(()),
     }
+
     let servers = || plan.stores.iter().map(|store| &store.server);
-    place.ready_file.write(&ReadyInfo {
+    files.ready_file.write(&ReadyInfo {
         scheduler: plan.first_store().scheduler.advertised_address().to_string(),
         stores: servers().map(|server| server.advertised().to_string()).collect(),
         status: servers().map(|server| server.advertised_status()).collect(),
         etcd: servers().filter_map(|server| server.advertised_etcd()).collect(),
-        data: place.data.clone(),
+        data: files.data.clone(),
     })?;
     print_stdout(&banner::format_banner(
         &plan.stores,
-        &place.data,
-        place.is_ephemeral,
-        place.certs.as_ref(),
+        &files.data,
+        files.is_ephemeral,
+        files.certs.as_ref(),
     ));
+
     signals.next().await;
     Ok(())
 }

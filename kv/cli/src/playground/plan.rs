@@ -20,32 +20,37 @@ use skerry_storage::storage::ApiVersion;
 use crate::cert;
 use crate::error::{Error, Result};
 use crate::etcd_port::EtcdFlags;
-use crate::flags::{CommonFlags, apply_flag, requested_api_version, validate_config};
+use crate::flags::{
+    CommonFlags, apply_flag, requested_api_version, size_for_machine, validate_config,
+};
 
 /// Default number of stores in a new playground.
 const DEFAULT_STORES: u16 = 3;
 pub(super) const STORES_MAX: u16 = 9;
 
+/// The configurations of a playground's schedulers and stores. It has at least one of each.
 pub(super) struct Plan {
     pub(super) schedulers: Vec<SchedulerConfig>,
     pub(super) stores: Vec<Config>,
-    /// The API version that was asked for.
+    /// The API version that a flag or the file requests, if any.
     pub(super) api_version: Option<ApiVersion>,
 }
 
 impl Plan {
-    /// `data` overrides the configured data directory.
+    /// Derives the plan from the flags and the existing data. `data` overrides the configured data directory.
     pub(super) fn from_arguments(arguments: &Arguments, data: Option<&Path>) -> Result<Plan> {
         let (config, api_version) = load_config(arguments)?;
         let data = data.unwrap_or(Path::new(&config.storage.data_dir));
-        let schedulers =
+
+        let scheduler_count =
             resolve_count("schedulers", arguments.schedulers, data, scheduler_directory)?
                 .unwrap_or(1);
-        let schedulers =
-            (0..schedulers).map(|number| Ok(shift_ports(config.clone(), number)?.scheduler));
-        let count = resolve_count("stores", arguments.stores, data, store_directory)?
+        let store_count = resolve_count("stores", arguments.stores, data, store_directory)?
             .unwrap_or(DEFAULT_STORES);
-        let stores = (0..count).map(|number| store_config(&config, number));
+
+        let schedulers =
+            (0..scheduler_count).map(|index| Ok(shift_ports(config.clone(), index)?.scheduler));
+        let stores = (0..store_count).map(|index| store_config(&config, index));
         Ok(Plan {
             schedulers: schedulers.collect::<Result<_>>()?,
             stores: stores.collect::<Result<Vec<Config>>>()?,
@@ -58,11 +63,12 @@ impl Plan {
         let Config { server, scheduler, .. } = self.first_store();
         let hosts =
             [server.advertised(), scheduler.advertised_address(), &server.advertised_status()];
-        let folder = cert::create(&data.join("certs"), &hosts, cert::DEFAULT_VALIDITY_DAYS)?;
-        for store in self.stores.iter_mut() {
-            store.security.use_cert_directory(&folder, NODE.file_stem);
+        let certs = cert::create(&data.join("certs"), &hosts, cert::DEFAULT_VALIDITY_DAYS)?;
+
+        for store in &mut self.stores {
+            store.security.use_cert_directory(&certs, NODE.file_stem);
         }
-        Ok(folder)
+        Ok(certs)
     }
 
     /// The configuration of the first store and the scheduler.
@@ -76,41 +82,46 @@ pub(super) fn store_directory(number: usize) -> String {
     format!("store-{number}")
 }
 
+/// The name of a scheduler's directory; numbers begin with 1.
 pub(super) fn scheduler_directory(number: usize) -> String {
     if number == 1 { "scheduler".to_string() } else { format!("scheduler-{number}") }
 }
 
 /// Returns the number of stores or schedulers to start, if a flag or the data directory decides it.
 fn resolve_count(
-    what: &str,
-    asked: Option<u16>,
+    kind: &str,
+    requested: Option<u16>,
     data: &Path,
-    name: fn(usize) -> String,
+    directory_name: fn(usize) -> String,
 ) -> Result<Option<u16>> {
-    let present =
-        (1..=STORES_MAX).rev().find(|number| data.join(name(usize::from(*number))).exists());
-    match asked.zip(present) {
-        Some((asked, present)) if asked < present => Err(Error(format!(
-            "{data} has the data of {present} {what}, and --{what} {asked} would leave some out: omit the flag, or \
-             choose another --data-dir",
+    let existing = (1..=STORES_MAX)
+        .rev()
+        .find(|number| data.join(directory_name(usize::from(*number))).exists());
+
+    match requested.zip(existing) {
+        Some((requested, existing)) if requested < existing => Err(Error(format!(
+            "{data} has the data of {existing} {kind}, and --{kind} {requested} would leave some out: omit the flag, \
+             or choose another --data-dir",
             data = data.display(),
         ))),
-        _ => Ok(asked.or(present)),
+        _ => Ok(requested.or(existing)),
     }
 }
 
 /// Derives a store's configuration from the first store's.
-fn store_config(first: &Config, number: u16) -> Result<Config> {
-    Ok(Config { scheduler: first.scheduler.clone(), ..shift_ports(first.clone(), number)? })
+fn store_config(first: &Config, index: u16) -> Result<Config> {
+    Ok(Config { scheduler: first.scheduler.clone(), ..shift_ports(first.clone(), index)? })
 }
 
-/// Defaults, overridden by the file, overridden by flags; and the API version, if one was asked for.
+/// Returns the first store's configuration, and the requested API version, if any. Flags override the file, which
+/// overrides the playground's defaults.
 fn load_config(arguments: &Arguments) -> Result<(Config, Option<ApiVersion>)> {
     let mut loaded = arguments.common.load()?;
     if loaded.config.storage.memory_usage_limit.bytes() > 0 {
-        crate::flags::size_for_machine(&mut loaded);
+        size_for_machine(&mut loaded);
     }
-    let wanted = requested_api_version(&mut loaded, arguments.api_version);
+    let api_version = requested_api_version(&mut loaded, arguments.api_version);
+
     let mut config = loaded.config;
     if !loaded.explicit_keys.contains("log.level") {
         // Keep the user's terminal quiet.
@@ -124,6 +135,7 @@ fn load_config(arguments: &Arguments) -> Result<(Config, Option<ApiVersion>)> {
         // Laptops and CI runners often have only a few GiB free, and a playground has little to compact.
         config.storage.disk_free_min = ByteSize::mib(512);
     }
+
     let addresses = [
         ("scheduler.addr", &mut config.scheduler.addr, &arguments.scheduler_addr),
         ("server.addr", &mut config.server.addr, &arguments.store_addr),
@@ -134,25 +146,30 @@ fn load_config(arguments: &Arguments) -> Result<(Config, Option<ApiVersion>)> {
             *address = format!("{}:0", host_of(address));
         }
         // Remote clients cannot reach loopback, so listen on all interfaces.
-        let is_open = arguments.advertise_host.as_ref().is_some_and(|host| !is_loopback(host));
-        if is_open && !loaded.explicit_keys.contains(key) {
+        let has_remote_clients =
+            arguments.advertise_host.as_ref().is_some_and(|host| !is_loopback(host));
+        if has_remote_clients && !loaded.explicit_keys.contains(key) {
             *address = format!("0.0.0.0:{}", port_of(address));
         }
         apply_flag(address, flag.clone());
     }
+
     if let Some(host) = &arguments.advertise_host {
         let host = advertised_host(host)?;
-        let named = |address: &str| format!("{host}:{}", port_of(address));
-        config.scheduler.advertise_addr = named(&config.scheduler.addr);
-        config.server.advertise_addr = named(&config.server.addr);
+        let with_host = |address: &str| format!("{host}:{}", port_of(address));
+        config.scheduler.advertise_addr = with_host(&config.scheduler.addr);
+        config.server.advertise_addr = with_host(&config.server.addr);
     }
+
     let data_dir = arguments.data_dir.as_ref().map(|directory| directory.display().to_string());
     apply_flag(&mut config.storage.data_dir, data_dir);
     arguments.etcd.apply(&mut config.server);
+
+    // The default etcd port depends on the store's port, so it is resolved before the offset is applied.
     let mut config = validate_config(config)?;
     config.server.resolve_etcd_addr();
     let config = validate_config(shift_ports(config, arguments.port_offset)?)?;
-    Ok((config, wanted.and_then(ApiVersion::from_number)))
+    Ok((config, api_version.and_then(ApiVersion::from_number)))
 }
 
 /// Moves all ports by `offset`.
@@ -195,7 +212,7 @@ pub(crate) struct Arguments {
     /// How many schedulers, on consecutive ports; default 1, or as many as the data directory has
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=5))]
     pub(super) schedulers: Option<u16>,
-    /// Where the scheduler listens; port 0 picks a free port, here and below
+    /// Where the scheduler listens; in any address, port 0 picks a free port
     #[arg(long, value_name = "HOST:PORT")]
     pub(super) scheduler_addr: Option<String>,
     /// Where the first store serves clients; the others use the following ports
@@ -221,10 +238,10 @@ pub(crate) struct Arguments {
     /// Keep data in a temporary directory that is removed at the end
     #[arg(long)]
     pub(super) ephemeral: bool,
-    /// Require TLS, with certificates that are made in `certs` below the data directory
+    /// Require TLS, with certificates that are created in `certs` below the data directory
     #[arg(long, conflicts_with_all = ["certs", "tls_ca", "tls_cert", "tls_key"])]
     pub(super) tls: bool,
-    /// 1 or 2; fixed when the data directory is made
+    /// 1 or 2; fixed when the data directory is created
     #[arg(long, value_name = "VERSION")]
     pub(super) api_version: Option<u32>,
     /// Write this file when ready: name=value lines for scripts. Removed on exit
@@ -232,7 +249,7 @@ pub(crate) struct Arguments {
     pub(super) ready_file: Option<PathBuf>,
 }
 
-/// Stands for the machine's own address.
+/// The value of `--advertise-host` that stands for this machine's own address.
 const AUTO: &str = "auto";
 
 /// An address reserved for documentation. The route to it identifies the outbound interface.
@@ -244,12 +261,13 @@ fn advertised_host(argument: &str) -> Result<String> {
     if argument != AUTO {
         return Ok(argument.to_string());
     }
-    let own = outbound_address().map_err(|error| {
+
+    let address = outbound_address().map_err(|error| {
         Error(format!(
             "--advertise-host auto: this machine has no address that others reach ({error}); name a host"
         ))
     })?;
-    Ok(own.to_string())
+    Ok(address.to_string())
 }
 
 /// Returns the address of the outbound interface. Sends no packets.

@@ -19,9 +19,8 @@ use crate::error::Result;
 use crate::http::{http_client, missing_members};
 use crate::security::dialer;
 
-/// Polling interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Polls between lines on stderr: one line every five seconds.
+/// The number of polls between messages on stderr, which gives one message every five seconds.
 const POLLS_PER_MESSAGE: u32 = 1_000;
 
 /// Waits until every region has a leader and the configured number of replicas, and every scheduler has joined.
@@ -33,26 +32,27 @@ pub(super) async fn wait_until_ready(
 ) -> Result<()> {
     let config = plan.first_store();
     let replicas = plan.stores.len().min(config.scheduler.replicas_max as usize);
+
     let scheduler = SchedulerClient::with_dialer(&config.server.schedulers(), dialer())?;
     let cluster_id = retry_while_unreachable(logger, || scheduler.cluster_id()).await?;
     scheduler.expect_cluster(cluster_id);
     let version = ApiVersion::from_number(config.storage.api_version).unwrap_or_default();
-    let mut questions = 0;
+
+    let mut polls = 0;
     loop {
         let missing = match not_ready_reason(&scheduler, nodes, version, replicas).await {
             None if plan.schedulers.len() > 1 => {
-                missing_members(&http_client(config.server.schedulers()), plan.schedulers.len())
-                    .await
+                let http = http_client(config.server.schedulers());
+                missing_members(&http, plan.schedulers.len()).await
             }
             missing => missing,
         };
         let Some(missing) = missing else { return Ok(()) };
-        questions += 1;
-        if questions % POLLS_PER_MESSAGE == 0 {
-            eprintln!(
-                "skerry: waiting, {missing}{}",
-                full_disk_hint(data, config).unwrap_or_default()
-            );
+
+        polls += 1;
+        if polls % POLLS_PER_MESSAGE == 0 {
+            let hint = full_disk_hint(data, config).unwrap_or_default();
+            eprintln!("skerry: waiting, {missing}{hint}");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -61,12 +61,14 @@ pub(super) async fn wait_until_ready(
 /// Returns a hint if the disk is nearly full.
 fn full_disk_hint(data: &Path, config: &Config) -> Option<String> {
     let free = DiskStats::for_path(data).ok()?.free;
-    (free < config.storage.disk_free_min.bytes()).then(|| {
-        format!(
-            "; the disk of {} is nearly full ({} MiB are free), and such a store is given no replicas: free disk space, or \
-             name another place with --data-dir",
-            data.display(),
-            free >> 20,
-        )
-    })
+    if free >= config.storage.disk_free_min.bytes() {
+        return None;
+    }
+
+    Some(format!(
+        "; the disk of {} is nearly full ({} MiB are free), so its stores get no replicas: free disk space, or choose \
+         another directory with --data-dir",
+        data.display(),
+        free >> 20,
+    ))
 }
