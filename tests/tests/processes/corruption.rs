@@ -168,6 +168,9 @@ fn a_raft_log_corrupted_after_a_crash_is_refused_or_its_end_was_torn() {
                 Fate::Refused(ended) => {
                     println!("{kind:?} of {}: {:?}", corrupted.name(), ended.error_messages());
                     assert!(ended.stderr.contains("[corruption="), "{ended:#?}");
+                    if ended.stderr.contains("[corruption=lost-entries") {
+                        assert!(scenario.directory().join("DAMAGED").exists(), "{ended:#?}");
+                    }
                 }
                 Fate::Serves => println!("{kind:?} of {}: serves", corrupted.name()),
             }
@@ -236,5 +239,28 @@ fn the_directory_of_another_store_is_refused() {
     ended.assert_refused(&["belongs to cluster", "--data-dir"]);
 
     scenario.put_back(&own);
+    scenario.end();
+}
+
+/// The store's own files do not reveal these kinds of corruption, so only the marker keeps it from voting and serving.
+#[test]
+fn a_marker_of_unsafe_corruption_stops_a_store_that_may_not_heal() {
+    let scenario = Scenario::begin(RAFT_ENGINE);
+    scenario.cluster.store(VICTIM).stop();
+    let marker = scenario.directory().join("DAMAGED");
+    let record = |kind: &str| {
+        let corruption = serde_json::json!({ "kind": kind, "region_id": 2, "message": "text" });
+        std::fs::write(&marker, format!("corrupted\t{corruption}")).expect("the marker is written");
+    };
+
+    for kind in ["lost-entries", "outvoted", "diverged", "unknown"] {
+        record(kind);
+        let output = scenario.cluster.store(VICTIM).try_start().expect_err("the start is refused");
+        output.assert_refused(&[&format!("[corruption={kind}"), "heal-corruption"]);
+        assert!(marker.exists(), "the marker of {kind} was removed");
+    }
+
+    // A corrupted raft log would be detected again, so its marker does not prevent a start.
+    record("raft-log");
     scenario.end();
 }

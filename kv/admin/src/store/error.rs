@@ -22,6 +22,14 @@ pub enum StartError {
     #[error("{corruption}. {advice}")]
     Diverged { corruption: Corruption, advice: String },
 
+    /// The marker file records corruption that makes it unsafe to serve, and healing is disabled.
+    #[error(
+        "{corruption}. The store cannot run until the corruption recorded in {} is resolved; start it with \
+         storage.heal-corruption = true",
+        .marker.display()
+    )]
+    HealingDisabled { corruption: Corruption, marker: PathBuf },
+
     /// The marker file has a kind of corruption that this version does not know.
     #[error(
         "{corruption}. This version cannot heal what {} records, and has deleted nothing; start the version that \

@@ -130,6 +130,21 @@ pub(super) fn restart_on_corruption(directory: &Path, restart: fn() -> io::Resul
     });
 }
 
+/// The counterpart of [`restart_on_corruption`] for a store that may not heal, and exits instead. Records only the
+/// corruption that must prevent the next start, so that an operator can still repair a file and start the store.
+pub(super) fn record_unsafe_corruption(directory: &Path) {
+    let marker = Marker::new(directory);
+    let first = Once::new();
+    set_alarm(move |corruption| {
+        if !may_run_unhealed(&corruption.kind) {
+            first.call_once(|| {
+                // The caller exits with the corruption as its reason, even if this fails.
+                let _ = marker.write(corruption);
+            });
+        }
+    });
+}
+
 /// Opens the engines of one store, and heals them if necessary.
 pub(super) struct Healer<'a> {
     pub(super) config: &'a Config,
@@ -141,10 +156,21 @@ pub(super) struct Healer<'a> {
 
 impl Healer<'_> {
     /// Opens the engines without looking at the marker.
-    pub(super) fn open(&self) -> skerry_server::Result<StoreEngines> {
+    fn open(&self) -> skerry_server::Result<StoreEngines> {
         block_in_place(|| {
             StoreEngines::open(self.config, self.connectivity, self.directory, self.logger)
         })
+    }
+
+    /// Opens the engines as they are. Fails if the marker records corruption with which the store must not run.
+    pub(super) fn open_without_healing(&self) -> Result<StoreEngines> {
+        let marker = Marker::new(self.directory);
+        if let Some(corruption) = marker.read()
+            && !may_run_unhealed(&corruption.kind)
+        {
+            return Err(StartError::HealingDisabled { corruption, marker: marker.path });
+        }
+        Ok(self.open()?)
     }
 
     /// Opens the engines. Heals them first if they are corrupted, or if the marker records earlier corruption.

@@ -23,7 +23,7 @@ use slog::{Logger, warn};
 use tokio::sync::watch;
 
 pub use self::error::{StartError, StopError};
-use self::healing::{Healer, restart_on_corruption};
+use self::healing::{Healer, record_unsafe_corruption, restart_on_corruption};
 pub use self::restarts::RestartCoordinator;
 use crate::http::HttpClient;
 
@@ -136,7 +136,8 @@ impl StoreLauncher<'_> {
             restart_on_corruption(self.directory, self.restart);
             healer.open_and_heal().await?
         } else {
-            healer.open()?
+            record_unsafe_corruption(self.directory);
+            healer.open_without_healing()?
         };
 
         let halted = self.halted.clone();
