@@ -26,8 +26,8 @@ use skerry_cli::bench::regions;
 use skerry_cli::bench::servers::commands::ServerSpec;
 use skerry_cli::bench::servers::{Servers, read_file, start};
 use skerry_cli::error::{Error, Result};
+use skerry_cli::output::text::table;
 use skerry_cli::process::{StopSignals, print_stdout};
-use skerry_cli::text::table;
 
 pub use self::scene::Arguments;
 use self::scene::{Name, Report, Scene, connect};

@@ -12,8 +12,8 @@ use skerry_server::config::address::{
 
 use crate::duration_flags::parse_validity_days;
 use crate::error::{Error, Result};
+use crate::output::text::shell_quote;
 use crate::process::print_stdout;
-use crate::ready_file::shell_quote;
 
 /// How long a certificate is valid by default.
 pub(crate) const DEFAULT_VALIDITY_DAYS: u64 = 365;

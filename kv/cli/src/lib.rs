@@ -12,25 +12,17 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `error` | the error of a command |
-//! | `text` | keys, values and tables for a terminal |
+//! | `output` | keys, values, tables and progress bars for a terminal |
 //! | `process` | the runtime, the standard output and the signals of this process |
-//! | `progress` | the progress of a long command |
-//! | `ready_file` | the file that says that a cluster is ready |
 //! | `duration_flags` | parsers for flags that take a duration |
 //! | `tls_flags` | `--cacert`, `--cert` and `--key` |
 //! | `flags` | the flags that several commands share |
 //! | `cert` | `skerry cert` |
 //! | `security` | the TLS of this process |
-//! | `etcd_port` | the flags and the announcement of the port for etcd's API |
 //! | `http` | the client of the scheduler's JSON interface |
 //! | `load_client` | the client as benchmarks and demos use it |
 //! | `supervisor` | the server processes of benchmarks and demos |
-//! | `kubernetes` | the zone of a Kubernetes node |
-//! | `lifecycle` | a store under a supervisor: probes, and one restart at a time |
-//! | `server` | `skerry server` |
-//! | `scheduler` | `skerry scheduler` |
-//! | `node` | `skerry node` |
-//! | `playground` | `skerry playground` |
+//! | `serve` | `skerry server`, `skerry scheduler`, `skerry node` and `skerry playground` |
 //! | `config` | `skerry config` |
 //! | `monitoring` | `skerry monitoring` |
 //! | `manual` | `skerry man` and `skerry completions` |
@@ -46,6 +38,7 @@ use clap::{Parser, Subcommand};
 use skerry_server::metrics;
 
 use crate::error::Result;
+use crate::serve::{node, playground, scheduler, server};
 
 /// Replaces the standard `eprintln!`, which panics when stderr is a closed pipe.
 macro_rules! eprintln {
@@ -62,24 +55,16 @@ mod ctl;
 mod demo;
 mod duration_flags;
 pub mod error;
-mod etcd_port;
 mod flags;
 pub mod http;
-mod kubernetes;
-mod lifecycle;
 pub mod load_client;
 mod manual;
 mod monitoring;
-mod node;
-mod playground;
+pub mod output;
 pub mod process;
-mod progress;
-mod ready_file;
-mod scheduler;
 pub mod security;
-mod server;
+mod serve;
 pub mod supervisor;
-pub mod text;
 mod tls_flags;
 
 /// The version, with the commit if the build set one (`packaging/dist` does).

@@ -7,7 +7,7 @@ use skerry_net::authority::{CLIENT, CertDirectory};
 use skerry_net::{Dialer, DialerExt as _, SecurityConfig};
 
 use crate::error::{Error, Result};
-use crate::ready_file::shell_quote;
+use crate::output::text::shell_quote;
 
 // The fields are not named after their flags, because many commands have an argument with the id `key`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]

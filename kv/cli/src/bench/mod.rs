@@ -38,9 +38,9 @@ use crate::duration_flags::{parse_positive_seconds, parse_seconds};
 use crate::error::{Error, Result};
 use crate::flags::{SCHEDULER_VARIABLE, parse_schedulers};
 use crate::load_client::RpcMode;
+use crate::output::text::table;
 use crate::process::{StopSignals, print_stdout};
 use crate::security;
-use crate::text::table;
 use crate::tls_flags::TlsFiles;
 
 mod bank;

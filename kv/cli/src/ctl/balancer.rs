@@ -11,7 +11,7 @@ use super::store_name::StoreName;
 use crate::duration_flags::parse_seconds;
 use crate::error::Result;
 use crate::http::{HttpClient, WithJson};
-use crate::text::table;
+use crate::output::text::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

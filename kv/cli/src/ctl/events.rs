@@ -7,7 +7,7 @@ use skerry_scheduler::state::events::Event;
 use super::output::{CommandOutput, format_value, text_row};
 use crate::error::Result;
 use crate::http::{HttpClient, WithJson};
-use crate::text::table;
+use crate::output::text::table;
 
 /// The text has the newest last, as a log does.
 pub(super) async fn run(http: &HttpClient) -> Result<CommandOutput> {

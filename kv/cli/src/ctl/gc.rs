@@ -10,7 +10,7 @@ use super::output::{CommandOutput, output_from_json, text_row};
 use crate::duration_flags::parse_seconds;
 use crate::error::Result;
 use crate::http::{HttpClient, WithJson};
-use crate::text::table;
+use crate::output::text::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

@@ -23,8 +23,8 @@ use super::output::{CommandOutput, text_row};
 use super::probe::{describe_unreachable, to_store_meta, unreachable_stores};
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, WithJson, decode_json};
+use crate::output::text::table;
 use crate::security::dialer;
-use crate::text::table;
 
 /// The names of the scheduler's region checks.
 const REGION_CHECKS: [&str; 3] = ["miss-peer", "down-peer", "pending-peer"];

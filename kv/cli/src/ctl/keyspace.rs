@@ -10,7 +10,7 @@ use skerry_scheduler::state::keyspace::check_name;
 use super::output::{CommandOutput, output_from_json, text_row};
 use crate::error::Result;
 use crate::http::HttpClient;
-use crate::text::table;
+use crate::output::text::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

@@ -17,8 +17,8 @@ use skerry_proto::kvrpcpb::{LockInfo, Op};
 use super::output::{CommandOutput, text_row};
 use super::pairs::REGIONS_MAX;
 use crate::error::{Error, Result};
+use crate::output::text::{bytes_to_json, escape, escape_truncated, table, unescape};
 use crate::security::dialer;
-use crate::text::{bytes_to_json, escape, escape_truncated, table, unescape};
 
 /// How long `ctl health` searches for the key of a lock.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);

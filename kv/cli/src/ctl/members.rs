@@ -8,7 +8,7 @@ use skerry_scheduler::api::responses::MemberHealth;
 use super::output::{CommandOutput, output_from_json, text_row};
 use crate::error::Result;
 use crate::http::{HttpClient, WithJson, member_address};
-use crate::text::table;
+use crate::output::text::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

@@ -23,9 +23,9 @@ use self::pairs::REGIONS_MAX;
 use crate::error::{Error, Result};
 use crate::flags::{DEFAULT_SCHEDULER, SCHEDULER_VARIABLE, parse_schedulers};
 use crate::http::{HttpClient, http_client};
+use crate::output::text::{escape, table, unescape};
 use crate::process::print_stdout;
 use crate::security::{self, CERTS_VARIABLE, dialer};
-use crate::text::{escape, table, unescape};
 use crate::tls_flags::TlsFiles;
 
 mod backup;

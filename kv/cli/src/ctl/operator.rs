@@ -12,8 +12,8 @@ use super::region_keys;
 use super::store_name::StoreName;
 use crate::error::Result;
 use crate::http::{HttpClient, WithJson};
+use crate::output::text::table;
 use crate::security::dialer;
-use crate::text::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

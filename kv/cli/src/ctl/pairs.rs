@@ -14,8 +14,8 @@ use skerry_client_core::grpc::{GrpcExt as _, GrpcOptions, SchedulerClient};
 use super::output::CommandOutput;
 use super::probe::{describe_unreachable, stores_blocking_quorum, unreachable_stores};
 use crate::error::{Error, Result};
+use crate::output::text::{bytes_to_json, escape, unescape};
 use crate::security::dialer;
-use crate::text::{bytes_to_json, escape, unescape};
 
 /// Keys that a scan prints by default.
 const DEFAULT_SCAN_LIMIT: usize = 20;

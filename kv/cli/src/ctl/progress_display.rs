@@ -7,8 +7,8 @@ use skerry_backup::meter::{ProgressMeter, StageProgress as Reading};
 use skerry_base::size::format_size;
 use skerry_base::time::{Clock, SystemClock};
 
+use crate::output::progress::{ProgressBar, ProgressCount};
 use crate::process::print_stdout;
-use crate::progress::{ProgressBar, ProgressCount};
 
 /// The time between two updates. A command that is quicker than this shows none.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);

@@ -16,7 +16,7 @@ use super::pairs::{
 };
 use crate::duration_flags::parse_seconds;
 use crate::error::{Error, Result};
-use crate::text::{escape, unescape};
+use crate::output::text::{escape, unescape};
 
 /// Deleting a prefix costs the same for any number of keys, but counting them does not.
 const COUNTED_KEYS_MAX: usize = 100_000;

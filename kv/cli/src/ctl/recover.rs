@@ -24,7 +24,7 @@ use super::output::{CommandOutput, text_row};
 use super::region_keys;
 use crate::error::{Error, Result};
 use crate::http::HttpClient;
-use crate::text::table;
+use crate::output::text::table;
 
 /// Between two surveys: long enough for a leader without a majority to notice, and for the others to elect one.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);

@@ -9,7 +9,7 @@ use skerry_scheduler::state::keyspace::{DEFAULT_NAME, VERSION_LABEL};
 use skerry_server::scheduler_client::SchedulerClient;
 
 use crate::error::{Error, Result};
-use crate::text::{escape_truncated, unescape};
+use crate::output::text::{escape_truncated, unescape};
 
 /// Returns a formatter for the columns of a table.
 pub(super) async fn formatter(scheduler: &SchedulerClient) -> Result<KeyFormatter> {

@@ -16,7 +16,7 @@ use super::output::{CommandOutput, output_from_json};
 use super::region_keys;
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, WithJson};
-use crate::text::{escape, table, unescape};
+use crate::output::text::{escape, table, unescape};
 
 /// The group of the rule that every cluster starts with.
 const DEFAULT_GROUP: &str = "pd";

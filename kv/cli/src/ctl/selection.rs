@@ -6,7 +6,7 @@ use skerry_backup::restore;
 use skerry_proto::codec::next_prefix;
 
 use super::progress_display::MIB;
-use crate::text::unescape;
+use crate::output::text::unescape;
 
 #[derive(Debug, Args)]
 pub(super) struct SelectionFlags {

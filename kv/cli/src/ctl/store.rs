@@ -16,8 +16,8 @@ use super::probe;
 use super::store_name::StoreName;
 use crate::error::{Error, Result};
 use crate::http::HttpClient;
-use crate::progress::{ProgressBar, ProgressCount};
-use crate::text::table;
+use crate::output::progress::{ProgressBar, ProgressCount};
+use crate::output::text::table;
 
 /// Polling interval while a store drains.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -8,7 +8,7 @@ use skerry_scheduler::api::responses::{MemberHealth, UpgradeStatus};
 use super::output::{CommandOutput, text_row};
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, WithJson, get_body, member_address};
-use crate::text::table;
+use crate::output::text::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

@@ -17,7 +17,7 @@ use super::output::{CommandOutput, text_row};
 use super::pairs::ok_output;
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, WithJson};
-use crate::text::{escape, table, unescape};
+use crate::output::text::{escape, table, unescape};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {

@@ -33,8 +33,8 @@ use tokio::net::TcpListener;
 use super::output::CommandOutput;
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, http_client};
+use crate::output::text::shell_quote;
 use crate::process::{StopSignals, print_stdout};
-use crate::ready_file::shell_quote;
 
 /// Tells the page how the `ctl` lines that it offers reach the cluster.
 const FLAGS_HEADER: &str = "skerry-ctl-flags";

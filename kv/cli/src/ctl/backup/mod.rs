@@ -30,8 +30,8 @@ use self::status::status;
 use super::output::{CommandOutput, output_from_json, text_row};
 use super::progress_display::{MIB, with_progress};
 use crate::error::{Error, Result};
+use crate::output::text::table;
 use crate::security::dialer;
-use crate::text::table;
 
 mod location;
 mod restore;

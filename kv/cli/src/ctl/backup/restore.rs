@@ -21,8 +21,8 @@ use crate::ctl::output::CommandOutput;
 use crate::ctl::progress_display::with_progress;
 use crate::ctl::selection::{DestinationFlags, SelectionFlags};
 use crate::error::Result;
+use crate::output::text::parse_tenant_name;
 use crate::security::dialer;
-use crate::text::parse_tenant_name;
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {

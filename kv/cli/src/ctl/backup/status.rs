@@ -15,7 +15,7 @@ use skerry_scheduler::state::backup::{
 
 use crate::ctl::output::CommandOutput;
 use crate::error::Result;
-use crate::text::table;
+use crate::output::text::table;
 
 pub(super) async fn status(cluster: &dyn Admin) -> Result<CommandOutput> {
     let mut state = cluster.backup_state().await?;

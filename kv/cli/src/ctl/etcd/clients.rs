@@ -12,7 +12,7 @@ use skerry_server::config::address::{is_loopback, port_of};
 use crate::cert::bare_host;
 use crate::ctl::output::CommandOutput;
 use crate::error::{Error, Result};
-use crate::ready_file::shell_quote;
+use crate::output::text::shell_quote;
 use skerry_admin::etcd::EtcdAdmin;
 
 /// Any store serves any tenant, and a client connects to all that it is given.

@@ -25,9 +25,9 @@ use crate::cert::DEFAULT_VALIDITY_DAYS;
 use crate::duration_flags::parse_validity_days;
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, decode_json, http_client};
+use crate::output::text::parse_tenant_name;
+use crate::output::text::table;
 use crate::security::dialer;
-use crate::text::parse_tenant_name;
-use crate::text::table;
 use skerry_admin::etcd::EtcdAdmin;
 
 mod clients;

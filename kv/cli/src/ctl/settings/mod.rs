@@ -10,7 +10,7 @@ use super::output::{CommandOutput, format_value, output_from_json, text_row};
 use super::store_name::StoreName;
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, WithJson};
-use crate::text::table;
+use crate::output::text::table;
 
 mod stores;
 

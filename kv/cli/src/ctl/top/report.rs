@@ -15,7 +15,7 @@ use skerry_scheduler::health::{FindingLevel, SuggestedCommand};
 use skerry_scheduler::state::activity::Sample;
 
 use crate::ctl::output::text_row;
-use crate::text::table;
+use crate::output::text::table;
 
 /// The most rows of operators, hot keys and slow requests.
 const ROWS_MAX: usize = 5;

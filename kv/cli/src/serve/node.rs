@@ -20,22 +20,22 @@ use tokio::net::TcpListener;
 use tokio::task::block_in_place;
 
 use crate::error::{Error, Result};
-use crate::etcd_port::{EtcdFlags, etcdctl_example, ready_line_suffix};
 use crate::flags::{
     CommonFlags, LabelFlag, apply_flag, locate_data, parse_schedulers, requested_api_version,
     size_for_machine, validate_config,
 };
-use crate::lifecycle::{Lifecycle, LifecycleFlags};
 use crate::process::{StopSignals, print_stdout, serve};
-use crate::ready_file::{ReadyFile, ReadyInfo};
-use crate::scheduler::SchedulerTasks;
 use crate::security::{self, check_ports, scheme};
-use crate::server::default_status_address;
+use crate::serve::etcd_port::{EtcdFlags, etcdctl_example, ready_line_suffix};
+use crate::serve::lifecycle::{Lifecycle, LifecycleFlags};
+use crate::serve::ready_file::{ReadyFile, ReadyInfo};
+use crate::serve::scheduler::SchedulerTasks;
+use crate::serve::server::default_status_address;
 
 const PORT_FLAGS: PortFlags = PortFlags { store: "--store-addr", status: "--status-addr" };
 
 #[derive(Debug, Args)]
-pub(super) struct Arguments {
+pub(crate) struct Arguments {
     #[command(flatten)]
     common: CommonFlags,
     /// The scheduler addresses of all nodes, this one included; the default port is 2379. Or set `scheduler.join`
@@ -73,7 +73,7 @@ pub(super) struct Arguments {
     lifecycle: LifecycleFlags,
 }
 
-pub(super) fn run(arguments: Arguments) -> Result<()> {
+pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let mut loaded = arguments.common.load()?;
     size_for_machine(&mut loaded);
     let api_version =

@@ -20,11 +20,11 @@ use crate::flags::{
     CommonFlags, apply_flag, locate_data, parse_schedulers, size_for_machine, validate_config,
 };
 use crate::process::{StopSignals, print_stdout, serve};
-use crate::ready_file::{ReadyFile, ReadyInfo};
 use crate::security::{self, check_ports};
+use crate::serve::ready_file::{ReadyFile, ReadyInfo};
 
 #[derive(Debug, Args)]
-pub(super) struct Arguments {
+pub(crate) struct Arguments {
     #[command(flatten)]
     common: CommonFlags,
     /// Where to listen for both gRPC and HTTP; port 0 picks a free port
@@ -59,7 +59,7 @@ pub(super) struct Arguments {
     ready_file: Option<PathBuf>,
 }
 
-pub(super) fn run(arguments: Arguments) -> Result<()> {
+pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let mut loaded = arguments.common.load()?;
     size_for_machine(&mut loaded);
     let mut config = loaded.config;

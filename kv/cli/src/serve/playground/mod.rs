@@ -25,9 +25,9 @@ use tokio::task::spawn_blocking;
 use self::plan::{Arguments, Plan};
 use crate::error::{Error, Result};
 use crate::process::{StopSignals, print_stdout, serve};
-use crate::ready_file::{ReadyFile, ReadyInfo};
-use crate::scheduler::SchedulerTasks;
 use crate::security::{self, check_ports};
+use crate::serve::ready_file::{ReadyFile, ReadyInfo};
+use crate::serve::scheduler::SchedulerTasks;
 
 mod banner;
 pub(crate) mod plan;
@@ -47,7 +47,7 @@ const SCHEDULER_PORT_HINT: &str = port_hint!("--scheduler-addr");
 const STORE_PORT_HINT: &str = port_hint!("--store-addr");
 const STATUS_PORT_HINT: &str = port_hint!("--status-addr");
 
-pub(super) fn run(arguments: Arguments) -> Result<()> {
+pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let temporary = if arguments.ephemeral {
         let directory = tempfile::Builder::new()
             .prefix("skerry-")

@@ -9,15 +9,15 @@ use skerry_server::node::{Listeners, PortFlags};
 use skerry_storage::storage::ApiVersion;
 
 use crate::error::Result;
-use crate::etcd_port::{EtcdFlags, ready_line_suffix};
 use crate::flags::{
     CommonFlags, LabelFlag, SCHEDULER_VARIABLE, apply_flag, locate_data, requested_api_version,
     size_for_machine, validate_config,
 };
-use crate::lifecycle::{Lifecycle, LifecycleFlags};
 use crate::process::{StopSignals, print_stdout, serve};
-use crate::ready_file::{ReadyFile, ReadyInfo};
 use crate::security::{self, check_ports, scheme};
+use crate::serve::etcd_port::{EtcdFlags, ready_line_suffix};
+use crate::serve::lifecycle::{Lifecycle, LifecycleFlags};
+use crate::serve::ready_file::{ReadyFile, ReadyInfo};
 
 /// The default offset from a store's port to its status port.
 const STATUS_PORT_OFFSET: u16 = 20;
@@ -25,7 +25,7 @@ const STATUS_PORT_OFFSET: u16 = 20;
 const PORT_FLAGS: PortFlags = PortFlags { store: "--addr", status: "--status-addr" };
 
 #[derive(Debug, Args)]
-pub(super) struct Arguments {
+pub(crate) struct Arguments {
     #[command(flatten)]
     common: CommonFlags,
     /// Where to serve clients; port 0 picks a free port
@@ -57,7 +57,7 @@ pub(super) struct Arguments {
     lifecycle: LifecycleFlags,
 }
 
-pub(super) fn run(arguments: Arguments) -> Result<()> {
+pub(crate) fn run(arguments: Arguments) -> Result<()> {
     let mut loaded = arguments.common.load()?;
     size_for_machine(&mut loaded);
     let api_version =

@@ -28,8 +28,8 @@ use slog::{Logger, info, warn};
 use tokio::sync::watch;
 
 use crate::error::Result;
-use crate::kubernetes;
 use crate::process::StopSignals;
+use crate::serve::kubernetes;
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Under a supervisor, such as Kubernetes")]

@@ -5,14 +5,14 @@
 //! other backslash is literal: `C:\temp`.
 
 use serde_json::Value;
-pub(super) use skerry_base::hex::unescape;
+pub(crate) use skerry_base::hex::unescape;
 use skerry_proto::etcd::{InvalidTenantName, check_name};
 
 /// How many characters of a key a table shows.
 const KEY_CHARS_MAX: usize = 32;
 
 /// Returns `bytes` as printable text, which `unescape` converts back.
-pub(super) fn escape(bytes: &[u8]) -> String {
+pub(crate) fn escape(bytes: &[u8]) -> String {
     let mut escaped = EscapedText::default();
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
@@ -32,7 +32,7 @@ pub(super) fn escape(bytes: &[u8]) -> String {
 }
 
 /// Like [`escape`], but truncates to fit a table column.
-pub(super) fn escape_truncated(bytes: &[u8]) -> String {
+pub(crate) fn escape_truncated(bytes: &[u8]) -> String {
     let text = escape(bytes);
     let Some((end, _)) = text.char_indices().nth(KEY_CHARS_MAX) else { return text };
     let prefix = &text[..end];
@@ -68,7 +68,7 @@ impl EscapedText {
 }
 
 /// Returns a JSON string: the bytes unchanged if they are UTF-8, otherwise escaped.
-pub(super) fn bytes_to_json(bytes: &[u8]) -> Value {
+pub(crate) fn bytes_to_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => Value::from(text),
         Err(_) => Value::from(escape(bytes)),
@@ -94,6 +94,16 @@ pub fn table(rows: &[Vec<String>]) -> String {
         text.push('\n');
     }
     text
+}
+
+/// Quotes `word` for a shell, if needed.
+pub(crate) fn shell_quote(word: &str) -> String {
+    let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+:,[]".contains(&byte);
+    if word.bytes().all(is_safe) {
+        word.to_string()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
 }
 
 /// Checks the name of an etcd tenant on the command line, where it may become part of a path.
@@ -142,6 +152,13 @@ mod tests {
         assert_eq!(escape(b"a\n\xff\\x41"), r"a\x0a\xff\\x41");
         assert_eq!(bytes_to_json("Zürich\n".as_bytes()), "Zürich\n");
         assert_eq!(bytes_to_json(b"\xff"), r"\xff");
+    }
+
+    #[test]
+    fn a_path_with_spaces_or_quotes_is_still_one_word_of_a_shell() {
+        assert_eq!(shell_quote("/opt/skerry-0.1/skerry"), "/opt/skerry-0.1/skerry");
+        assert_eq!(shell_quote("/home/a b/skerry"), "'/home/a b/skerry'");
+        assert_eq!(shell_quote("it's"), r"'it'\''s'");
     }
 
     #[test]

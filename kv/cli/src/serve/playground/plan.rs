@@ -19,10 +19,10 @@ use skerry_storage::storage::ApiVersion;
 
 use crate::cert;
 use crate::error::{Error, Result};
-use crate::etcd_port::EtcdFlags;
 use crate::flags::{
     CommonFlags, apply_flag, requested_api_version, size_for_machine, validate_config,
 };
+use crate::serve::etcd_port::EtcdFlags;
 
 /// Default number of stores in a new playground.
 const DEFAULT_STORES: u16 = 3;

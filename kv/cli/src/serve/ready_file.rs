@@ -18,6 +18,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Result};
+use crate::output::text::shell_quote;
 
 /// The ready file of this process. Dropping it removes the file.
 pub(super) struct ReadyFile {
@@ -97,26 +98,9 @@ impl ReadyInfo {
     }
 }
 
-/// Quotes `word` for a shell, if needed.
-pub(super) fn shell_quote(word: &str) -> String {
-    let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+:,[]".contains(&byte);
-    if word.bytes().all(is_safe) {
-        word.to_string()
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_path_with_spaces_or_quotes_is_still_one_word_of_a_shell() {
-        assert_eq!(shell_quote("/opt/skerry-0.1/skerry"), "/opt/skerry-0.1/skerry");
-        assert_eq!(shell_quote("/home/a b/skerry"), "'/home/a b/skerry'");
-        assert_eq!(shell_quote("it's"), r"'it'\''s'");
-    }
 
     #[test]
     fn the_file_is_there_while_the_process_is_ready_and_never_an_old_one() {

@@ -7,10 +7,10 @@ use skerry_server::config::Config;
 use skerry_server::config::address::port_of;
 
 use crate::cert::client_examples;
-use crate::etcd_port::{etcdctl_example, ready_line_suffix};
 use crate::flags::DEFAULT_SCHEDULER;
-use crate::ready_file::shell_quote;
+use crate::output::text::shell_quote;
 use crate::security::scheme;
+use crate::serve::etcd_port::{etcdctl_example, ready_line_suffix};
 
 /// Returns the banner. `is_ephemeral` means that `data` is removed on exit.
 pub(super) fn format_banner(

@@ -5,7 +5,7 @@ use skerry_net::authority::{CLIENT, CertDirectory};
 use skerry_server::config::{Config, ServerConfig};
 
 use crate::flags::apply_flag;
-use crate::ready_file::shell_quote;
+use crate::output::text::shell_quote;
 use crate::security::scheme;
 
 #[derive(Debug, Args)]

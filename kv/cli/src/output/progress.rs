@@ -18,13 +18,13 @@ const ESTIMATE_DELAY: Duration = Duration::from_secs(1);
 
 /// How much of the work is done, in any unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ProgressCount {
-    pub(super) done: u64,
-    pub(super) total: u64,
+pub(crate) struct ProgressCount {
+    pub(crate) done: u64,
+    pub(crate) total: u64,
 }
 
 /// Shows the progress of one command on stdout.
-pub(super) struct ProgressBar {
+pub(crate) struct ProgressBar {
     is_terminal: bool,
     is_silent: bool,
     /// The last line shown.
@@ -34,7 +34,7 @@ pub(super) struct ProgressBar {
 }
 
 impl ProgressBar {
-    pub(super) fn new(is_silent: bool) -> ProgressBar {
+    pub(crate) fn new(is_silent: bool) -> ProgressBar {
         ProgressBar {
             is_terminal: stdout().is_terminal(),
             is_silent,
@@ -44,7 +44,7 @@ impl ProgressBar {
     }
 
     /// Updates the display; `message` describes the progress.
-    pub(super) fn show(&mut self, count: ProgressCount, message: &str) {
+    pub(crate) fn show(&mut self, count: ProgressCount, message: &str) {
         let now = SystemClock.monotonic();
         let (started_at, first) = *self.first_update.get_or_insert((now, count));
 
@@ -58,7 +58,7 @@ impl ProgressBar {
     }
 
     /// Updates the display without a bar, for work of unknown size.
-    pub(super) fn show_line(&mut self, line: &str) {
+    pub(crate) fn show_line(&mut self, line: &str) {
         if self.is_silent || line == self.last_line {
             return;
         }
@@ -75,7 +75,7 @@ impl ProgressBar {
     }
 
     /// Returns the newline, if any, that must end the progress line before other output.
-    pub(super) fn line_terminator(&self) -> &'static str {
+    pub(crate) fn line_terminator(&self) -> &'static str {
         if self.is_terminal && !self.last_line.is_empty() { "\n" } else { "" }
     }
 }
