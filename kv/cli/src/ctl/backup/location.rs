@@ -1,4 +1,4 @@
-//! What backing up and restoring share: the flags that name a repository, and parts of their reports.
+//! Code that the backup and restore commands share: the flags that name a backup location, and parts of the output.
 
 use std::path::PathBuf;
 
@@ -16,18 +16,18 @@ use crate::error::Result;
 
 #[derive(Debug, Args)]
 pub(crate) struct LocationFlags {
-    /// A folder, or s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH
+    /// A directory, or s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH
     pub(super) url: String,
-    /// The backups are encrypted with the key in this file, from `backup keygen` or `age-keygen`
+    /// The file with the encryption key of the backups, from `backup keygen` or `age-keygen`
     #[arg(long, value_name = "FILE", env = "SKERRY_BACKUP_KEY_FILE")]
     pub(super) key_file: Option<PathBuf>,
 }
 
 impl LocationFlags {
-    /// Returns it for a process that runs in another directory.
+    /// Returns the flags with absolute paths, for use by a process with another working directory.
     pub(super) fn to_absolute(&self) -> Result<LocationFlags> {
         let url = match local_directory(&self.url) {
-            Some(folder) => std::path::absolute(folder)?.display().to_string(),
+            Some(directory) => std::path::absolute(directory)?.display().to_string(),
             None => parse_url(&self.url).map(|_| self.url.clone())?,
         };
         Ok(LocationFlags {
@@ -41,21 +41,17 @@ impl LocationFlags {
     }
 }
 
-/// Adds what the stores have done themselves.
-pub(super) fn with_job_stats(
-    CommandOutput { mut text, mut json }: CommandOutput,
-    workers: &StoreWorkers,
-) -> CommandOutput {
-    text.extend(
-        workers
-            .fallback_reason()
-            .map(|reason| format!("Files went through this machine ({reason}).\n")),
-    );
-    (json["store_jobs"], json["store_trouble"]) =
-        (workers.completed_jobs().into(), workers.fallback_reason().into());
-    CommandOutput { text, json }
+/// Adds to the output how many jobs the stores ran, and the reason if this process had to copy files itself.
+pub(super) fn with_job_stats(mut output: CommandOutput, workers: &StoreWorkers) -> CommandOutput {
+    if let Some(reason) = workers.fallback_reason() {
+        output.text += &format!("Files went through this machine ({reason}).\n");
+    }
+    output.json["store_jobs"] = workers.completed_jobs().into();
+    output.json["store_trouble"] = workers.fallback_reason().into();
+    output
 }
 
+/// Describes the key range for which a backup lacks part of the history.
 pub(super) fn describe_gap(gap: &Gap, manifest: &Manifest) -> String {
     describe_range(Space::Transactional, gap.bounds(), &manifest.cluster)
 }

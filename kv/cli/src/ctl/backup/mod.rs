@@ -1,8 +1,8 @@
-//! `skerry ctl backup`: makes, lists, checks and deletes backups, and sets their schedule. Only some of these commands
-//! need a cluster.
+//! `skerry ctl backup`: creates, lists, verifies and deletes backups, and sets their schedule. The commands that only
+//! work on a backup location need no running cluster.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -38,73 +38,74 @@ mod restore;
 mod standby;
 mod status;
 
-/// Each old file is verified once in this many backups by hand.
+/// A manual backup verifies some of the files of earlier backups, so that each is verified once in this many backups.
 const VERIFY_CYCLE_BACKUPS: u64 = 7;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Back up all keys as of now, while clients work; reads only what the previous backup lacks
+    /// Take an online backup of all keys; reads only what the previous backup does not have
     Create {
         #[command(flatten)]
-        place: LocationFlags,
+        location: LocationFlags,
         #[command(flatten)]
         rate: RateFlag,
-        /// Keep old versions for this long, such as 2h, so that the next backup can restore any moment since this one
+        /// Keep old versions for this long, such as 2h, so that the next backup can restore any point in time since
+        /// this one
         #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         next_within: Option<Duration>,
-        /// Share no file with earlier backups
+        /// Take a full backup, which shares no files with earlier ones
         #[arg(long)]
         full: bool,
     },
-    /// Write the keys of a backup, or of a moment between two, to this cluster
+    /// Restore a backup, or a point in time between two backups, into this cluster
     Restore(Box<restore::Arguments>),
     /// Apply the rest of the log to this standby, and open it to clients; stop the other cluster first
     Promote(standby::PromoteArguments),
-    /// List the backups, and the moments that each can restore
+    /// List the backups, and the points in time that each can restore
     List(LocationFlags),
-    /// Show what one backup holds
+    /// Show the contents of a backup
     Describe {
         #[command(flatten)]
-        place: LocationFlags,
+        location: LocationFlags,
         /// The backup's number; default: the newest
         number: Option<u64>,
     },
-    /// Read all files, and name those that are corrupted
+    /// Read all backup files, and report the corrupted ones
     Verify {
         #[command(flatten)]
-        place: LocationFlags,
+        location: LocationFlags,
         /// The backup's number; default: all
         number: Option<u64>,
     },
     /// Verify the newest backup, and then delete old ones
     Expire {
         #[command(flatten)]
-        place: LocationFlags,
-        /// Keep the backups of this time before the newest, such as 7d
+        location: LocationFlags,
+        /// Keep the backups taken within this time before the newest one, such as 7d
         #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         keep: Duration,
     },
-    /// Have the cluster back itself up regularly; its schedulers need the folder or the credentials
+    /// Schedule regular backups; the schedulers need access to the directory, or the credentials
     Every {
         /// The time between backups, such as 5m
         #[arg(value_parser = parse_duration)]
         interval: Duration,
         #[command(flatten)]
-        place: LocationFlags,
+        location: LocationFlags,
         #[command(flatten)]
         rate: RateFlag,
         /// Delete backups that are older than this, such as 7d; default: none
         #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         keep: Option<Duration>,
-        /// Also copy all changes every few seconds, so that a disaster loses only seconds
+        /// Also log all changes every few seconds (continuous backup), so that a disaster loses only seconds of writes
         #[arg(long)]
         log: bool,
     },
     /// Show the cluster's schedule, its last backup, its recovery point, and the lag of its log or of a standby
     Status,
-    /// End the cluster's schedule; the backups stay
+    /// Stop scheduled backups; existing backups are kept
     Stop,
-    /// Go on with backups after all stores were moved to other hosts or directories; never run this on a copy
+    /// Resume backups after all stores were moved to other hosts or directories; never run this on a copy
     ConfirmMove,
     /// Accept writes again although a standby of this cluster was promoted; stop that standby first
     AllowWrites,
@@ -117,7 +118,7 @@ pub(super) enum Command {
 
 #[derive(Debug, Args)]
 pub(super) struct RateFlag {
-    /// Read at most this many MiB a second; 0 is no limit
+    /// Read at most this many MiB per second; 0 means no limit
     #[arg(long, value_name = "MIB", default_value_t = 32)]
     rate: u32,
 }
@@ -133,61 +134,69 @@ pub(super) async fn run(
     schedulers: &[String],
     is_json: bool,
 ) -> Result<CommandOutput> {
-    let cluster = async || AdminClient::connect(schedulers, dialer()).await;
+    let connect = async || AdminClient::connect(schedulers, dialer()).await;
+
     match command {
-        Command::Create { place, rate, next_within, full } => {
-            let next_within = next_within.unwrap_or_default();
+        Command::Create { location, rate, next_within, full } => {
             let options = BackupOptions {
                 is_full: full,
-                next_within,
+                next_within: next_within.unwrap_or_default(),
                 is_scheduled: false,
                 verify_cycle_backups: VERIFY_CYCLE_BACKUPS,
             };
-            create_backup(&cluster().await?, place, rate, options, is_json).await
+            create_backup(&connect().await?, location, rate, options, is_json).await
         }
         Command::Restore(arguments) => restore::run(*arguments, schedulers, is_json).await,
         Command::Promote(promotion) => {
-            standby::promote(&cluster().await?, promotion, is_json).await
+            standby::promote(&connect().await?, promotion, is_json).await
         }
-        Command::List(place) => list(&place.open()?).await,
-        Command::Describe { place, number } => {
-            Ok(describe_backup(&place.open()?.require_manifest(number).await?))
+        Command::List(location) => list(&location.open()?).await,
+        Command::Describe { location, number } => {
+            Ok(describe_backup(&location.open()?.require_manifest(number).await?))
         }
-        Command::Verify { place, number } => verify_backups(&place.open()?, number, is_json).await,
-        Command::Expire { place, keep } => {
-            let repository = place.open()?;
-            let expired = with_progress(is_json, async |meter| {
-                verify_and_expire(&repository, keep, SystemClock.wall_ms(), &meter).await
-            });
-            let ExpireReport { backups, files, oldest } = expired.await?;
-            Ok(CommandOutput {
-                text: format!(
-                    "deleted {backups} backups and {files} files; the oldest is now backup {oldest}\n"
-                ),
-                json: json!({ "deleted_backups": backups, "deleted_files": files, "oldest": oldest }),
-            })
+        Command::Verify { location, number } => {
+            verify_backups(&location.open()?, number, is_json).await
         }
-        Command::Every { interval, place, rate, keep, log } => {
-            let schedule = build_schedule(interval, place, &rate, keep, log)?;
-            let cluster = cluster().await?;
+        Command::Expire { location, keep } => expire(&location.open()?, keep, is_json).await,
+        Command::Every { interval, location, rate, keep, log } => {
+            let schedule = build_schedule(interval, location, &rate, keep, log)?;
+            let cluster = connect().await?;
             set_schedule(&cluster, schedule).await?;
             status(&cluster).await
         }
-        Command::Keygen { file } => {
-            let key = EncryptionKey::create(&file)?;
-            let key = key.fingerprint();
-            let file = file.display();
-            let advice = "keep a copy elsewhere, because its backups are lost without it";
-            Ok(output_from_json(format!("wrote key {key} to {file}; {advice}").into()))
-        }
-        Command::Status => status(&cluster().await?).await,
+        Command::Keygen { file } => generate_key(&file),
+        Command::Status => status(&connect().await?).await,
         Command::Stop => {
-            cluster().await?.change_backups(BackupChange::StopSchedule).await?;
+            connect().await?.change_backups(BackupChange::StopSchedule).await?;
             Ok(output_from_json("the cluster makes no more backups".into()))
         }
-        Command::ConfirmMove => confirm_move(&cluster().await?).await,
-        Command::AllowWrites => allow_writes(&cluster().await?).await,
+        Command::ConfirmMove => confirm_move(&connect().await?).await,
+        Command::AllowWrites => allow_writes(&connect().await?).await,
     }
+}
+
+async fn expire(repository: &Repository, keep: Duration, is_json: bool) -> Result<CommandOutput> {
+    let ExpireReport { backups, files, oldest } = with_progress(is_json, async |meter| {
+        verify_and_expire(repository, keep, SystemClock.wall_ms(), &meter).await
+    })
+    .await?;
+
+    Ok(CommandOutput {
+        text: format!(
+            "deleted {backups} backups and {files} files; the oldest is now backup {oldest}\n"
+        ),
+        json: json!({ "deleted_backups": backups, "deleted_files": files, "oldest": oldest }),
+    })
+}
+
+fn generate_key(file: &Path) -> Result<CommandOutput> {
+    let key = EncryptionKey::create(file)?;
+    let message = format!(
+        "wrote key {} to {}; keep a copy elsewhere, because its backups are lost without it",
+        key.fingerprint(),
+        file.display()
+    );
+    Ok(output_from_json(message.into()))
 }
 
 async fn confirm_move(cluster: &AdminClient) -> Result<CommandOutput> {
@@ -195,7 +204,7 @@ async fn confirm_move(cluster: &AdminClient) -> Result<CommandOutput> {
         return Err(Error("no backup of this cluster has noticed a move".to_string()));
     }
     Ok(output_from_json(
-        "the cluster goes on with its backups, unless another copy of it has done so first".into(),
+        "the cluster resumes its backups, unless another copy of it has done so first".into(),
     ))
 }
 
@@ -203,36 +212,39 @@ async fn allow_writes(cluster: &AdminClient) -> Result<CommandOutput> {
     if !cluster.change_backups(BackupChange::AllowWrites).await? {
         return Err(Error("no standby has replaced this cluster".to_string()));
     }
-    Ok(output_from_json("the stores accept writes again within seconds; the old location stays closed, so back up to a new one".into()))
+
+    let message = "the stores accept writes again within seconds; the old location stays closed, so back up to a \
+                   new one";
+    Ok(output_from_json(message.into()))
 }
 
 async fn create_backup(
     cluster: &AdminClient,
-    place: LocationFlags,
+    location: LocationFlags,
     rate: RateFlag,
     options: BackupOptions,
     is_json: bool,
 ) -> Result<CommandOutput> {
     refuse_if_standby(cluster).await?;
-    for restore in
-        cluster.backup_state().await?.restores.values().filter(|restore| !restore.is_disarmed)
-    {
+    let state = cluster.backup_state().await?;
+    for restore in state.restores.values().filter(|restore| !restore.is_disarmed) {
         eprintln!(
             "warning: the {} has not ended, so this backup has only a part of its keys",
             restore.describe()
         );
     }
 
-    let repository = open_or_create_location(&place.url, place.key_file.as_deref())?;
-    let began = SystemClock.monotonic();
+    let repository = open_or_create_location(&location.url, location.key_file.as_deref())?;
+    let started_at = SystemClock.monotonic();
     let workers = cluster.workers(&repository).await?;
-    let created = with_progress(is_json, async |meter| {
+    let backup = with_progress(is_json, async |meter| {
         let meter = meter.with_rate_limit(cluster.client.runtime(), rate.bytes_per_second());
         create(cluster, &repository, &workers, options, &meter).await
     });
-    let BackupReport { manifest, is_resumed, read_bytes, new_bytes, raw_pause } = created.await?;
+    let BackupReport { manifest, is_resumed, read_bytes, new_bytes, raw_pause } = backup.await?;
     manifest.check_has_all_tenants()?;
-    let seconds = (SystemClock.monotonic() - began).as_secs_f64();
+
+    let seconds = (SystemClock.monotonic() - started_at).as_secs_f64();
     let pause_ms = raw_pause.as_secs_f64() * 1e3;
     let CommandOutput { mut text, mut json } = describe_backup(&manifest);
     text += &format!(
@@ -242,16 +254,20 @@ async fn create_backup(
     );
     if !manifest.corrupted.is_empty() {
         text += &format!(
-            "{} files of earlier backups are corrupted, so their keys were read anew. `backup list` shows which backups need them.\n",
+            "{} files of earlier backups are corrupted, so their keys were read again. `backup list` shows which \
+             backups need them.\n",
             manifest.corrupted.len()
         );
     } else if manifest.since.is_none() && manifest.number > 1 && !options.is_full {
         text += "The versions since the previous backup had been collected, or its manifest is corrupted, so \
                  transactional keys were read in full. --next-within keeps the versions.\n";
     }
-    (json["new_bytes"], json["raw_pause_ms"]) = (new_bytes.into(), pause_ms.into());
+
+    json["new_bytes"] = new_bytes.into();
+    json["raw_pause_ms"] = pause_ms.into();
     json["read_bytes"] = read_bytes.into();
-    (json["seconds"], json["resumed"]) = (seconds.into(), is_resumed.into());
+    json["seconds"] = seconds.into();
+    json["resumed"] = is_resumed.into();
     Ok(with_job_stats(CommandOutput { text, json }, &workers))
 }
 
@@ -259,8 +275,13 @@ fn stored_bytes(manifest: &Manifest) -> u64 {
     manifest.files().map(|file| file.stored_bytes).sum()
 }
 
+/// Returns the JSON fields of a backup that `list` and `describe` have in common.
 fn manifest_json(manifest: &Manifest) -> Value {
-    let gaps = manifest.gaps.iter().map(|gap| json!({ "keys": describe_gap(gap, manifest), "after_ts": gap.after, "before_ts": gap.before }));
+    let gaps = manifest.gaps.iter().map(|gap| {
+        let keys = describe_gap(gap, manifest);
+        json!({ "keys": keys, "after_ts": gap.after, "before_ts": gap.before })
+    });
+
     json!({
         "number": manifest.number,
         "cluster_id": manifest.cluster_id,
@@ -277,101 +298,116 @@ fn manifest_json(manifest: &Manifest) -> Value {
     })
 }
 
+/// Describes the points in time that a backup can restore, and the key ranges that are exceptions.
 fn describe_restorable_period(manifest: &Manifest) -> String {
     let Some(since) = manifest.since.map(format_ts) else { return "that moment only".to_string() };
-    let gap = |gap: &Gap| {
+
+    let period = format!("any moment since {since}");
+    let exceptions = manifest.gaps.iter().map(|gap| {
         format!("but not {} until {}", describe_gap(gap, manifest), format_ts(gap.before))
-    };
-    join_truncated(
-        [format!("any moment since {since}")].into_iter().chain(manifest.gaps.iter().map(gap)),
-    )
+    });
+    join_truncated(std::iter::once(period).chain(exceptions))
 }
 
 fn describe_backup(manifest: &Manifest) -> CommandOutput {
     let keyspaces: Vec<_> = manifest.cluster.keyspaces.keys().map(String::as_str).collect();
     let transactional = manifest.pair_count(false);
     let raw = manifest.pair_count(true);
-    let quotas = manifest.cluster.online_settings.quotas.iter();
-    let tenants = || manifest.etcd_tenants.iter();
-    let rows = [
+    let quotas = &manifest.cluster.online_settings.quotas;
+    let quota_sizes = quotas.iter().map(|(name, bytes)| format!("{name} {}", format_size(*bytes)));
+    let tenants = &manifest.etcd_tenants;
+    let tenant_sizes =
+        tenants.iter().map(|tenant| format!("{} with {} keys", tenant.name, tenant.keys));
+    let unread_tenants =
+        manifest.unread_tenants.keys().map(|name| format!("the etcd tenant {name}"));
+
+    let fields = [
         ("backup", format!("{} of cluster {}", manifest.number, manifest.cluster_id)),
         ("taken", format!("{}, timestamp {}", format_ts(manifest.ts), manifest.ts)),
         ("restores", describe_restorable_period(manifest)),
         ("keys", format!("{transactional} transactional, {raw} raw")),
         ("keyspaces", keyspaces.join(", ")),
-        ("etcd", join_truncated(tenants().map(|it| format!("{} with {} keys", it.name, it.keys)))),
-        (
-            "NOT READ",
-            join_truncated(
-                manifest.unread_tenants.keys().map(|name| format!("the etcd tenant {name}")),
-            ),
-        ),
-        (
-            "quotas",
-            join_truncated(quotas.map(|(name, bytes)| format!("{name} {}", format_size(*bytes)))),
-        ),
+        ("etcd", join_truncated(tenant_sizes)),
+        ("NOT READ", join_truncated(unread_tenants)),
+        ("quotas", join_truncated(quota_sizes)),
         ("files", format!("{}, {}", manifest.files().count(), format_size(stored_bytes(manifest)))),
     ];
-    let rows = rows.into_iter().filter(|(_, is)| !is.is_empty());
-    let mut json = manifest_json(manifest);
-    json["etcd_tenants"] = tenants()
-        .map(|it| json!({ "name": it.name, "revision": it.revision, "keys": it.keys }))
+    let rows: Vec<_> = fields
+        .into_iter()
+        .filter(|(_, value)| !value.is_empty())
+        .map(|(name, value)| vec![name.to_string(), value])
         .collect();
+
+    let mut json = manifest_json(manifest);
+    let tenant_entries = tenants.iter().map(|tenant| {
+        json!({
+            "name": tenant.name,
+            "revision": tenant.revision,
+            "keys": tenant.keys,
+        })
+    });
+    json["etcd_tenants"] = tenant_entries.collect();
     json["keyspace_ids"] = json!(manifest.cluster.keyspaces);
     json["online_settings"] = json!(manifest.cluster.online_settings);
-    (json["keyspaces"], json["settings"]) = (keyspaces.into(), manifest.cluster.settings.clone());
-    CommandOutput {
-        text: table(
-            &rows.map(|(what, is)| vec![what.to_string(), is]).into_iter().collect::<Vec<_>>(),
-        ),
-        json,
-    }
+    json["keyspaces"] = keyspaces.into();
+    json["settings"] = manifest.cluster.settings.clone();
+    CommandOutput { text: table(&rows), json }
 }
 
+/// Lists the backups, oldest first, followed by the periods that the log of a continuous backup covers.
 async fn list(repository: &Repository) -> Result<CommandOutput> {
     let mut rows = Vec::new();
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     let numbers = repository.backup_numbers().await?;
-    let mut corrupted = BTreeSet::new();
-    let listing = repository.data_files().await?;
-    // The newest first: a backup names the corruption that it has found in earlier ones.
+    let mut corrupted_files = BTreeSet::new();
+    let data_files = repository.data_files().await?;
+
+    // Go from the newest to the oldest, because a manifest records the corrupted files that were found in earlier
+    // backups.
     for number in numbers.into_iter().rev() {
         let manifest = match repository.manifest(number).await {
             Err(error @ skerry_backup::Error::Corrupted { .. }) => {
                 rows.push(text_row(&[&number.to_string(), "CORRUPTED"]));
-                all.push(json!({ "number": number, "error": error.to_string() }));
+                entries.push(json!({ "number": number, "error": error.to_string() }));
                 continue;
             }
             other => other?,
         };
         let Some(manifest) = manifest else { continue };
-        corrupted.extend(manifest.corrupted.iter().cloned());
+
+        corrupted_files.extend(manifest.corrupted.iter().cloned());
         for file in manifest.files() {
-            if !corrupted.contains(&file.name) && !repository.has_data_file(file, &listing).await? {
-                corrupted.insert(file.name.clone());
+            if !corrupted_files.contains(&file.name)
+                && !repository.has_data_file(file, &data_files).await?
+            {
+                corrupted_files.insert(file.name.clone());
             }
         }
-        let lost = manifest.files().filter(|file| corrupted.contains(&file.name)).count();
-        let error =
-            (lost > 0).then(|| format!("CORRUPTED: {lost} of its files are missing or corrupt"));
+
+        let corrupted_count =
+            manifest.files().filter(|file| corrupted_files.contains(&file.name)).count();
+        let error = (corrupted_count > 0)
+            .then(|| format!("CORRUPTED: {corrupted_count} of its files are missing or corrupt"));
         let mut json = manifest_json(&manifest);
         json["error"] = json!(error);
+        let key_count =
+            manifest.pair_count(false) + manifest.pair_count(true) + manifest.etcd_key_count();
         rows.push(vec![
             number.to_string(),
             format_ts(manifest.ts),
-            (manifest.pair_count(false) + manifest.pair_count(true) + manifest.etcd_key_count())
-                .to_string(),
+            key_count.to_string(),
             format_size(stored_bytes(&manifest)),
             error.unwrap_or_else(|| describe_restorable_period(&manifest)),
         ]);
-        all.push(json);
+        entries.push(json);
     }
+
     rows.push(text_row(&["backup", "taken", "keys", "size", "restores"]));
     rows.reverse();
-    all.reverse();
+    entries.reverse();
 
-    let whole = all.iter().filter(|backup| backup["error"].is_null());
-    let timestamps: Vec<u64> = whole.filter_map(|backup| backup["ts"].as_u64()).collect();
+    let intact_backups = entries.iter().filter(|backup| backup["error"].is_null());
+    let timestamps: Vec<u64> = intact_backups.filter_map(|backup| backup["ts"].as_u64()).collect();
     let mut text = table(&rows);
     for [first, last] in repository.log_periods(&timestamps).await? {
         text += &format!(
@@ -379,15 +415,16 @@ async fn list(repository: &Repository) -> Result<CommandOutput> {
             format_ts(first),
             format_ts(last)
         );
-        all.push(json!({ "log": true, "earliest_ts": first, "ts": last }));
+        entries.push(json!({ "log": true, "earliest_ts": first, "ts": last }));
     }
+
     if let Ok(Some(promotion)) = repository.promotion().await {
         text += &format!(
             "The location is closed: its standby, cluster {}, was promoted.\n",
             promotion.new_cluster_id
         );
     }
-    Ok(CommandOutput { text, json: all.into() })
+    Ok(CommandOutput { text, json: entries.into() })
 }
 
 async fn verify_backups(
@@ -395,24 +432,25 @@ async fn verify_backups(
     number: Option<u64>,
     is_json: bool,
 ) -> Result<CommandOutput> {
-    let verified =
+    let report =
         with_progress(is_json, async |meter| verify(repository, number, &meter).await).await?;
-    if !verified.corrupted.is_empty() {
-        let corrupted: Vec<_> = verified.corrupted.iter().map(ToString::to_string).collect();
+    if !report.corrupted.is_empty() {
+        let corrupted: Vec<_> = report.corrupted.iter().map(ToString::to_string).collect();
         return Err(Error(corrupted.join("; ")));
     }
-    let backups = verified.backups;
-    let files = verified.files;
-    let bytes = verified.stored_bytes;
-    let segments = verified.segments;
-    let log = if segments > 0 {
+
+    let backups = report.backups;
+    let files = report.files;
+    let bytes = report.stored_bytes;
+    let segments = report.segments;
+    let log_note = if segments > 0 {
         format!(", nor in {segments} segments of the log")
     } else {
         String::new()
     };
     Ok(CommandOutput {
         text: format!(
-            "nothing is corrupted in {backups} backups with {files} files of {}{log}\n",
+            "nothing is corrupted in {backups} backups with {files} files of {}{log_note}\n",
             format_size(bytes)
         ),
         json: json!({ "backups": backups, "files": files, "stored_bytes": bytes, "segments": segments }),
@@ -421,7 +459,7 @@ async fn verify_backups(
 
 fn build_schedule(
     interval: Duration,
-    place: LocationFlags,
+    location: LocationFlags,
     rate: &RateFlag,
     keep: Option<Duration>,
     has_log: bool,
@@ -429,14 +467,14 @@ fn build_schedule(
     if interval.as_secs() == 0 {
         return Err(Error("the interval must be at least a second".to_string()));
     }
-    let LocationFlags { url, key_file } = place.to_absolute()?;
-    let interval_seconds = interval.as_secs();
-    let keep_seconds = keep.map(|keep| keep.as_secs());
+
+    // The schedulers take the backups, and they have their own working directories.
+    let LocationFlags { url, key_file } = location.to_absolute()?;
     Ok(BackupSchedule {
         url,
         key_file,
-        interval_seconds,
-        keep_seconds,
+        interval_seconds: interval.as_secs(),
+        keep_seconds: keep.map(|keep| keep.as_secs()),
         bytes_per_second: rate.bytes_per_second(),
         set_ms: 0,
         has_log,

@@ -27,33 +27,35 @@ use crate::security::dialer;
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
-    place: LocationFlags,
-    /// The moment: a time in UTC such as 2026-12-25T22:30:00Z, or a timestamp; default: the newest
+    location: LocationFlags,
+    /// The point in time: a time in UTC such as 2026-12-25T22:30:00Z, or a timestamp; default: the newest
     #[arg(long, value_name = "TIME", value_parser = parse_restore_point, conflicts_with = "backup")]
     at: Option<RestorePoint>,
-    /// The number of a backup
+    /// Restore the backup with this number
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u64>,
     #[command(flatten)]
     selection: SelectionFlags,
     #[command(flatten)]
     destination: DestinationFlags,
-    /// Only this tenant of etcd's API
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["keyspace", "prefix", "start", "end", "into_keyspace", "into_prefix", "overwrite", "skip_corrupted"])]
+    /// Restore only this etcd tenant
+    #[arg(long, value_name = "NAME", conflicts_with_all = [
+        "keyspace", "prefix", "start", "end", "into_keyspace", "into_prefix", "overwrite", "skip_corrupted",
+    ])]
     etcd_tenant: Option<String>,
-    /// Give it this name
+    /// Restore the tenant under this name
     #[arg(long, value_name = "NAME", requires = "etcd_tenant", value_parser = parse_tenant_name)]
     into_etcd_tenant: Option<String>,
     /// Roll the tenant back: delete it once the backup is verified, and restore it with the same certificates
     #[arg(long, requires = "etcd_tenant")]
     replace: bool,
-    /// As of this revision; needs a continuous backup
+    /// Restore the tenant as of this revision; needs a continuous backup
     #[arg(long, requires = "etcd_tenant", conflicts_with_all = ["backup", "skip_log"])]
     revision: Option<i64>,
-    /// Leave out the keys of missing and corrupt files, and list their ranges
+    /// Skip the keys of missing and corrupted files, and list their ranges
     #[arg(long, aliases = ["skip-corrupt", "skip-damaged"])]
     skip_corrupted: bool,
-    /// Leave out the keys that a range deletion has made unknown at that moment, and list their ranges
+    /// Skip the keys whose values at that time are unknown because of a range deletion, and list their ranges
     #[arg(long)]
     skip_deleted: bool,
     /// Use only the backups, and not the log of a continuous backup
@@ -63,7 +65,10 @@ pub(crate) struct Arguments {
     #[arg(long, conflicts_with_all = ["follow", "etcd_tenant"])]
     with_settings: bool,
     /// Make this cluster a standby: apply the log as it grows, and refuse other clients until `backup promote`
-    #[arg(long, conflicts_with_all = ["at", "backup", "keyspace", "prefix", "start", "end", "into_keyspace", "into_prefix", "overwrite", "etcd_tenant", "skip_corrupted", "skip_deleted", "skip_log"])]
+    #[arg(long, conflicts_with_all = [
+        "at", "backup", "keyspace", "prefix", "start", "end", "into_keyspace", "into_prefix", "overwrite",
+        "etcd_tenant", "skip_corrupted", "skip_deleted", "skip_log",
+    ])]
     follow: bool,
     /// With --follow --restart: discard the standby's data even if the location lacks some of it
     #[arg(long, requires_all = ["follow", "restart"])]
@@ -72,17 +77,18 @@ pub(crate) struct Arguments {
 
 impl Arguments {
     fn request(&self) -> RestoreRequest {
-        let tenant = |name| TenantSelection {
+        let tenant = self.etcd_tenant.clone().map(|name| TenantSelection {
             name,
             new_name: self.into_etcd_tenant.clone(),
             revision: self.revision,
             replace: self.replace,
-        };
+        });
+
         RestoreRequest {
             at: self.at,
             backup: self.backup,
             destination: self.selection.to_destination(&self.destination),
-            tenant: self.etcd_tenant.clone().map(tenant),
+            tenant,
             skip_corrupted: self.skip_corrupted,
             skip_deleted: self.skip_deleted,
             skip_log: self.skip_log,
@@ -91,13 +97,16 @@ impl Arguments {
     }
 }
 
+/// Parses the value of `--at`: a cluster timestamp, or a time in UTC.
 fn parse_restore_point(text: &str) -> std::result::Result<RestorePoint, humantime::TimestampError> {
     if let Ok(ts) = text.parse() {
         return Ok(RestorePoint::Timestamp(ts));
     }
+
     let time = humantime::parse_rfc3339_weak(text)?;
     let wall_ms = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    // Later times do not fit into a timestamp, and no backup has them.
+
+    // Clamp times that do not fit into a timestamp. No backup is that recent.
     let wall_ms = u64::try_from(wall_ms).unwrap_or(u64::MAX).min(Ts::MAX.physical_ms());
     Ok(RestorePoint::Time(ts_before(wall_ms, Duration::ZERO)))
 }
@@ -109,7 +118,7 @@ pub(super) async fn run(
 ) -> Result<CommandOutput> {
     let bytes_per_second = arguments.selection.bytes_per_second();
     if arguments.follow {
-        let LocationFlags { url, key_file } = arguments.place.to_absolute()?;
+        let LocationFlags { url, key_file } = arguments.location.to_absolute()?;
         let options = FollowOptions {
             url,
             key_file,
@@ -120,48 +129,53 @@ pub(super) async fn run(
         return standby::follow(&cluster, &options, bytes_per_second, is_json).await;
     }
 
-    let repository = arguments.place.open()?;
+    let repository = arguments.location.open()?;
     let cluster = AdminClient::connect(schedulers, dialer()).await?;
     let workers = cluster.workers(&repository).await?;
-    let began = SystemClock.monotonic();
-    let written = with_progress(is_json, async |meter| {
+
+    let started_at = SystemClock.monotonic();
+    let mut report = with_progress(is_json, async |meter| {
         let meter = meter.with_rate_limit(cluster.client.runtime(), bytes_per_second);
         restore(&cluster, &repository, &workers, &arguments.request(), &meter).await
-    });
-    let mut restored = written.await?;
-    let seconds = (SystemClock.monotonic() - began).as_secs_f64();
+    })
+    .await?;
+    let seconds = (SystemClock.monotonic() - started_at).as_secs_f64();
 
-    for name in restored.renumbered_tenants.iter().filter(|_| dialer().is_tls()) {
-        restored
-            .notes
-            .push(format!("The clients of {name} need a new certificate, from `ctl etcd cert`."));
+    if dialer().is_tls() {
+        for name in &report.renumbered_tenants {
+            let note =
+                format!("The clients of {name} need a new certificate, from `ctl etcd cert`.");
+            report.notes.push(note);
+        }
     }
+
     let mut text = match arguments.etcd_tenant {
-        Some(_) => format!("restored {} keys\n", restored.pairs),
-        None => describe_restore(&restored, seconds),
+        Some(_) => format!("restored {} keys\n", report.pairs),
+        None => describe_restore(&report, seconds),
     };
-    text.extend(restored.skipped.iter().map(|keys| format!("LEFT OUT: {keys}\n")));
-    text.extend(restored.notes.iter().map(|note| format!("{note}\n")));
+    text.extend(report.skipped.iter().map(|keys| format!("LEFT OUT: {keys}\n")));
+    text.extend(report.notes.iter().map(|note| format!("{note}\n")));
 
     let json = json!({
-        "pairs": restored.pairs,
-        "ts": restored.ts,
-        "backup": restored.backup,
-        "raw_backup": restored.raw_backup,
+        "pairs": report.pairs,
+        "ts": report.ts,
+        "backup": report.backup,
+        "raw_backup": report.raw_backup,
         "seconds": seconds,
-        "changes": restored.changes.unwrap_or(0),
-        "left_out": restored.skipped,
-        "notes": restored.notes,
+        "changes": report.changes.unwrap_or(0),
+        "left_out": report.skipped,
+        "notes": report.notes,
     });
     Ok(with_job_stats(CommandOutput { text, json }, &workers))
 }
 
-/// Says which moment each kind of key has.
-fn describe_restore(restored: &RestoreReport, seconds: f64) -> String {
-    let RestoreReport { pairs, ts, backup_ts, raw_backup, .. } = *restored;
+/// Describes the points in time to which transactional and raw keys were restored, which may differ.
+fn describe_restore(report: &RestoreReport, seconds: f64) -> String {
+    let RestoreReport { pairs, ts, backup_ts, raw_backup, .. } = *report;
     let first_line =
         format!("restored {pairs} keys as of {} in {seconds:.1} s\n", format_ts(backup_ts));
-    let second_line = match (restored.changes, restored.raw_ts) {
+
+    let second_line = match (report.changes, report.raw_ts) {
         (Some(changes), Some(raw_ts)) => {
             format!(
                 "{changes} changes from the log bring them to {}, and raw keys to {}.\n",
@@ -197,7 +211,7 @@ mod tests {
         }
         assert!(
             parse_restore_point("2026-12-25T22:30:00+01:00").is_err(),
-            "it must not be taken for UTC"
+            "a time with an offset must not be read as UTC"
         );
     }
 }

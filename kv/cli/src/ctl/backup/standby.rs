@@ -15,16 +15,17 @@ use crate::error::Result;
 
 #[derive(Debug, Args)]
 pub(crate) struct PromoteArguments {
-    /// The key of the backups; default: the file that `restore --follow` has named
+    /// The encryption key of the backups; default: the file that was given to `restore --follow`
     #[arg(long, value_name = "FILE", env = "SKERRY_BACKUP_KEY_FILE")]
     key_file: Option<PathBuf>,
-    /// Open it at its last complete step, if the rest of the log cannot be read
+    /// Promote the standby as of its last complete step, if the rest of the log cannot be read
     #[arg(long)]
     as_is: bool,
-    /// Even if the other cluster is running, which then becomes read-only; with --as-is, even without a complete copy
+    /// Promote even if the other cluster is running, which then becomes read-only; with --as-is, even if the copy is
+    /// incomplete
     #[arg(long)]
     force: bool,
-    /// Open it as an independent copy, as for a drill, and leave the other cluster running
+    /// Promote the standby as an independent copy, for example in a drill, and leave the other cluster running
     #[arg(long)]
     detach: bool,
     /// Also apply the settings that were changed with `ctl config set` in the other cluster
@@ -32,27 +33,30 @@ pub(crate) struct PromoteArguments {
     with_settings: bool,
 }
 
+/// Makes the cluster a standby, and applies the log to it until another command takes over.
 pub(super) async fn follow(
     cluster: &AdminClient,
     options: &FollowOptions,
     bytes_per_second: u64,
     is_json: bool,
 ) -> Result<CommandOutput> {
-    let notify = |notice: FollowEvent<'_>| match notice {
+    let print_event = |event: FollowEvent<'_>| match event {
         FollowEvent::Following => eprintln!(
             "This cluster is a standby of {}. `skerry ctl backup promote` opens it.",
             options.url
         ),
         FollowEvent::Retrying(error) => eprintln!("trying again: {error}"),
     };
-    let followed = with_progress(is_json, async |meter| {
+
+    with_progress(is_json, async |meter| {
         let meter = meter.with_rate_limit(cluster.client.runtime(), bytes_per_second);
-        standby::follow(cluster, &open_location, options, &meter, &notify).await
-    });
-    followed.await?;
+        standby::follow(cluster, &open_location, options, &meter, &print_event).await
+    })
+    .await?;
     Ok(output_from_json("another command has taken over the standby".into()))
 }
 
+/// Opens the standby to clients, and reports what the operator still has to do.
 pub(super) async fn promote(
     cluster: &AdminClient,
     arguments: PromoteArguments,
@@ -60,33 +64,33 @@ pub(super) async fn promote(
 ) -> Result<CommandOutput> {
     let PromoteArguments { key_file, as_is, force, detach, with_settings } = arguments;
     let options = PromoteOptions { key_file, as_is, force, detach, with_settings };
-    let promoted = with_progress(is_json, async |meter| {
+    let report = with_progress(is_json, async |meter| {
         standby::promote(cluster, &open_location, &options, &meter).await
     })
     .await?;
 
-    let mut text = match promoted.checkpoint {
+    let mut text = match report.checkpoint {
         Some(ts) => format!("promoted, with all changes up to {}\n", format_ts(ts)),
         None => "promoted, with only a part of its data\n".to_string(),
     };
-    for name in &promoted.closed_tenants {
+    for name in &report.closed_tenants {
         text += &format!("The etcd tenant {name} was not yet copied, and stays closed.\n");
     }
-    for note in &promoted.notes {
+    for note in &report.notes {
         text += &format!("{note}\n");
     }
-    if !promoted.has_closed_location && !detach {
+    if !report.has_closed_location && !detach {
         text += "WARNING: the promotion could not be recorded in the location, so the other cluster will not learn of \
                  it. Make sure that it stays stopped.\n";
     }
     text += "This cluster makes no backups yet. Give it a new location with `skerry ctl backup every`.\n";
 
     let json = json!({
-        "ts": promoted.ts,
-        "segment": promoted.segment,
-        "closed_etcd_tenants": promoted.closed_tenants,
-        "closed_location": promoted.has_closed_location,
-        "notes": promoted.notes,
+        "ts": report.ts,
+        "segment": report.segment,
+        "closed_etcd_tenants": report.closed_tenants,
+        "closed_location": report.has_closed_location,
+        "notes": report.notes,
     });
     Ok(CommandOutput { text, json })
 }

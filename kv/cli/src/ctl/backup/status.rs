@@ -1,4 +1,4 @@
-//! `skerry ctl backup status`: the schedule, its recovery point, a standby's lag, and whatever is wrong with them.
+//! `skerry ctl backup status`: shows the backup schedule, the recovery point or a standby's lag, and any problems.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ pub(super) async fn status(cluster: &dyn Admin) -> Result<CommandOutput> {
         text += &format!("{label}: {}. {}\n", finding.title, finding.advice);
     }
     for restore in state.restores.values().filter(|restore| !restore.is_running(now_ms)) {
-        text += &format!("The {} was interrupted; --resume goes on with it.\n", restore.describe());
+        text += &format!("The {} was interrupted; --resume continues it.\n", restore.describe());
     }
 
     let mut json = json!({
@@ -55,16 +55,21 @@ pub(super) async fn status(cluster: &dyn Admin) -> Result<CommandOutput> {
     Ok(CommandOutput { text, json })
 }
 
+/// Formats the schedule and its progress as a table. Fields without a value are omitted.
 fn format_schedule(state: &BackupState, schedule: &BackupSchedule, now_ms: u64) -> String {
-    let length = |seconds| format_duration(Duration::from_secs(seconds)).to_string();
-    let last = state.status.as_ref().and_then(|status| status.last_backup);
+    let format_seconds = |seconds| format_duration(Duration::from_secs(seconds)).to_string();
+    let last_backup = state.status.as_ref().and_then(|status| status.last_backup);
     let due_ms = schedule.due_ms(state.status.as_ref(), now_ms);
-    let rows = [
+
+    let fields = [
         ("to", Some(schedule.url.clone())),
         ("key file", schedule.key_file.as_ref().map(|file| file.display().to_string())),
-        ("every", Some(length(schedule.interval_seconds))),
-        ("kept for", Some(schedule.keep_seconds.map_or("ever".to_string(), length))),
-        ("last", last.map(|(number, ts)| format!("backup {number}, taken {}", format_ts(ts)))),
+        ("every", Some(format_seconds(schedule.interval_seconds))),
+        ("kept for", Some(schedule.keep_seconds.map_or("ever".to_string(), format_seconds))),
+        (
+            "last",
+            last_backup.map(|(number, ts)| format!("backup {number}, taken {}", format_ts(ts))),
+        ),
         ("log", state.log.as_ref().map(|log| format_progress(log, now_ms))),
         (
             "recovery point",
@@ -72,25 +77,30 @@ fn format_schedule(state: &BackupState, schedule: &BackupSchedule, now_ms: u64) 
         ),
         ("next", Some(if due_ms <= now_ms { "now".into() } else { format_rfc3339(due_ms) })),
     ];
-    let rows: Vec<_> =
-        rows.into_iter().filter_map(|(name, value)| Some(vec![name.to_string(), value?])).collect();
+
+    let rows: Vec<_> = fields
+        .into_iter()
+        .filter_map(|(name, value)| Some(vec![name.to_string(), value?]))
+        .collect();
     table(&rows)
 }
 
+/// Formats the newest point in time that can be restored. Returns `None` if there is none.
 fn format_recovery_point(window: &RecoveryWindow, now_ms: u64) -> Option<String> {
     let seconds = now_ms.saturating_sub(window.checked_ms) / 1_000;
     Some(format!("{}, checked {seconds} s ago", format_rfc3339(window.recovery_point?.time_ms)))
 }
 
-/// Says how far a log or a standby has come.
+/// Formats the position and the lag of a backup log, or of the standby that applies it.
 fn format_progress(log: &LogStatus, now_ms: u64) -> String {
     let error = log.error.as_ref().map_or(String::new(), |error| format!("; FAILED: {error}"));
     if log.ts == 0 {
         return format!("has no segment yet{error}");
     }
-    let lag = log.lag(now_ms).as_secs();
+
+    let lag_seconds = log.lag(now_ms).as_secs();
     format!(
-        "up to {}, {lag} s behind, segment {}{error}",
+        "up to {}, {lag_seconds} s behind, segment {}{error}",
         format_rfc3339(log.reached_ms),
         log.segment
     )
