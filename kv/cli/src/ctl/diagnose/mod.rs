@@ -1,14 +1,14 @@
-//! `skerry ctl diagnose`: one archive for a bug report.
+//! `skerry ctl diagnose`: collects the state of a cluster into one archive for a bug report.
 //!
-//! 1. The given schedulers name all processes, each from its own rows, so that no leader is needed.
-//! 2. Each process is asked for its version, configuration, log and metrics, and the leader for the cluster's state.
-//! 3. Everything but the metrics, whose labels hold no data of users, goes through [`redact`].
-//! 4. A part that cannot be had is listed in `missing.txt`, with the reason.
+//! 1. Each scheduler on the command line lists all processes from its local state, so that no leader is needed.
+//! 2. The version, configuration, log and metrics of each process are fetched, and the cluster's state from the leader.
+//! 3. Everything goes through [`redact`], except the metrics, whose labels contain no user data.
+//! 4. Files that could not be fetched are listed in `missing.txt`, with the reason.
 //!
 //! **Invariant.** The archive has no key, value or secret, whatever `log.redact` is. Checked by
 //! `an_archive_for_a_bug_report_has_no_canary`.
 //!
-//! What it does not do: it reads no files, so it has nothing of a process that has ended.
+//! What it does not do: it reads no files, so it collects nothing from a process that has exited.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -21,6 +21,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use skerry_base::time::{Clock, SystemClock};
 use skerry_scheduler::api::paths::{self, PREFIX};
+use skerry_scheduler::api::responses::StoreList;
 use skerry_server::config::address::normalize_address;
 use skerry_server::server::diagnostics::{Diagnostics, version};
 
@@ -28,14 +29,13 @@ use self::redact::{Sensitivity, redact};
 use super::output::CommandOutput;
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, decode_json, get_ok_body, member_address};
-use skerry_scheduler::api::responses::StoreList;
 
 mod redact;
 
-/// How long each request may take. They run side by side.
+/// The timeout of each request. Requests run concurrently.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The files of the folder `cluster`, and their paths.
+/// The files in the archive's `cluster` directory: the name of each, and the prefix and path of its API endpoint.
 const CLUSTER_FILES: [(&str, &str, &str); 15] = [
     ("health", PREFIX, paths::VERDICT),
     ("events", PREFIX, paths::EVENTS),
@@ -53,21 +53,21 @@ const CLUSTER_FILES: [(&str, &str, &str); 15] = [
     ("overview", "", paths::WEB_UI_OVERVIEW),
     ("activity", "", paths::WEB_UI_ACTIVITY),
 ];
-/// Those that have sentences, which may quote keys.
+/// The cluster files that contain free-form messages, which may quote keys.
 const FILES_WITH_MESSAGES: [&str; 4] = ["health", "gc", "overview", "events"];
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// The archive, which must not exist; default: skerry-diagnose-TIME.tar.gz
+    /// The archive to create, which must not exist; default: skerry-diagnose-TIME.tar.gz
     file: Option<PathBuf>,
-    /// The status ports of stores, for when no scheduler can name them
+    /// The status addresses of stores, in case no scheduler can list them
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,...")]
     status_addr: Vec<String>,
 }
 
 pub(super) async fn run(
     arguments: Arguments,
-    given: &[String],
+    schedulers: &[String],
     http: &HttpClient,
 ) -> Result<CommandOutput> {
     let now = Duration::from_millis(SystemClock.wall_ms());
@@ -75,63 +75,79 @@ pub(super) async fn run(
     let name = format!("skerry-diagnose-{}", time.replace([':', '-'], ""));
     let path = arguments.file.unwrap_or_else(|| format!("{name}.tar.gz").into());
 
-    let cluster = CLUSTER_FILES.map(async |(name, prefix, path)| {
+    let cluster_requests = CLUSTER_FILES.map(async |(name, prefix, path)| {
         (name, with_timeout(http.get_unprefixed::<Value>(&format!("{prefix}{path}"))).await)
     });
-    let (cluster, processes) =
-        tokio::join!(join_all(cluster), fetch_processes(given, &arguments.status_addr, http));
+    let (cluster, processes) = tokio::join!(
+        join_all(cluster_requests),
+        fetch_processes(schedulers, &arguments.status_addr, http)
+    );
     let cluster: BTreeMap<_, _> = cluster.into_iter().collect();
-    let texts = text_sensitivity(&cluster, &processes);
+
+    let sensitivity = text_sensitivity(&cluster, &processes);
     let mut archive = Archive::default();
     for process in processes {
-        archive.add_process(process, texts);
+        archive.add_process(process, sensitivity);
     }
     for (name, json) in cluster {
-        let texts = if FILES_WITH_MESSAGES.contains(&name) { texts } else { Sensitivity::Harmless };
-        archive.add_json(format!("cluster/{name}.json"), json, texts);
+        let sensitivity =
+            if FILES_WITH_MESSAGES.contains(&name) { sensitivity } else { Sensitivity::Harmless };
+        archive.add_json(format!("cluster/{name}.json"), json, sensitivity);
     }
+
     let missing = archive.missing();
     if archive.files.is_empty() {
-        let first = missing.first().map_or("", String::as_str);
+        let first_missing = missing.first().map_or("", String::as_str);
         return Err(Error(format!(
-            "no process responds ({first}); name stores with --status-addr"
+            "no process responds ({first_missing}); name stores with --status-addr"
         )));
     }
     archive.add_json("ctl-version.json".into(), Ok(version()), Sensitivity::Harmless);
-    archive.add("missing.txt".into(), Ok(missing.iter().map(|it| format!("{it}\n")).collect()));
-    let written = File::create_new(&path).and_then(|file| archive.write(file, &name, now));
-    written.map_err(|error| Error(format!("cannot write {}: {error}", path.display())))?;
+    archive.add("missing.txt".into(), Ok(missing.iter().map(|line| format!("{line}\n")).collect()));
+
+    File::create_new(&path)
+        .and_then(|file| archive.write(file, &name, now))
+        .map_err(|error| Error(format!("cannot write {}: {error}", path.display())))?;
 
     let file = path.display().to_string();
     let count = archive.files.len();
     let mut text = format!("wrote {file}: {count} files, without keys, values or secrets\n");
     text.extend(missing.iter().map(|line| format!("missing: {line}\n")));
-    if texts == Sensitivity::Unredacted {
+    if sensitivity == Sensitivity::Unredacted {
         text += "Messages are left out: a process has log.redact = false, or the leader could not be asked.\n";
     }
     Ok(CommandOutput { text, json: json!({ "file": file, "files": count, "missing": missing }) })
 }
 
-/// Decides for the whole archive, because the errors of one process appear in the texts of others.
+/// Decides whether messages may contain unmarked keys. One decision covers the whole archive, because the errors of one
+/// process appear in the messages of others.
 fn text_sensitivity(
     cluster: &BTreeMap<&str, Result<Value>>,
     processes: &[ProcessReport],
 ) -> Sensitivity {
-    // The scheduler also knows of stores that cannot be asked.
-    let mut stores =
-        cluster["store-settings"].iter().filter_map(|it| it["stores"].as_array()).flatten();
-    if stores.any(|store| store["file"]["log.redact"] == "false") {
+    // The scheduler also has the settings of stores that are unreachable now.
+    if let Ok(settings) = &cluster["store-settings"]
+        && let Some(stores) = settings["stores"].as_array()
+        && stores.iter().any(|store| store["file"]["log.redact"] == "false")
+    {
         return Sensitivity::Unredacted;
     }
-    let leader = &cluster["leader"];
-    let known =
-        || processes.iter().filter_map(|it| Some((&it.address, it.diagnostics.as_ref().ok()?)));
-    let urls = leader
-        .as_ref()
-        .ok()
-        .and_then(|it| decode_json::<Vec<String>>(it["client_urls"].clone()).ok());
-    let knows_leader = urls.is_none_or(|urls| known().any(|(at, _)| *at == member_address(&urls)));
-    if knows_leader && known().all(|(_, it)| it.redacts) {
+
+    // The cluster files come from the leader, so we must know whether it redacts.
+    if let Ok(leader) = &cluster["leader"]
+        && let Ok(urls) = decode_json::<Vec<String>>(leader["client_urls"].clone())
+    {
+        let leader_address = member_address(&urls);
+        let has_leader_diagnostics = processes
+            .iter()
+            .any(|process| process.address == leader_address && process.diagnostics.is_ok());
+        if !has_leader_diagnostics {
+            return Sensitivity::Unredacted;
+        }
+    }
+
+    let mut all_diagnostics = processes.iter().flat_map(|process| &process.diagnostics);
+    if all_diagnostics.all(|diagnostics| diagnostics.redacts) {
         Sensitivity::Redacted
     } else {
         Sensitivity::Unredacted
@@ -141,25 +157,29 @@ fn text_sensitivity(
 async fn with_timeout<T, E: Into<Error>>(
     request: impl Future<Output = std::result::Result<T, E>>,
 ) -> Result<T> {
-    let late = |_| Error(format!("no response in {} s", TIMEOUT.as_secs()));
-    tokio::time::timeout(TIMEOUT, request).await.map_err(late)?.map_err(Into::into)
+    match tokio::time::timeout(TIMEOUT, request).await {
+        Ok(result) => result.map_err(Into::into),
+        Err(_) => Err(Error(format!("no response in {} s", TIMEOUT.as_secs()))),
+    }
 }
 
+/// The responses of one scheduler or store.
 struct ProcessReport {
     address: String,
     diagnostics: Result<Diagnostics>,
     metrics: Result<String>,
-    /// `None` for a scheduler.
+    /// A store's `/status` document. `None` for a scheduler.
     status: Option<Result<Value>>,
 }
 
 impl ProcessReport {
     async fn fetch(address: String, is_store: bool) -> ProcessReport {
-        let text = async |path| with_timeout(get_ok_body(&address, path)).await;
-        let json = async |path| Result::<Value>::Ok(text(path).await?.parse()?);
-        let status = async { if is_store { Some(json("/status").await) } else { None } };
+        let get_text = async |path| with_timeout(get_ok_body(&address, path)).await;
+        let get_json = async |path| Result::<Value>::Ok(get_text(path).await?.parse()?);
+
+        let status = async { if is_store { Some(get_json("/status").await) } else { None } };
         let (diagnostics, metrics, status) =
-            tokio::join!(json(paths::DIAGNOSTICS), text("/metrics"), status);
+            tokio::join!(get_json(paths::DIAGNOSTICS), get_text("/metrics"), status);
         ProcessReport {
             address,
             diagnostics: diagnostics.and_then(|json| Ok(decode_json(json)?)),
@@ -169,90 +189,111 @@ impl ProcessReport {
     }
 }
 
+/// Fetches the reports of the given schedulers, and then those of the given stores and of every process that the
+/// schedulers list.
 async fn fetch_processes(
     schedulers: &[String],
     stores: &[String],
     http: &HttpClient,
 ) -> Vec<ProcessReport> {
-    let asked =
-        join_all(schedulers.iter().map(|it| ProcessReport::fetch(normalize_address(it), false)));
-    // For a scheduler that refuses `/diagnostics` to this certificate, or is too old to have it.
-    let listed = with_timeout(http.get::<StoreList>(paths::STORES));
-    let (mut all, listed) = tokio::join!(asked, listed);
-    let mut others: BTreeSet<_> = stores.iter().map(|it| (normalize_address(it), true)).collect();
-    others.extend(
-        listed.unwrap_or_default().stores.into_iter().map(|it| (it.store.status_address, true)),
+    let scheduler_reports = join_all(
+        schedulers.iter().map(|address| ProcessReport::fetch(normalize_address(address), false)),
     );
-    for found in all.iter().flat_map(|it| &it.diagnostics) {
-        others.extend(found.schedulers.iter().map(|it| (it.clone(), false)));
-        others.extend(found.stores.iter().map(|it| (it.clone(), true)));
+    // The store list is a fallback for schedulers that deny `/diagnostics` to this certificate, or predate it.
+    let store_list = with_timeout(http.get::<StoreList>(paths::STORES));
+    let (mut reports, store_list) = tokio::join!(scheduler_reports, store_list);
+
+    // Each entry is the address of a process, and whether it is a store.
+    let mut remaining: BTreeSet<_> =
+        stores.iter().map(|address| (normalize_address(address), true)).collect();
+    for info in store_list.unwrap_or_default().stores {
+        remaining.insert((info.store.status_address, true));
     }
-    others.retain(|(address, _)| all.iter().all(|it| it.address != *address));
-    all.extend(
-        join_all(others.into_iter().map(|(at, is_store)| ProcessReport::fetch(at, is_store))).await,
-    );
-    all
+    for diagnostics in reports.iter().flat_map(|report| &report.diagnostics) {
+        remaining.extend(diagnostics.schedulers.iter().map(|address| (address.clone(), false)));
+        remaining.extend(diagnostics.stores.iter().map(|address| (address.clone(), true)));
+    }
+    remaining.retain(|(address, _)| reports.iter().all(|report| report.address != *address));
+
+    let requests =
+        remaining.into_iter().map(|(address, is_store)| ProcessReport::fetch(address, is_store));
+    reports.extend(join_all(requests).await);
+    reports
 }
 
+/// The archive, in memory until it is written.
 #[derive(Default)]
 struct Archive {
+    /// The content of each file, by path.
     files: BTreeMap<String, String>,
-    /// The names of missing files, by their folder and the reason.
+    /// The names of the files that could not be fetched, grouped by directory and reason.
     missing: BTreeMap<(String, String), Vec<String>>,
 }
 
 impl Archive {
+    /// Adds a file without redacting it, or records why it is missing.
     fn add(&mut self, path: String, content: Result<String>) {
         match content {
-            Ok(content) => drop(self.files.insert(path, content)),
+            Ok(content) => {
+                self.files.insert(path, content);
+            }
             Err(Error(reason)) => {
-                let (folder, name) = path.split_once('/').unwrap_or(("", &path));
-                self.missing.entry((folder.into(), reason)).or_default().push(name.into());
+                let (directory, name) = path.split_once('/').unwrap_or(("", &path));
+                self.missing.entry((directory.into(), reason)).or_default().push(name.into());
             }
         }
     }
 
-    fn add_json(&mut self, path: String, json: Result<Value>, texts: Sensitivity) {
-        self.add(path, json.map(|json| format!("{:#}\n", redact(json, texts))));
+    fn add_json(&mut self, path: String, json: Result<Value>, sensitivity: Sensitivity) {
+        self.add(path, json.map(|json| format!("{:#}\n", redact(json, sensitivity))));
     }
 
-    fn add_process(&mut self, process: ProcessReport, texts: Sensitivity) {
+    fn add_process(&mut self, process: ProcessReport, sensitivity: Sensitivity) {
         let ProcessReport { address, diagnostics, metrics, status } = process;
         let kind = if status.is_some() { "store" } else { "scheduler" };
-        let address = address.replace(|it: char| !it.is_ascii_alphanumeric() && it != '.', "-");
+        let address = address.replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-");
         let path = |name| format!("{kind}-{address}/{name}");
+
         self.add(path("metrics.txt"), metrics);
-        for it in status {
-            self.add_json(path("status.json"), it, Sensitivity::Harmless);
+        if let Some(status) = status {
+            self.add_json(path("status.json"), status, Sensitivity::Harmless);
         }
-        let log = diagnostics.map(|Diagnostics { version, config, log, .. }| {
-            self.add_json(path("version.json"), Ok(version), Sensitivity::Harmless);
-            self.add_json(path("config.json"), Ok(config), Sensitivity::Harmless);
-            log.into_iter().map(|line| format!("{}\n", redact(line, texts))).collect()
-        });
-        self.add(path("log.jsonl"), log);
+
+        match diagnostics {
+            Ok(Diagnostics { version, config, log, .. }) => {
+                self.add_json(path("version.json"), Ok(version), Sensitivity::Harmless);
+                self.add_json(path("config.json"), Ok(config), Sensitivity::Harmless);
+                let lines = log.into_iter().map(|line| format!("{}\n", redact(line, sensitivity)));
+                self.add(path("log.jsonl"), Ok(lines.collect()));
+            }
+            Err(error) => self.add(path("log.jsonl"), Err(error)),
+        }
     }
 
+    /// Returns the lines of `missing.txt`. A line names individual files only if their directory has other files.
     fn missing(&self) -> Vec<String> {
-        let lines = self.missing.iter().map(|((folder, reason), names)| {
-            if self.files.keys().any(|path| path.starts_with(&format!("{folder}/"))) {
-                format!("{folder} ({}): {reason}", names.join(", "))
+        let lines = self.missing.iter().map(|((directory, reason), names)| {
+            if self.files.keys().any(|path| path.starts_with(&format!("{directory}/"))) {
+                format!("{directory} ({}): {reason}", names.join(", "))
             } else {
-                format!("{folder}: {reason}")
+                format!("{directory}: {reason}")
             }
         });
         lines.collect()
     }
 
-    fn write(&self, file: File, folder: &str, time: Duration) -> std::io::Result<()> {
+    /// Writes the files as a gzipped tar archive, under `directory` and with `time` as their modification time.
+    fn write(&self, file: File, directory: &str, time: Duration) -> std::io::Result<()> {
         let mut archive = tar::Builder::new(GzEncoder::new(file, flate2::Compression::default()));
         for (path, content) in &self.files {
             let mut header = tar::Header::new_gnu();
             header.set_size(content.len() as u64);
             header.set_mode(0o644);
             header.set_mtime(time.as_secs());
-            archive.append_data(&mut header, format!("{folder}/{path}"), content.as_bytes())?;
+            archive.append_data(&mut header, format!("{directory}/{path}"), content.as_bytes())?;
         }
-        archive.into_inner()?.finish().map(drop)
+
+        archive.into_inner()?.finish()?;
+        Ok(())
     }
 }
