@@ -1,4 +1,5 @@
-//! The flags of `skerry ctl etcd` for automatic compaction. They have etcd's names, so they must not differ in meaning.
+//! The flags of `skerry ctl etcd` for automatic compaction. They are named like etcd's flags, so they must mean the
+//! same.
 
 use clap::{Args, ValueEnum};
 use skerry_scheduler::cluster::etcd_tenants::EtcdSettings;
@@ -10,10 +11,10 @@ const HOUR_MS: u64 = 3_600_000;
 
 #[derive(Debug, Args)]
 pub(super) struct Flags {
-    /// Keep only the history of this time, such as 1h; 0, the default, keeps all
+    /// How much history to keep, such as 1h; 0, the default, keeps all
     #[arg(long = "auto-compaction-retention", value_name = "TIME|NUMBER", value_parser = parse_retention)]
     retention: Option<Retention>,
-    /// What a retention without a unit counts: hours (periodic) or revisions
+    /// The unit of a retention that is a plain number: hours (periodic) or revisions
     #[arg(long = "auto-compaction-mode", requires = "retention")]
     mode: Option<Mode>,
 }
@@ -24,8 +25,10 @@ enum Mode {
     Revision,
 }
 
+/// The value of `--auto-compaction-retention`.
 #[derive(Clone, Copy, Debug)]
 enum Retention {
+    /// A number without a unit: hours or revisions, depending on the mode.
     Number(u64),
     Milliseconds(u64),
 }
@@ -38,6 +41,7 @@ fn parse_retention(text: &str) -> std::result::Result<Retention, humantime::Dura
 }
 
 impl Flags {
+    /// Returns settings in which only the retention is set. Fails if the flags are ambiguous or contradict each other.
     pub(super) fn settings(&self) -> Result<EtcdSettings> {
         let mut settings = EtcdSettings::default();
         let Some(retention) = self.retention else { return Ok(settings) };

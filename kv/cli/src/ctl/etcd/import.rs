@@ -1,5 +1,5 @@
-//! `skerry ctl etcd import`: copies a running etcd through its API. The keys are those of one revision. Leases have no
-//! history, and are read just after it.
+//! `skerry ctl etcd import`: copies a running etcd into a new tenant, through etcd's API. All keys are read at one
+//! revision. Leases have no history, so they are read just after that revision is chosen.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -8,6 +8,7 @@ use clap::Args;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use serde_json::json;
+use skerry_admin::etcd::{EtcdAdmin, is_etcd_error, with_retries, with_timeout};
 use skerry_backup::ProgressMeter;
 use skerry_client_core::grpc::{describe_status, endpoint};
 use skerry_net::{Dialer, DialerExt as _};
@@ -29,27 +30,31 @@ use tonic::{Code, Request, Status};
 use crate::ctl::output::CommandOutput;
 use crate::ctl::progress_display::with_progress;
 use crate::error::{Error, Result};
-use skerry_admin::etcd::{EtcdAdmin, is_etcd_error, with_retries, with_timeout};
 
-/// etcd limits a page only by its keys. Their number follows the size of the page before.
+/// The key limit of the first page. etcd cannot limit a page by bytes, so the limit of each later page is doubled or
+/// halved, depending on the size of the previous one.
 const INITIAL_PAGE_KEYS: i64 = 8;
 const PAGE_KEYS_MAX: i64 = 2_048;
+/// The target size of a page.
 const PAGE_BYTES: usize = 4 << 20;
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// How many leases are read concurrently.
 const LEASE_CONCURRENCY: usize = 32;
+/// The lease id of a key that has no lease.
+const NO_LEASE: i64 = 0;
 
 #[derive(Debug, Args)]
 #[group(skip)]
 pub(crate) struct Arguments {
-    /// One member of the etcd, such as https://10.0.0.1:2379
+    /// The URL of one member of the source etcd, such as https://10.0.0.1:2379
     source: String,
-    /// For TLS: the authority of the source, as for etcdctl
+    /// The CA certificate of a source that uses TLS, as for etcdctl
     #[arg(long, value_name = "FILE")]
     cacert: Option<PathBuf>,
     /// A client certificate for the source
     #[arg(long, value_name = "FILE", requires = "key")]
     cert: Option<PathBuf>,
-    /// Its key
+    /// The private key of the client certificate
     #[arg(long, value_name = "FILE", requires_all = ["cacert", "cert"])]
     key: Option<PathBuf>,
     /// A user of the source that may read all keys
@@ -57,55 +62,65 @@ pub(crate) struct Arguments {
     user: Option<String>,
 }
 
+/// Creates the tenant and copies the source into it. Returns the tenant and a report of the import.
 pub(super) async fn run(
     admin: &EtcdAdmin,
-    new: NewEtcdTenant,
+    new_tenant: NewEtcdTenant,
     arguments: Arguments,
     is_json: bool,
 ) -> Result<(EtcdTenantInfo, CommandOutput)> {
     let source = Source::connect(arguments).await?;
-    let (revision, keys) = source.revision_and_key_count().await?;
+    let (revision, key_count) = source.revision_and_key_count().await?;
     let has_users = source.is_auth_enabled().await;
     let leases = source.leases().await.map_err(source_error)?;
     let lease_count = leases.len();
-    let mut missed = 0;
-    let fill = async |id| {
+
+    let mut missed_revisions = 0;
+    let load_keys = async |tenant_id| {
         with_progress(is_json, async |meter| {
-            meter.begin_stage("copying keys", keys as usize);
+            meter.begin_stage("copying keys", key_count as usize);
             source
-                .copy(revision, leases, &meter, async |load| Ok(admin.load(id, load).await?))
+                .copy(revision, leases, &meter, async |load| {
+                    Ok(admin.load(tenant_id, load).await?)
+                })
                 .await
         })
         .await?;
-        missed = source.revision_and_key_count().await?.0 - revision;
+
+        let (latest_revision, _) = source.revision_and_key_count().await?;
+        missed_revisions = latest_revision - revision;
         Ok::<_, Error>(())
     };
-    let tenant = admin.create_and_load(new, revision, fill).await?;
+    let tenant = admin.create_and_load(new_tenant, revision, load_keys).await?;
+
     let mut text =
-        format!("Imported {keys} keys and {lease_count} leases as of revision {revision}.\n");
-    text += &match missed {
-        0 => "The source was not written meanwhile.\n".to_string(),
-        _ => format!(
-            "WARNING: the source was written meanwhile. The copy lacks its last {missed} revisions.\n"
-        ),
-    };
+        format!("Imported {key_count} keys and {lease_count} leases as of revision {revision}.\n");
+    if missed_revisions == 0 {
+        text += "The source was not written meanwhile.\n";
+    } else {
+        text += &format!(
+            "WARNING: the source was written meanwhile. The copy lacks its last {missed_revisions} revisions.\n"
+        );
+    }
     if has_users {
         text += "WARNING: the source's users, roles and permissions were not copied. Every client of this tenant can \
                  read and write all of its keys.\n";
     }
+
     let json = json!({
-        "keys": keys,
+        "keys": key_count,
         "leases": lease_count,
         "source_revision": revision,
-        "missed_revisions": missed,
+        "missed_revisions": missed_revisions,
         "dropped_permissions": has_users,
     });
     Ok((tenant, CommandOutput { text, json }))
 }
 
+/// A connection to the etcd that is imported.
 struct Source {
     channel: Channel,
-    /// Has the user's token.
+    /// Sent with each request. Contains the authentication token if `--user` was given.
     metadata: MetadataMap,
 }
 
@@ -120,6 +135,7 @@ impl Source {
             _ => Dialer::default(),
         };
         let channel = dialer.connect_lazy(&endpoint(&normalize_address(&source))?);
+
         let mut metadata = MetadataMap::new();
         if let Some(user) = user {
             let (name, password) = user.split_once(':').unwrap_or((&user, ""));
@@ -128,8 +144,9 @@ impl Source {
                 with_timeout(AuthClient::new(channel.clone()).authenticate(request)).await;
             metadata.insert("token", response.map_err(source_error)?.into_inner().token.parse()?);
         }
+
+        // Test the connection without retries, so that a wrong address fails immediately.
         let source = Source { channel, metadata };
-        // Without retries, so that a wrong address fails at once.
         with_timeout(source.range(RangeRequest { limit: 1, ..all_keys_request() }))
             .await
             .map_err(source_error)?;
@@ -146,11 +163,13 @@ impl Source {
         Ok(client.range(self.request(request)).await?.into_inner())
     }
 
-    /// Whether the source has authentication enabled. A client that a certificate names has no token.
+    /// Returns whether the source has authentication enabled. A token proves that it has. Otherwise the source must be
+    /// queried, because a client that authenticates with a certificate has no token.
     async fn is_auth_enabled(&self) -> bool {
         if self.metadata.contains_key("token") {
             return true;
         }
+
         let mut client = AuthClient::new(self.channel.clone());
         match with_timeout(client.auth_status(AuthStatusRequest {})).await {
             Ok(response) => response.get_ref().enabled,
@@ -158,30 +177,39 @@ impl Source {
         }
     }
 
-    /// Returns the revision, and the number of keys.
+    /// Returns the source's current revision and its number of keys.
     async fn revision_and_key_count(&self) -> Result<(i64, i64)> {
         let count = || self.range(RangeRequest { count_only: true, ..all_keys_request() });
         let response = with_retries(count).await.map_err(source_error)?;
         Ok((response.header.unwrap_or_default().revision, response.count))
     }
 
+    /// Reads all leases, with their granted and remaining TTLs.
     async fn leases(&self) -> tonic::Result<Vec<Lease>> {
         let client =
             || LeaseClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        let list = async || client().lease_leases(self.request(LeaseLeasesRequest {})).await;
-        let read = async |id| {
+        let list_leases = async || client().lease_leases(self.request(LeaseLeasesRequest {})).await;
+        let read_lease = async |id| {
             let request = || self.request(LeaseTimeToLiveRequest { id, keys: false });
-            let found = with_retries(async || client().lease_time_to_live(request()).await)
+            let response = with_retries(async || client().lease_time_to_live(request()).await)
                 .await?
                 .into_inner();
-            // etcd rounds the remaining time down. A lease that has just ended has none.
-            let ttl_s = found.granted_ttl.max(1);
-            Ok(Lease { id, ttl_s, remaining_s: found.ttl.saturating_add(1).clamp(1, ttl_s) })
+
+            // etcd rounds the remaining time down, so add a second. A lease that has just expired has no TTL, and gets
+            // one second.
+            let ttl_s = response.granted_ttl.max(1);
+            Ok(Lease { id, ttl_s, remaining_s: response.ttl.saturating_add(1).clamp(1, ttl_s) })
         };
-        let listed = with_retries(list).await?.into_inner().leases;
-        stream::iter(listed).map(|it| read(it.id)).buffered(LEASE_CONCURRENCY).try_collect().await
+
+        let leases = with_retries(list_leases).await?.into_inner().leases;
+        stream::iter(leases)
+            .map(|lease| read_lease(lease.id))
+            .buffered(LEASE_CONCURRENCY)
+            .try_collect()
+            .await
     }
 
+    /// Reads all keys at `revision` page by page, and passes each page to `write`. The leases go with the first page.
     async fn copy(
         &self,
         revision: i64,
@@ -189,14 +217,16 @@ impl Source {
         meter: &ProgressMeter<'_>,
         write: impl AsyncFn(Load) -> Result<()>,
     ) -> Result<()> {
-        let mut known: BTreeSet<_> = leases.iter().map(|lease| lease.id).chain([0]).collect();
+        let mut known_lease_ids: BTreeSet<_> =
+            leases.iter().map(|lease| lease.id).chain([NO_LEASE]).collect();
         let mut request = RangeRequest { revision, limit: INITIAL_PAGE_KEYS, ..all_keys_request() };
+
         loop {
             let page = match with_retries(|| self.range(request.clone())).await {
-                // The page may be too large for either end.
-                Err(it)
+                // The page may exceed the message size limit of the source or of this client.
+                Err(status)
                     if request.limit > 1
-                        && matches!(it.code(), Code::OutOfRange | Code::ResourceExhausted) =>
+                        && matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted) =>
                 {
                     request.limit = 1;
                     continue;
@@ -204,20 +234,24 @@ impl Source {
                 page => page.map_err(source_error)?,
             };
             let bytes = page.encoded_len();
-            let next =
+            let next_key =
                 page.kvs.last().filter(|_| page.more).map(|kv| [&kv.key[..], b"\0"].concat());
+
             for kv in &page.kvs {
-                // Its lease has ended since the revision, and will do so here.
-                let ended = Lease { id: kv.lease, ttl_s: 1, remaining_s: 1 };
-                leases.extend(known.insert(kv.lease).then_some(ended));
+                // An unknown lease has ended since `revision`. Recreate it with a short TTL, so that it ends here too.
+                if known_lease_ids.insert(kv.lease) {
+                    leases.push(Lease { id: kv.lease, ttl_s: 1, remaining_s: 1 });
+                }
                 meter.step();
             }
             write(Load { leases: std::mem::take(&mut leases), kvs: page.kvs, ..Load::default() })
                 .await?;
             meter.consume(bytes as u64).await;
-            let Some(next) = next else { return Ok(()) };
+
+            let Some(next_key) = next_key else { return Ok(()) };
             let limit = if bytes < PAGE_BYTES { request.limit * 2 } else { request.limit / 2 };
-            (request.key, request.limit) = (next.into(), limit.clamp(1, PAGE_KEYS_MAX));
+            request.key = next_key.into();
+            request.limit = limit.clamp(1, PAGE_KEYS_MAX);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `skerry ctl etcd`: creates and manages the tenants of etcd's API, and prints what their clients need.
+//! `skerry ctl etcd`: creates and manages etcd tenants, and prints how their clients connect.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use humantime::{format_duration, parse_duration};
 use serde_json::json;
+use skerry_admin::etcd::EtcdAdmin;
 use skerry_base::config::ByteSize;
 use skerry_base::size::format_size;
 use skerry_client_core::grpc::SchedulerClient;
@@ -25,10 +26,8 @@ use crate::cert::DEFAULT_VALIDITY_DAYS;
 use crate::duration_flags::parse_validity_days;
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, decode_json, http_client};
-use crate::output::text::parse_tenant_name;
-use crate::output::text::table;
+use crate::output::text::{parse_tenant_name, table};
 use crate::security::dialer;
-use skerry_admin::etcd::EtcdAdmin;
 
 mod clients;
 mod compaction;
@@ -36,34 +35,34 @@ mod import;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Create a tenant, which its clients take for an etcd cluster, and print how to reach it
+    /// Create a tenant, which looks like an etcd cluster to its clients, and print how to connect
     Create(TenantFlags),
     /// List the tenants, with their sizes and settings
     List,
-    /// Print again how to reach a tenant
+    /// Show a tenant and how to connect to it
     Show(TenantName),
-    /// Limit what a tenant stores, history included; beyond that it can still read, delete and compact
+    /// Set a tenant's storage quota, history included; over the quota it can still read, delete and compact
     Quota {
         #[command(flatten)]
         tenant: TenantName,
-        /// At most 32GiB
+        /// The quota, at most 32GiB
         size: ByteSize,
     },
     /// Change a tenant's settings
     Set(TenantFlags),
-    /// Renew the certificate of a tenant's clients, or issue a further one
+    /// Renew the certificate of a tenant's clients, or issue an additional one
     Cert {
         #[command(flatten)]
         tenant: TenantName,
-        /// Names a further certificate, which can be revoked alone
+        /// Issue an additional certificate with this name, which can be revoked separately
         #[arg(long, value_name = "NAME", value_parser = parse_tenant_name)]
         holder: Option<String>,
-        /// How long it is valid, in days, such as 90d
+        /// How long the certificate is valid, in days, such as 90d
         #[arg(long = "validity", alias = "days", default_value_t = DEFAULT_VALIDITY_DAYS)]
         #[arg(value_name = "TIME", value_parser = parse_validity_days)]
         days: u64,
     },
-    /// Delete a tenant with all its keys; its certificates open no later tenant, unless that is restored from it
+    /// Delete a tenant and all its keys; its certificates work for no later tenant, except one restored from it
     Delete {
         #[command(flatten)]
         tenant: TenantName,
@@ -91,16 +90,17 @@ pub(super) struct TenantName {
 pub(super) struct TenantFlags {
     #[command(flatten)]
     tenant: TenantName,
-    /// What it may store, history included: at first 8GiB, at most 32GiB
+    /// The storage quota, history included: initially 8GiB, at most 32GiB
     #[arg(long, value_name = "SIZE")]
     quota: Option<ByteSize>,
     #[command(flatten)]
     compaction: compaction::Flags,
-    /// How often a quiet watch that asks for progress gets it: at first 10m
+    /// The interval of progress notifications for idle watches that request them: initially 10m
     #[arg(long, value_name = "TIME", value_parser = parse_ms)]
     watch_progress_notify_interval: Option<u64>,
 }
 
+/// Parses a duration such as `10m` into milliseconds.
 fn parse_ms(text: &str) -> std::result::Result<u64, humantime::DurationError> {
     Ok(parse_duration(text)?.as_millis().try_into().unwrap_or(u64::MAX))
 }
@@ -108,13 +108,13 @@ fn parse_ms(text: &str) -> std::result::Result<u64, humantime::DurationError> {
 impl TryFrom<TenantFlags> for NewEtcdTenant {
     type Error = Error;
 
-    fn try_from(given: TenantFlags) -> Result<NewEtcdTenant> {
+    fn try_from(flags: TenantFlags) -> Result<NewEtcdTenant> {
         let settings = EtcdSettings {
-            quota_bytes: given.quota.map(|size| size.bytes()),
-            progress_notify_interval_ms: given.watch_progress_notify_interval,
-            ..given.compaction.settings()?
+            quota_bytes: flags.quota.map(|size| size.bytes()),
+            progress_notify_interval_ms: flags.watch_progress_notify_interval,
+            ..flags.compaction.settings()?
         };
-        Ok(NewEtcdTenant { name: given.tenant.name, settings, ..NewEtcdTenant::default() })
+        Ok(NewEtcdTenant { name: flags.tenant.name, settings, ..NewEtcdTenant::default() })
     }
 }
 
@@ -126,36 +126,38 @@ pub(super) async fn run(
 ) -> Result<CommandOutput> {
     let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
     let admin = &EtcdAdmin::new(Arc::new(scheduler), http_client(schedulers.to_vec()));
-    let folder = certs.map(CertDirectory::new);
-    let certificate = |tenant: &_, holder| Some(Certificate::new(folder.clone()?, tenant, holder));
-    let created = async |tenant: EtcdTenantInfo, text: String| {
-        let certificate = certificate(&tenant, None);
-        // The authority may be another program, or on another machine.
-        let note = certificate.as_ref().and_then(|it| it.issue(DEFAULT_VALIDITY_DAYS).err());
-        let text = text + &note.map_or(String::new(), |reason| format!("WARNING: {reason}\n"));
-        clients::describe(admin, &tenant, certificate, text).await
+    let certificate_for = |tenant: &EtcdTenantInfo, holder: Option<String>| {
+        certs.map(|directory| Certificate::new(CertDirectory::new(directory), tenant, holder))
     };
+
     match command {
         Command::Create(settings) => {
             let tenant = admin.create(settings.try_into()?).await?;
             let text = format!("Created the etcd tenant {}.\n", tenant.name);
-            created(tenant, text).await
+            finish_creation(admin, &tenant, certificate_for(&tenant, None), text).await
         }
         Command::Import { settings, source } => {
             let (tenant, report) =
                 import::run(admin, settings.try_into()?, source, is_json).await?;
-            let mut answer = created(tenant, report.text).await?;
-            answer.json["import"] = report.json;
-            Ok(answer)
+            let mut output =
+                finish_creation(admin, &tenant, certificate_for(&tenant, None), report.text)
+                    .await?;
+            output.json["import"] = report.json;
+            Ok(output)
         }
         Command::List => {
-            let all = admin.list().await?;
-            Ok(CommandOutput { text: format_tenants(&all), json: json!(all) })
+            let tenants = admin.list().await?;
+            Ok(CommandOutput { text: format_tenants(&tenants), json: json!(tenants) })
         }
         Command::Show(TenantName { name }) => {
             let tenant = admin.get(&name).await?;
-            clients::describe(admin, &tenant, certificate(&tenant, None), format_tenants([&tenant]))
-                .await
+            clients::describe(
+                admin,
+                &tenant,
+                certificate_for(&tenant, None),
+                format_tenants([&tenant]),
+            )
+            .await
         }
         Command::Quota { tenant, size } => {
             let settings = EtcdSettings { quota_bytes: Some(size.bytes()), ..Default::default() };
@@ -167,40 +169,62 @@ pub(super) async fn run(
         }
         Command::Cert { tenant, holder, days } => {
             let tenant = admin.get(&tenant.name).await?;
-            let certificate = certificate(&tenant, holder);
-            let missing = || Error("name the folder of certificates with --certs".to_string());
-            certificate.as_ref().ok_or_else(missing)?.issue(days)?;
-            let text = format!("Issued a certificate for {days} days. Earlier ones stay valid.\n");
-            clients::describe(admin, &tenant, certificate, text).await
-        }
-        Command::Delete { tenant: TenantName { name }, yes } => {
-            if !yes {
-                confirm(&format!("Delete the etcd tenant {name} with all its keys?"))?;
-            }
-            let tenant = admin.delete(&name).await?;
-            let rest = if tenant.state == EtcdTenantState::Deleted {
-                ""
-            } else {
-                " Its data is still to be removed."
+            let Some(certificate) = certificate_for(&tenant, holder) else {
+                return Err(Error("specify the certificate directory with --certs".to_string()));
             };
-            Ok(CommandOutput {
-                text: format!("Deleted the etcd tenant {name}.{rest}\n"),
-                json: json!(tenant),
-            })
+            certificate.issue(days)?;
+
+            let text = format!("Issued a certificate for {days} days. Earlier ones stay valid.\n");
+            clients::describe(admin, &tenant, Some(certificate), text).await
         }
+        Command::Delete { tenant, yes } => delete(admin, &tenant.name, yes).await,
     }
 }
 
-/// Returns the names of the tenants among `regions`, if the caller may read them.
+async fn delete(admin: &EtcdAdmin, name: &str, is_confirmed: bool) -> Result<CommandOutput> {
+    if !is_confirmed {
+        confirm(&format!("Delete the etcd tenant {name} with all its keys?"))?;
+    }
+
+    let tenant = admin.delete(name).await?;
+    let is_removed = tenant.state == EtcdTenantState::Deleted;
+    let note = if is_removed { "" } else { " Its data is still to be removed." };
+    let text = format!("Deleted the etcd tenant {name}.{note}\n");
+    Ok(CommandOutput { text, json: json!(tenant) })
+}
+
+/// Issues the first certificate of a new tenant if TLS is in use, and appends to `text` how to connect.
+async fn finish_creation(
+    admin: &EtcdAdmin,
+    tenant: &EtcdTenantInfo,
+    certificate: Option<Certificate>,
+    mut text: String,
+) -> Result<CommandOutput> {
+    // A failure is only a warning, because the certificate authority may be external or on another machine.
+    if let Some(certificate) = &certificate
+        && let Err(error) = certificate.issue(DEFAULT_VALIDITY_DAYS)
+    {
+        text += &format!("WARNING: {error}\n");
+    }
+    clients::describe(admin, tenant, certificate, text).await
+}
+
+/// Returns the tenants' names by region id. The result is empty if none of `regions` belongs to a tenant, or if this
+/// client may not list the tenants.
 pub(super) async fn names_by_region(
     regions: &[pdpb::Region],
     http: &HttpClient,
 ) -> BTreeMap<u64, String> {
-    if regions.iter().flat_map(|it| &it.region).all(|it| TenantId::from_region(it).is_none()) {
+    let has_tenant = regions
+        .iter()
+        .flat_map(|info| &info.region)
+        .any(|region| TenantId::from_region(region).is_some());
+    if !has_tenant {
         return BTreeMap::new();
     }
+
     let tenants: Vec<EtcdTenantInfo> = http.get(paths::ETCD_TENANTS).await.unwrap_or_default();
-    tenants.into_iter().filter_map(|it| Some((it.region_id?, it.name))).collect()
+    tenants.into_iter().filter_map(|tenant| Some((tenant.region_id?, tenant.name))).collect()
 }
 
 async fn update_settings(
@@ -216,23 +240,24 @@ fn format_tenants<'a>(tenants: impl IntoIterator<Item = &'a EtcdTenantInfo>) -> 
     let mut rows = vec![text_row(&[
         "tenant", "state", "stored", "quota", "revision", "history", "region", "leader",
     ])];
-    for it in tenants {
-        let history = match (it.settings.retention_ms, it.settings.retention_revisions) {
+    for tenant in tenants {
+        let history = match (tenant.settings.retention_ms, tenant.settings.retention_revisions) {
             (Some(ms @ 1..), _) => format_duration(Duration::from_millis(ms)).to_string(),
             (_, Some(count @ 1..)) => format!("{count} revisions"),
             _ => "until compacted".to_string(),
         };
         let cells = [
-            Some(it.name.clone()),
-            Some(it.state.to_string()),
-            it.stored_bytes.map(format_size),
-            it.settings.quota_bytes.map(format_size),
-            it.revision.map(|revision| revision.to_string()),
+            Some(tenant.name.clone()),
+            Some(tenant.state.to_string()),
+            tenant.stored_bytes.map(format_size),
+            tenant.settings.quota_bytes.map(format_size),
+            tenant.revision.map(|revision| revision.to_string()),
             Some(history),
-            it.region_id.map(|id| id.to_string()),
-            it.leader_store_id.map(|id| format!("store {id}")),
+            tenant.region_id.map(|id| id.to_string()),
+            tenant.leader_store_id.map(|id| format!("store {id}")),
         ];
         rows.push(cells.map(|cell| cell.unwrap_or_else(|| "-".to_string())).into());
     }
+
     if rows.len() > 1 { table(&rows) } else { "There are no etcd tenants.\n".to_string() }
 }
