@@ -1,4 +1,5 @@
-//! `skerry ctl config`: the scheduler's placement settings, and the settings of [`stores`].
+//! `skerry ctl config`: shows and changes settings while the cluster runs. This module handles the scheduler's
+//! placement settings, and [`stores`] the settings of stores.
 
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value};
@@ -16,7 +17,7 @@ mod stores;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Only this store, by its id or its address; its own value wins over the one for all stores
+    /// Only this store, by its id or address; a value for one store overrides the value for all stores
     #[arg(long, global = true)]
     store: Option<StoreName>,
     #[command(subcommand)]
@@ -36,7 +37,7 @@ enum Command {
     Set {
         /// The setting, named as in `show` or in the configuration file
         key: String,
-        /// Its new value, such as 30, 1GiB or 10s
+        /// The new value, such as 30, 1GiB or 10s
         #[arg(allow_negative_numbers = true)]
         value: String,
     },
@@ -56,58 +57,68 @@ pub(super) async fn run(
         Some(store) => Some(store.id(http).await?),
         None => None,
     };
-    let of_stores = |name: &str| match stores::resolve_key(name)? {
-        None if store.is_some() => {
-            Err(Error(format!("{name} is not a setting of stores; leave out --store")))
-        }
-        key => Ok(key),
-    };
+
     match command {
         Command::Show => show(store, http).await,
-        Command::Get { key } => match of_stores(&key)? {
+        Command::Get { key } => match resolve_store_key(&key, store)? {
             Some(key) => stores::get(&key, store, http).await,
             None => Ok(output_from_json(find_setting(&http.get(paths::CONFIG).await?, &key)?)),
         },
-        Command::Set { key, value } => match of_stores(&key)? {
+        Command::Set { key, value } => match resolve_store_key(&key, store)? {
             Some(key) => stores::change([(key, Some(value))].into(), store, http).await,
             None => {
+                // Input that is not valid JSON, such as `10s`, is sent as a string.
                 let value = serde_json::from_str(&value).unwrap_or(Value::String(value));
-                Ok(output_from_json(
-                    http.post(paths::CONFIG, &change_request([(key, value)])?).await?,
-                ))
+                let body = change_request([(key, value)])?;
+                Ok(output_from_json(http.post(paths::CONFIG, &body).await?))
             }
         },
         Command::Unset { keys } => {
-            let found = keys.iter().filter_map(|key| of_stores(key).transpose());
-            match found.collect::<Result<Vec<_>>>()? {
-                found if found.is_empty() => unset(keys, http).await,
-                found if found.len() == keys.len() => {
-                    stores::change(found.into_iter().map(|key| (key, None)).collect(), store, http)
-                        .await
-                }
-                _ => Err(Error(
-                    "unset the settings of stores and of the scheduler separately".into(),
-                )),
+            let mut store_keys = Vec::new();
+            for key in &keys {
+                store_keys.extend(resolve_store_key(key, store)?);
+            }
+
+            if store_keys.is_empty() {
+                unset(keys, http).await
+            } else if store_keys.len() == keys.len() {
+                let removals = store_keys.into_iter().map(|key| (key, None)).collect();
+                stores::change(removals, store, http).await
+            } else {
+                Err(Error("unset the settings of stores and of the scheduler separately".into()))
             }
         }
     }
 }
 
+/// Returns the full key if `name` is a store setting. Any other name gives `None`, or an error with `--store`.
+fn resolve_store_key(name: &str, store: Option<u64>) -> Result<Option<String>> {
+    let key = stores::resolve_key(name)?;
+    if key.is_none() && store.is_some() {
+        return Err(Error(format!("{name} is not a setting of stores; leave out --store")));
+    }
+    Ok(key)
+}
+
+/// Lists the online settings of the scheduler and all stores, or only those of `store`.
 async fn show(store: Option<u64>, http: &HttpClient) -> Result<CommandOutput> {
-    let mut rows = vec![text_row(&["group", "key", "value", "the file says"])];
-    let WithJson::<ConfigResponse> { shape: found, mut json } = match store {
+    let mut rows = vec![text_row(&["group", "key", "value", "value in file"])];
+    let WithJson::<ConfigResponse> { shape: config, mut json } = match store {
         None => http.get(paths::CONFIG).await?,
         Some(_) => WithJson::default(),
     };
-    for (group, settings) in [("replication", &found.replication), ("schedule", &found.schedule)] {
+    for (group, settings) in [("replication", &config.replication), ("schedule", &config.schedule)]
+    {
         for (key, value) in settings {
             let name =
                 OnlineDuration::find(key).map_or(key.clone(), |duration| duration.setting.name);
-            let file = found.file.get(key).map(|value| format_setting(&with_unit(key, value)));
+            let file_value =
+                config.file.get(key).map(|value| format_setting(&with_unit(key, value)));
             let value = format_value(&with_unit(key, value));
-            rows.push(vec![group.to_string(), name, value, file.unwrap_or_default()]);
+            rows.push(vec![group.to_string(), name, value, file_value.unwrap_or_default()]);
         }
     }
+
     let notes = match stores::show(&mut rows, store, http).await {
         Ok(notes) => {
             json["stores"] = notes.json;
@@ -120,14 +131,16 @@ async fn show(store: Option<u64>, http: &HttpClient) -> Result<CommandOutput> {
     Ok(CommandOutput { text: table(&rows) + &notes, json })
 }
 
+/// Resets scheduler settings, and reports the values that they have afterwards.
 async fn unset(keys: Vec<String>, http: &HttpClient) -> Result<CommandOutput> {
-    let back = change_request(keys.iter().map(|key| (key.clone(), Value::Null)))?;
-    http.post(paths::CONFIG, &back).await?;
-    let found: ConfigResponse = http.get(paths::CONFIG).await?;
+    let body = change_request(keys.iter().map(|key| (key.clone(), Value::Null)))?;
+    http.post(paths::CONFIG, &body).await?;
+
+    let config: ConfigResponse = http.get(paths::CONFIG).await?;
     let mut text = String::new();
     let mut json = Map::new();
     for key in keys {
-        let value = find_setting(&found, &key)?;
+        let value = find_setting(&config, &key)?;
         text += &format!("{key} is {} again, as the configuration says\n", format_setting(&value));
         json.insert(key, value);
     }
@@ -163,37 +176,35 @@ fn with_unit(name: &str, value: &Value) -> Value {
     }
 }
 
-/// Formats a value, spelling an empty one as "nothing" so that it does not look absent.
+/// Formats a value. An empty one is shown as "nothing", so that it does not look absent.
 fn format_setting(value: &Value) -> String {
-    match format_value(value) {
-        empty if empty.is_empty() => "nothing".to_string(),
-        value => value,
-    }
+    let text = format_value(value);
+    if text.is_empty() { "nothing".to_string() } else { text }
 }
 
-/// Looks up a setting in the scheduler's response by its live name or its file name, in the unit of that name.
-fn find_setting(found: &ConfigResponse, key: &str) -> Result<Value> {
-    let refused = |reason: String| Error(reason);
-    let short = without_section(key);
+/// Looks up a setting in the scheduler's response. `key` may be its name in the API or in the configuration file, and
+/// the value is returned in the unit that belongs to that name.
+fn find_setting(config: &ConfigResponse, key: &str) -> Result<Value> {
+    let short_name = without_section(key);
 
     // The response has each duration under only one of its two names.
-    if let Some(OnlineDuration { setting, field, .. }) = OnlineDuration::find(short)
-        && !found.schedule.contains_key(short)
+    if let Some(OnlineDuration { setting, field, .. }) = OnlineDuration::find(short_name)
+        && !config.schedule.contains_key(short_name)
     {
-        if let Some(count) = found.schedule.get(&setting.wire_name) {
-            return Ok(with_unit(short, count));
+        if let Some(count) = config.schedule.get(&setting.wire_name) {
+            return Ok(with_unit(short_name, count));
         }
-        if let Some(text) = found.schedule.get(&setting.name) {
+        if let Some(text) = config.schedule.get(&setting.name) {
             return Ok(field.parse_json(text)?.into());
         }
     }
 
-    let pair = SettingAlias::by_file_name(short);
-    let name = pair.map_or(short, |pair| pair.online);
-    let value = found.replication.get(name).or_else(|| found.schedule.get(name));
-    let value = value.ok_or_else(|| refused(names::unknown_setting_message(short)))?;
-    match pair {
+    let alias = SettingAlias::by_file_name(short_name);
+    let name = alias.map_or(short_name, |alias| alias.online);
+    let value = config.replication.get(name).or_else(|| config.schedule.get(name));
+    let value = value.ok_or_else(|| Error(names::unknown_setting_message(short_name)))?;
+    match alias {
         None => Ok(value.clone()),
-        Some(pair) => pair.to_file(value).map_err(|error| refused(error.to_string())),
+        Some(alias) => alias.to_file(value).map_err(|error| Error(error.to_string())),
     }
 }

@@ -1,5 +1,5 @@
-//! The part of `skerry ctl config` for stores ([`skerry_server::config::online`]). It talks only to the scheduler, and
-//! shows what the stores have last reported to it.
+//! The store settings of `skerry ctl config` (see [`skerry_server::config::online`]). The command talks only to the
+//! scheduler, and shows what the stores last reported there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,23 +18,26 @@ use crate::ctl::output::CommandOutput;
 use crate::error::{Error, Result};
 use crate::http::HttpClient;
 
-/// How long to wait for stores that respond. By default they count as responding for 20 s after a heartbeat.
+/// How long to wait for the stores' reports. By default a store counts as responding for 20 s after its last heartbeat,
+/// so a dead one is no longer awaited by then.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(25);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// No setting of the scheduler is this close to one of stores.
+/// The largest edit distance at which a name counts as a misspelled store setting. No scheduler setting is this close
+/// to a store setting.
 const TYPO_EDITS_MAX: usize = 2;
 
-/// Returns `section.key` for a setting of stores, whose section may be left out. A duration keeps the spelling that was
-/// given, because that decides how its value is written.
+/// Returns `section.key` if `name` is a store setting, with or without its section, and fails if it looks like a
+/// misspelled one. A duration keeps the spelling that was given, because that decides how its value is written.
 pub(super) fn resolve_key(name: &str) -> Result<Option<String>> {
     let settings = Config::settings().iter().filter(|setting| setting.section != "scheduler");
-    let keys = settings.flat_map(|setting| {
+    let candidates = settings.flat_map(|setting| {
         [&setting.name, &setting.wire_name].map(|spelling| {
             let key = format!("{}.{spelling}", setting.section);
             (edits(name, &key).min(edits(name, spelling)), key)
         })
     });
-    match keys.min_by_key(|(edits, _)| *edits) {
+
+    match candidates.min_by_key(|(distance, _)| *distance) {
         Some((0, key)) => Ok(Some(key)),
         Some((..=TYPO_EDITS_MAX, key)) => {
             Err(Error(format!("no setting is called {name:?}; did you mean {key}?")))
@@ -43,16 +46,18 @@ pub(super) fn resolve_key(name: &str) -> Result<Option<String>> {
     }
 }
 
+/// Fetches the overrides, and the reported settings of all stores or only of `store`.
 async fn fetch_status(store: Option<u64>, http: &HttpClient) -> Result<OverridesStatus> {
     let mut status: OverridesStatus = http.get(paths::OVERRIDES).await?;
-    status.stores.retain(|it| store.is_none_or(|id| id == it.id));
+    status.stores.retain(|settings| store.is_none_or(|id| id == settings.id));
     match store {
         Some(id) if status.stores.is_empty() => Err(Error(format!("there is no store {id}"))),
         _ => Ok(status),
     }
 }
 
-/// Returns the value with which a store runs, as it is written under `key`.
+/// Returns the value that a store uses, in the notation of `key`: an override that it has accepted, or else the value
+/// from its configuration file.
 fn effective_value(store: &StoreSettings, key: &str) -> Option<String> {
     let wire_key = wire_key(key);
     let accepted =
@@ -61,6 +66,7 @@ fn effective_value(store: &StoreSettings, key: &str) -> Option<String> {
     Some(display_value(key, value, &store.file))
 }
 
+/// Returns whether the store has reported its settings, and has received the latest overrides.
 fn is_current(store: &StoreSettings, overrides: &Overrides) -> bool {
     !store.file.is_empty() && store.overrides == overrides.for_store(store.id)
 }
@@ -68,51 +74,62 @@ fn is_current(store: &StoreSettings, overrides: &Overrides) -> bool {
 /// Explains why a store may not be running with its overrides.
 fn describe_problem(store: &StoreSettings, overrides: &Overrides) -> Option<String> {
     let reason = if !store.is_responding {
-        "is not responding; it takes changes when it is back".to_string()
+        "is not responding; it applies changes when it is back".to_string()
     } else if store.is_too_old {
-        "runs an older release; it takes changes when it is upgraded".to_string()
+        "runs an older release; it applies changes when it is upgraded".to_string()
     } else if !is_current(store, overrides) {
         "has not confirmed its settings yet".to_string()
     } else if !store.refused.is_empty() {
-        let refused =
-            store.refused.iter().map(|(key, reason)| format!("{} ({reason})", display_key(key)));
-        format!("refuses {}", Vec::from_iter(refused).join(", "))
+        let refusals: Vec<_> = store
+            .refused
+            .iter()
+            .map(|(key, reason)| format!("{} ({reason})", display_key(key)))
+            .collect();
+        format!("refuses {}", refusals.join(", "))
     } else {
         return None;
     };
     Some(format!("store {} {reason}", store.id))
 }
 
-/// Returns a line for each obstacle. The JSON also has each store's values of `keys`.
+/// Returns a line of text for each store that has a problem. The JSON lists every store, with its values of `keys`.
 fn problem_report(status: &OverridesStatus, keys: &[String]) -> CommandOutput {
-    let obstacle = |store| describe_problem(store, &status.overrides);
-    let json = status.stores.iter().map(|store| {
+    let mut text = String::new();
+    let mut entries = Vec::new();
+    for store in &status.stores {
+        let problem = describe_problem(store, &status.overrides);
+        if let Some(problem) = &problem {
+            text += &format!("{problem}\n");
+        }
+
         let values: BTreeMap<_, _> =
             keys.iter().map(|key| (key, effective_value(store, key))).collect();
-        json!({ "id": store.id, "values": values, "problem": obstacle(store) })
-    });
-    let lines = status.stores.iter().filter_map(obstacle).map(|line| line + "\n");
-    CommandOutput { text: lines.collect(), json: json.collect::<Value>() }
+        entries.push(json!({ "id": store.id, "values": values, "problem": problem }));
+    }
+    CommandOutput { text, json: Value::Array(entries) }
 }
 
 /// Groups stores by a value, and names each group, such as `stores 1, 4`.
 fn group_stores<'a, T: Ord>(
     stores: &'a [StoreSettings],
-    value: impl Fn(&'a StoreSettings) -> Option<T>,
+    value_of: impl Fn(&'a StoreSettings) -> Option<T>,
 ) -> Vec<(T, String)> {
     let mut groups = BTreeMap::<T, Vec<String>>::new();
-    for (value, id) in stores.iter().filter_map(|store| Some((value(store)?, store.id))) {
-        groups.entry(value).or_default().push(id.to_string());
+    for store in stores {
+        if let Some(value) = value_of(store) {
+            groups.entry(value).or_default().push(store.id.to_string());
+        }
     }
-    let name = |ids: Vec<String>| match &ids[..] {
+
+    let group_name = |ids: Vec<String>| match &ids[..] {
         [id] => format!("store {id}"),
         _ if ids.len() == stores.len() => "all stores".to_string(),
         _ => format!("stores {}", ids.join(", ")),
     };
-    groups.into_iter().map(|(value, ids)| (value, name(ids))).collect()
+    groups.into_iter().map(|(value, ids)| (value, group_name(ids))).collect()
 }
 
-/// Adds to the table of `config show`, and returns the notes below it.
+/// Appends the store settings to the table of `config show`, and returns the notes to print below it.
 pub(super) async fn show(
     rows: &mut Vec<Vec<String>>,
     store: Option<u64>,
@@ -123,6 +140,7 @@ pub(super) async fn show(
     for wire_key in Config::default().values().into_keys().filter(|key| is_online(key)) {
         let key = display_key(&wire_key);
         let groups = group_stores(&status.stores, |store| {
+            // The file's value is shown only if there is an override.
             let overridden = store.overrides.get(&wire_key).and(store.file.get(&wire_key));
             let file = overridden.map(|value| display_value(&key, value, &store.file));
             Some((effective_value(store, &key)?, file))
@@ -137,10 +155,11 @@ pub(super) async fn show(
     Ok(problem_report(&status, &keys))
 }
 
+/// Shows one setting, grouped by value if the stores differ. Problems go to standard error.
 pub(super) async fn get(key: &str, store: Option<u64>, http: &HttpClient) -> Result<CommandOutput> {
     let status = fetch_status(store, http).await?;
     let notes = problem_report(&status, &[key.to_string()]);
-    let text = match &group_stores(&status.stores, |it| effective_value(it, key))[..] {
+    let text = match &group_stores(&status.stores, |settings| effective_value(settings, key))[..] {
         [] => {
             return Err(Error(format!(
                 "no store has reported {key}; see /config on its status port"
@@ -149,54 +168,62 @@ pub(super) async fn get(key: &str, store: Option<u64>, http: &HttpClient) -> Res
         [(value, _)] => format!("{value}\n"),
         groups => groups.iter().map(|(value, stores)| format!("{value} on {stores}\n")).collect(),
     };
+
     for line in notes.text.lines() {
         eprintln!("skerry: {line}");
     }
     Ok(CommandOutput { text, ..notes })
 }
 
-/// Sets or removes overrides, and waits until the stores that respond have taken them.
+/// Sets overrides, or removes those whose value is `None`, and waits until all responding stores have confirmed them.
 pub(super) async fn change(
     values: BTreeMap<String, Option<String>>,
     store: Option<u64>,
     http: &HttpClient,
 ) -> Result<CommandOutput> {
-    // A new leader of the schedulers does not know the stores' files at once.
-    let before = wait_for_status(|it, _| !it.file.is_empty(), store, http).await?;
+    // Validation needs the stores' configuration files, which a new scheduler leader does not know until they report.
+    let status_before =
+        wait_for_status(|settings, _| !settings.file.is_empty(), store, http).await?;
 
     let keys: Vec<_> = values.keys().cloned().collect();
     let mut change = OverridesChange { store, values: BTreeMap::new() };
     for (key, text) in values {
-        let value = text.map(|text| to_wire_value(&key, text, &before.stores)).transpose()?;
+        let value =
+            text.map(|text| to_wire_value(&key, text, &status_before.stores)).transpose()?;
         change.values.insert(wire_key(&key), value);
     }
 
-    let warnings = check(&change, before)?;
+    let warnings = check(&change, status_before)?;
     http.post(paths::OVERRIDES, &change).await?;
     let status = wait_for_status(is_current, store, http).await;
     let status = status.map_err(|error| Error(format!("the change is saved, but {error}")))?;
 
     let mut text = String::new();
     for key in &keys {
-        let groups = group_stores(&status.stores, |it| {
-            let own = status.overrides.stores.get(&it.id).and_then(|own| own.get(&wire_key(key)));
-            let value = effective_value(it, key).filter(|_| is_current(it, &status.overrides))?;
-            Some((
-                if own.is_some() && store.is_none() { ", as set with --store" } else { "" },
-                value,
-            ))
+        let groups = group_stores(&status.stores, |settings| {
+            if !is_current(settings, &status.overrides) {
+                return None;
+            }
+            // A change for all stores does not replace a store's own override, so point that out.
+            let store_overrides = status.overrides.stores.get(&settings.id);
+            let has_own_value =
+                store_overrides.is_some_and(|values| values.contains_key(&wire_key(key)));
+            let note = if has_own_value && store.is_none() { ", as set with --store" } else { "" };
+            Some((note, effective_value(settings, key)?))
         });
-        for ((why, value), stores) in groups {
-            text += &format!("{key} is {value} on {stores}{why}\n");
+        for ((note, value), stores) in groups {
+            text += &format!("{key} is {value} on {stores}{note}\n");
         }
         if key == LOG_LEVEL && store.is_none() {
-            text += "The schedulers take the change too.\n";
+            text += "The change also applies to the schedulers.\n";
         }
     }
-    if let Some(Some(_)) = change.values.values().next() {
+
+    let sets_value = change.values.values().next().is_some_and(Option::is_some);
+    if sets_value {
         text += "Saved: it overrides the configuration file, also after a restart.\n";
     }
-    for warning in warnings.iter() {
+    for warning in &warnings {
         eprintln!("skerry: warning: {warning}");
     }
     let notes = problem_report(&status, &keys);
@@ -217,33 +244,40 @@ fn to_wire_value(key: &str, text: String, stores: &[StoreSettings]) -> Result<St
     };
 
     if field.counts_ticks() {
-        let mut lengths: Vec<u64> =
+        let mut tick_intervals: Vec<u64> =
             stores.iter().filter_map(|store| tick_ms(&store.file)).collect();
-        lengths.dedup();
-        let [length] = lengths[..] else {
+        tick_intervals.dedup();
+        let [tick_interval] = tick_intervals[..] else {
             return Err(Error(format!(
                 "{key}: the stores have not reported a common raftstore.tick-interval; set {wire_key} instead"
             )));
         };
-        field = field.with_tick_ms(length);
+        field = field.with_tick_ms(tick_interval);
     }
+
     let count = field.parse(&text).map_err(|error| Error(format!("{key}: {error}")))?;
     Ok(count.to_string())
 }
 
-/// Returns the status once `holds` is true of every store that can report, or after [`CONFIRM_TIMEOUT`].
+/// Polls until `condition` holds for every store that can report, or until [`CONFIRM_TIMEOUT`] has passed. Returns the
+/// last status in both cases.
 async fn wait_for_status(
-    holds: fn(&StoreSettings, &Overrides) -> bool,
+    condition: fn(&StoreSettings, &Overrides) -> bool,
     store: Option<u64>,
     http: &HttpClient,
 ) -> Result<OverridesStatus> {
-    let mut late = std::pin::pin!(tokio::time::sleep(CONFIRM_TIMEOUT));
+    let mut deadline = std::pin::pin!(tokio::time::sleep(CONFIRM_TIMEOUT));
     loop {
         let status = fetch_status(store, http).await?;
-        let mut awaited = status.stores.iter().filter(|it| it.is_responding && !it.is_too_old);
-        if awaited.all(|it| holds(it, &status.overrides))
-            || tokio::time::timeout(POLL_INTERVAL, &mut late).await.is_ok()
-        {
+        let mut awaited =
+            status.stores.iter().filter(|settings| settings.is_responding && !settings.is_too_old);
+        if awaited.all(|settings| condition(settings, &status.overrides)) {
+            return Ok(status);
+        }
+
+        // Sleep until the next poll or the deadline, whichever comes first.
+        let is_past_deadline = tokio::time::timeout(POLL_INTERVAL, &mut deadline).await.is_ok();
+        if is_past_deadline {
             return Ok(status);
         }
     }
@@ -253,25 +287,30 @@ async fn wait_for_status(
 fn check(change: &OverridesChange, status: OverridesStatus) -> Result<BTreeSet<String>> {
     let OverridesStatus { mut overrides, mut stores } = status;
     overrides.apply(change);
-    stores.retain(|it| !it.file.is_empty());
+    stores.retain(|settings| !settings.file.is_empty());
     if stores.is_empty() {
-        // The defaults stand in for the files.
+        // No store has reported its configuration file, so validate against the defaults.
         stores.push(StoreSettings { id: change.store.unwrap_or(0), ..Default::default() });
     }
+
     let mut warnings = BTreeSet::new();
     for store in stores {
-        let file = Config::default().with_values(&store.file)?;
+        let file_config = Config::default().with_values(&store.file)?;
         let (Config { rocksdb, storage, .. }, refused) =
-            file.apply_overrides(&overrides.for_store(store.id));
+            file_config.apply_overrides(&overrides.for_store(store.id));
+
+        // An override that the store was already refusing does not block an unrelated change.
         let is_new = |key| change.values.contains_key(key) || !store.refused.contains_key(key);
         if let Some((_, reason)) = refused.iter().find(|(key, _)| is_online(key) && is_new(*key)) {
-            let place =
+            let context =
                 if store.id > 0 { format!("on store {}, ", store.id) } else { String::new() };
-            return Err(Error(format!("nothing was changed: {place}{reason}")));
+            return Err(Error(format!("nothing was changed: {context}{reason}")));
         }
+
         let limit = storage.memory_usage_limit;
-        let used = rocksdb.block_cache_size.0 + rocksdb.write_buffers_total_size.0;
-        if (1..used).contains(&limit.bytes()) {
+        let cache_and_buffer_bytes =
+            rocksdb.block_cache_size.0 + rocksdb.write_buffers_total_size.0;
+        if limit.bytes() > 0 && cache_and_buffer_bytes > limit.bytes() {
             warnings.insert(format!(
                 "the block cache and the write buffers exceed storage.memory-usage-limit, {limit}; stores may run out \
                  of memory"
