@@ -1,4 +1,5 @@
-//! `skerry ctl top`: the scheduler's page for a terminal, drawn from the same JSON. Without a terminal it prints once.
+//! `skerry ctl top`: a terminal version of the web UI, drawn from the same JSON. Without a terminal it prints one
+//! report and exits.
 //!
 //! **Invariant.** The terminal is restored however the command ends, and keys work while the scheduler hangs.
 //! Checked by `top_follows_the_cluster_in_a_terminal_and_restores_it`.
@@ -27,14 +28,14 @@ use crate::process::StopSignals;
 mod report;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the last state stays on the screen while the scheduler does not answer.
+/// How long the last state stays on the screen while the scheduler does not respond.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the keyboard and the size of the terminal are checked.
 const INPUT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Print once, as without a terminal
+    /// Print one report and exit, as when the output is not a terminal
     #[arg(long)]
     plain: bool,
     /// Show hot and slow keys, which may be sensitive
@@ -53,18 +54,24 @@ pub(super) async fn run(
     if arguments.plain || is_json || !stdout().is_terminal() {
         return Ok(CommandOutput { text: format!("{report}\n"), json });
     }
+
     let mut signals = StopSignals::install()?;
     let mut screen =
         Screen { terminal: ratatui::try_init().map_err(terminal_error)?, report, scroll: 0 };
     screen.draw()?;
+
     loop {
-        let next = async {
+        let refresh = async {
             sleep(REFRESH_INTERVAL).await;
-            let late = || Err(Error("the scheduler is not responding".to_string()));
-            timeout(FETCH_TIMEOUT, fetch(http, &arguments)).await.unwrap_or_else(|_| late())
+            match timeout(FETCH_TIMEOUT, fetch(http, &arguments)).await {
+                Ok(result) => result,
+                Err(_) => Err(Error("the scheduler is not responding".to_string())),
+            }
         };
+
+        // Input and signals are handled during the refresh, so that they work even if the scheduler hangs.
         screen.report = tokio::select! {
-            fetched = next => match fetched {
+            result = refresh => match result {
                 Ok((overview, activity)) => report::report(&overview.shape, &activity.shape),
                 Err(error) => format!("No contact with the cluster: {error}").red().bold().into(),
             },
@@ -81,34 +88,38 @@ async fn fetch(
     arguments: &Arguments,
 ) -> Result<(WithJson<Overview>, WithJson<ActivityResponse>)> {
     let query = if arguments.show_keys { "?keys=show" } else { "" };
-    let activity = format!("{}{query}", paths::WEB_UI_ACTIVITY);
+    let activity_path = format!("{}{query}", paths::WEB_UI_ACTIVITY);
     Ok(tokio::try_join!(
         http.get_unprefixed(paths::WEB_UI_OVERVIEW),
-        http.get_unprefixed(&activity)
+        http.get_unprefixed(&activity_path)
     )?)
 }
 
+/// The full-screen display. Dropping it restores the terminal.
 struct Screen {
     terminal: DefaultTerminal,
     report: Text<'static>,
-    /// Lines above the top of the screen.
+    /// The number of lines that are scrolled off the top of the screen.
     scroll: u16,
 }
 
 impl Screen {
     fn draw(&mut self) -> Result<()> {
-        self.scroll = self.scroll.min(u16::try_from(self.report.height() - 1).unwrap_or(u16::MAX));
+        let last_line = u16::try_from(self.report.height() - 1).unwrap_or(u16::MAX);
+        self.scroll = self.scroll.min(last_line);
+
         let report = Paragraph::new(self.report.clone()).wrap(Wrap { trim: false });
-        let drawn = self.terminal.draw(|frame| {
+        let result = self.terminal.draw(|frame| {
             let rows = Layout::vertical([Constraint::Fill(1), Constraint::Length(1)]);
-            let [body, foot] = rows.areas(frame.area());
+            let [body, footer] = rows.areas(frame.area());
             frame.render_widget(report.scroll((self.scroll, 0)), body);
-            frame.render_widget(Line::from("q quits, up and down scroll").dim(), foot);
+            frame.render_widget(Line::from("q quits, up and down scroll").dim(), footer);
         });
-        drawn.map(drop).map_err(terminal_error)
+        result.map_err(terminal_error)?;
+        Ok(())
     }
 
-    /// Handles keys and changes of size until a quit key is pressed.
+    /// Handles key presses and terminal resizes until a quit key is pressed.
     async fn handle_input(&mut self) -> Result<()> {
         loop {
             while event::poll(Duration::ZERO).map_err(terminal_error)? {

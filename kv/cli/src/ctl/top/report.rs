@@ -6,10 +6,9 @@ use std::time::Duration;
 use ratatui::style::{Color, Stylize};
 use ratatui::text::{Line, Text};
 use skerry_base::size::format_size;
-use skerry_scheduler::api::responses::{FinishedOperatorInfo, OperatorInfo};
+use skerry_scheduler::api::responses::OperatorInfo;
 use skerry_scheduler::api::web_ui::responses::{
-    ActivityResponse, HotKeyRow, MachineRow, MemberRow, OperatorsSection, Overview, SlowRequestRow,
-    StoreRow,
+    ActivityResponse, HotKeyRow, MachineRow, OperatorsSection, Overview, SlowRequestRow, StoreRow,
 };
 use skerry_scheduler::health::{FindingLevel, SuggestedCommand};
 use skerry_scheduler::state::activity::Sample;
@@ -17,14 +16,15 @@ use skerry_scheduler::state::activity::Sample;
 use crate::ctl::output::text_row;
 use crate::output::text::table;
 
-/// The most rows of operators, hot keys and slow requests.
+/// The row limit of the tables of operators, hot keys and slow requests.
 const ROWS_MAX: usize = 5;
-/// Characters of a line of history.
+/// The maximum width of a sparkline, in characters.
 const HISTORY_WIDTH: usize = 30;
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 type Lines = Vec<Line<'static>>;
 
+/// Builds the whole report, with a blank line between sections.
 pub(super) fn report(overview: &Overview, activity: &ActivityResponse) -> Text<'static> {
     let now_ms = overview.now_ms;
     let sections = [
@@ -51,6 +51,7 @@ fn findings(overview: &Overview) -> Lines {
             lines.push(format!("  {purpose}: skerry ctl {words}").into());
         }
     }
+
     if lines.is_empty() {
         lines.push("All is well".green().bold().into());
     }
@@ -59,14 +60,22 @@ fn findings(overview: &Overview) -> Lines {
 
 fn stores(overview: &Overview) -> Lines {
     let row = |store: &StoreRow| {
-        let state = match (store.state.clone(), store.silent_seconds) {
-            (state, None) => state,
-            (state, Some(seconds)) => format!("{state} for {seconds} s"),
+        let state = match store.silent_seconds {
+            Some(seconds) => format!("{} for {seconds} s", store.state),
+            None => store.state.clone(),
         };
-        let counts = [store.replicas, store.leaders].map(|count| count.to_string());
-        let sizes = [store.read_bytes, store.written_bytes, store.available].map(format_size);
-        [&[store.id.to_string(), store.address.clone(), state][..], &counts, &sizes].concat()
+        vec![
+            store.id.to_string(),
+            store.address.clone(),
+            state,
+            store.replicas.to_string(),
+            store.leaders.to_string(),
+            format_size(store.read_bytes),
+            format_size(store.written_bytes),
+            format_size(store.available),
+        ]
     };
+
     let heading =
         ["store", "address", "state", "replicas", "leaders", "read/s", "written/s", "free"];
     table_lines(&heading, overview.stores.iter().map(row))
@@ -84,33 +93,46 @@ fn machines(overview: &Overview) -> Lines {
             machine.runs.join(", "),
         ])
     };
+
     let heading = ["machine", "version", "uptime", "cores", "memory", "runs"];
     table_lines(&heading, overview.machines.iter().filter_map(row))
 }
 
+/// Returns the throughput and latency of reads and writes, or nothing if there is no recent sample.
 fn rates(activity: &ActivityResponse, now_ms: u64) -> Lines {
     let samples = &activity.samples;
-    // The newest sample is up to two steps old. An older one means that the reports have stopped.
-    let is_recent =
-        |sample: &&Sample| now_ms.saturating_sub(sample.at_ms) < 3_000 * activity.step_seconds;
-    let Some(latest) = samples.last().filter(is_recent) else { return Lines::new() };
-    let row = |kind: &str, count: fn(&Sample) -> f64, bytes: f64, median, p99| {
-        let counts: Vec<f64> = samples.iter().map(count).collect();
-        let rate = format!("{:.0}", count(latest));
+    let Some(latest) = samples.last() else { return Lines::new() };
+
+    // The newest sample is normally up to two steps old. An older one means that the reports have stopped.
+    let step_ms = activity.step_seconds * 1_000;
+    if now_ms.saturating_sub(latest.at_ms) >= 3 * step_ms {
+        return Lines::new();
+    }
+
+    let row = |kind: &str, rate_of: fn(&Sample) -> f64, bytes: f64, median, p99| {
+        let history: Vec<f64> = samples.iter().map(rate_of).collect();
+        let rate = format!("{:.0}", rate_of(latest));
         vec![
             kind.into(),
             rate,
             format_size(bytes as u64),
             format_millis(median),
             format_millis(p99),
-            sparkline(&counts),
+            sparkline(&history),
         ]
     };
+
     let rows = [
-        row("reads", |it| it.reads, latest.read_bytes, latest.read_p50_us, latest.read_p99_us),
+        row(
+            "reads",
+            |sample| sample.reads,
+            latest.read_bytes,
+            latest.read_p50_us,
+            latest.read_p99_us,
+        ),
         row(
             "writes",
-            |it| it.writes,
+            |sample| sample.writes,
             latest.written_bytes,
             latest.write_p50_us,
             latest.write_p99_us,
@@ -122,66 +144,82 @@ fn rates(activity: &ActivityResponse, now_ms: u64) -> Lines {
     )
 }
 
+/// Lists the running operators, followed by recently finished ones.
 fn operators(operators: &OperatorsSection, now_ms: u64) -> Lines {
-    let row = |(it, state): (&OperatorInfo, String)| {
-        vec![it.desc.clone(), it.region_id.to_string(), state, it.why.clone()]
+    let row = |operator: &OperatorInfo, state: String| {
+        vec![operator.desc.clone(), operator.region_id.to_string(), state, operator.why.clone()]
     };
-    let running =
-        operators.running.iter().map(|it| (it, format!("{} of {} steps", it.done, it.steps.len())));
-    let ending =
-        |it: &FinishedOperatorInfo| format!("{}, {}", it.ending, format_age(it.ended_ms, now_ms));
-    let all = running.chain(operators.ended.iter().map(|it| (&it.operator, ending(it))));
-    table_lines(&["operator", "region", "state", "because"], all.take(ROWS_MAX).map(row))
+    let running_rows = operators.running.iter().map(|operator| {
+        row(operator, format!("{} of {} steps", operator.done, operator.steps.len()))
+    });
+    let finished_rows = operators.ended.iter().map(|finished| {
+        let age = format_age(finished.ended_ms, now_ms);
+        row(&finished.operator, format!("{}, {age}", finished.ending))
+    });
+
+    let rows = running_rows.chain(finished_rows).take(ROWS_MAX);
+    table_lines(&["operator", "region", "state", "reason"], rows)
 }
 
 fn hot_keys(activity: &ActivityResponse) -> Lines {
-    let row = |hot: &HotKeyRow| {
-        let [reads, writes] = [hot.reads, hot.writes].map(|rate| format!("{rate:.0}"));
+    let row = |hot_key: &HotKeyRow| {
         vec![
-            format_key(hot.key.as_deref()),
-            hot.region.to_string(),
-            hot.store.to_string(),
-            reads,
-            writes,
+            format_key(hot_key.key.as_deref()),
+            hot_key.region.to_string(),
+            hot_key.store.to_string(),
+            format!("{:.0}", hot_key.reads),
+            format!("{:.0}", hot_key.writes),
         ]
     };
+
     let rows = activity.hot_keys.iter().take(ROWS_MAX).map(row);
     table_lines(&["hot key", "region", "store", "reads/s", "writes/s"], rows)
 }
 
 fn slow_requests(activity: &ActivityResponse, now_ms: u64) -> Lines {
-    let row = |slow: &SlowRequestRow| {
+    let row = |request: &SlowRequestRow| {
         let stages = ["queue", "latch", "lock", "log", "apply"].into_iter();
-        let times = [slow.queue_us, slow.latch_us, slow.lock_us, slow.log_us, slow.apply_us];
-        let longest = stages.zip(times).max_by_key(|(_, time)| *time).map(|(stage, _)| stage);
+        let times =
+            [request.queue_us, request.latch_us, request.lock_us, request.log_us, request.apply_us];
+        let longest_stage = stages.zip(times).max_by_key(|(_, time)| *time).map(|(stage, _)| stage);
         vec![
-            slow.method.clone(),
-            format_age(slow.at_ms, now_ms),
-            format_millis(Some(slow.total_us)),
-            longest.unwrap_or_default().to_string(),
-            slow.region.to_string(),
-            format_key(slow.key.as_deref()),
+            request.method.clone(),
+            format_age(request.at_ms, now_ms),
+            format_millis(Some(request.total_us)),
+            longest_stage.unwrap_or_default().to_string(),
+            request.region.to_string(),
+            format_key(request.key.as_deref()),
         ]
     };
+
     let rows = activity.slow.iter().take(ROWS_MAX).map(row);
     table_lines(&["slow request", "when", "took", "longest in", "region", "key"], rows)
 }
 
+/// Returns the closing lines, about regions, schedulers and garbage collection.
 fn summary(overview: &Overview, now_ms: u64) -> Lines {
-    let member = |member: &MemberRow| format!("{} ({})", member.name, member.role);
-    let members: Vec<String> = overview.members.iter().map(member).collect();
+    let members: Vec<String> = overview
+        .members
+        .iter()
+        .map(|member| format!("{} ({})", member.name, member.role))
+        .collect();
     let regions = &overview.region_count;
     let operators = &overview.operators.count;
     let mut lines = vec![
         format!("regions: {regions}, of which {operators} are being changed"),
         format!("schedulers: {}", members.join(", ")),
     ];
+
     if let Some(collection) = &overview.collection {
         let phase = &collection.phase;
-        let last =
-            collection.last_round_ms.map_or("none yet".to_string(), |it| format_age(it, now_ms));
-        let held = collection.held_back_by.as_ref().map(|it| format!("; held back: {it}"));
-        lines.push(format!("collection: {phase}; last round: {last}{}", held.unwrap_or_default()));
+        let last_round =
+            collection.last_round_ms.map_or("none yet".to_string(), |ms| format_age(ms, now_ms));
+        let held_back =
+            collection.held_back_by.as_ref().map(|reason| format!("; held back: {reason}"));
+        lines.push(format!(
+            "collection: {phase}; last round: {last_round}{}",
+            held_back.unwrap_or_default()
+        ));
     }
     lines.into_iter().map(Line::from).collect()
 }
@@ -192,18 +230,26 @@ fn table_lines(heading: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Lin
     if rows.len() == 1 {
         return Lines::new();
     }
+
     let mut lines: Lines = table(&rows).lines().map(|line| line.to_string().into()).collect();
     lines[0] = lines[0].clone().bold();
     lines
 }
 
-/// Draws values as bars, each for the highest of its share of them.
+/// Draws values as at most [`HISTORY_WIDTH`] bars. Each bar shows the maximum of the values that it covers, relative to
+/// the overall peak.
 fn sparkline(values: &[f64]) -> String {
     let highest = |values: &[f64]| values.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
-    let top = highest(values);
-    let bar = |part: &[f64]| BARS[(highest(part) / top * 7.0) as usize];
-    let parts = values.chunks(values.len().div_ceil(HISTORY_WIDTH).max(1));
-    parts.map(|part| if top > f64::MIN_POSITIVE { bar(part) } else { BARS[0] }).collect()
+    let peak = highest(values);
+    let values_per_bar = values.len().div_ceil(HISTORY_WIDTH).max(1);
+    let top_level = (BARS.len() - 1) as f64;
+
+    let mut line = String::new();
+    for chunk in values.chunks(values_per_bar) {
+        let fraction = if peak > f64::MIN_POSITIVE { highest(chunk) / peak } else { 0.0 };
+        line.push(BARS[(fraction * top_level) as usize]);
+    }
+    line
 }
 
 fn format_key(key: Option<&str>) -> String {
