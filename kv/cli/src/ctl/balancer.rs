@@ -1,4 +1,5 @@
-//! `skerry ctl scheduler`: the balancers, which PD's tools call schedulers.
+//! `skerry ctl scheduler`: manages the balancers, which PD's tools call schedulers. The subcommand for the scheduler
+//! processes is in [`members`].
 
 use clap::Subcommand;
 use skerry_scheduler::api::paths;
@@ -15,7 +16,7 @@ use crate::output::text::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// List and manage the schedulers themselves
+    /// List and manage the scheduler processes
     Members {
         /// Default: list them
         #[command(subcommand)]
@@ -62,52 +63,52 @@ pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOu
             Ok(output_from_json(http.post(paths::BALANCERS, &body).await?))
         }
         Command::Remove { name, store } => {
-            let store = match store {
-                Some(store) => format!("-{}", store.id(http).await?),
-                None => String::new(),
+            // PD's API takes the store as a suffix of the balancer's name.
+            let name = match store {
+                Some(store) => format!("{name}-{}", store.id(http).await?),
+                None => name,
             };
-            Ok(output_from_json(
-                http.delete(&paths::with_parameter(paths::BALANCER, name + &store)).await?,
-            ))
+            let path = paths::with_parameter(paths::BALANCER, name);
+            Ok(output_from_json(http.delete(&path).await?))
         }
         Command::Pause { name, seconds } => {
+            let path = paths::with_parameter(paths::BALANCER, name);
             let body = PauseRequest { delay: seconds };
-            Ok(output_from_json(
-                http.post(&paths::with_parameter(paths::BALANCER, name), &body).await?,
-            ))
+            Ok(output_from_json(http.post(&path, &body).await?))
         }
         Command::Explain => explain(http).await,
     }
 }
 
 async fn list(http: &HttpClient) -> Result<CommandOutput> {
-    let WithJson::<Vec<BalancerDiagnosis>> { shape: found, json } =
+    let WithJson::<Vec<BalancerDiagnosis>> { shape: balancers, json } =
         http.get(paths::BALANCER_DIAGNOSTICS).await?;
+
     let mut rows = vec![text_row(&["name", "status", "pauses for", "stores", "last decision"])];
-    for found in &found {
-        let stores: Vec<String> = found.stores.iter().map(u64::to_string).collect();
-        let pause = match found.paused_seconds {
+    for balancer in balancers {
+        let stores: Vec<String> = balancer.stores.iter().map(u64::to_string).collect();
+        let pause = match balancer.paused_seconds {
             0 => String::new(),
             seconds => format!("{seconds} s"),
         };
-        let name = found.name.clone();
-        let status = found.status.clone();
-        rows.push(vec![name, status, pause, stores.join(","), found.summary.clone()]);
+        rows.push(vec![balancer.name, balancer.status, pause, stores.join(","), balancer.summary]);
     }
     Ok(CommandOutput { text: table(&rows), json })
 }
 
 async fn explain(http: &HttpClient) -> Result<CommandOutput> {
-    let WithJson::<Vec<BalancerDiagnosis>> { shape: found, json } =
+    let WithJson::<Vec<BalancerDiagnosis>> { shape: balancers, json } =
         http.get(paths::BALANCER_DIAGNOSTICS).await?;
+
     let mut text = String::new();
-    for found in &found {
-        let summary = match found.summary.clone() {
-            summary if summary.is_empty() => "has not decided anything yet".to_string(),
-            summary => summary,
+    for balancer in balancers {
+        let summary = if balancer.summary.is_empty() {
+            "has not decided anything yet"
+        } else {
+            balancer.summary.as_str()
         };
-        text += &format!("{}: {summary}\n", found.name);
-        for reason in &found.reasons {
+        text += &format!("{}: {summary}\n", balancer.name);
+        for reason in &balancer.reasons {
             text += &format!("  {reason}\n");
         }
     }

@@ -1,4 +1,4 @@
-//! `skerry ctl clock`: lets an operator overrule the [cluster's time](skerry_scheduler::members::clock).
+//! `skerry ctl clock`: lets an operator override the [cluster's time](skerry_scheduler::members::clock).
 
 use clap::Subcommand;
 use serde_json::json;
@@ -10,7 +10,7 @@ use crate::http::{HttpClient, decode_json};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Make the time that most machines' clocks show the cluster's time
+    /// Set the cluster's time to the time that most machines' clocks show
     ///
     /// Check the clocks first. If the time moves forward, keys with a TTL expire that much earlier. If it moves back,
     /// they live that much longer, and expired keys may return.
@@ -20,6 +20,7 @@ pub(super) enum Command {
 pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOutput> {
     let Command::Confirm = command;
     let now_ms: u64 = decode_json(http.post(paths::CLOCK_CONFIRM, &json!({})).await?)?;
+
     let text = format!("the cluster's time is {}\n", format_rfc3339(now_ms));
     Ok(CommandOutput { text, json: json!({ "now_ms": now_ms }) })
 }

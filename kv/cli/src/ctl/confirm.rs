@@ -1,10 +1,10 @@
-//! Asks before a command erases data that may have no other copy.
+//! Prompts for confirmation before a command erases data that may have no other copy.
 
 use std::io::{BufRead, IsTerminal, Write, stderr, stdin};
 
 use crate::error::{Error, Result};
 
-/// Fails unless the user agrees. Without a terminal it asks nothing, so that scripts keep working.
+/// Fails unless the user confirms. Without a terminal there is no prompt, so that scripts keep working.
 pub(super) fn confirm(question: &str) -> Result<()> {
     if !stdin().is_terminal() || !stderr().is_terminal() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! `skerry ctl events`: the scheduler's list of events.
+//! `skerry ctl events`: prints the scheduler's event log.
 
 use serde_json::json;
 use skerry_scheduler::api::{format_rfc3339, paths};
@@ -9,15 +9,14 @@ use crate::error::Result;
 use crate::http::{HttpClient, WithJson};
 use crate::output::text::table;
 
-/// The text has the newest last, as a log does.
+/// Lists the events. The scheduler returns the newest first, but the table shows it last, as a log file would.
 pub(super) async fn run(http: &HttpClient) -> Result<CommandOutput> {
-    let WithJson::<Vec<Event>> { shape, json } = http.get(paths::EVENTS).await?;
+    let WithJson::<Vec<Event>> { shape: events, json } = http.get(paths::EVENTS).await?;
+
     let mut rows = vec![text_row(&["time", "level", "event"])];
-    rows.extend(
-        shape
-            .into_iter()
-            .rev()
-            .map(|it| vec![format_rfc3339(it.at_ms), format_value(&json!(it.level)), it.text]),
-    );
+    for event in events.into_iter().rev() {
+        let level = format_value(&json!(event.level));
+        rows.push(vec![format_rfc3339(event.at_ms), level, event.text]);
+    }
     Ok(CommandOutput { text: table(&rows), json })
 }

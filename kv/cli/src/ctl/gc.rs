@@ -14,7 +14,7 @@ use crate::output::text::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Show the progress, what holds it back, and what each store has done
+    /// Show the progress of garbage collection, overall and per store, and what blocks it
     Status,
     /// Start a round now, ahead of schedule
     Run,
@@ -25,7 +25,7 @@ pub(super) enum Command {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum BarrierCommand {
-    /// Keep everything from a timestamp on, for a backup or a long read
+    /// Keep all versions from a timestamp on, for a backup or a long read
     Set {
         /// A name for the barrier
         name: String,
@@ -47,14 +47,14 @@ pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOu
         Command::Status => status(http).await,
         Command::Run => Ok(output_from_json(http.post(paths::GC_RUN, &()).await?)),
         Command::Barrier(BarrierCommand::Set { name, ts, ttl }) => {
+            let path = paths::with_parameter(paths::GC_BARRIER, name);
             let body = NewBarrier { ts, ttl_seconds: ttl };
-            Ok(output_from_json(
-                http.post(&paths::with_parameter(paths::GC_BARRIER, name), &body).await?,
-            ))
+            Ok(output_from_json(http.post(&path, &body).await?))
         }
-        Command::Barrier(BarrierCommand::Delete { name }) => Ok(output_from_json(
-            http.delete(&paths::with_parameter(paths::GC_BARRIER, name)).await?,
-        )),
+        Command::Barrier(BarrierCommand::Delete { name }) => {
+            let path = paths::with_parameter(paths::GC_BARRIER, name);
+            Ok(output_from_json(http.delete(&path).await?))
+        }
     }
 }
 
@@ -66,39 +66,44 @@ fn format_timestamp(ts: u64) -> String {
     }
 }
 
+/// Returns two tables: the cluster's safe points and barriers, and the progress of each store.
 async fn status(http: &HttpClient) -> Result<CommandOutput> {
-    let WithJson::<GcStatusResponse> { shape: found, json } = http.get(paths::GC_STATUS).await?;
-    let seconds = |ms: u64| format!("{} s", ms / 1_000);
-    let last = match found.last_round {
+    let WithJson::<GcStatusResponse> { shape: status, json } = http.get(paths::GC_STATUS).await?;
+
+    let format_seconds = |ms: u64| format!("{} s", ms / 1_000);
+    let last_round = match status.last_round {
         None => "none since the scheduler was started".to_string(),
         Some(GcRoundInfo { safe_point, took_ms, ended_seconds_ago: ago }) => {
             format!("up to {}, ended {ago} s ago, took {took_ms} ms", format_timestamp(safe_point))
         }
     };
-    let held = found.held_back_by.filter(|it| !it.is_empty()).unwrap_or("nothing".to_string());
+    let held_back_by =
+        status.held_back_by.filter(|reason| !reason.is_empty()).unwrap_or("nothing".to_string());
+
     let mut rows = vec![
-        text_row(&["what", "is"]),
-        vec!["phase".to_string(), found.phase.clone()],
-        vec!["this round".to_string(), format_timestamp(found.round_safe_point)],
-        vec!["last round".to_string(), last],
-        vec!["txn safe point".to_string(), format_timestamp(found.txn_safe_point)],
-        vec!["gc safe point".to_string(), format_timestamp(found.gc_safe_point)],
-        vec!["life time".to_string(), seconds(found.life_time_ms)],
-        vec!["interval".to_string(), seconds(found.interval_ms)],
-        vec!["held back by".to_string(), held],
+        text_row(&["name", "value"]),
+        vec!["phase".to_string(), status.phase.clone()],
+        vec!["this round".to_string(), format_timestamp(status.round_safe_point)],
+        vec!["last round".to_string(), last_round],
+        vec!["txn safe point".to_string(), format_timestamp(status.txn_safe_point)],
+        vec!["gc safe point".to_string(), format_timestamp(status.gc_safe_point)],
+        vec!["life time".to_string(), format_seconds(status.life_time_ms)],
+        vec!["interval".to_string(), format_seconds(status.interval_ms)],
+        vec!["held back by".to_string(), held_back_by],
     ];
-    for barrier in &found.barriers {
-        let left = match barrier.seconds_left {
+    for barrier in &status.barriers {
+        let expiry = match barrier.seconds_left {
             Some(seconds) => format!("for {seconds} s more"),
             None => "for ever".to_string(),
         };
         let name = format!("barrier {}", barrier.name);
-        rows.push(vec![name, format!("at {}, {left}", format_timestamp(barrier.ts))]);
+        rows.push(vec![name, format!("at {}, {expiry}", format_timestamp(barrier.ts))]);
     }
+
     let heading =
-        ["store", "regions", "left", "records dropped", "last report, ms ago", "in its way"];
-    let mut stores = vec![text_row(&heading)];
-    for store in &found.stores {
+        ["store", "regions", "left", "records dropped", "last report, ms ago", "blocked by"];
+    let mut store_rows = vec![text_row(&heading)];
+    for store in &status.stores {
         let numbers = [
             store.store_id,
             store.regions,
@@ -106,7 +111,9 @@ async fn status(http: &HttpClient) -> Result<CommandOutput> {
             store.records_dropped,
             store.silent_ms,
         ];
-        stores.push(numbers.iter().map(u64::to_string).chain([store.obstacle.clone()]).collect());
+        store_rows
+            .push(numbers.iter().map(u64::to_string).chain([store.obstacle.clone()]).collect());
     }
-    Ok(CommandOutput { text: format!("{}\n{}", table(&rows), table(&stores)), json })
+
+    Ok(CommandOutput { text: format!("{}\n{}", table(&rows), table(&store_rows)), json })
 }

@@ -1,7 +1,8 @@
 //! `skerry ctl health`: shows the [scheduler's verdict](skerry_scheduler::health) in the first line and the exit code,
 //! followed by advice and details. Also `skerry ctl alarm`.
 //!
-//! It adds only what no scheduler can know: whether this machine reaches the stores, and its own certificate.
+//! The command adds only two checks that no scheduler can make: whether this machine can reach the stores, and whether
+//! this client's certificate must be renewed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -42,80 +43,109 @@ pub(super) async fn run_alarm(command: AlarmCommand, http: &HttpClient) -> Resul
         AlarmCommand::List => (http.get(paths::ALARMS).await?, "there are"),
         AlarmCommand::Disarm => (http.delete(paths::ALARMS).await?, "disarmed"),
     };
+
     let alarms: Vec<alarms::Alarm> = decode_json(json.clone())?;
     let advice: String =
-        alarms.iter().map(|it| format!("\n{}. {}\n", it.title, it.advice)).collect();
+        alarms.iter().map(|alarm| format!("\n{}. {}\n", alarm.title, alarm.advice)).collect();
     let text = format!("{verb} {} alarms\n{advice}", alarms.len());
     Ok(CommandOutput { text, json })
 }
 
-/// Returns the report, with an error if the cluster is unhealthy.
+/// Returns the report, and the result that decides the exit code: an error if the cluster is unhealthy.
 pub(super) async fn health(http: &HttpClient) -> Result<(CommandOutput, Result<()>)> {
     let members: WithJson<Vec<MemberHealth>> = http.get(paths::HEALTH).await?;
-    // Before the first store has joined, the list is an error, and the verdict says why.
-    let listed =
-        http.get::<StoreList<WithJson<StoreInfo>>>(paths::STORES).await.ok().map(|it| it.stores);
-    let stores: Vec<_> = listed.iter().flatten().map(|it| &it.shape.store).collect();
-    let known: Vec<_> = stores.iter().copied().map(to_store_meta).collect();
-    let silent = unreachable_stores(&known).await;
-    let behind = lag_by_store(&known).await;
+
+    // Listing the stores fails until the first one has joined. The error is ignored, because the verdict explains it.
+    let store_infos = http
+        .get::<StoreList<WithJson<StoreInfo>>>(paths::STORES)
+        .await
+        .ok()
+        .map(|list| list.stores);
+    let stores: Vec<_> = store_infos.iter().flatten().map(|info| &info.shape.store).collect();
+    let store_metas: Vec<_> = stores.iter().copied().map(to_store_meta).collect();
+    let unreachable = unreachable_stores(&store_metas).await;
+    let lags = lag_by_store(&store_metas).await;
+
     let verdict: HealthResponse<WithJson<Finding>> = http.get(paths::VERDICT).await?;
-    let findings: Vec<_> = verdict.findings.iter().map(|it| &it.shape).collect();
-    let mut counts = BTreeMap::from([("no-leader", verdict.leaderless_regions)]);
-    for fault in REGION_CHECKS.into_iter().filter(|_| !known.is_empty()) {
-        let faulty: RegionList =
-            http.get(&paths::with_parameter(paths::REGIONS_CHECK, fault)).await?;
-        counts.insert(fault, faulty.count);
+    let findings: Vec<_> = verdict.findings.iter().map(|finding| &finding.shape).collect();
+    let mut region_counts = BTreeMap::from([("no-leader", verdict.leaderless_regions)]);
+    if !stores.is_empty() {
+        for check in REGION_CHECKS {
+            let path = paths::with_parameter(paths::REGIONS_CHECK, check);
+            let regions: RegionList = http.get(&path).await?;
+            region_counts.insert(check, regions.count);
+        }
     }
 
     let mut problems = titles(&findings, FindingLevel::Fault);
     let mut warnings = titles(&findings, FindingLevel::Warning);
-    let unreached: Vec<_> =
-        silent.iter().copied().filter(|id| !verdict.silent_stores.contains(id)).collect();
-    problems.extend(
-        (!unreached.is_empty())
-            .then(|| format!("{} to this client", describe_unreachable(unreached))),
-    );
+    // The verdict already covers the stores that the scheduler does not hear from either.
+    let unreported: Vec<_> =
+        unreachable.iter().copied().filter(|id| !verdict.silent_stores.contains(id)).collect();
+    if !unreported.is_empty() {
+        problems.push(format!("{} to this client", describe_unreachable(unreported)));
+    }
     let seconds_left = certificate_seconds_left(&verdict, &mut warnings);
-    let days_left: BTreeMap<_, _> =
-        seconds_left.iter().map(|(holder, left)| (holder, left / DAY_S)).collect();
-    let (first, result) = match &problems[..] {
-        [] => ("healthy".to_string(), Ok(())),
-        problems => (
-            format!("NOT healthy: {}", problems.join("; ")),
-            Err(Error("the cluster is not healthy".into())),
-        ),
-    };
-    let first = [first].into_iter().chain(warnings.clone()).collect::<Vec<_>>().join("; ");
-    let mut rows = status_rows(&members.shape, &stores, &counts, &silent);
+
+    let mut rows = status_rows(&members.shape, &stores, &region_counts, &unreachable);
     // An unreachable store is expected to lag, and its lag cannot be measured.
-    for (store, behind) in behind.iter().filter(|(store, _)| !silent.contains(store)) {
-        rows.push(text_row(&["behind", &format!("store {store}"), &behind.describe()]));
+    for (store, lag) in lags.iter().filter(|(store, _)| !unreachable.contains(store)) {
+        rows.push(text_row(&["behind", &format!("store {store}"), &lag.describe()]));
     }
     for (holder, seconds) in &seconds_left {
         rows.push(text_row(&["certificate", holder, &describe_time_left(*seconds)]));
     }
     rows.extend(verdict.recovery_point.as_ref().map(recovery_point_row));
     rows.extend(verdict.standby.as_ref().map(standby_row));
-    let behind = behind.iter().map(|(store, behind)| (store.to_string(), behind.to_json()));
-    let json = json!({
-        "healthy": problems.is_empty(), "problems": problems, "warnings": warnings, "findings": verdict.findings,
-        "schedulers": members, "stores": listed, "silent_stores": silent, "regions": counts,
-        "behind": behind.collect::<Map<String, Value>>(), "certificate_days_left": days_left,
-        "certificate_seconds_left": seconds_left,
-        "recovery_point": verdict.recovery_point, "standby": verdict.standby,
-    });
     let advice: String = findings.into_iter().map(format_advice).collect();
-    Ok((CommandOutput { text: format!("{first}\n{}{advice}", table(&rows)), json }, result))
+    let text = format!("{}\n{}{advice}", headline(&problems, &warnings), table(&rows));
+
+    let lags_json: Map<String, Value> =
+        lags.iter().map(|(store, lag)| (store.to_string(), lag.to_json())).collect();
+    let days_left: BTreeMap<_, _> =
+        seconds_left.iter().map(|(holder, seconds)| (holder, seconds / DAY_S)).collect();
+    let is_healthy = problems.is_empty();
+    let json = json!({
+        "healthy": is_healthy,
+        "problems": problems,
+        "warnings": warnings,
+        "findings": verdict.findings,
+        "schedulers": members,
+        "stores": store_infos,
+        "silent_stores": unreachable,
+        "regions": region_counts,
+        "behind": lags_json,
+        "certificate_days_left": days_left,
+        "certificate_seconds_left": seconds_left,
+        "recovery_point": verdict.recovery_point,
+        "standby": verdict.standby,
+    });
+
+    let result = if is_healthy { Ok(()) } else { Err(Error("the cluster is not healthy".into())) };
+    Ok((CommandOutput { text, json }, result))
 }
 
-/// Returns the time left of each certificate, by holder. Adds a warning if this client's must be renewed.
+/// Returns the first line of the report: whether the cluster is healthy, followed by all problems and warnings.
+fn headline(problems: &[String], warnings: &[String]) -> String {
+    let mut line = if problems.is_empty() {
+        "healthy".to_string()
+    } else {
+        format!("NOT healthy: {}", problems.join("; "))
+    };
+    for warning in warnings {
+        line += &format!("; {warning}");
+    }
+    line
+}
+
+/// Returns the remaining validity of each certificate, by holder. Adds a warning if this client's certificate is due
+/// for renewal.
 fn certificate_seconds_left<F>(
     verdict: &HealthResponse<F>,
     warnings: &mut Vec<String>,
 ) -> BTreeMap<String, u64> {
     let mut seconds_left = verdict.certificate_seconds_left.clone();
-    // A scheduler of release 0.1.0 sends only whole days, and 0 of them need not mean expired.
+    // A scheduler of release 0.1.0 sends only whole days, and 0 days does not necessarily mean expired.
     for (holder, days) in verdict.certificate_days_left.iter().filter(|(_, days)| **days > 0) {
         seconds_left.entry(holder.clone()).or_insert(days.saturating_mul(DAY_S));
     }
@@ -134,53 +164,62 @@ fn certificate_seconds_left<F>(
     seconds_left
 }
 
-/// Returns the titles of one level as parts of a sentence.
+/// Returns the titles of the findings of one level. They begin in lowercase, so that they fit into a sentence.
 fn titles(findings: &[&Finding], level: FindingLevel) -> Vec<String> {
-    let lowered = |mut title: String| {
-        title.get_mut(..1).into_iter().for_each(str::make_ascii_lowercase);
-        title
-    };
-    findings.iter().filter(|it| it.level == level).map(|it| lowered(it.title.clone())).collect()
+    let mut titles = Vec::new();
+    for finding in findings.iter().filter(|finding| finding.level == level) {
+        let mut title = finding.title.clone();
+        if let Some(first_letter) = title.get_mut(..1) {
+            first_letter.make_ascii_lowercase();
+        }
+        titles.push(title);
+    }
+    titles
 }
 
 fn format_advice(Finding { title, advice, command, .. }: &Finding) -> String {
-    let command = command.as_ref().map(|it| format!("  {}: skerry ctl {}\n", it.purpose, it.words));
+    let command = command
+        .as_ref()
+        .map(|command| format!("  {}: skerry ctl {}\n", command.purpose, command.words));
     format!("\n{title}. {advice}\n{}", command.unwrap_or_default())
 }
 
+/// Returns the table's heading, and a row for each scheduler, store and region check.
 fn status_rows(
     members: &[MemberHealth],
     stores: &[&StoreMetadata],
-    counts: &BTreeMap<&str, usize>,
-    silent: &BTreeSet<u64>,
+    region_counts: &BTreeMap<&str, usize>,
+    unreachable: &BTreeSet<u64>,
 ) -> Vec<Vec<String>> {
     let mut rows = vec![text_row(&["what", "name", "state"])];
     for member in members {
         let state = if member.health { "Up" } else { "Down" };
         rows.push(vec!["scheduler".to_string(), member.name.clone(), state.to_string()]);
     }
+
     for store in stores {
         let name = format!("{} at {}", store.id, store.address);
-        let state = if silent.contains(&store.id) {
+        let state = if unreachable.contains(&store.id) {
             "not responding".to_string()
         } else {
             store.state_name.to_string()
         };
         rows.push(vec!["store".to_string(), name, state]);
     }
-    let counts =
-        counts.iter().map(|(fault, count)| text_row(&["regions", fault, &count.to_string()]));
-    rows.extend(counts);
+
+    for (check, count) in region_counts {
+        rows.push(text_row(&["regions", check, &count.to_string()]));
+    }
     rows
 }
 
 fn recovery_point_row(point: &RecoveryPointInfo) -> Vec<String> {
-    let found = match point.time_ms.zip(point.age_seconds) {
+    let description = match point.time_ms.zip(point.age_seconds) {
         Some((time_ms, age)) => format!("{}, {} old", format_rfc3339(time_ms), duration_text(age)),
         None => "nothing can be restored".to_string(),
     };
     let state = match point.checked_seconds_ago {
-        Some(seconds) => format!("{found} (checked {} ago)", duration_text(seconds)),
+        Some(seconds) => format!("{description} (checked {} ago)", duration_text(seconds)),
         None => "not checked yet".to_string(),
     };
     vec!["recovery point".to_string(), point.url.clone(), state]

@@ -1,4 +1,5 @@
-//! `skerry ctl import` and `ctl export`: copy pairs from another cluster, and from or to a plain file.
+//! `skerry ctl import` and `ctl export`: import key-value pairs from another cluster or a file, and export them to a
+//! file.
 
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
@@ -31,13 +32,14 @@ use crate::error::{Error, Result};
 use crate::security::dialer;
 use crate::tls_flags::SourceTls;
 
-/// How long the barrier for a snapshot lasts, and how often it is renewed.
+/// The TTL of the GC barrier that protects the source's snapshot.
 const BARRIER_TTL_SECONDS: i64 = 120;
+/// How often the GC barrier is renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 pub(super) struct ImportArguments {
-    /// tikv://HOST:PORT,... for the schedulers of a TiKV or Skerry, or a file of `ctl export`
+    /// tikv://HOST:PORT,... for the schedulers of a TiKV or Skerry cluster, or a file written by `ctl export`
     source: String,
     #[command(flatten)]
     kinds: KeyKindFlags,
@@ -67,9 +69,16 @@ struct KeyKindFlags {
     /// Read the cluster's transactional keys
     #[arg(long)]
     txn: bool,
-    /// Do not ask for the TTL of each raw key: much faster, but no key expires afterwards
+    /// Do not read the TTL of each raw key: much faster, but no key expires afterwards
     #[arg(long)]
     no_ttl: bool,
+}
+
+/// The kinds of keys that the source of an import has.
+#[derive(Clone, Copy, Default)]
+struct KeyKinds {
+    transactional: bool,
+    raw: bool,
 }
 
 pub(super) async fn import(
@@ -81,17 +90,20 @@ pub(super) async fn import(
     let cluster = AdminClient::connect(schedulers, dialer()).await?;
     let destination = selection.to_destination(&destination);
     let keys = destination.keys.clone();
-    // The kinds decide which pairs a checkpoint counts.
+
+    // The name identifies the import for `--resume`. It includes the flags, because they decide which pairs a
+    // checkpoint counts.
     let name = if source.contains("://") {
         format!("{source} {:?}", [kinds.txn, kinds.raw, kinds.no_ttl])
     } else {
         canonicalize_location(&source)
     };
-    let run = RestoreTracker::find(&cluster, &name, &destination).await?;
-    let copy = async |source: &dyn PairSource, has_kind: [bool; 2]| {
-        copy(&cluster, &run, source, has_kind, &selection, &destination, is_json).await
+    let tracker = RestoreTracker::find(&cluster, &name, &destination).await?;
+    let copy_from = async |source: &dyn PairSource, source_kinds: KeyKinds| {
+        copy(&cluster, &tracker, source, source_kinds, &selection, &destination, is_json).await
     };
-    let mut left_out = Vec::new();
+
+    let mut omitted = Vec::new();
     let pairs = match source.strip_prefix("tikv://") {
         None if kinds.raw || kinds.txn || selection.keyspace.is_some() => {
             return Err(Error(
@@ -101,87 +113,99 @@ pub(super) async fn import(
         }
         None => {
             let file = JsonLinesFile(source.into());
-            copy(&file, key_kinds_in(&file, &keys).await?).await?
+            copy_from(&file, key_kinds_in(&file, &keys).await?).await?
         }
-        // In a TiKV of API V1 both kinds share their storage, so reading one as the other would copy nonsense.
+        // With API version 1, TiKV stores both kinds together, so reading one as the other would copy garbage.
         Some(_) if !kinds.raw && !kinds.txn => {
-            return Err(Error("say which keys the source has: --raw, --txn or both".to_string()));
+            return Err(Error(
+                "specify which keys the source has: --raw, --txn or both".to_string(),
+            ));
         }
         Some(addresses) => {
             let dialer = source_tls.dialer()?;
             let addresses = crate::flags::parse_schedulers(addresses.trim_end_matches('/'))?;
-            let from = AdminClient::connect(&addresses, dialer).await?;
-            // PD cuts regions for keyspaces whatever the API version, so only the flag can tell.
+            let source_cluster = AdminClient::connect(&addresses, dialer).await?;
+
+            // PD splits regions for keyspaces with any API version, so only the flag shows whether the source uses
+            // them.
             let client = match &selection.keyspace {
-                Some(name) => from.in_keyspace(name).await?,
-                None => from.client.in_keyspace(None),
+                Some(name) => source_cluster.in_keyspace(name).await?,
+                None => source_cluster.client.in_keyspace(None),
             };
-            left_out = describe_omissions(&from, &kinds, &selection).await?;
-            with_cluster_source(&from, client, &kinds, &keys, async |source| {
-                copy(source, [kinds.txn, kinds.raw]).await
+            omitted = describe_omissions(&source_cluster, &kinds, &selection).await?;
+            with_cluster_source(&source_cluster, client, &kinds, &keys, async |source| {
+                copy_from(source, KeyKinds { transactional: kinds.txn, raw: kinds.raw }).await
             })
             .await?
         }
     };
+
     let text = format!("imported {pairs} keys, and found them equal to the source\n");
-    Ok(summary(text, pairs, &left_out))
+    Ok(summary(text, pairs, &omitted))
 }
 
+/// Copies the pairs of `source` into the cluster, and returns their number. `tracker` records the progress, so that an
+/// interrupted import can be resumed.
 async fn copy(
     cluster: &AdminClient,
-    run: &RestoreTracker<'_>,
+    tracker: &RestoreTracker<'_>,
     source: &dyn PairSource,
-    has_kind: [bool; 2],
+    source_kinds: KeyKinds,
     selection: &SelectionFlags,
     destination: &restore::Destination,
     is_json: bool,
 ) -> Result<u64> {
-    let name = destination
-        .into_keyspace
-        .as_ref()
-        .or(selection.keyspace.as_ref().filter(|_| cluster.client.keyspace().is_some()));
-    let target = Target::new(
-        &keyspace_client(cluster, name.map(String::as_str)).await?,
-        &destination.keys,
-        wall_clock(cluster),
-    );
-    let kinds = [false, true].into_iter().filter(|it| has_kind[usize::from(*it)]);
-    for are_raw in kinds.clone().filter(|_| !destination.overwrite && !destination.resume) {
-        target.check_empty(are_raw).await?;
+    // By default, keys go into the keyspace that is named like the source's, if this cluster has keyspaces.
+    let has_keyspaces = cluster.client.keyspace().is_some();
+    let default_keyspace = if has_keyspaces { selection.keyspace.as_deref() } else { None };
+    let keyspace = destination.into_keyspace.as_deref().or(default_keyspace);
+    let client = keyspace_client(cluster, keyspace).await?;
+    let target = Target::new(&client, &destination.keys, wall_clock(cluster));
+
+    // `Target` identifies a kind of key by whether it is raw.
+    let kinds = [false, true]
+        .into_iter()
+        .filter(|&are_raw| if are_raw { source_kinds.raw } else { source_kinds.transactional });
+    if !destination.overwrite && !destination.resume {
+        for are_raw in kinds.clone() {
+            target.check_empty(are_raw).await?;
+        }
     }
-    run.begin_import(destination).await?;
-    let copied = with_progress(is_json, async |meter| {
-        let pairs = import::import(
-            source,
-            &target,
-            run,
-            run.checkpoint(),
-            &with_rate_limit(meter, cluster, selection),
-        )
-        .await?;
-        if run.was_destination_empty() {
+
+    tracker.begin_import(destination).await?;
+    let copy_pairs = with_progress(is_json, async |meter| {
+        let checkpoint = tracker.checkpoint();
+        let meter = with_rate_limit(meter, cluster, selection);
+        let pairs = import::import(source, &target, tracker, checkpoint, &meter).await?;
+        if tracker.was_destination_empty() {
             import::check_count(&target, kinds, pairs).await?;
         }
         Ok(pairs)
     });
-    match run.track(copied).await {
-        // Resuming would not repair a copy that differs.
-        ended @ (Ok(_) | Err(skerry_backup::Error::Refused(_))) => {
-            run.finish().await?;
-            Ok(ended?)
+
+    match tracker.track(copy_pairs).await {
+        // A copy that differs from the source also counts as finished, because resuming would not repair it.
+        result @ (Ok(_) | Err(skerry_backup::Error::Refused(_))) => {
+            tracker.finish().await?;
+            Ok(result?)
         }
-        Err(error) => Err(run.with_resume_advice(error, "--overwrite").into()),
+        Err(error) => Err(tracker.with_resume_advice(error, "--overwrite").into()),
     }
 }
 
-/// Returns whether a file has transactional keys, and raw ones. A bad line is found before anything is written.
-async fn key_kinds_in(file: &JsonLinesFile, keys: &KeySelection) -> Result<[bool; 2]> {
+/// Returns the kinds of keys in a file. Reads the whole file, so that an invalid line is found before anything is
+/// written.
+async fn key_kinds_in(file: &JsonLinesFile, keys: &KeySelection) -> Result<KeyKinds> {
     let mut pairs = file.pairs(keys);
-    let mut has_kind = [false; 2];
+    let mut source_kinds = KeyKinds::default();
     while let Some(pair) = pairs.try_next().await? {
-        has_kind[usize::from(is_raw(pair.space))] = true;
+        if is_raw(pair.space) {
+            source_kinds.raw = true;
+        } else {
+            source_kinds.transactional = true;
+        }
     }
-    Ok(has_kind)
+    Ok(source_kinds)
 }
 
 pub(super) async fn export(
@@ -191,41 +215,50 @@ pub(super) async fn export(
 ) -> Result<CommandOutput> {
     let ExportArguments { file, mut kinds, selection } = arguments;
     if !kinds.raw && !kinds.txn {
-        (kinds.raw, kinds.txn) = (true, true);
+        kinds.raw = true;
+        kinds.txn = true;
     }
-    let failed = |error: std::io::Error| Error(format!("cannot write {}: {error}", file.display()));
+
+    let write_error =
+        |error: std::io::Error| Error(format!("cannot write {}: {error}", file.display()));
     if file.exists() {
-        return Err(failed(std::io::ErrorKind::AlreadyExists.into()));
+        return Err(write_error(std::io::ErrorKind::AlreadyExists.into()));
     }
-    // Under another name until it is complete, and readable only by its owner.
-    let partial =
-        tempfile::NamedTempFile::new_in(file.parent().unwrap_or(Path::new(""))).map_err(failed)?;
+
+    // The file has a temporary name until it is complete, and only its owner can read it.
+    let temp_file = tempfile::NamedTempFile::new_in(file.parent().unwrap_or(Path::new("")))
+        .map_err(write_error)?;
+
     let cluster = AdminClient::connect(schedulers, dialer()).await?;
     let client = match &selection.keyspace {
         Some(name) => cluster.in_keyspace(name).await?,
         None => cluster.client.clone(),
     };
+
     let write = async |source: &dyn PairSource| {
-        let written = with_progress(is_json, async |meter| {
+        let export_pairs = with_progress(is_json, async |meter| {
             let meter = with_rate_limit(meter, &cluster, &selection);
-            let mut output = BufWriter::new(partial.as_file());
+            let mut output = BufWriter::new(temp_file.as_file());
             json_lines::export(source, &selection.keys(), &mut output, &meter).await
         });
-        Ok(written.await?)
+        Ok(export_pairs.await?)
     };
-    let left_out = describe_omissions(&cluster, &kinds, &selection).await?;
+    let omitted = describe_omissions(&cluster, &kinds, &selection).await?;
     let pairs = with_cluster_source(&cluster, client, &kinds, &selection.keys(), write).await?;
 
-    // A script would take an empty file and a success for an empty cluster.
-    if let Some(first) = left_out.first().filter(|_| pairs == 0) {
+    // If this succeeded with an empty file, a script would conclude that the cluster is empty.
+    if pairs == 0
+        && let Some(first) = omitted.first()
+    {
         return Err(Error(format!(
             "there are no keys to export, but an export leaves out {first}"
         )));
     }
-    partial.as_file().sync_all().map_err(failed)?;
-    partial.persist_noclobber(&file).map_err(|error| failed(error.error))?;
+
+    temp_file.as_file().sync_all().map_err(write_error)?;
+    temp_file.persist_noclobber(&file).map_err(|error| write_error(error.error))?;
     let text = format!("wrote {pairs} keys to {}\n", file.display());
-    Ok(summary(text, pairs, &left_out))
+    Ok(summary(text, pairs, &omitted))
 }
 
 /// Describes the data of `source` that a copy leaves out, unless the operator has chosen one keyspace.
@@ -237,13 +270,14 @@ async fn describe_omissions(
     if selection.keyspace.is_some() {
         return Ok(Vec::new());
     }
-    let found = omissions::find(source, &selection.keys(), kinds.raw).await?;
-    Ok(found.iter().map(ToString::to_string).collect())
+    let omitted = omissions::find(source, &selection.keys(), kinds.raw).await?;
+    Ok(omitted.iter().map(ToString::to_string).collect())
 }
 
-fn summary(mut text: String, pairs: u64, left_out: &[String]) -> CommandOutput {
-    text.extend(left_out.iter().map(|data| format!("LEFT OUT: {data}\n")));
-    CommandOutput { text, json: json!({ "pairs": pairs, "left_out": left_out }) }
+/// Builds the output of an import or export, with a line for each kind of data that was not copied.
+fn summary(mut text: String, pairs: u64, omitted: &[String]) -> CommandOutput {
+    text.extend(omitted.iter().map(|data| format!("LEFT OUT: {data}\n")));
+    CommandOutput { text, json: json!({ "pairs": pairs, "left_out": omitted }) }
 }
 
 fn with_rate_limit<'a>(
@@ -254,8 +288,8 @@ fn with_rate_limit<'a>(
     meter.with_rate_limit(cluster.client.runtime(), selection.bytes_per_second())
 }
 
-/// Runs `work` on the pairs that `client` sees, and keeps their snapshot from being collected meanwhile. Fails if
-/// a range deletion has taken some of `keys` from the snapshot.
+/// Runs `work` on the pairs that `client` sees, and protects their snapshot from garbage collection meanwhile. Fails if
+/// a range deletion has removed some of `keys` from the snapshot.
 async fn with_cluster_source(
     cluster: &AdminClient,
     client: Client,
@@ -274,9 +308,13 @@ async fn with_cluster_source(
     let Some(ts) = source.snapshot.as_ref().map(|txn| txn.start_ts().get()) else {
         return work(&source).await;
     };
-    // A client may lack the role to set a barrier. The stores then say so if the snapshot gets too old.
-    let name = format!("copy-{ts}");
-    let set_barrier = async |seconds| drop(cluster.scheduler.set_barrier(&name, ts, seconds).await);
+
+    // Errors are ignored, because this client may lack the role to set a barrier. If the snapshot then gets too old,
+    // the stores reject its reads.
+    let barrier_name = format!("copy-{ts}");
+    let set_barrier = async |ttl_seconds| {
+        let _ = cluster.scheduler.set_barrier(&barrier_name, ts, ttl_seconds).await;
+    };
     let renew = async {
         loop {
             set_barrier(BARRIER_TTL_SECONDS).await;
@@ -287,14 +325,20 @@ async fn with_cluster_source(
         result = work(&source) => result,
         never = renew => never,
     };
+
+    // A range deletion removes old versions too, so the snapshot does not protect against it.
     let [start, end] = boundaries(Space::Transactional, source.client.keyspace(), keys);
     let deletions = cluster.scheduler.range_deletions(KeyBounds::new(&start, &end), ts).await;
+
+    // A TTL of 0 removes the barrier. This comes before any error is returned.
     set_barrier(0).await;
+
     let pairs = result?;
     let Some(deletion) = deletions?.pop() else { return Ok(pairs) };
     let keys = describe_range(Space::Transactional, deletion.bounds(), &cluster.keyspaces().await?);
     Err(Error(format!(
-        "a range deletion has removed {keys} while they were being read; only moments from {} on can be copied, so try again",
+        "a range deletion has removed {keys} while they were being read; only moments from {} on can be \
+         copied, so try again",
         format_ts(deletion.ts)
     )))
 }

@@ -1,4 +1,4 @@
-//! `skerry ctl keyspace`: lists, renames and enables keyspaces, as is needed after a scheduler was rebuilt.
+//! `skerry ctl keyspace`: lists, renames and enables keyspaces. This is needed after the scheduler's state was rebuilt.
 
 use clap::Subcommand;
 use serde_json::json;
@@ -16,16 +16,16 @@ use crate::output::text::table;
 pub(super) enum Command {
     /// Show the id, name and state of each keyspace
     List,
-    /// Give a keyspace another name; it keeps its keys and its quota
+    /// Rename a keyspace; it keeps its keys and its quota
     Rename {
-        /// Its present name
+        /// The current name
         #[arg(value_parser = parse_name)]
         name: String,
-        /// Up to 20 letters, digits, hyphens and underscores
+        /// The new name: up to 20 letters, digits, hyphens and underscores
         #[arg(value_parser = parse_name)]
         new_name: String,
     },
-    /// Let clients use a keyspace that is disabled
+    /// Enable a disabled keyspace, so that clients can use it
     Enable {
         /// The keyspace
         #[arg(value_parser = parse_name)]
@@ -35,21 +35,17 @@ pub(super) enum Command {
 
 pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOutput> {
     match command {
-        Command::List => Ok(list(http.get_v2(paths::KEYSPACES).await?)),
+        Command::List => Ok(format_keyspaces(http.get_v2(paths::KEYSPACES).await?)),
         Command::Rename { name, new_name } => {
             let path = paths::with_parameter(paths::KEYSPACE_NAME, &name);
-            http.change_keyspace("PUT", &path, &RenameKeyspaceRequest { name: new_name.clone() })
-                .await?;
+            let body = RenameKeyspaceRequest { name: new_name.clone() };
+            http.change_keyspace("PUT", &path, &body).await?;
             Ok(output_from_json(format!("keyspace {name} is now called {new_name}").into()))
         }
         Command::Enable { name } => {
             let path = paths::with_parameter(paths::KEYSPACE_STATE, &name);
-            http.change_keyspace(
-                "PUT",
-                &path,
-                &KeyspaceStateRequest { state: "ENABLED".to_string() },
-            )
-            .await?;
+            let body = KeyspaceStateRequest { state: "ENABLED".to_string() };
+            http.change_keyspace("PUT", &path, &body).await?;
             Ok(output_from_json(format!("keyspace {name} is enabled").into()))
         }
     }
@@ -60,10 +56,10 @@ fn parse_name(name: &str) -> skerry_scheduler::error::Result<String> {
     Ok(name.to_string())
 }
 
-fn list(listed: KeyspaceList) -> CommandOutput {
-    let json = json!(listed.keyspaces);
+fn format_keyspaces(response: KeyspaceList) -> CommandOutput {
+    let json = json!(response.keyspaces);
     let mut rows = vec![text_row(&["id", "name", "state"])];
-    for keyspace in listed.keyspaces {
+    for keyspace in response.keyspaces {
         let id = keyspace.id.unwrap_or_default();
         rows.push(vec![id.to_string(), keyspace.name, keyspace.state.to_lowercase()]);
     }

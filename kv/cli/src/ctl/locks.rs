@@ -31,7 +31,7 @@ pub(super) struct Arguments {
     /// Only the locks on keys with this prefix
     #[arg(long)]
     prefix: Option<String>,
-    /// List the transactions of this many start timestamps
+    /// List at most this many transactions; those with the same start timestamp count as one
     #[arg(long, default_value_t = 100, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
     /// List the transactions that began after this timestamp, for the next page
@@ -45,17 +45,19 @@ pub(super) struct Arguments {
     primary: Option<String>,
 }
 
-/// The locks that have the same start timestamp and primary key.
+/// A summary of one transaction's locks, which all have the same start timestamp and primary key.
 struct TransactionLocks {
+    /// The lowest locked key, with its keyspace prefix.
     first_key: Vec<u8>,
+    /// The number of locks, including the pessimistic ones.
     locks: u64,
     pessimistic_locks: u64,
 }
 
-/// By start timestamp, and then by primary key.
+/// The transactions that hold locks, by start timestamp and then by primary key.
 type Transactions = BTreeMap<u64, BTreeMap<Vec<u8>, TransactionLocks>>;
 
-/// The locks between two keys, which have their keyspace prefixes.
+/// Scans the locks in a key range. `start` and `end` include the keyspace prefix.
 struct LockScanner {
     client: Client,
     start: Bytes,
@@ -67,26 +69,29 @@ pub(super) async fn run(
     client: &Client,
     schedulers: &[String],
 ) -> Result<CommandOutput> {
-    let mut locks = LockScanner { client: client.clone(), start: Bytes::new(), end: Bytes::new() };
+    let mut scanner =
+        LockScanner { client: client.clone(), start: Bytes::new(), end: Bytes::new() };
     if let Some(name) = &arguments.keyspace {
         if client.keyspace().is_none() {
             return Err(Error("only a cluster of API version 2 has keyspaces".into()));
         }
-        // In any state: the locks of a disabled keyspace still count.
+
+        // The keyspace may be in any state, because the locks of a disabled keyspace still matter.
         let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
         let id = scheduler.keyspace(name).await?.id.and_then(|id| KeyspaceId::try_from(id).ok());
         let id = id.ok_or_else(|| Error(format!("there is no keyspace {name}")))?;
-        locks.client = client.in_keyspace(Some(id));
+        scanner.client = client.in_keyspace(Some(id));
     }
+
     if arguments.keyspace.is_some() || arguments.prefix.is_some() {
         let prefix = unescape(arguments.prefix.as_deref().unwrap_or_default());
-        locks.start = locks.client.txn_codec().to_wire(&prefix);
-        locks.end = locks.client.txn_codec().to_wire_end(&next_prefix(&prefix));
+        scanner.start = scanner.client.txn_codec().to_wire(&prefix);
+        scanner.end = scanner.client.txn_codec().to_wire_end(&next_prefix(&prefix));
     }
 
     match arguments.abort {
-        Some(start_ts) => locks.abort(start_ts, arguments.primary.as_deref().map(unescape)).await,
-        None => locks.list(arguments.after, arguments.limit as usize).await,
+        Some(start_ts) => scanner.abort(start_ts, arguments.primary.as_deref().map(unescape)).await,
+        None => scanner.list(arguments.after, arguments.limit as usize).await,
     }
 }
 
@@ -112,57 +117,61 @@ pub(super) async fn add_to_health(report: &mut CommandOutput, schedulers: &[Stri
 /// Returns the start timestamp and the key of a region's oldest lock that changes data.
 async fn oldest_in_region(region_id: u64, schedulers: &[String]) -> Result<Option<(u64, Vec<u8>)>> {
     let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer()).await?);
-    let mut regions = scheduler
-        .scan_regions(b"", REGIONS_MAX)
-        .await?
-        .into_iter()
-        .filter_map(|found| found.region);
+    let region_infos = scheduler.scan_regions(b"", REGIONS_MAX).await?;
+    let mut regions = region_infos.into_iter().filter_map(|info| info.region);
     let Some(region) = regions.find(|region| region.id == region_id) else { return Ok(None) };
 
     let client = Client::from_scheduler(scheduler, GrpcOptions::UNARY).await?;
     let start = client.txn_codec().first_key_from(&region.start_key);
     let end = client.txn_codec().first_key_from(&region.end_key);
-    let locks = LockScanner { client, start, end };
-    let oldest = locks.oldest(1, |lock| matches!(lock.lock_type(), Op::Put | Op::Del)).await?;
-    Ok(oldest.first_key_value().and_then(|(start_ts, by_primary)| {
-        Some((*start_ts, locks.user_key(&by_primary.values().next()?.first_key)))
-    }))
+    let scanner = LockScanner { client, start, end };
+    let oldest = scanner.oldest(1, |lock| matches!(lock.lock_type(), Op::Put | Op::Del)).await?;
+
+    let Some((start_ts, by_primary)) = oldest.first_key_value() else { return Ok(None) };
+    let Some(transaction) = by_primary.values().next() else { return Ok(None) };
+    Ok(Some((*start_ts, scanner.user_key(&transaction.first_key))))
 }
 
 impl LockScanner {
-    /// Reads all locks, and keeps the `wanted` ones of the `limit` lowest start timestamps.
+    /// Summarizes the locks that pass `filter`, for the `limit` lowest start timestamps. Locks are ordered by key, not
+    /// by age, so the whole range is scanned.
     async fn oldest(
         &self,
         limit: usize,
-        wanted: impl Fn(&LockInfo) -> bool,
+        filter: impl Fn(&LockInfo) -> bool,
     ) -> Result<Transactions> {
         let mut transactions = Transactions::new();
-        let mut next = Some(self.start.clone());
-        while let Some(start) = next {
-            let (page, rest) = self.client.scan_locks(start, self.end.clone()).await?;
-            for lock in page.into_iter().filter(&wanted) {
+        let mut cursor = Some(self.start.clone());
+        while let Some(start) = cursor {
+            let (page, next_start) = self.client.scan_locks(start, self.end.clone()).await?;
+            for lock in page.into_iter().filter(&filter) {
                 let by_primary = transactions.entry(lock.lock_version).or_default();
-                let new = || TransactionLocks {
+                let empty_summary = || TransactionLocks {
                     first_key: lock.key.to_vec(),
                     locks: 0,
                     pessimistic_locks: 0,
                 };
-                let transaction = by_primary.entry(lock.primary_lock.to_vec()).or_insert_with(new);
+                let transaction =
+                    by_primary.entry(lock.primary_lock.to_vec()).or_insert_with(empty_summary);
                 transaction.locks += 1;
-                transaction.pessimistic_locks += u64::from(lock.lock_type() == Op::PessimisticLock);
+                if lock.lock_type() == Op::PessimisticLock {
+                    transaction.pessimistic_locks += 1;
+                }
+
                 if transactions.len() > limit {
                     transactions.pop_last();
                 }
             }
-            next = rest;
+            cursor = next_start;
         }
         Ok(transactions)
     }
 
+    /// Lists one page of transactions, oldest first, beginning after the start timestamp `after`.
     async fn list(&self, after: Option<u64>, limit: usize) -> Result<CommandOutput> {
-        // One more shows whether there is a next page.
+        // Fetch one more than the limit, to learn whether there is a next page.
         let mut transactions =
-            self.oldest(limit + 1, |lock| Some(lock.lock_version) > after).await?;
+            self.oldest(limit + 1, |lock| after.is_none_or(|ts| lock.lock_version > ts)).await?;
         let mut next_after = None;
         if transactions.len() > limit {
             transactions.pop_last();
@@ -179,7 +188,7 @@ impl LockScanner {
             "first key",
             "primary key",
         ])];
-        let mut listed: Vec<Value> = Vec::new();
+        let mut entries: Vec<Value> = Vec::new();
         for (start_ts, by_primary) in transactions {
             let age_seconds = now_ms.saturating_sub(Ts::from(start_ts).physical_ms()) / 1_000;
             for (primary, transaction) in by_primary {
@@ -195,7 +204,7 @@ impl LockScanner {
                     escape_truncated(&first_key),
                     escape_truncated(&primary),
                 ]);
-                listed.push(json!({
+                entries.push(json!({
                     "start_ts": start_ts,
                     "age_seconds": age_seconds,
                     "locks": transaction.locks,
@@ -208,26 +217,33 @@ impl LockScanner {
         }
 
         let mut text =
-            if listed.is_empty() { "there are no locks\n".to_string() } else { table(&rows) };
-        text.extend(next_after.map(|ts| format!("There are more: add --after {ts}\n")));
+            if entries.is_empty() { "there are no locks\n".to_string() } else { table(&rows) };
+        if let Some(ts) = next_after {
+            text += &format!("There are more: add --after {ts}\n");
+        }
         Ok(CommandOutput {
             text,
-            json: json!({ "transactions": listed, "next_after": next_after }),
+            json: json!({ "transactions": entries, "next_after": next_after }),
         })
     }
 
+    /// Resolves a transaction's locks: rolls it back, or completes its commit if it has already committed. The first
+    /// scan checks that exactly one transaction matches, and the second resolves its locks.
     async fn abort(&self, start_ts: u64, primary: Option<Vec<u8>>) -> Result<CommandOutput> {
-        let is_named = |lock: &LockInfo| {
+        let is_selected = |lock: &LockInfo| {
             lock.lock_version == start_ts
                 && primary.as_ref().is_none_or(|key| *key == self.user_key(&lock.primary_lock))
         };
-        let mut by_primary = self.oldest(1, is_named).await?.remove(&start_ts).unwrap_or_default();
+        let mut by_primary =
+            self.oldest(1, is_selected).await?.remove(&start_ts).unwrap_or_default();
         let Some((primary, transaction)) = by_primary.pop_first() else {
             return Err(Error(format!(
                 "transaction {start_ts} has no locks; `skerry ctl txn locks` lists all"
             )));
         };
-        // A limited client can lock its own keys under the start timestamp of another's transaction.
+
+        // A start timestamp need not be unique: a limited client can lock its own keys under the start timestamp of
+        // another client's transaction.
         if !by_primary.is_empty() {
             return Err(Error(format!(
                 "several transactions began at {start_ts}; choose one with --primary or --keyspace"
@@ -235,36 +251,38 @@ impl LockScanner {
         }
 
         let mut commit_ts = None;
-        let mut count = 0;
-        let mut next = Some(self.start.clone());
-        while let Some(start) = next {
-            let (mut page, rest) = self.client.scan_locks(start, self.end.clone()).await?;
+        let mut resolved_count = 0;
+        let mut cursor = Some(self.start.clone());
+        while let Some(start) = cursor {
+            let (mut page, next_start) = self.client.scan_locks(start, self.end.clone()).await?;
             page.retain(|lock| lock.lock_version == start_ts && lock.primary_lock == primary);
             if !page.is_empty() {
                 commit_ts = commit_ts.or(self.client.abort_locks(&page).await?.map(Ts::get));
-                count += page.len();
+                resolved_count += page.len();
             }
-            next = rest;
+            cursor = next_start;
         }
 
         let outcome = match commit_ts {
             Some(commit_ts) => format!("had committed at {commit_ts}"),
-            None if count == 0 => "has ended by itself".to_string(),
+            None if resolved_count == 0 => "has ended by itself".to_string(),
             None if transaction.locks == transaction.pessimistic_locks => {
                 "has lost its pessimistic locks".to_string()
             }
             None => "is rolled back".to_string(),
         };
         Ok(CommandOutput {
-            text: format!("transaction {start_ts} {outcome}; resolved {count} locks\n"),
-            json: json!({ "start_ts": start_ts, "commit_ts": commit_ts, "resolved_locks": count }),
+            text: format!("transaction {start_ts} {outcome}; resolved {resolved_count} locks\n"),
+            json: json!({ "start_ts": start_ts, "commit_ts": commit_ts, "resolved_locks": resolved_count }),
         })
     }
 
+    /// Returns the keyspace of a key, or `None` if the cluster has no keyspaces.
     fn keyspace(&self, wire_key: &[u8]) -> Option<KeyspaceId> {
         self.client.keyspace().and(keyspace_of(wire_key))
     }
 
+    /// Strips the keyspace prefix from a key.
     fn user_key(&self, wire_key: &[u8]) -> Vec<u8> {
         self.client.in_keyspace(self.keyspace(wire_key)).txn_codec().to_user(wire_key)
     }

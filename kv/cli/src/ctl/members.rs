@@ -1,4 +1,5 @@
-//! `skerry ctl scheduler members`: the schedulers of a cluster, and which of them leads.
+//! `skerry ctl scheduler members`: lists and removes the schedulers of a cluster, and controls which of them is the
+//! leader.
 
 use clap::Subcommand;
 use skerry_scheduler::api::paths;
@@ -12,21 +13,21 @@ use crate::output::text::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Hand leadership to another member
+    /// Transfer leadership to another member
     Transfer {
-        /// Its name or address; default: any healthy voter
+        /// The member's name or address; default: any healthy voter
         member: Option<String>,
     },
-    /// Remove a member for good
+    /// Remove a member permanently
     Remove {
-        /// Its name or address
+        /// The member's name or address
         member: String,
     },
     /// Set a member's priority; the healthy voter with the highest one leads
     Priority {
-        /// Its name or address
+        /// The member's name or address
         member: String,
-        /// Members start at 0
+        /// The new priority; initially 0
         #[arg(allow_negative_numbers = true)]
         priority: i32,
     },
@@ -34,7 +35,8 @@ pub(super) enum Command {
 
 pub(super) async fn run(command: Option<Command>, http: &HttpClient) -> Result<CommandOutput> {
     let Some(command) = command else { return list(http).await };
-    let answer = match command {
+
+    let response = match command {
         Command::Transfer { member: None } => http.post(paths::LEADER_RESIGN, &()).await,
         Command::Transfer { member: Some(name) } => {
             http.post(&paths::with_parameter(paths::LEADER_TRANSFER, name), &()).await
@@ -43,18 +45,16 @@ pub(super) async fn run(command: Option<Command>, http: &HttpClient) -> Result<C
             http.delete(&paths::with_parameter(paths::MEMBER, member)).await
         }
         Command::Priority { member, priority } => {
-            http.post(
-                &paths::with_parameter(paths::MEMBER, member),
-                &PriorityRequest { leader_priority: priority },
-            )
-            .await
+            let body = PriorityRequest { leader_priority: priority };
+            http.post(&paths::with_parameter(paths::MEMBER, member), &body).await
         }
     };
-    Ok(output_from_json(answer?))
+    Ok(output_from_json(response?))
 }
 
 async fn list(http: &HttpClient) -> Result<CommandOutput> {
     let WithJson::<Vec<MemberHealth>> { shape: members, json } = http.get(paths::HEALTH).await?;
+
     let mut rows = vec![text_row(&["id", "name", "address", "role", "priority", "state"])];
     for member in members {
         let state = if member.health { "healthy" } else { "not responding or lagging" };

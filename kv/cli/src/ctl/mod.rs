@@ -18,7 +18,7 @@ use skerry_proto::pdpb;
 use skerry_server::scheduler_client::SchedulerClient;
 use skerry_storage::storage::ApiVersion;
 
-use self::output::CommandOutput;
+use self::output::{CommandOutput, text_row};
 use self::pairs::REGIONS_MAX;
 use crate::error::{Error, Result};
 use crate::flags::{DEFAULT_SCHEDULER, SCHEDULER_VARIABLE, parse_schedulers};
@@ -66,9 +66,11 @@ mod web_ui;
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     /// The schedulers, separated by commas
-    #[arg(long, alias = "endpoints", global = true, env = SCHEDULER_VARIABLE, default_value = DEFAULT_SCHEDULER, value_name = "HOST:PORT,...")]
+    #[arg(long, alias = "endpoints", global = true, env = SCHEDULER_VARIABLE)]
+    #[arg(default_value = DEFAULT_SCHEDULER, value_name = "HOST:PORT,...")]
     scheduler_addr: String,
-    /// Use TLS with this folder: ca.crt, and the .crt and .key of the first of admin, client, metrics and tls
+    /// Use TLS with the certificates in this directory: ca.crt, and the first .crt and .key pair found among admin,
+    /// client, metrics and tls
     #[arg(long, global = true, env = CERTS_VARIABLE, value_name = "DIR")]
     certs: Option<PathBuf>,
     /// Print JSON instead of text
@@ -83,7 +85,7 @@ enum Command {
     /// Read and write keys without transactions
     #[command(subcommand)]
     Raw(raw::Command),
-    /// Read and write the keys of transactions, each command as one transaction
+    /// Read and write transactional keys; each command is one transaction
     #[command(subcommand)]
     Txn(txn::Command),
     /// Print the changes of a key, a range or a prefix as they happen
@@ -111,30 +113,30 @@ enum Command {
     /// List, rename and enable keyspaces
     #[command(subcommand)]
     Keyspace(keyspace::Command),
-    /// Show and limit what keyspaces and limited clients store
+    /// Show and set the storage quotas of keyspaces and limited clients
     #[command(subcommand)]
     Quota(quota::Command),
-    /// Create and manage the tenants of etcd's API
+    /// Create and manage etcd tenants
     #[command(subcommand)]
     Etcd(Box<etcd::Command>),
     /// Back up and restore the cluster's keys
     #[command(subcommand)]
     Backup(backup::Command),
-    /// Copy keys into this cluster, from a running TiKV or Skerry, or from a file
+    /// Copy keys into this cluster, from a running TiKV or Skerry cluster, or from a file
     Import(Box<import_export::ImportArguments>),
-    /// Write this cluster's keys to a file that other programs can read; both kinds unless one is chosen
+    /// Export keys to a file that other programs can read; by default both raw and transactional keys
     Export(Box<import_export::ExportArguments>),
     /// Show and finish an upgrade to a newer release
     #[command(subcommand)]
     Upgrade(upgrade::Command),
-    /// Rebuild the regions that have lost their majority for good, from the replicas that are left
+    /// Rebuild the regions that have permanently lost their majority, from the surviving replicas
     Recover(recover::Arguments),
     /// Report whether the cluster is healthy, also in the exit code
     #[command(visible_alias = "status")]
     Health,
     /// Write an archive for a bug report, without keys, values or secrets
     Diagnose(diagnose::Arguments),
-    /// Show and disarm the alarms, which say that something was lost
+    /// Show and disarm the alarms, which are raised when something was lost
     #[command(subcommand)]
     Alarm(health::AlarmCommand),
     /// Correct the cluster's time
@@ -142,11 +144,11 @@ enum Command {
     Clock(clock::Command),
     /// Report whether the cluster serves clients, or wait until it does
     Ready(ready::Arguments),
-    /// Watch the cluster: problems, stores, load and operators, as on the scheduler's page
+    /// Monitor problems, stores, load and operators in the terminal, as in the web UI
     Top(top::Arguments),
-    /// Serve the scheduler's page to a browser on this machine, which then needs no certificate
+    /// Serve the web UI to a browser on this machine, which then needs no certificate
     Page(web_ui::Arguments),
-    /// List what has happened: starts, failures, changes of the leading scheduler and of settings
+    /// List cluster events: starts, failures, scheduler leader changes and changed settings
     Events,
     /// Print a timestamp of the cluster
     Tso,
@@ -175,10 +177,10 @@ enum RegionCommand {
     Key {
         /// The key, as an application writes it
         key: String,
-        /// It is a raw key; default: a key of transactions
+        /// Treat KEY as a raw key; default: a transactional key
         #[arg(long)]
         raw: bool,
-        /// Its keyspace, with API version 2; default: DEFAULT
+        /// The keyspace, with API version 2; default: DEFAULT
         #[arg(long, value_name = "NAME")]
         keyspace: Option<String>,
     },
@@ -189,10 +191,14 @@ pub(super) fn run(arguments: Arguments, tls_files: &TlsFiles) -> Result<()> {
     security::set_dialer(tls_files.dialer(arguments.certs.as_deref())?);
     let runtime = crate::process::build_runtime(1)?;
     let is_json = arguments.json;
-    let mut verdict = Ok(());
-    let answer = runtime.block_on(async {
+
+    // `health` prints its report even if it exits with an error.
+    let mut exit_result = Ok(());
+    let output = runtime.block_on(async {
         let http = http_client(addresses.clone());
+        // Only the commands that await this future open the connection.
         let scheduler = SchedulerClient::connect_with(&addresses, dialer());
+
         match arguments.command {
             Command::Store(StoreArguments { command }) => {
                 store::run(command.unwrap_or(store::Command::List), &http, is_json).await
@@ -227,10 +233,10 @@ pub(super) fn run(arguments: Arguments, tls_files: &TlsFiles) -> Result<()> {
             Command::Clock(command) => clock::run(command, &http).await,
             Command::Alarm(command) => health::run_alarm(command, &http).await,
             Command::Health => {
-                let mut answer;
-                (answer, verdict) = health::health(&http).await?;
-                locks::add_to_health(&mut answer, &addresses).await;
-                Ok(answer)
+                let (mut output, health_result) = health::health(&http).await?;
+                exit_result = health_result;
+                locks::add_to_health(&mut output, &addresses).await;
+                Ok(output)
             }
             Command::Raw(command) => {
                 pairs::with_client(&addresses, async |client| raw::run(command, client).await).await
@@ -242,13 +248,17 @@ pub(super) fn run(arguments: Arguments, tls_files: &TlsFiles) -> Result<()> {
                 .await
             }
             Command::Watch(arguments) => watch::run(arguments, scheduler.await?, is_json).await,
-            Command::Watches(named) => watch::run_watches(named, &http, &scheduler.await?).await,
+            Command::Watches(arguments) => {
+                watch::run_watches(arguments, &http, &scheduler.await?).await
+            }
             Command::Region(arguments) => run_region(arguments, &scheduler.await?, &http).await,
             Command::Tso => timestamp(&scheduler.await?).await,
         }
     })?;
-    print_stdout(&if arguments.json { format!("{}\n", answer.json) } else { answer.text });
-    verdict
+
+    let text = if is_json { format!("{}\n", output.json) } else { output.text };
+    print_stdout(&text);
+    exit_result
 }
 
 async fn run_region(
@@ -260,58 +270,63 @@ async fn run_region(
         return list_regions(scheduler, http, arguments.id).await;
     };
 
-    let form = region_keys::form_in_keyspace(scheduler, keyspace.as_deref(), raw).await?;
-    let found = scheduler.region(&region_keys::boundary(form, &key)).await?.region;
-    let region = found.ok_or_else(|| Error("no region is known for this key".to_string()))?;
+    let codec = region_keys::codec_for_keyspace(scheduler, keyspace.as_deref(), raw).await?;
+    let info = scheduler.region(&region_keys::boundary(codec, &key)).await?;
+    let region = info.region.ok_or_else(|| Error("no region is known for this key".to_string()))?;
 
-    let mut answer = list_regions(scheduler, http, Some(region.id)).await?;
-    let encoded = to_hex(&encode_bytes(&form.to_wire(&unescape(&key))));
-    answer.text += &format!("Encoded for PD's API and pd-ctl: {encoded}\n");
-    answer.json[0]["encoded_key"] = encoded.into();
-    Ok(answer)
+    let mut output = list_regions(scheduler, http, Some(region.id)).await?;
+    let encoded = to_hex(&encode_bytes(&codec.to_wire(&unescape(&key))));
+    output.text += &format!("Encoded for PD's API and pd-ctl: {encoded}\n");
+    output.json[0]["encoded_key"] = encoded.into();
+    Ok(output)
 }
 
+/// Lists all regions, or only the one with `region_id`. Long keys are truncated in the table, but not in the JSON.
 async fn list_regions(
     scheduler: &SchedulerClient,
     http: &HttpClient,
-    wanted: Option<u64>,
+    region_id: Option<u64>,
 ) -> Result<CommandOutput> {
     let mut regions = scheduler.scan_regions(b"", REGIONS_MAX).await?;
-    if let Some(id) = wanted {
-        regions.retain(|found| found.region.as_ref().is_some_and(|region| region.id == id));
+    if let Some(id) = region_id {
+        regions.retain(|info| info.region.as_ref().is_some_and(|region| region.id == id));
         if regions.is_empty() {
             let reason = format!("there is no region {id}; `skerry ctl region list` lists all");
             return Err(Error(reason));
         }
     }
+
     let tenants = etcd::names_by_region(&regions, http).await;
-    let brief = region_keys::formatter(scheduler).await?;
-    let full = KeyFormatter { escape, ..brief };
-    let heading = ["id", "start", "end", "epoch", "leader", "stores"].map(String::from).to_vec();
-    let mut rows = vec![heading];
-    let mut list = Vec::new();
-    for found in &regions {
-        let Some(region) = &found.region else { continue };
+    let truncating_formatter = region_keys::formatter(scheduler).await?;
+    let full_formatter = KeyFormatter { escape, ..truncating_formatter };
+
+    let mut rows = vec![text_row(&["id", "start", "end", "epoch", "leader", "stores"])];
+    let mut entries = Vec::new();
+    for info in &regions {
+        let Some(region) = &info.region else { continue };
         let epoch = region.epoch();
         let tenant = tenants.get(&region.id);
-        let leader = found.leader.map_or(0, |leader| leader.store_id);
+        let leader = info.leader.map_or(0, |leader| leader.store_id);
         let stores: Vec<u64> = region.peers.iter().map(|peer| peer.store_id).collect();
-        let bound = |key: &[u8], open: &str| match key {
-            [] => open.to_string(),
-            key => brief.boundary(key),
+        let [start, end] = match tenant {
+            Some(name) => [format!("(etcd {name})"), String::new()],
+            None => {
+                region_keys::format_range(&truncating_formatter, &region.start_key, &region.end_key)
+            }
         };
+
         rows.push(vec![
             region.id.to_string(),
-            tenant.map_or(bound(&region.start_key, "(first)"), |name| format!("(etcd {name})")),
-            tenant.map_or(bound(&region.end_key, "(last)"), |_| String::new()),
+            start,
+            end,
             format!("{}.{}", epoch.conf_ver, epoch.version),
             if leader == 0 { "none".to_string() } else { format!("store {leader}") },
             stores.iter().map(u64::to_string).collect::<Vec<_>>().join(","),
         ]);
-        list.push(json!({
+        entries.push(json!({
             "id": region.id,
-            "start_key": full.boundary(&region.start_key),
-            "end_key": full.boundary(&region.end_key),
+            "start_key": full_formatter.boundary(&region.start_key),
+            "end_key": full_formatter.boundary(&region.end_key),
             "start_key_hex": to_hex(&region.start_key),
             "end_key_hex": to_hex(&region.end_key),
             "conf_ver": epoch.conf_ver,
@@ -321,20 +336,22 @@ async fn list_regions(
             "etcd_tenant": tenant,
         }));
     }
+
     Ok(CommandOutput {
         text: table(&rows) + &initial_regions_note(&regions),
-        json: Value::from(list),
+        json: Value::from(entries),
     })
 }
 
 /// Explains why a new cluster has several regions. Returns an empty string once the boundaries have changed.
 fn initial_regions_note(regions: &[pdpb::Region]) -> String {
-    let cuts = regions.iter().skip(1).filter_map(|found| found.region.as_ref());
-    let cuts: Vec<_> = cuts.map(|region| region.start_key.clone()).collect();
-    let reason = match [ApiVersion::V1, ApiVersion::V2]
+    let later_regions = regions.iter().skip(1).filter_map(|info| info.region.as_ref());
+    let split_keys: Vec<_> = later_regions.map(|region| region.start_key.clone()).collect();
+    let api_version = [ApiVersion::V1, ApiVersion::V2]
         .into_iter()
-        .find(|it| it.initial_split_keys() == cuts)
-    {
+        .find(|version| version.initial_split_keys() == split_keys);
+
+    let reason = match api_version {
         Some(ApiVersion::V1) => "the last region lies above all keys in use",
         Some(ApiVersion::V2) => {
             "raw keys and transactions have a region each, between three others"
@@ -343,7 +360,7 @@ fn initial_regions_note(regions: &[pdpb::Region]) -> String {
     };
     format!(
         "A new cluster has {} regions: {reason}, so that scans of clients find an end.\n",
-        cuts.len() + 1
+        split_keys.len() + 1
     )
 }
 

@@ -1,4 +1,5 @@
-//! `skerry ctl operator`: lists, adds, cancels and explains operators.
+//! `skerry ctl operator`: lists, adds, cancels and explains operators. An operator is a sequence of steps by which the
+//! scheduler changes a region.
 
 use clap::{Subcommand, ValueEnum};
 use skerry_base::hex::to_hex;
@@ -91,13 +92,13 @@ pub(super) enum NewOperator {
         /// A key to split at, as an application writes it; may be repeated
         #[arg(long, value_name = "KEY")]
         key: Vec<String>,
-        /// The keys are raw keys. With API version 1, those over eight bytes need raftstore.raw-boundaries = allow
+        /// Treat the keys as raw keys. With API version 1, keys over eight bytes need raftstore.raw-boundaries = allow
         #[arg(long, requires = "key")]
         raw: bool,
     },
     /// Merge a region into a neighbour, whatever their sizes
     MergeRegion {
-        /// The region that goes
+        /// The region that is merged away
         source: u64,
         /// The neighbour that takes its keys
         target: u64,
@@ -111,61 +112,72 @@ pub(super) enum NewOperator {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum SplitPolicy {
-    /// Read all keys
+    /// Find the split key by reading all keys
     Scan,
-    /// Estimate
+    /// Estimate the split key
     Approximate,
-    /// At the given keys
+    /// Split at the given keys
     Usekey,
 }
 
 impl NewOperator {
+    /// Builds the request for PD's API, resolving store names and encoding split keys.
     async fn request(self, http: &HttpClient, schedulers: &[String]) -> Result<OperatorRequest> {
-        let id = async |store: StoreName| store.id(http).await.map(Some);
-        let named = |name: &str| OperatorRequest { name: name.into(), ..Default::default() };
-        let of = |name, region| OperatorRequest { region_id: Some(region), ..named(name) };
+        let resolve = async |store: StoreName| store.id(http).await.map(Some);
+        let new_request = |name: &str| OperatorRequest { name: name.into(), ..Default::default() };
+        let for_region =
+            |name, region| OperatorRequest { region_id: Some(region), ..new_request(name) };
+
         Ok(match self {
-            NewOperator::AddPeer { region, store } => {
-                OperatorRequest { store_id: id(store).await?, ..of("add-peer", region) }
-            }
-            NewOperator::AddLearner { region, store } => {
-                OperatorRequest { store_id: id(store).await?, ..of("add-learner", region) }
-            }
-            NewOperator::RemovePeer { region, store } => {
-                OperatorRequest { store_id: id(store).await?, ..of("remove-peer", region) }
-            }
-            NewOperator::TransferLeader { region, store } => {
-                OperatorRequest { to_store_id: id(store).await?, ..of("transfer-leader", region) }
-            }
+            NewOperator::AddPeer { region, store } => OperatorRequest {
+                store_id: resolve(store).await?,
+                ..for_region("add-peer", region)
+            },
+            NewOperator::AddLearner { region, store } => OperatorRequest {
+                store_id: resolve(store).await?,
+                ..for_region("add-learner", region)
+            },
+            NewOperator::RemovePeer { region, store } => OperatorRequest {
+                store_id: resolve(store).await?,
+                ..for_region("remove-peer", region)
+            },
+            NewOperator::TransferLeader { region, store } => OperatorRequest {
+                to_store_id: resolve(store).await?,
+                ..for_region("transfer-leader", region)
+            },
             NewOperator::TransferPeer { region, from, to } => OperatorRequest {
-                from_store_id: id(from).await?,
-                to_store_id: id(to).await?,
-                ..of("transfer-peer", region)
+                from_store_id: resolve(from).await?,
+                to_store_id: resolve(to).await?,
+                ..for_region("transfer-peer", region)
             },
             NewOperator::TransferRegion { region, stores } => {
-                let mut request = of("transfer-region", region);
+                let mut request = for_region("transfer-region", region);
                 for store in stores {
                     request.to_store_ids.push(store.id(http).await?);
                 }
                 request
             }
             NewOperator::SplitRegion { region, policy, key, raw } => {
-                let usual =
+                let default_policy =
                     if key.is_empty() { SplitPolicy::Approximate } else { SplitPolicy::Usekey };
-                let policy = match policy.unwrap_or(usual) {
+                let policy = match policy.unwrap_or(default_policy) {
                     SplitPolicy::Scan => "scan",
                     SplitPolicy::Approximate => "approximate",
                     SplitPolicy::Usekey => "usekey",
                 };
                 let keys = split_keys(schedulers, region, &key, raw).await?;
-                OperatorRequest { policy: Some(policy.into()), keys, ..of("split-region", region) }
+                OperatorRequest {
+                    policy: Some(policy.into()),
+                    keys,
+                    ..for_region("split-region", region)
+                }
             }
             NewOperator::MergeRegion { source, target } => OperatorRequest {
                 source_region_id: Some(source),
                 target_region_id: Some(target),
-                ..named("merge-region")
+                ..new_request("merge-region")
             },
-            NewOperator::ScatterRegion { region } => of("scatter-region", region),
+            NewOperator::ScatterRegion { region } => for_region("scatter-region", region),
         })
     }
 }
@@ -182,8 +194,8 @@ async fn split_keys(
     }
 
     let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
-    let form = region_keys::form_in_region(&scheduler, region, is_raw).await?;
-    Ok(keys.iter().map(|key| to_hex(&region_keys::boundary(form, key))).collect())
+    let codec = region_keys::codec_for_region(&scheduler, region, is_raw).await?;
+    Ok(keys.iter().map(|key| to_hex(&region_keys::boundary(codec, key))).collect())
 }
 
 pub(super) async fn run(
@@ -197,30 +209,32 @@ pub(super) async fn run(
             let body = operator.request(http, schedulers).await?;
             Ok(output_from_json(http.post(paths::OPERATORS, &body).await?))
         }
-        Command::Cancel { region } => Ok(output_from_json(
-            http.delete(&paths::with_parameter(paths::OPERATOR, region)).await?,
-        )),
+        Command::Cancel { region } => {
+            let path = paths::with_parameter(paths::OPERATOR, region);
+            Ok(output_from_json(http.delete(&path).await?))
+        }
         Command::Explain { region } => {
-            let WithJson::<Explanation> { shape: found, json } =
+            let WithJson::<Explanation> { shape: explanation, json } =
                 http.get(&paths::with_parameter(paths::OPERATOR_EXPLAIN, region)).await?;
-            let lines = found.lines.into_iter().map(|line| line + "\n");
+            let lines = explanation.lines.into_iter().map(|line| line + "\n");
             Ok(CommandOutput { text: lines.collect(), json })
         }
     }
 }
 
 async fn list(http: &HttpClient) -> Result<CommandOutput> {
-    let WithJson::<Vec<OperatorInfo>> { shape: found, json } =
+    let WithJson::<Vec<OperatorInfo>> { shape: operators, json } =
         http.get(&format!("{}?object=true", paths::OPERATORS)).await?;
+
     let mut rows = vec![text_row(&["region", "what", "kind", "seconds", "done", "steps"])];
-    for found in &found {
+    for operator in &operators {
         rows.push(vec![
-            found.region_id.to_string(),
-            found.desc.clone(),
-            found.kind.clone(),
-            found.running_seconds.to_string(),
-            format!("{} of {}", found.done, found.steps.len()),
-            found.steps.join(", "),
+            operator.region_id.to_string(),
+            operator.desc.clone(),
+            operator.kind.clone(),
+            operator.running_seconds.to_string(),
+            format!("{} of {}", operator.done, operator.steps.len()),
+            operator.steps.join(", "),
         ]);
     }
     Ok(CommandOutput { text: table(&rows), json })

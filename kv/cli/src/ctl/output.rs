@@ -8,9 +8,9 @@ pub(super) struct CommandOutput {
     pub(super) json: Value,
 }
 
-/// Passes the scheduler's response through as the command's output.
-pub(super) fn output_from_json(answer: Value) -> CommandOutput {
-    CommandOutput { text: format_value(&answer) + "\n", json: answer }
+/// Uses one JSON value, such as the scheduler's response or a message, as the output in both formats.
+pub(super) fn output_from_json(json: Value) -> CommandOutput {
+    CommandOutput { text: format_value(&json) + "\n", json }
 }
 
 /// Formats a table cell: strings without quotes, null as empty.
@@ -22,6 +22,7 @@ pub(super) fn format_value(value: &Value) -> String {
     }
 }
 
-pub(super) fn text_row(heading: &[&str]) -> Vec<String> {
-    heading.iter().map(ToString::to_string).collect()
+/// Builds a table row from string slices.
+pub(super) fn text_row(cells: &[&str]) -> Vec<String> {
+    cells.iter().map(ToString::to_string).collect()
 }

@@ -1,6 +1,6 @@
 //! Probes stores directly to find the unreachable ones, and the regions that have lost their quorum as a result.
 //!
-//! The scheduler notices a dead store only after several missed heartbeats, and a user may ask sooner than that.
+//! The scheduler notices a dead store only after several missed heartbeats, and a user may run a command before then.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,55 +22,67 @@ pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the ids of the stores that fail a health check.
 pub(super) async fn unreachable_stores(stores: &[Store]) -> BTreeSet<u64> {
-    let answers = join_all(stores.iter().map(|store| is_serving(&store.address))).await;
-    let silent = stores.iter().zip(answers).filter(|(_, answers)| !answers);
-    silent.map(|(store, _)| store.id).collect()
+    let results = join_all(stores.iter().map(|store| is_serving(&store.address))).await;
+    stores
+        .iter()
+        .zip(results)
+        .filter(|(_, is_serving)| !is_serving)
+        .map(|(store, _)| store.id)
+        .collect()
 }
 
-/// Returns as much of a listed store as it takes to reach it.
+/// Converts a store from the JSON API to a [`Store`] that has only its id and addresses.
 pub(super) fn to_store_meta(store: &StoreMetadata) -> Store {
-    let address = store.address.clone();
-    let status_address = store.status_address.clone();
-    Store { id: store.id, address, status_address, ..Store::default() }
+    Store {
+        id: store.id,
+        address: store.address.clone(),
+        status_address: store.status_address.clone(),
+        ..Store::default()
+    }
 }
 
+/// Sends a gRPC health check. A store that responds but has no health service counts as serving.
 async fn is_serving(address: &str) -> bool {
-    let asked = async {
+    let probe = async {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
         let channel = dialer().connect(&endpoint).await.ok()?;
         match HealthClient::new(channel).check(HealthCheckRequest::default()).await {
-            Ok(answer) => Some(answer.into_inner().status() == ServingStatus::Serving),
+            Ok(response) => Some(response.into_inner().status() == ServingStatus::Serving),
             Err(status) => Some(status.code() == Code::Unimplemented),
         }
     };
-    matches!(tokio::time::timeout(PROBE_TIMEOUT, asked).await, Ok(Some(true)))
+    matches!(tokio::time::timeout(PROBE_TIMEOUT, probe).await, Ok(Some(true)))
 }
 
-/// If the region has lost its quorum, returns the stores of its unreachable voters. Otherwise returns none.
-pub(super) fn stores_blocking_quorum(region: &Region, silent: &BTreeSet<u64>) -> Vec<u64> {
-    let lacks_majority = |other_voters: PeerRole| {
-        let votes = |role| role == PeerRole::Voter || role == other_voters;
-        let voters = region.peers.iter().filter(|peer| votes(peer.role()));
-        let gone = voters.clone().filter(|peer| silent.contains(&peer.store_id)).count();
-        gone > 0 && voters.count() <= 2 * gone
+/// If the region has lost its quorum, returns the stores of its unreachable voters. Otherwise the list is empty.
+pub(super) fn stores_blocking_quorum(region: &Region, unreachable: &BTreeSet<u64>) -> Vec<u64> {
+    let lacks_majority = |joint_role: PeerRole| {
+        let has_vote = |role| role == PeerRole::Voter || role == joint_role;
+        let voters = region.peers.iter().filter(|peer| has_vote(peer.role()));
+        let unreachable_count =
+            voters.clone().filter(|peer| unreachable.contains(&peer.store_id)).count();
+        unreachable_count > 0 && voters.count() <= 2 * unreachable_count
     };
+
     // A joint configuration needs a majority of both the old and the new voters.
-    let is_stuck =
-        [PeerRole::IncomingVoter, PeerRole::DemotingVoter].into_iter().any(lacks_majority);
+    if !lacks_majority(PeerRole::IncomingVoter) && !lacks_majority(PeerRole::DemotingVoter) {
+        return Vec::new();
+    }
+
     let voters = region.peers.iter().filter(|peer| peer.role() != PeerRole::Learner);
-    let mut missing: Vec<u64> =
-        voters.map(|peer| peer.store_id).filter(|id| is_stuck && silent.contains(id)).collect();
-    missing.sort_unstable();
-    missing
+    let mut store_ids: Vec<u64> =
+        voters.map(|peer| peer.store_id).filter(|id| unreachable.contains(id)).collect();
+    store_ids.sort_unstable();
+    store_ids
 }
 
-/// `store 8 is not responding`, `stores 8 and 11 are not responding`.
+/// Describes unreachable stores, for example as `stores 8 and 11 are not responding`.
 pub(super) fn describe_unreachable(stores: impl IntoIterator<Item = u64>) -> String {
     let stores: Vec<String> = stores.into_iter().map(|id| id.to_string()).collect();
     match &stores[..] {
         [only] => format!("store {only} is not responding"),
         [first @ .., last] => format!("stores {} and {last} are not responding", first.join(", ")),
-        [] => "all stores answer".to_string(),
+        [] => "all stores are responding".to_string(),
     }
 }
 
@@ -94,8 +106,8 @@ mod tests {
     #[test]
     fn a_region_has_no_leader_when_half_of_its_votes_are_gone() {
         use PeerRole::{DemotingVoter, IncomingVoter, Learner, Voter};
-        let missing = |peers: &[_], silent: &[u64]| {
-            stores_blocking_quorum(&region(peers), &silent.iter().copied().collect())
+        let missing = |peers: &[_], unreachable: &[u64]| {
+            stores_blocking_quorum(&region(peers), &unreachable.iter().copied().collect())
         };
         let three = [(1, Voter), (8, Voter), (11, Voter)];
         assert_eq!(missing(&three, &[8]), NONE);

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use skerry_backup::meter::{ProgressMeter, StageProgress as Reading};
+use skerry_backup::meter::{ProgressMeter, StageProgress};
 use skerry_base::size::format_size;
 use skerry_base::time::{Clock, SystemClock};
 
@@ -15,11 +15,13 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) const MIB: u64 = 1 << 20;
 
+/// The progress bar of the current stage.
 struct ProgressDisplay {
     is_silent: bool,
-    display: ProgressBar,
+    bar: ProgressBar,
     stage: &'static str,
     stage_started_at: Duration,
+    /// When the bar was last updated, on the monotonic clock.
     shown_at: Duration,
 }
 
@@ -29,40 +31,45 @@ pub(super) async fn with_progress<T>(
     work: impl AsyncFnOnce(ProgressMeter<'_>) -> T,
 ) -> T {
     let now = SystemClock.monotonic();
-    let display = ProgressBar::new(is_json);
-    let gauge = RefCell::new(ProgressDisplay {
+    let display = RefCell::new(ProgressDisplay {
         is_silent: is_json,
-        display,
+        bar: ProgressBar::new(is_json),
         stage: "",
         stage_started_at: now,
         shown_at: now,
     });
-    let result = work(ProgressMeter::new(&|reading| gauge.borrow_mut().show(reading))).await;
-    print_stdout(gauge.borrow().display.line_terminator());
+
+    let result = work(ProgressMeter::new(&|progress| display.borrow_mut().show(progress))).await;
+    print_stdout(display.borrow().bar.line_terminator());
     result
 }
 
 impl ProgressDisplay {
-    fn show(&mut self, Reading { stage, done, total, bytes }: Reading) {
+    /// Updates the bar, at most once per [`REFRESH_INTERVAL`]. Without a total, only a line of text is shown.
+    fn show(&mut self, StageProgress { stage, done, total, bytes }: StageProgress) {
         let now = SystemClock.monotonic();
         if stage != self.stage {
-            // The time left is estimated for each stage on its own.
-            print_stdout(self.display.line_terminator());
-            (self.display, self.stage, self.stage_started_at) =
-                (ProgressBar::new(self.is_silent), stage, now);
+            // Each stage gets a new bar, so that its remaining time is estimated separately.
+            print_stdout(self.bar.line_terminator());
+            self.bar = ProgressBar::new(self.is_silent);
+            self.stage = stage;
+            self.stage_started_at = now;
         }
+
         if now < self.shown_at.max(self.stage_started_at) + REFRESH_INTERVAL {
             return;
         }
         self.shown_at = now;
-        let rate = bytes as f64 / MIB as f64 / (now - self.stage_started_at).as_secs_f64();
-        let sentence = match bytes {
+
+        let mib_per_second =
+            bytes as f64 / MIB as f64 / (now - self.stage_started_at).as_secs_f64();
+        let message = match bytes {
             0 => stage.to_string(),
-            _ => format!("{stage}: {} at {rate:.0} MiB/s", format_size(bytes)),
+            _ => format!("{stage}: {} at {mib_per_second:.0} MiB/s", format_size(bytes)),
         };
         match total {
-            0 => self.display.show_line(&sentence),
-            _ => self.display.show(ProgressCount { done, total }, &sentence),
+            0 => self.bar.show_line(&message),
+            _ => self.bar.show(ProgressCount { done, total }, &message),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `skerry ctl quota`: what each keyspace and limited client stores, and may store.
+//! `skerry ctl quota`: shows the storage usage of keyspaces, limited clients and etcd tenants, and sets quotas.
 
 use clap::Subcommand;
 use skerry_base::config::ByteSize;
@@ -14,13 +14,13 @@ use crate::output::text::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Show what each keyspace and limited client stores, and its quota
+    /// Show the storage usage and the quota of each keyspace and limited client
     List,
-    /// Limit what a keyspace or client stores; beyond that it can still read and delete
+    /// Set the storage quota of a keyspace or client; over the quota it can still read and delete
     Set {
         /// keyspace/NAME or client/NAME
         scope: String,
-        /// Of keys and values, in one replica, for example 10GiB
+        /// The limit on the size of keys and values, counted for one replica, such as 10GiB
         size: ByteSize,
     },
     /// Remove a quota
@@ -31,30 +31,27 @@ pub(super) enum Command {
 }
 
 pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOutput> {
-    let (scope, bytes) = match command {
-        Command::List => return Ok(list(http.get(paths::QUOTAS).await?)),
-        Command::Set { scope, size } => (scope, Some(size.bytes())),
-        Command::Unset { scope } => (scope, None),
+    let request = match command {
+        Command::List => return Ok(format_usages(http.get(paths::QUOTAS).await?)),
+        Command::Set { scope, size } => QuotaRequest { scope, quota_bytes: Some(size.bytes()) },
+        Command::Unset { scope } => QuotaRequest { scope, quota_bytes: None },
     };
-    Ok(output_from_json(
-        http.post(paths::QUOTAS, &QuotaRequest { scope, quota_bytes: bytes }).await?,
-    ))
+    Ok(output_from_json(http.post(paths::QUOTAS, &request).await?))
 }
 
-fn list(WithJson { shape: usages, json }: WithJson<Vec<QuotaUsage>>) -> CommandOutput {
-    let mut rows = vec![text_row(&["tenant", "stored", "quota", "values"])];
-    for it in &usages {
-        let stored = it.stored_bytes;
-        let quota = it.quota_bytes;
-        let is_refused = it.percent() >= Some(100) || it.raised_alarm.is_some();
-        let values = if is_refused { "refused" } else { "accepted" };
+fn format_usages(WithJson { shape: usages, json }: WithJson<Vec<QuotaUsage>>) -> CommandOutput {
+    let mut rows = vec![text_row(&["scope", "stored", "quota", "writes"])];
+    for usage in &usages {
+        let is_refused = usage.percent() >= Some(100) || usage.raised_alarm.is_some();
+        let writes = if is_refused { "refused" } else { "accepted" };
         rows.push(vec![
-            it.scope.to_string(),
-            format_size(stored),
-            quota.map_or("none".to_string(), format_size),
-            values.to_string(),
+            usage.scope.to_string(),
+            format_size(usage.stored_bytes),
+            usage.quota_bytes.map_or("none".to_string(), format_size),
+            writes.to_string(),
         ]);
     }
+
     let text = if rows.len() > 1 {
         table(&rows)
     } else {

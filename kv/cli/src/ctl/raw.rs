@@ -18,17 +18,18 @@ use crate::duration_flags::parse_seconds;
 use crate::error::{Error, Result};
 use crate::output::text::{escape, unescape};
 
-/// Deleting a prefix costs the same for any number of keys, but counting them does not.
+/// The most keys that `delete --prefix` counts for its output. The deletion costs the same for any number of keys, but
+/// counting does not.
 const COUNTED_KEYS_MAX: usize = 100_000;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Print the value of KEY, and fail if there is none; of several keys, print those that are there as `scan` does
+    /// Print the value of KEY, or fail if it does not exist; with several keys, print the existing ones as `scan` does
     Get {
-        /// The keys. \xNN is a byte; any other backslash is one
+        /// The keys. \xNN is a byte; any other backslash is literal
         #[arg(allow_negative_numbers = true, required = true, value_name = "KEY")]
         keys: Vec<String>,
-        /// Print the value as it is, byte for byte, without an end of line
+        /// Print the exact bytes of the value, without escapes or a newline
         #[arg(long)]
         bytes: bool,
         /// Print every key that begins with KEY, with its value
@@ -41,50 +42,50 @@ pub(super) enum Command {
         /// The key
         #[arg(allow_negative_numbers = true)]
         key: String,
-        /// Its new value. \xNN is a byte, in keys too; any other backslash is one
+        /// The new value. \xNN is a byte, in keys too; any other backslash is literal
         #[arg(allow_negative_numbers = true, required_unless_present = "file")]
         value: Option<String>,
-        /// Take the value from FILE as it is; - is the standard input
+        /// Read the exact bytes of the value from FILE; - is standard input
         #[arg(long, value_name = "FILE", conflicts_with = "value")]
         file: Option<String>,
-        /// Remove it after this long, such as 10m or 1h30m
+        /// Expire the key after this long, such as 10m or 1h30m
         #[arg(long, default_value_t = 0, value_name = "TIME", value_parser = parse_seconds::<u64>)]
         ttl: u64,
     },
-    /// Set KEY to VALUE if it has the value that --old names; without --old, if KEY is not there yet
+    /// Compare and swap: set KEY to VALUE if its value equals --old; without --old, if KEY does not exist
     Cas {
         /// The key
         #[arg(allow_negative_numbers = true)]
         key: String,
-        /// Its new value
+        /// The new value
         #[arg(allow_negative_numbers = true)]
         value: String,
-        /// The value that it must have
+        /// The expected current value
         #[arg(long, allow_negative_numbers = true, value_name = "VALUE")]
         old: Option<String>,
-        /// Remove it after this long, or never with 0; without this, the key keeps its expiry
+        /// Expire the key after this long, or never with 0; without this, the key keeps its expiry
         #[arg(long, value_name = "TIME", value_parser = parse_seconds::<u64>)]
         ttl: Option<u64>,
     },
-    /// Set many keys, each on a line as `scan` prints it: KEY, a tab, VALUE
+    /// Load keys from a file, one per line as `scan` prints them: KEY, a tab, VALUE
     Load {
-        /// Where the lines are; - is the standard input
+        /// The file to read; - is standard input
         #[arg(value_name = "FILE")]
         file: String,
     },
-    /// Print for how many seconds KEY will be there yet; 0 is for ever
+    /// Print the remaining TTL of KEY in seconds; 0 means that the key never expires
     Ttl {
         /// The key
         #[arg(allow_negative_numbers = true)]
         key: String,
     },
-    /// Remove each KEY; removing what is not there is no failure
+    /// Delete each KEY; a key need not exist
     #[command(visible_alias = "del")]
     Delete {
         /// The keys
         #[arg(allow_negative_numbers = true, required = true, value_name = "KEY")]
         keys: Vec<String>,
-        /// Remove every key that begins with KEY, however many there are
+        /// Delete every key that begins with KEY, however many there are
         #[arg(long)]
         prefix: bool,
     },
@@ -98,17 +99,20 @@ pub(super) async fn run(command: Command, client: &Client) -> Result<CommandOutp
             let pairs = client.stream(&Scan::prefix(unescape(single_key(&keys, "--prefix")?)));
             Ok(format_pairs(&pairs.try_collect::<Vec<_>>().await?))
         }
-        Command::Get { keys, bytes: true, .. } => print_bytes(
-            &client.get(unescape(single_key(&keys, "--bytes")?)).await?.ok_or_else(not_found)?,
-        ),
+        Command::Get { keys, bytes: true, .. } => {
+            let key = unescape(single_key(&keys, "--bytes")?);
+            let value = client.get(key).await?.ok_or_else(not_found)?;
+            print_bytes(&value)
+        }
         Command::Get { keys, .. } => {
-            let found = client.get_many(unescape_all(&keys)).await?;
-            if found.is_empty() {
-                let others = async { client.begin().await?.get_many(unescape_all(&keys)).await };
+            let values = client.get_many(unescape_all(&keys)).await?;
+            if values.is_empty() {
+                let txn_lookup =
+                    async { client.begin().await?.get_many(unescape_all(&keys)).await };
                 let hint = "a transactional key of that name exists: use `txn get`";
-                return Err(not_found_with_hint(others, hint).await);
+                return Err(not_found_with_hint(txn_lookup, hint).await);
             }
-            format_values(&keys, &found)
+            format_values(&keys, &values)
         }
         Command::Put { key, value, file, ttl } => {
             let value = match file {
@@ -128,11 +132,12 @@ pub(super) async fn run(command: Command, client: &Client) -> Result<CommandOutp
                     client.compare_and_swap_keeping_ttl(key, old.as_deref(), Some(&new)).await?
                 }
             };
+
             match swapped {
                 Swapped::Yes => Ok(ok_output()),
                 Swapped::No(None) => Err(Error("not set: the key does not exist".to_string())),
-                Swapped::No(Some(found)) => {
-                    Err(Error(format!("not set: it has the value {}", escape(&found))))
+                Swapped::No(Some(current)) => {
+                    Err(Error(format!("not set: it has the value {}", escape(&current))))
                 }
             }
         }
@@ -140,7 +145,7 @@ pub(super) async fn run(command: Command, client: &Client) -> Result<CommandOutp
         Command::Ttl { key } => {
             let ttl = client.ttl(unescape(&key)).await?.ok_or_else(not_found)?;
             if ttl == 0 {
-                eprintln!("skerry: it never expires");
+                eprintln!("skerry: the key never expires");
             }
             Ok(CommandOutput { text: format!("{ttl}\n"), json: json!({ "ttl": ttl }) })
         }
@@ -159,24 +164,28 @@ async fn delete_prefix(client: &Client, prefix: &str) -> Result<CommandOutput> {
     if prefix.is_empty() {
         return Err(Error("an empty prefix would remove every key".to_string()));
     }
+
     let scan = Scan::prefix(unescape(prefix)).with_keys_only(true).with_limit(COUNTED_KEYS_MAX);
-    let keys = client.stream(&scan).try_fold(0, async |count, _| Ok(count + 1)).await?;
+    let key_count = client.stream(&scan).try_fold(0, async |count, _| Ok(count + 1)).await?;
     let regions = client.delete_range(&scan.start, &scan.end).await?;
-    let or_more = if keys == COUNTED_KEYS_MAX { " or more" } else { "" };
-    let text = format!("removed all keys that begin with {prefix}: {keys}{or_more}\n");
+
+    let or_more = if key_count == COUNTED_KEYS_MAX { " or more" } else { "" };
+    let text = format!("removed all keys that begin with {prefix}: {key_count}{or_more}\n");
     Ok(CommandOutput {
         text,
-        json: json!({ "ok": true, "regions": regions, "keys_counted": keys }),
+        json: json!({ "ok": true, "regions": regions, "keys_counted": key_count }),
     })
 }
 
+/// Writes a value directly to standard output, because it need not be valid UTF-8. Returns an empty output.
 fn print_bytes(value: &[u8]) -> Result<CommandOutput> {
-    let mut output = std::io::stdout().lock();
-    let written = output.write_all(value).and_then(|()| output.flush());
-    written.map_err(|error| Error(format!("the value cannot be printed: {error}")))?;
+    let mut stdout = std::io::stdout().lock();
+    let result = stdout.write_all(value).and_then(|()| stdout.flush());
+    result.map_err(|error| Error(format!("cannot print the value: {error}")))?;
     Ok(CommandOutput { text: String::new(), json: Value::Null })
 }
 
+/// Returns the only key, or an error that says that `flag` takes exactly one.
 fn single_key<'a>(keys: &'a [String], flag: &str) -> Result<&'a str> {
     match keys {
         [key] => Ok(key),
@@ -187,11 +196,11 @@ fn single_key<'a>(keys: &'a [String], flag: &str) -> Result<&'a str> {
 /// Reads a file, or the standard input for `-`.
 fn read_input(file: &str) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    let read = match file {
+    let result = match file {
         "-" => std::io::stdin().read_to_end(&mut bytes).map(|_| bytes),
         path => std::fs::read(path),
     };
-    read.map_err(|error| Error(format!("{file} cannot be read: {error}")))
+    result.map_err(|error| Error(format!("{file} cannot be read: {error}")))
 }
 
 /// Puts the pairs in `lines`. For a duplicate key, the last value wins. A line is what `scan` prints: the key, a tab,
@@ -206,17 +215,19 @@ async fn load(client: &Client, lines: &[u8]) -> Result<CommandOutput> {
     })
 }
 
+/// Parses the input of `load` into pairs.
 fn parse(lines: &[u8]) -> Result<BTreeMap<Vec<u8>, Bytes>> {
     let text = std::str::from_utf8(lines)
         .map_err(|_| Error("the input is not valid text; write bytes as \\xNN".to_string()))?;
-    let pair = |(number, line): (usize, &str)| match line.split_once('\t') {
-        Some((key, value)) => Ok((unescape(key), unescape(value).into())),
-        None => {
-            let number = number + 1;
-            Err(Error(format!("line {number} is not a key, a tab and a value")))
-        }
-    };
-    text.lines().enumerate().map(pair).collect()
+
+    let mut pairs = BTreeMap::new();
+    for (index, line) in text.lines().enumerate() {
+        let Some((key, value)) = line.split_once('\t') else {
+            return Err(Error(format!("line {} is not a key, a tab and a value", index + 1)));
+        };
+        pairs.insert(unescape(key), Bytes::from(unescape(value)));
+    }
+    Ok(pairs)
 }
 
 #[cfg(test)]

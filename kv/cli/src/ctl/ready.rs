@@ -1,4 +1,4 @@
-//! `skerry ctl ready`: whether the cluster serves clients, for scripts and the health checks of containers.
+//! `skerry ctl ready`: checks whether the cluster serves clients. It is meant for scripts and container health checks.
 //!
 //! 1. The scheduler must know at least the initial regions, each with a leader and `--replicas` caught-up replicas. A
 //!    new cluster starts with one replica, so losing that store would lose its data.
@@ -25,7 +25,7 @@ use crate::security::dialer;
 
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// A health check must not hang.
+/// The timeout of one attempt, so that a health check never hangs.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The key that is read. It need not exist.
 const PROBE_KEY: &[u8] = b"ready";
@@ -41,22 +41,23 @@ pub(super) struct Arguments {
 }
 
 pub(super) async fn run(arguments: Arguments, addresses: &[String]) -> Result<CommandOutput> {
-    let patience = Duration::from_secs(arguments.wait.into());
-    let end = SystemClock.monotonic() + patience;
+    let deadline = SystemClock.monotonic() + Duration::from_secs(arguments.wait.into());
     loop {
         let attempt = check_ready(addresses, arguments.replicas);
         let failure = match tokio::time::timeout(ATTEMPT_TIMEOUT, attempt).await {
             Ok(Ok((regions, replicas))) => {
-                let each =
+                let replica_text =
                     if replicas == 1 { "1 replica" } else { &format!("{replicas} replicas") };
-                let text = format!("ready: {regions} regions have a leader and at least {each}\n");
+                let text =
+                    format!("ready: {regions} regions have a leader and at least {replica_text}\n");
                 let json = json!({ "ready": true, "regions": regions, "replicas": replicas });
                 return Ok(CommandOutput { text, json });
             }
             Ok(Err(failure)) => failure.to_string(),
-            Err(_) => format!("no answer within {ATTEMPT_TIMEOUT:?}"),
+            Err(_) => format!("no response within {ATTEMPT_TIMEOUT:?}"),
         };
-        if SystemClock.monotonic() >= end {
+
+        if SystemClock.monotonic() >= deadline {
             return Err(Error(format!("not ready: {failure}")));
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -64,40 +65,44 @@ pub(super) async fn run(arguments: Arguments, addresses: &[String]) -> Result<Co
 }
 
 /// Returns the region count and the lowest replica count, if the cluster is ready.
-async fn check_ready(addresses: &[String], replicas_wanted: usize) -> Result<(usize, usize)> {
+async fn check_ready(addresses: &[String], required_replicas: usize) -> Result<(usize, usize)> {
     let scheduler = SchedulerClient::connect_with(addresses, dialer()).await?;
     let regions = scheduler.scan_regions(b"", REGIONS_MAX).await?;
+
     // A new cluster splits into its initial regions just after bootstrap.
-    let count = regions.len();
-    let fewest = ApiVersion::V1.initial_region_count();
-    if count < fewest {
-        return Err(Error(format!("{count} of {fewest} regions exist")));
+    let region_count = regions.len();
+    let initial_count = ApiVersion::V1.initial_region_count();
+    if region_count < initial_count {
+        return Err(Error(format!("{region_count} of {initial_count} regions exist")));
     }
-    let leaderless = regions.iter().filter(|region| leader(region).is_none()).count();
+
+    let leaderless = regions.iter().filter(|region| !has_leader(region)).count();
     if leaderless > 0 {
-        return Err(Error(format!("{leaderless} of {count} regions have no leader")));
+        return Err(Error(format!("{leaderless} of {region_count} regions have no leader")));
     }
+
     let replicas = regions.iter().map(healthy_replica_count).min().unwrap_or(0);
-    if replicas < replicas_wanted {
-        let reason = format!("a region has {replicas} of {replicas_wanted} replicas");
+    if replicas < required_replicas {
+        let reason = format!("a region has {replicas} of {required_replicas} replicas");
         return Err(Error(reason));
     }
+
     let client = Client::from_scheduler(scheduler.into(), GrpcOptions::UNARY).await?;
     client.with_deadline(ATTEMPT_TIMEOUT / 2).get(PROBE_KEY).await?;
-    Ok((count, replicas))
+    Ok((region_count, replicas))
 }
 
 /// Counts the replicas that are neither down nor pending.
-fn healthy_replica_count(found: &pdpb::Region) -> usize {
-    // A replica that has been down for long is in both lists.
-    let down = found.down_peers.iter().filter_map(|down| down.peer.as_ref());
-    let unwell: BTreeSet<u64> = down.chain(&found.pending_peers).map(|peer| peer.id).collect();
-    let peers = found.region.iter().flat_map(|region| &region.peers);
-    peers.filter(|peer| !unwell.contains(&peer.id)).count()
+fn healthy_replica_count(info: &pdpb::Region) -> usize {
+    // A replica that has been down for a long time is in both lists.
+    let down = info.down_peers.iter().filter_map(|down| down.peer.as_ref());
+    let unhealthy: BTreeSet<u64> = down.chain(&info.pending_peers).map(|peer| peer.id).collect();
+    let peers = info.region.iter().flat_map(|region| &region.peers);
+    peers.filter(|peer| !unhealthy.contains(&peer.id)).count()
 }
 
-fn leader(region: &pdpb::Region) -> Option<u64> {
-    region.leader.map(|leader| leader.id).filter(|id| *id != 0)
+fn has_leader(region: &pdpb::Region) -> bool {
+    region.leader.is_some_and(|leader| leader.id != 0)
 }
 
 #[cfg(test)]
@@ -109,7 +114,7 @@ mod tests {
     #[test]
     fn a_replica_that_is_silent_and_lacks_data_is_missing_once() {
         let peer = |id| metapb::Peer { id, ..Default::default() };
-        let found = pdpb::Region {
+        let info = pdpb::Region {
             region: Some(metapb::Region {
                 peers: (1..=3).map(peer).collect(),
                 ..Default::default()
@@ -118,6 +123,6 @@ mod tests {
             pending_peers: vec![peer(3)],
             ..Default::default()
         };
-        assert_eq!(healthy_replica_count(&found), 2);
+        assert_eq!(healthy_replica_count(&info), 2);
     }
 }

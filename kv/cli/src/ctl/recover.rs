@@ -1,5 +1,6 @@
-//! `skerry ctl recover`: rebuilds the regions that have lost their majority, by the plan of
-//! [`skerry_scheduler::recovery::majority`]. Without `--yes` it only prints that plan. Safe to interrupt and to repeat.
+//! `skerry ctl recover`: rebuilds the regions that have lost their majority. It surveys the replicas of the surviving
+//! stores, and [`skerry_scheduler::recovery::majority`] derives a plan from them. Without `--yes` the plan is only
+//! printed. The command is safe to interrupt and to repeat.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,30 +27,34 @@ use crate::error::{Error, Result};
 use crate::http::HttpClient;
 use crate::output::text::table;
 
-/// Between two surveys: long enough for a leader without a majority to notice, and for the others to elect one.
+/// The time between two surveys. It is long enough for a leader to notice that it has no majority, and for a region
+/// with a majority to elect a leader.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
+/// Limits both the surveys that wait for a stable plan and the rounds that execute it.
 const SURVEYS_MAX: usize = 60;
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Keeps a request below the size limit of a store.
+/// The most orders in one request, which keeps it below a store's message size limit.
 const ORDERS_PER_CALL: usize = 64;
+/// The most leaderless regions that an error message lists.
+const LISTED_REGIONS_MAX: usize = 10;
 
-const DATA_LOSS_WARNING: &str = "Writes that only the lost stores had are gone, even if they were acknowledged. A transaction \
-    across several regions may be left half committed: check the data, or restore a backup.";
+const DATA_LOSS_WARNING: &str = "Writes that only the lost stores had are gone, even if they were acknowledged. A \
+    transaction across several regions may be left half committed: check the data, or restore a backup.";
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     /// The stores that will never come back, separated by commas
     #[arg(long, required = true, value_delimiter = ',', value_name = "STORE,...")]
     lost: Vec<u64>,
-    /// Also create empty regions for keys of which no replica is left
+    /// Also create empty regions for key ranges that have no surviving replica
     #[arg(long)]
     empty: bool,
-    /// Carry the plan out; the lost stores are refused from then on
+    /// Execute the plan; the lost stores can never rejoin the cluster
     #[arg(long)]
     yes: bool,
 }
 
-/// The stores that are left.
+/// Connections to all stores that were not declared lost.
 struct SurvivingStores<'a> {
     scheduler: &'a SchedulerClient,
     cluster_id: u64,
@@ -63,31 +68,40 @@ pub(super) async fn run(
     scheduler: &SchedulerClient,
 ) -> Result<CommandOutput> {
     let Arguments { lost, empty, yes } = arguments;
+
+    // Fail early if a store id is unknown.
     for id in &lost {
         http.get::<StoreInfo>(&paths::with_parameter(paths::STORE, id)).await?;
     }
+
     let stores = SurvivingStores::connect(scheduler, &lost).await?;
-    let known = scheduler.scan_regions(b"", i32::MAX).await?;
-    let known: Vec<Region> = known.into_iter().filter_map(|found| found.region).collect();
+    let known_regions = scheduler.scan_regions(b"", i32::MAX).await?;
+    let known_regions: Vec<Region> =
+        known_regions.into_iter().filter_map(|info| info.region).collect();
     let plan = RecoveryPlanner::new(&stores.survey_until_stable().await?).plan();
-    let mut answer = describe_plan(&plan, &known, empty, region_keys::formatter(scheduler).await?);
+    let mut output =
+        describe_plan(&plan, &known_regions, empty, region_keys::formatter(scheduler).await?);
     if !yes {
-        answer.text += "Nothing was changed. With --yes this is done, and the lost stores are refused for ever.\n";
-        return Ok(answer);
+        output.text += "Nothing was changed. Add --yes to execute the plan and ban the lost stores permanently.\n";
+        return Ok(output);
     }
+
+    // Ban the lost stores first, so that their old replicas cannot return beside the rebuilt regions.
     for id in &lost {
         http.post(&paths::with_parameter(paths::STORE_LOST, id), &()).await?;
     }
-    let version = known.iter().map(|region| region.epoch().version).max().unwrap_or(0);
+
+    let version = known_regions.iter().map(|region| region.epoch().version).max().unwrap_or(0);
     let holes = stores.execute_plan(empty, version).await?;
     if holes > 0 {
         return Err(Error(format!(
             "{}{holes} ranges have no replica and stay unavailable; see --empty",
-            answer.text
+            output.text
         )));
     }
-    answer.text += "Done: every region has a leader. Add stores if replicas are missing: `skerry ctl health`.\n";
-    Ok(answer)
+
+    output.text += "Done: every region has a leader. Add stores if replicas are missing: `skerry ctl health`.\n";
+    Ok(output)
 }
 
 impl SurvivingStores<'_> {
@@ -104,15 +118,15 @@ impl SurvivingStores<'_> {
             .map(|store| (StoreId::new(store.id), store.address))
             .collect();
         if addresses.is_empty() {
-            Err(Error("no store is left; restore a backup into a new cluster".to_string()))
-        } else {
-            Ok(SurvivingStores {
-                scheduler,
-                cluster_id,
-                addresses,
-                channels: ConnectionPool::default(),
-            })
+            return Err(Error("no store is left; restore a backup into a new cluster".to_string()));
         }
+
+        Ok(SurvivingStores {
+            scheduler,
+            cluster_id,
+            addresses,
+            channels: ConnectionPool::default(),
+        })
     }
 
     /// Returns the receiver that requests to `store` must name, and a client of that store.
@@ -121,36 +135,38 @@ impl SurvivingStores<'_> {
         let pooled = self.channels.get_or_connect(&store, &self.addresses[&store], |address| {
             endpoint(address).map(|endpoint| dialer.connect_lazy(&endpoint.timeout(CALL_TIMEOUT)))
         })?;
+
         let receiver = Receiver { cluster_id: self.cluster_id, store_id: store.get() };
         let client = RepairClient::new(pooled.connection().clone());
         Ok((receiver, client.max_decoding_message_size(usize::MAX)))
     }
 
+    /// Lists the replicas of every surviving store. Fails if any store does not respond.
     async fn survey(&self) -> Result<Vec<Inventory>> {
         let mut inventories = Vec::new();
         for store in self.addresses.keys() {
             let (receiver, mut client) = self.client(*store)?;
-            let listed = client.list_replicas(receiver).await.map_err(|status| {
+            let response = client.list_replicas(receiver).await.map_err(|status| {
                 let id = receiver.store_id;
                 let reason = describe_status(&status);
                 Error(format!("store {id} does not list its replicas ({reason}); start it, or add it to --lost"))
             })?;
-            inventories.push(listed.into_inner());
+            inventories.push(response.into_inner());
         }
         Ok(inventories)
     }
 
-    /// Surveys the stores until the plan is the same twice in a row, and waits for nothing.
+    /// Surveys the stores until two consecutive surveys give the same plan, and that plan has no unstable regions.
     async fn survey_until_stable(&self) -> Result<Vec<Inventory>> {
-        let mut before = RecoveryPlanner::new(&self.survey().await?).plan();
+        let mut previous_plan = RecoveryPlanner::new(&self.survey().await?).plan();
         for _ in 0..SURVEYS_MAX {
             tokio::time::sleep(SURVEY_INTERVAL).await;
             let inventories = self.survey().await?;
             let plan = RecoveryPlanner::new(&inventories).plan();
-            if plan == before && plan.unstable_regions.is_empty() {
+            if plan == previous_plan && plan.unstable_regions.is_empty() {
                 return Ok(inventories);
             }
-            before = plan;
+            previous_plan = plan;
         }
         Err(Error(
             "regions on the lost stores are still working; are those stores really stopped?"
@@ -158,45 +174,47 @@ impl SurvivingStores<'_> {
         ))
     }
 
-    /// Returns how many holes are left.
+    /// Plans and sends orders in rounds, until nothing is left to do and every region has a leader. Returns the number
+    /// of remaining holes, which are key ranges without a replica. `known_version` is the highest region version that
+    /// the scheduler knows.
     async fn execute_plan(&self, fills_holes: bool, known_version: u64) -> Result<usize> {
-        let mut waiting = Vec::new();
+        let mut leaderless = Vec::new();
         for _ in 0..SURVEYS_MAX {
             let inventories = self.survey_until_stable().await?;
-            let survey = RecoveryPlanner::new(&inventories);
-            let plan = survey.plan();
-            waiting = survey.leaderless();
-            if plan.is_done(fills_holes) && waiting.is_empty() {
+            let planner = RecoveryPlanner::new(&inventories);
+            let plan = planner.plan();
+            leaderless = planner.leaderless();
+            if plan.is_done(fills_holes) && leaderless.is_empty() {
                 return Ok(plan.holes.len());
             }
-            let ids = self
-                .scheduler
-                .allocate_ids(u32::try_from(plan.ids_needed().max(1)).unwrap_or(u32::MAX))
-                .await?;
-            self.send(plan.orders(
-                fills_holes,
-                survey.next_version(known_version),
-                ids.into_iter(),
-            ))
-            .await?;
+
+            let id_count = u32::try_from(plan.ids_needed().max(1)).unwrap_or(u32::MAX);
+            let ids = self.scheduler.allocate_ids(id_count).await?;
+            let version = planner.next_version(known_version);
+            self.send(plan.orders(fills_holes, version, ids.into_iter())).await?;
         }
-        let waiting =
-            waiting.iter().take(10).map(ToString::to_string).collect::<Vec<_>>().join(" ");
+
+        let region_ids: Vec<_> =
+            leaderless.iter().take(LISTED_REGIONS_MAX).map(ToString::to_string).collect();
+        let region_ids = region_ids.join(" ");
         Err(Error(format!(
-            "the recovery does not come to an end; it is safe to repeat. Without a leader: {waiting}"
+            "the recovery did not finish; it is safe to repeat. Regions without a leader: {region_ids}"
         )))
     }
 
+    /// Sends each store its orders, in batches.
     async fn send(&self, orders: Vec<(StoreId, Order)>) -> Result<()> {
         for store in self.addresses.keys() {
             let (receiver, mut client) = self.client(*store)?;
-            let own: Vec<Order> =
-                orders.iter().filter(|(to, _)| to == store).map(|(_, it)| it.clone()).collect();
-            for orders in own.chunks(ORDERS_PER_CALL) {
-                let sent = client
-                    .rebuild(RebuildRequest { receiver: Some(receiver), orders: orders.to_vec() })
-                    .await;
-                sent.map_err(|status| {
+            let store_orders: Vec<Order> = orders
+                .iter()
+                .filter(|(target, _)| target == store)
+                .map(|(_, order)| order.clone())
+                .collect();
+
+            for batch in store_orders.chunks(ORDERS_PER_CALL) {
+                let request = RebuildRequest { receiver: Some(receiver), orders: batch.to_vec() };
+                client.rebuild(request).await.map_err(|status| {
                     Error(format!("store {} has failed: {}", store.get(), describe_status(&status)))
                 })?;
             }
@@ -205,65 +223,82 @@ impl SurvivingStores<'_> {
     }
 }
 
-/// Says for each range what happens to it, and what may be lost. `known` are the scheduler's regions.
+/// What the recovery does to one key range, as the cells of a table row.
+struct RangeOutcome {
+    region: String,
+    rebuilt_from: String,
+    possible_loss: String,
+}
+
+/// Describes how each key range is rebuilt, and what may be lost. `known_regions` are the scheduler's regions.
 fn describe_plan(
     plan: &RecoveryPlan,
-    known: &[Region],
+    known_regions: &[Region],
     fills_holes: bool,
     formatter: KeyFormatter,
 ) -> CommandOutput {
-    let key = |key: &[u8], open: &str| {
-        if key.is_empty() { open.to_string() } else { formatter.boundary(key) }
-    };
-    let row = |range: &KeyRange, (region, source, loss): (String, String, String)| {
-        vec![region, key(&range.start, "(first)"), key(&range.end, "(last)"), source, loss]
-    };
-    let heading = ["region", "start", "end", "rebuilt from", "may be lost"];
-    let mut fates = Vec::new();
+    let mut outcomes: Vec<(&KeyRange, RangeOutcome)> = Vec::new();
     for survivor in &plan.survivors {
-        fates.extend(
-            survivor
-                .provided_ranges
-                .iter()
-                .map(|range| (range, describe_survivor(survivor, known))),
-        );
+        for range in &survivor.provided_ranges {
+            outcomes.push((range, describe_survivor(survivor, known_regions)));
+        }
     }
-    let nothing = if fills_holes { "nothing: it is made empty" } else { "nothing: see --empty" };
-    let fate = || ("none".to_string(), nothing.to_string(), "everything".to_string());
-    fates.extend(plan.holes.iter().map(|(hole, _)| (hole, fate())));
-    fates.sort_by_key(|(range, _)| &range.start);
-    let mut rows = vec![text_row(&heading)];
-    rows.extend(fates.into_iter().map(|(range, fate)| row(range, fate)));
-    let object = |row: &Vec<String>| {
-        Value::from_iter(heading.iter().map(|it| it.replace(' ', "_")).zip(row.clone()))
+    for (range, _) in &plan.holes {
+        outcomes.push((range, describe_hole(fills_holes)));
+    }
+    outcomes.sort_by_key(|(range, _)| &range.start);
+
+    let mut rows = vec![text_row(&["region", "start", "end", "rebuilt from", "may be lost"])];
+    let mut entries: Vec<Value> = Vec::new();
+    for (range, RangeOutcome { region, rebuilt_from, possible_loss }) in outcomes {
+        let [start, end] = region_keys::format_range(&formatter, &range.start, &range.end);
+        entries.push(json!({
+            "region": region,
+            "start": start,
+            "end": end,
+            "rebuilt_from": rebuilt_from,
+            "may_be_lost": possible_loss,
+        }));
+        rows.push(vec![region, start, end, rebuilt_from, possible_loss]);
+    }
+
+    let text = if entries.is_empty() {
+        "Every region has a majority without these stores.\n".to_string()
+    } else {
+        format!("{}{DATA_LOSS_WARNING}\n", table(&rows))
     };
-    let json = json!({ "ranges": rows[1..].iter().map(object).collect::<Value>() });
-    match rows.len() {
-        1 => CommandOutput {
-            text: "Every region has a majority without these stores.\n".to_string(),
-            json,
-        },
-        _ => CommandOutput { text: format!("{}{DATA_LOSS_WARNING}\n", table(&rows)), json },
+    CommandOutput { text, json: json!({ "ranges": entries }) }
+}
+
+/// Returns the outcome for a range that has no surviving replica.
+fn describe_hole(fills_holes: bool) -> RangeOutcome {
+    let source = if fills_holes { "nothing: it is made empty" } else { "nothing: see --empty" };
+    RangeOutcome {
+        region: "none".to_string(),
+        rebuilt_from: source.to_string(),
+        possible_loss: "everything".to_string(),
     }
 }
 
-/// Returns the region, the source and the possible loss of the ranges that a replica provides.
-fn describe_survivor(survivor: &Survivor, known: &[Region]) -> (String, String, String) {
+/// Returns the outcome for the ranges that are rebuilt from a surviving replica.
+fn describe_survivor(survivor: &Survivor, known_regions: &[Region]) -> RangeOutcome {
     let replica = &survivor.replica;
     let region = survivor.replica.region.clone().unwrap_or_default();
-    let source = match replica.last_index.saturating_sub(replica.applied_index) {
+    let rebuilt_from = match replica.last_index.saturating_sub(replica.applied_index) {
         0 => format!("store {}", survivor.store.get()),
         count => format!(
             "store {}, with {count} entries that may not have been committed",
             survivor.store.get()
         ),
     };
-    let is_current =
-        known.iter().any(|it| it.id == region.id && !region.epoch().is_stale(&it.epoch()));
-    let loss = if is_current {
+
+    let is_current = known_regions
+        .iter()
+        .any(|known| known.id == region.id && !region.epoch().is_stale(&known.epoch()));
+    let possible_loss = if is_current {
         format!("writes after entry {}", replica.last_index)
     } else {
         "much: this replica has missed a split, merge or move".to_string()
     };
-    (region.id.to_string(), source, loss)
+    RangeOutcome { region: region.id.to_string(), rebuilt_from, possible_loss }
 }

@@ -1,4 +1,4 @@
-//! `skerry ctl rule`: lists, sets and deletes placement rules. People type and read the keys of their applications;
+//! `skerry ctl rule`: lists, sets and deletes placement rules. Users type and read the keys of their applications;
 //! this module converts them to and from the encoded keys of PD's API.
 
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use skerry_proto::codec::encode_bytes;
 use skerry_scheduler::api::paths;
 use skerry_server::scheduler_client::SchedulerClient;
 
-use super::output::{CommandOutput, output_from_json};
+use super::output::{CommandOutput, output_from_json, text_row};
 use super::region_keys;
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, WithJson};
@@ -44,31 +44,31 @@ pub(super) struct Name {
 pub(super) struct NewRule {
     #[command(flatten)]
     name: Name,
-    /// The first key, as an application writes it; default: open
+    /// The first key, as an application writes it; default: unbounded
     #[arg(long, value_name = "KEY")]
     start: Option<String>,
-    /// The key at which the range ends, exclusive; default: open
+    /// The key at which the range ends, exclusive; default: unbounded
     #[arg(long, value_name = "KEY")]
     end: Option<String>,
-    /// They are raw keys; default: keys of transactions
+    /// Treat --start and --end as raw keys; default: transactional keys
     #[arg(long)]
     raw: bool,
-    /// Their keyspace, with API version 2; default: DEFAULT
+    /// The keyspace of the range, with API version 2; default: DEFAULT
     #[arg(long, value_name = "NAME")]
     keyspace: Option<String>,
     /// The number of replicas
     #[arg(long)]
     count: u32,
-    /// Their role
+    /// The role of the replicas
     #[arg(long, default_value = "voter", value_parser = ["voter", "leader", "follower", "learner"])]
     role: String,
-    /// A condition on their stores: LABEL=A,B or LABEL!=A,B or LABEL or !LABEL; may be repeated
+    /// A condition on the replicas' stores: LABEL=A,B or LABEL!=A,B or LABEL or !LABEL; may be repeated
     #[arg(long, value_name = "CONDITION")]
     label: Vec<String>,
-    /// The labels that keep them apart, from the largest unit to the smallest
+    /// The labels across which replicas are spread, from the largest failure domain to the smallest
     #[arg(long, value_delimiter = ',', value_name = "LABEL,...")]
     location_labels: Vec<String>,
-    /// The label whose value no two of them may share
+    /// The label whose value no two replicas may share
     #[arg(long, value_name = "LABEL")]
     isolation_level: Option<String>,
     /// The position of the rule within its group; default: 0, or 1 with --override
@@ -160,19 +160,17 @@ pub(super) async fn run(
 async fn list(http: &HttpClient, scheduler: &SchedulerClient) -> Result<CommandOutput> {
     let WithJson::<Vec<ListedRule>> { shape: rules, json } = http.get(paths::RULES).await?;
     let formatter = region_keys::formatter(scheduler).await?;
-    let bound = |key: &[u8], open: &str| {
-        if key.is_empty() { open.to_string() } else { formatter.boundary(key) }
-    };
 
     let heading = ["group", "id", "start", "end", "role", "count", "index", "override", "labels"];
-    let mut rows = vec![heading.map(String::from).to_vec()];
+    let mut rows = vec![text_row(&heading)];
     for rule in rules {
         let labels: Vec<String> = rule.label_constraints.iter().map(Constraint::text).collect();
+        let [start, end] = region_keys::format_range(&formatter, &rule.start_key, &rule.end_key);
         rows.push(vec![
             rule.group_id,
             rule.id,
-            bound(&rule.start_key, "(first)"),
-            bound(&rule.end_key, "(last)"),
+            start,
+            end,
             rule.role,
             rule.count.to_string(),
             rule.index.to_string(),
@@ -204,12 +202,12 @@ async fn set(
 
     // A rule that says nothing about keys covers the whole cluster, not only the default keyspace.
     if rule.start.is_some() || rule.end.is_some() || rule.keyspace.is_some() || rule.raw {
-        let form =
-            region_keys::form_in_keyspace(scheduler, rule.keyspace.as_deref(), rule.raw).await?;
-        let start = form.to_wire(&unescape(&rule.start.unwrap_or_default()));
-        let end = form.to_wire_end(&unescape(&rule.end.unwrap_or_default()));
-        body["start_key"] = encode_bound(form, &start)?.into();
-        body["end_key"] = encode_bound(form, &end)?.into();
+        let codec =
+            region_keys::codec_for_keyspace(scheduler, rule.keyspace.as_deref(), rule.raw).await?;
+        let start = codec.to_wire(&unescape(&rule.start.unwrap_or_default()));
+        let end = codec.to_wire_end(&unescape(&rule.end.unwrap_or_default()));
+        body["start_key"] = encode_bound(codec, &start)?.into();
+        body["end_key"] = encode_bound(codec, &end)?.into();
     }
     Ok(output_from_json(http.post(paths::RULES, &[body]).await?))
 }
@@ -228,14 +226,15 @@ async fn delete(Name { id, group }: Name, http: &HttpClient) -> Result<CommandOu
 }
 
 /// Converts one end of a range, with its keyspace prefix, to the form that PD's API takes.
-fn encode_bound(form: KeyCodec, key: &[u8]) -> Result<String> {
+fn encode_bound(codec: KeyCodec, key: &[u8]) -> Result<String> {
     if key.is_empty() {
         return Ok(String::new());
     }
 
-    // Raw keys of API version 1 are compared with boundaries as they are, and a long one is far from its encoding.
+    // With API version 1, raw keys are compared with region boundaries without being encoded. A long key sorts far from
+    // its encoded form, so the rule would cover the wrong keys.
     let encoded = encode_bytes(key);
-    if key.len() > SHORT_KEY_BYTES && *form.to_boundary(key) != *encoded {
+    if key.len() > SHORT_KEY_BYTES && *codec.to_boundary(key) != *encoded {
         return Err(Error(format!(
             "a rule cannot start or end at the raw key \"{}\": with API version 1, use at most {SHORT_KEY_BYTES} bytes",
             escape(key)

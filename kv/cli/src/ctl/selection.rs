@@ -1,4 +1,4 @@
-//! The flags by which `ctl backup restore`, `ctl import` and `ctl export` select keys, and say where they go.
+//! The flags that select the keys of `ctl backup restore`, `ctl import` and `ctl export`, and their destination.
 
 use clap::Args;
 use skerry_backup::range::KeySelection;
@@ -13,7 +13,7 @@ pub(super) struct SelectionFlags {
     /// Only this keyspace
     #[arg(long, value_name = "NAME")]
     pub(super) keyspace: Option<String>,
-    /// Only keys that begin with this
+    /// Only keys with this prefix
     #[arg(long, value_name = "KEY", conflicts_with_all = ["start", "end"])]
     prefix: Option<String>,
     /// Only keys from this one on
@@ -22,31 +22,32 @@ pub(super) struct SelectionFlags {
     /// Only keys before this one
     #[arg(long, value_name = "KEY")]
     end: Option<String>,
-    /// Copy at most this many MiB a second; default: no limit
+    /// Copy at most this many MiB per second; default: no limit
     #[arg(long, value_name = "MIB")]
     rate: Option<u32>,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct DestinationFlags {
-    /// Write to this keyspace, and create it if need be
+    /// Write to this keyspace, and create it if necessary
     #[arg(long, value_name = "NAME")]
     pub(super) into_keyspace: Option<String>,
-    /// Put this before every key, in place of --prefix
+    /// Add this prefix to every key, replacing --prefix if that is given
     #[arg(long, value_name = "KEY")]
     into_prefix: Option<String>,
-    /// Write even if there are keys already; those that are not overwritten stay
+    /// Write even if the destination has keys; those that are not overwritten are kept
     #[arg(long)]
     pub(super) overwrite: bool,
-    /// Go on where the same command was interrupted
+    /// Resume an interrupted run of the same command
     #[arg(long, conflicts_with = "restart")]
     pub(super) resume: bool,
-    /// Forget that the same command was interrupted, and begin again
+    /// Discard the progress of an interrupted run of the same command, and start again
     #[arg(long)]
     pub(super) restart: bool,
 }
 
 impl SelectionFlags {
+    /// Returns the selected key range.
     pub(super) fn keys(&self) -> KeySelection {
         let (start, end) = match self.prefix.as_deref().map(unescape) {
             Some(prefix) => (prefix.clone(), next_prefix(&prefix)),
@@ -57,6 +58,7 @@ impl SelectionFlags {
         KeySelection { start, end, ..KeySelection::default() }
     }
 
+    /// Combines the selection with the flags that say where and how the keys are written.
     pub(super) fn to_destination(&self, destination: &DestinationFlags) -> restore::Destination {
         restore::Destination {
             keyspace: self.keyspace.clone(),
@@ -68,6 +70,7 @@ impl SelectionFlags {
         }
     }
 
+    /// Returns the selected key range, with the prefix replacement of `--into-prefix`.
     fn keys_with_new_prefix(&self, destination: &DestinationFlags) -> KeySelection {
         let Some(new_prefix) = destination.into_prefix.as_deref().map(unescape) else {
             return self.keys();
@@ -79,6 +82,7 @@ impl SelectionFlags {
         }
     }
 
+    /// Returns the rate limit, or 0 if there is none.
     pub(super) fn bytes_per_second(&self) -> u64 {
         u64::from(self.rate.unwrap_or(0)) * MIB
     }

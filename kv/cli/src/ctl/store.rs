@@ -37,7 +37,7 @@ pub(super) enum Command {
         /// Start draining, but do not wait
         #[arg(long)]
         no_wait: bool,
-        /// The store's disk is lost for good
+        /// The store's disk is permanently lost
         #[arg(long)]
         destroyed: bool,
     },
@@ -74,8 +74,8 @@ pub(super) enum Command {
         /// Replicas per minute
         rate: u32,
         /// Limit only additions (add-peer) or removals (remove-peer)
-        #[arg(long = "type", value_name = "WAY")]
-        way: Option<String>,
+        #[arg(long = "type", value_name = "TYPE")]
+        limit_type: Option<String>,
     },
     /// Forget all stores that were removed
     RemoveTombstones,
@@ -90,48 +90,38 @@ pub(super) async fn run(
         Command::List => list(http).await,
         Command::Offline { name, no_wait, destroyed } => {
             let id = name.id(http).await?;
-            let force = if destroyed { "?force=true" } else { "" };
-            let begun = http.delete(&(paths::with_parameter(paths::STORE, id) + force)).await?;
+            let query = if destroyed { "?force=true" } else { "" };
+            let path = paths::with_parameter(paths::STORE, id) + query;
+            let response = http.delete(&path).await?;
             if no_wait {
-                return Ok(output_from_json(begun));
+                return Ok(output_from_json(response));
             }
             wait_for_drain(http, id, is_json).await
         }
         Command::CancelOffline { name } => {
-            let id = name.id(http).await?;
-            Ok(output_from_json(
-                http.post(
-                    &format!("{}?state=Up", paths::with_parameter(paths::STORE_STATE, id)),
-                    &(),
-                )
-                .await?,
-            ))
+            let path = paths::with_parameter(paths::STORE_STATE, name.id(http).await?);
+            Ok(output_from_json(http.post(&format!("{path}?state=Up"), &()).await?))
         }
         Command::Label { name, labels } => {
-            let id = name.id(http).await?;
+            let path = paths::with_parameter(paths::STORE_LABEL, name.id(http).await?);
             let mut body = Map::new();
             for label in &labels {
-                let wrong = || Error(format!("{label:?} is not KEY=VALUE"));
-                let (key, value) = label.split_once('=').ok_or_else(wrong)?;
+                let Some((key, value)) = label.split_once('=') else {
+                    return Err(Error(format!("{label:?} is not KEY=VALUE")));
+                };
                 body.insert(key.to_string(), value.into());
             }
-            Ok(output_from_json(
-                http.post(&paths::with_parameter(paths::STORE_LABEL, id), &body).await?,
-            ))
+            Ok(output_from_json(http.post(&path, &body).await?))
         }
         Command::Weight { name, leader, region } => {
-            let id = name.id(http).await?;
+            let path = paths::with_parameter(paths::STORE_WEIGHT, name.id(http).await?);
             let body = WeightsRequest { leader: Some(leader), region: Some(region) };
-            Ok(output_from_json(
-                http.post(&paths::with_parameter(paths::STORE_WEIGHT, id), &body).await?,
-            ))
+            Ok(output_from_json(http.post(&path, &body).await?))
         }
-        Command::Limit { name, rate, way } => {
-            let id = name.id(http).await?;
-            let body = StoreLimitRequest { rate, way, labels: Default::default() };
-            Ok(output_from_json(
-                http.post(&paths::with_parameter(paths::STORE_LIMIT, id), &body).await?,
-            ))
+        Command::Limit { name, rate, limit_type } => {
+            let path = paths::with_parameter(paths::STORE_LIMIT, name.id(http).await?);
+            let body = StoreLimitRequest { rate, way: limit_type, labels: Default::default() };
+            Ok(output_from_json(http.post(&path, &body).await?))
         }
         Command::RemoveTombstones => {
             Ok(output_from_json(http.delete(paths::REMOVE_TOMBSTONES).await?))
@@ -141,22 +131,25 @@ pub(super) async fn run(
 
 async fn list(http: &HttpClient) -> Result<CommandOutput> {
     let stores = http.all_stores().await?;
+
     let heading = [
         "id", "address", "state", "version", "status", "regions", "leaders", "weights", "labels",
         "progress", "data",
     ];
     let mut rows = vec![text_row(&heading)];
-    let mut list = Vec::new();
-    let silent = find_unreachable(&stores).await;
+    let mut entries = Vec::new();
+    let unreachable = find_unreachable(&stores).await;
+
     for StoreInfo { store, status } in &stores {
-        let answers = !silent.contains(&store.id);
+        let is_responding = !unreachable.contains(&store.id);
         let state = store.state_name;
         let labels: Vec<String> = store.labels.iter().map(format_label).collect();
         let weights = format!("{}/{}", json!(status.leader_weight), json!(status.region_weight));
+
         rows.push(vec![
             store.id.to_string(),
             store.address.clone(),
-            if answers || state != Liveness::Up {
+            if is_responding || state != Liveness::Up {
                 state.to_string()
             } else {
                 "Up, not responding".to_string()
@@ -167,25 +160,33 @@ async fn list(http: &HttpClient) -> Result<CommandOutput> {
             status.leader_count.to_string(),
             weights,
             labels.join(","),
-            status.leaving.as_ref().map(|it| it.summary.clone()).unwrap_or_default(),
+            status.leaving.as_ref().map(|drain| drain.summary.clone()).unwrap_or_default(),
             store.deploy_path.clone(),
         ]);
-        list.push(json!({
-            "id": store.id, "name": store.name, "address": store.address, "state": store.state_name,
-            "answers": answers,
-            "version": store.version, "status_address": store.status_address,
-            "regions": status.region_count, "leaders": status.leader_count,
-            "leader_weight": status.leader_weight, "region_weight": status.region_weight,
-            "labels": labels, "leaving": status.leaving, "data_dir": store.deploy_path,
+        entries.push(json!({
+            "id": store.id,
+            "name": store.name,
+            "address": store.address,
+            "state": store.state_name,
+            "answers": is_responding,
+            "version": store.version,
+            "status_address": store.status_address,
+            "regions": status.region_count,
+            "leaders": status.leader_count,
+            "leader_weight": status.leader_weight,
+            "region_weight": status.region_weight,
+            "labels": labels,
+            "leaving": status.leaving,
+            "data_dir": store.deploy_path,
         }));
     }
-    Ok(CommandOutput { text: table(&rows), json: Value::from(list) })
+    Ok(CommandOutput { text: table(&rows), json: Value::from(entries) })
 }
 
-/// Returns the unreachable stores. The scheduler reports a dead store as up for a while.
+/// Probes the stores and returns the unreachable ones, because the scheduler reports a dead store as up for a while.
 async fn find_unreachable(stores: &[StoreInfo]) -> BTreeSet<u64> {
-    let members = stores.iter().filter(|found| found.store.state_name != Liveness::Tombstone);
-    let members: Vec<Store> = members.map(|found| probe::to_store_meta(&found.store)).collect();
+    let members = stores.iter().filter(|info| info.store.state_name != Liveness::Tombstone);
+    let members: Vec<Store> = members.map(|info| probe::to_store_meta(&info.store)).collect();
     probe::unreachable_stores(&members).await
 }
 
@@ -201,33 +202,39 @@ fn format_label(label: &LabelInfo) -> String {
 /// Shows progress until the store is drained or draining is cancelled.
 async fn wait_for_drain(http: &HttpClient, id: u64, is_json: bool) -> Result<CommandOutput> {
     let mut progress = ProgressBar::new(is_json);
-    let mut left_before = u64::MAX;
+    let mut previous_remaining = u64::MAX;
     let mut stalled_polls = 0;
+
     loop {
-        let found: StoreInfo = http.get(&paths::with_parameter(paths::STORE, id)).await?;
-        let state = found.store.state_name;
+        let info: StoreInfo = http.get(&paths::with_parameter(paths::STORE, id)).await?;
+        let state = info.store.state_name;
         if state != Liveness::Offline {
-            let end = progress.line_terminator();
-            let sentence = match state {
-                Liveness::Tombstone => format!("{end}store {id} is empty and out of the cluster\n"),
-                _ => format!("{end}store {id} was taken back\n"),
+            let line_end = progress.line_terminator();
+            let text = match state {
+                Liveness::Tombstone => {
+                    format!("{line_end}store {id} is empty and out of the cluster\n")
+                }
+                _ => format!("{line_end}store {id} is back in service\n"),
             };
-            return Ok(CommandOutput { text: sentence, json: json!({ "id": id, "state": state }) });
+            return Ok(CommandOutput { text, json: json!({ "id": id, "state": state }) });
         }
-        let leaving = found.status.leaving.unwrap_or_default();
-        let left = leaving.left as u64;
-        let total = leaving.at_first as u64;
-        stalled_polls = if left < left_before { 0 } else { stalled_polls + 1 };
-        left_before = left;
+
+        let drain = info.status.leaving.unwrap_or_default();
+        let remaining = drain.left as u64;
+        let total = drain.at_first as u64;
+        stalled_polls = if remaining < previous_remaining { 0 } else { stalled_polls + 1 };
+        previous_remaining = remaining;
         if stalled_polls == POLLS_BEFORE_HINT {
             eprintln!(
-                "{}skerry: nothing moves. Ctrl-C ends this command, not the emptying: `skerry ctl store cancel-offline {id}` \
-                 takes the store back. If its disk is gone: `skerry ctl store offline {id} --destroyed`",
+                "{}skerry: draining is making no progress. Ctrl-C stops this command, but not the draining: \
+                 `skerry ctl store cancel-offline {id}` puts the store back in service. If its disk is lost: \
+                 `skerry ctl store offline {id} --destroyed`",
                 progress.line_terminator()
             );
         }
-        let part = ProgressCount { done: total.saturating_sub(left), total };
-        progress.show(part, &leaving.summary);
+
+        let count = ProgressCount { done: total.saturating_sub(remaining), total };
+        progress.show(count, &drain.summary);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

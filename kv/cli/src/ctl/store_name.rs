@@ -10,9 +10,11 @@ use skerry_server::config::address::{host_of, normalize_address};
 use crate::error::{Error, Result};
 use crate::http::HttpClient;
 
+/// A store as given on the command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum StoreName {
     Id(u64),
+    /// Anything that is not a number: an address, a host, or the store's name.
     Address(String),
 }
 
@@ -20,7 +22,10 @@ impl FromStr for StoreName {
     type Err = Infallible;
 
     fn from_str(text: &str) -> std::result::Result<StoreName, Infallible> {
-        Ok(text.parse().map_or_else(|_| StoreName::Address(normalize_address(text)), StoreName::Id))
+        match text.parse() {
+            Ok(id) => Ok(StoreName::Id(id)),
+            Err(_) => Ok(StoreName::Address(normalize_address(text))),
+        }
     }
 }
 
@@ -34,23 +39,31 @@ impl StoreName {
     }
 }
 
-/// Returns the id of the store with this address or host.
+/// Returns the id of the store with this address, host or name. Fails if none matches, or if stores at different
+/// addresses do.
 fn find_store_id(name: &str, stores: &[StoreInfo]) -> Result<u64> {
-    let all: Vec<_> = stores.iter().map(|it| &it.store).collect();
-    let mut found = all.clone();
-    found.retain(|it| {
-        !name.is_empty() && [&it.address, host_of(&it.address), &it.name].contains(&name)
+    let all_stores: Vec<_> = stores.iter().map(|info| &info.store).collect();
+    let mut matches = all_stores.clone();
+    matches.retain(|store| {
+        !name.is_empty() && [&store.address, host_of(&store.address), &store.name].contains(&name)
     });
-    if found.iter().any(|it| it.state_name != Liveness::Tombstone) {
-        found.retain(|it| it.state_name != Liveness::Tombstone);
+
+    // Removed stores are considered only if no other store matches.
+    if matches.iter().any(|store| store.state_name != Liveness::Tombstone) {
+        matches.retain(|store| store.state_name != Liveness::Tombstone);
     }
-    // A lost store may have had the same address, so the newest wins.
-    let (problem, choices) = match found.iter().max_by_key(|it| it.id) {
-        Some(newest) if found.iter().all(|it| it.address == newest.address) => return Ok(newest.id),
-        Some(_) => ("several stores are", found),
-        None => ("no store is", all),
-    };
-    let choices: Vec<_> = choices.iter().map(|it| format!("{} at {}", it.id, it.address)).collect();
+
+    // A replacement may have the address of a lost store. The newest one, with the highest id, is then meant.
+    if let Some(newest) = matches.iter().max_by_key(|store| store.id)
+        && matches.iter().all(|store| store.address == newest.address)
+    {
+        return Ok(newest.id);
+    }
+
+    let problem = if matches.is_empty() { "no store is" } else { "several stores are" };
+    let choices = if matches.is_empty() { all_stores } else { matches };
+    let choices: Vec<_> =
+        choices.iter().map(|store| format!("{} at {}", store.id, store.address)).collect();
     Err(Error(format!("{problem} called {name:?}; there are: {}", choices.join(", "))))
 }
 
@@ -68,7 +81,9 @@ mod tests {
         ]))
         .unwrap();
         for (text, id) in [("http://b:2/", 8), ("a:1", 11)] {
-            let Ok(StoreName::Address(address)) = text.parse() else { panic!("{text} is no id") };
+            let Ok(StoreName::Address(address)) = text.parse() else {
+                panic!("{text} was parsed as an id")
+            };
             assert_eq!(find_store_id(&address, &stores).expect(text), id);
         }
         assert_eq!("8".parse(), Ok(StoreName::Id(8)));

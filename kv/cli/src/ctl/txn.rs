@@ -1,4 +1,4 @@
-//! `skerry ctl txn`: gets, puts, deletes and scans transactional pairs. Each of these is one transaction.
+//! `skerry ctl txn`: gets, puts, deletes and scans transactional pairs. Each command is one transaction.
 
 use clap::Subcommand;
 use skerry_client::Client;
@@ -10,23 +10,23 @@ use crate::error::{Error, Result};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Print the value of KEY, and fail if there is none; of several keys, print those that exist as `scan` does
+    /// Print the value of KEY, or fail if it does not exist; with several keys, print the existing ones as `scan` does
     Get {
         /// The keys. \xNN is a byte
         #[arg(allow_negative_numbers = true, required = true, value_name = "KEY")]
         keys: Vec<String>,
     },
-    /// Set each KEY to its VALUE, all or none
+    /// Set each KEY to its VALUE atomically
     #[command(visible_alias = "set")]
     Put {
         /// One or more keys, each followed by its value. \xNN is a byte
         #[arg(allow_negative_numbers = true, required = true, num_args = 2.., value_names = ["KEY", "VALUE"])]
         pairs: Vec<String>,
-        /// Refused: only raw keys can expire
+        /// Not supported: only raw keys can expire
         #[arg(long, hide = true)]
         ttl: Option<String>,
     },
-    /// Delete each KEY, all or none; a key need not exist
+    /// Delete each KEY atomically; a key need not exist
     #[command(visible_alias = "del")]
     Delete {
         /// The keys
@@ -46,21 +46,22 @@ pub(super) async fn run(
 ) -> Result<CommandOutput> {
     match command {
         Command::Get { keys } => {
-            let found = client.begin().await?.get_many(unescape_all(&keys)).await?;
-            if found.is_empty() {
+            let values = client.begin().await?.get_many(unescape_all(&keys)).await?;
+            if values.is_empty() {
                 let hint = "a raw key of that name exists: use `raw get`";
                 return Err(not_found_with_hint(client.get_many(unescape_all(&keys)), hint).await);
             }
-            format_values(&keys, &found)
+            format_values(&keys, &values)
         }
         Command::Put { ttl: Some(_), .. } => {
             Err(Error("only raw keys can expire; use `raw put` with --ttl".to_string()))
         }
         Command::Put { pairs, ttl: None } => {
-            let words = unescape_all(&pairs);
-            let (pairs, []) = words.as_chunks() else {
+            let keys_and_values = unescape_all(&pairs);
+            let (pairs, []) = keys_and_values.as_chunks() else {
                 return Err(Error("the last KEY has no VALUE".to_string()));
             };
+
             let pairs = pairs.iter().map(|[key, value]| (key, value.clone()));
             client.transaction(async |txn| txn.put_many(pairs.clone())).await?;
             Ok(ok_output())

@@ -6,6 +6,7 @@ use skerry_scheduler::api::paths;
 use skerry_scheduler::api::responses::{MemberHealth, UpgradeStatus};
 
 use super::output::{CommandOutput, text_row};
+use super::probe::PROBE_TIMEOUT;
 use crate::error::{Error, Result};
 use crate::http::{HttpClient, WithJson, get_body, member_address};
 use crate::output::text::table;
@@ -18,7 +19,7 @@ pub(super) enum Command {
     Finish,
 }
 
-/// The leader's view, and what each scheduler says of itself.
+/// The state of an upgrade: the scheduler leader's view, and the data formats of all processes.
 struct Status {
     cluster: UpgradeStatus,
     processes: Vec<Process>,
@@ -29,23 +30,30 @@ struct Process {
     kind: &'static str,
     name: String,
     address: String,
-    /// `None` if it does not answer.
+    /// The newest data format that the process can read. `None` if it does not respond.
     newest_format: Option<u32>,
+    /// The format with which a store's data is marked. `None` for a scheduler.
     format: Option<u32>,
 }
 
 pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOutput> {
-    let (status, json) = status(http).await?;
-    let Command::Finish = command else {
-        return Ok(CommandOutput {
-            text: format!("{}\n{}", summary(&status), table(&rows(&status))),
-            json,
-        });
-    };
-    // The leader checks the stores, but does not know the programs of the other schedulers.
-    if let Some(behind) = describe_outdated(&status) {
-        return Err(Error(format!("the upgrade cannot be finished: {behind}")));
+    let (status, json) = fetch_status(http).await?;
+    match command {
+        Command::Status => {
+            let text = format!("{}\n{}", summary(&status), table(&rows(&status)));
+            Ok(CommandOutput { text, json })
+        }
+        Command::Finish => finish(&status, http).await,
     }
+}
+
+/// Switches the cluster to the newest data format, if every process can read it.
+async fn finish(status: &Status, http: &HttpClient) -> Result<CommandOutput> {
+    // The leader checks the stores, but does not know which releases the other schedulers run.
+    if let Some(outdated) = describe_outdated(status) {
+        return Err(Error(format!("the upgrade cannot be finished: {outdated}")));
+    }
+
     let format = http.post(paths::UPGRADE_FINISH, &()).await?;
     Ok(CommandOutput {
         text: format!("The cluster uses data format {format}.\n"),
@@ -53,27 +61,20 @@ pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOu
     })
 }
 
-async fn status(http: &HttpClient) -> Result<(Status, Value)> {
+/// Returns the state of the upgrade, and its JSON form.
+async fn fetch_status(http: &HttpClient) -> Result<(Status, Value)> {
     let members: Vec<MemberHealth> = http.get(paths::HEALTH).await?;
     let WithJson::<UpgradeStatus> { shape: cluster, mut json } = http.get(paths::UPGRADE).await?;
+
     let mut schedulers = Vec::new();
     let mut processes = Vec::new();
     for MemberHealth { name, client_urls, .. } in members {
         let address = member_address(&client_urls);
-        let body =
-            tokio::time::timeout(super::probe::PROBE_TIMEOUT, get_body(&address, paths::FORMAT))
-                .await;
-        let newest: Option<u32> =
-            body.ok().and_then(|body| body.ok()).and_then(|body| body.trim().parse().ok());
-        schedulers.push(json!({ "id": name, "address": address, "newest_format": newest }));
-        processes.push(Process {
-            kind: "scheduler",
-            name,
-            address,
-            newest_format: newest,
-            format: None,
-        });
+        let newest_format = fetch_newest_format(&address).await;
+        schedulers.push(json!({ "id": name, "address": address, "newest_format": newest_format }));
+        processes.push(Process { kind: "scheduler", name, address, newest_format, format: None });
     }
+
     processes.extend(cluster.stores.iter().map(|store| Process {
         kind: "store",
         name: store.id.to_string(),
@@ -85,40 +86,59 @@ async fn status(http: &HttpClient) -> Result<(Status, Value)> {
     Ok((Status { cluster, processes }, json))
 }
 
-/// Names the processes that are not known to read the leader's newest format.
+/// Returns the newest data format that the scheduler at `address` can read, or `None` if it does not respond.
+async fn fetch_newest_format(address: &str) -> Option<u32> {
+    match tokio::time::timeout(PROBE_TIMEOUT, get_body(address, paths::FORMAT)).await {
+        Ok(Ok(body)) => body.trim().parse().ok(),
+        _ => None,
+    }
+}
+
+/// Names the processes that are not known to read the leader's newest format. Returns `None` if all of them do.
 fn describe_outdated(status: &Status) -> Option<String> {
-    let behind =
-        status.processes.iter().filter(|it| it.newest_format < Some(status.cluster.newest_format));
-    let names: Vec<String> = behind.map(|it| format!("{} {}", it.kind, it.name)).collect();
-    (!names.is_empty()).then(|| {
-        format!("format {} is not read yet by {}", status.cluster.newest_format, names.join(", "))
-    })
+    let newest_format = status.cluster.newest_format;
+    let names: Vec<String> = status
+        .processes
+        .iter()
+        .filter(|process| process.newest_format.is_none_or(|format| format < newest_format))
+        .map(|process| format!("{} {}", process.kind, process.name))
+        .collect();
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!("format {newest_format} is not read yet by {}", names.join(", ")))
 }
 
 fn summary(status: &Status) -> String {
-    let first = format!("The cluster uses data format {}", status.cluster.format);
+    let in_use = format!("The cluster uses data format {}", status.cluster.format);
+    if status.cluster.format == status.cluster.newest_format {
+        return format!("{in_use}. No upgrade is under way.");
+    }
+
     match describe_outdated(status) {
-        _ if status.cluster.format == status.cluster.newest_format => {
-            format!("{first}. No upgrade is under way.")
-        }
-        Some(behind) => {
-            format!("{first}; {behind}. Any process may still go back to the older release.")
+        Some(outdated) => {
+            format!("{in_use}; {outdated}. Any process may still go back to the older release.")
         }
         None => format!(
-            "{first}, and every process reads format {}. `skerry ctl upgrade finish` switches to it, for good.",
+            "{in_use}, and every process reads format {}. `skerry ctl upgrade finish` switches to it permanently.",
             status.cluster.newest_format
         ),
     }
 }
 
 fn rows(status: &Status) -> Vec<Vec<String>> {
-    let row = |it: &Process| {
-        let reads = it.newest_format.map_or("not responding".into(), |format| format.to_string());
-        let marked = it.format.map(|format| format.to_string()).unwrap_or_default();
-        text_row(&[it.kind, &it.name, &it.address, &reads, &marked])
-    };
-    [text_row(&["what", "name", "address", "reads up to", "marked"])]
-        .into_iter()
-        .chain(status.processes.iter().map(row))
-        .collect()
+    let mut rows = vec![text_row(&["what", "name", "address", "reads up to", "marked"])];
+    for process in &status.processes {
+        let newest_format =
+            process.newest_format.map_or("not responding".into(), |format| format.to_string());
+        let data_format = process.format.map(|format| format.to_string()).unwrap_or_default();
+        rows.push(text_row(&[
+            process.kind,
+            &process.name,
+            &process.address,
+            &newest_format,
+            &data_format,
+        ]));
+    }
+    rows
 }

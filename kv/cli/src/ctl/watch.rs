@@ -21,20 +21,20 @@ use crate::output::text::{escape, table, unescape};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// The key, or the first of a range
+    /// The key to watch, or the start of a range
     key: String,
-    /// The first key beyond the range
+    /// The end of the range, exclusive
     end: Option<String>,
-    /// All keys that begin with KEY
+    /// Watch all keys that begin with KEY
     #[arg(long, conflicts_with = "end")]
     prefix: bool,
-    /// Raw keys, and not those of transactions
+    /// Watch raw keys instead of transactional keys
     #[arg(long)]
     raw: bool,
-    /// Begin "now", with a "snapshot" of all pairs, after a timestamp, or after a token that --json has printed
+    /// Start "now", with a "snapshot" of all pairs, after a timestamp, or after a resume token printed by --json
     #[arg(long, value_name = "START", default_value = "now")]
     from: String,
-    /// With API version 2, another keyspace than DEFAULT
+    /// The keyspace, with API version 2; default: DEFAULT
     #[arg(long, value_name = "NAME")]
     keyspace: Option<String>,
     /// Keep old versions under this name, so that --from can resume the watch for a day
@@ -71,12 +71,14 @@ impl Arguments {
             None if self.prefix => WatchOptions::prefix(key),
             None => WatchOptions::key(key),
         };
-        (options.from, options.name) = (self.from.as_str().into(), self.name.clone());
+        options.from = self.from.as_str().into();
+        options.name = self.name.clone();
         if self.raw { options.raw() } else { options }
     }
 }
 
-/// Returns only an error: it has printed all else.
+/// Prints events until the limit is reached or standard output is closed, and then exits the process, so that the
+/// caller prints nothing more. Returns only on an error.
 pub(super) async fn run(
     arguments: Arguments,
     scheduler: SchedulerClient,
@@ -84,13 +86,14 @@ pub(super) async fn run(
 ) -> Result<CommandOutput> {
     let client = connect(scheduler.into(), arguments.keyspace.as_deref()).await?;
     let mut messages = WatchMessages::new(client.watch(arguments.options()).await?);
-    let mut left = arguments.limit.unwrap_or(u64::MAX);
-    while left > 0 {
+
+    let mut remaining_events = arguments.limit.unwrap_or(u64::MAX);
+    while remaining_events > 0 {
         let message = messages.next().await?;
-        left -= u64::from(!matches!(
-            message.body,
-            WatchMessageBody::Start | WatchMessageBody::Checkpoint
-        ));
+        if !matches!(message.body, WatchMessageBody::Start | WatchMessageBody::Checkpoint) {
+            remaining_events -= 1;
+        }
+
         let text = if is_json {
             serde_json::to_string(&message)? + "\n"
         } else {
@@ -98,58 +101,70 @@ pub(super) async fn run(
         };
         match std::io::stdout().write_all(text.as_bytes()) {
             Err(error) if error.kind() == ErrorKind::BrokenPipe => break,
-            written => written?,
+            result => result?,
         }
     }
     std::process::exit(0)
 }
 
+/// Connects a client to the named keyspace, which must be enabled, or to the default one.
 async fn connect(scheduler: Arc<SchedulerClient>, keyspace: Option<&str>) -> Result<Client> {
     let client = Client::from_scheduler(scheduler.clone(), GrpcOptions::UNARY).await?;
     let Some(name) = keyspace else { return Ok(client) };
     if client.keyspace().is_none() {
         return Err(Error("only a cluster of API version 2 has keyspaces".into()));
     }
-    let found = scheduler.keyspace(name).await?;
-    let id = found.id.filter(|_| found.state() == KeyspaceState::Enabled);
+
+    let metadata = scheduler.keyspace(name).await?;
+    let id = metadata.id.filter(|_| metadata.state() == KeyspaceState::Enabled);
     match id.and_then(|id| KeyspaceId::try_from(id).ok()) {
         None => Err(Error(format!("the keyspace {name} is not enabled"))),
-        id => Ok(client.in_keyspace(id)),
+        Some(id) => Ok(client.in_keyspace(Some(id))),
     }
 }
 
-/// Returns a line for each change, with tabs between its timestamp, if it has one, a verb, and keys or values.
+/// Formats a message as one line per change. The tab-separated columns are the timestamp, if there is one, the
+/// operation, and its keys or values.
 fn format_message(WatchMessage { body, ts, .. }: &WatchMessage) -> String {
-    let line = |verb: &str, fields: &[&[u8]]| {
-        let first = ts.iter().cloned().chain([verb.to_string()]);
-        first.chain(fields.iter().map(|it| escape(it))).collect::<Vec<_>>().join("\t") + "\n"
+    let format_line = |operation: &str, fields: &[&[u8]]| {
+        let mut columns: Vec<String> = ts.iter().cloned().collect();
+        columns.push(operation.to_string());
+        columns.extend(fields.iter().map(|field| escape(field)));
+        columns.join("\t") + "\n"
     };
-    let change = |WatchItem { key, value, .. }: &WatchItem| match value {
-        Some(value) => line("put", &[&key.0, &value.0]),
-        None => line("delete", &[&key.0]),
+    let format_change = |WatchItem { key, value, .. }: &WatchItem| match value {
+        Some(value) => format_line("put", &[&key.0, &value.0]),
+        None => format_line("delete", &[&key.0]),
     };
+
     match body {
         WatchMessageBody::Start | WatchMessageBody::Checkpoint => String::new(),
-        WatchMessageBody::Commit { changes } => changes.iter().map(change).collect(),
-        WatchMessageBody::DeleteRange { start, end } => line("delete_range", &[&start.0, &end.0]),
+        WatchMessageBody::Commit { changes } => changes.iter().map(format_change).collect(),
+        WatchMessageBody::DeleteRange { start, end } => {
+            format_line("delete_range", &[&start.0, &end.0])
+        }
         WatchMessageBody::Reload { start, end, pairs } => {
-            line("reload", &[&start.0, &end.0]) + &pairs.iter().map(change).collect::<String>()
+            format_line("reload", &[&start.0, &end.0])
+                + &pairs.iter().map(format_change).collect::<String>()
         }
     }
 }
 
+/// Lists or removes named watches. Each one is a barrier to garbage collection, so the GC status lists them.
 pub(super) async fn run_watches(
-    named: WatchesArguments,
+    arguments: WatchesArguments,
     http: &HttpClient,
     scheduler: &SchedulerClient,
 ) -> Result<CommandOutput> {
-    if let Some(Command::Remove { name }) = named.command {
+    if let Some(Command::Remove { name }) = arguments.command {
         scheduler.set_watch_barrier(&name, None).await?;
         return Ok(ok_output());
     }
-    let WithJson::<GcStatusResponse> { shape, mut json } = http.get(paths::GC_STATUS).await?;
+
+    let WithJson::<GcStatusResponse> { shape: gc_status, mut json } =
+        http.get(paths::GC_STATUS).await?;
     let mut rows = vec![text_row(&["name", "lag", "kept for"])];
-    for watch in shape.watches {
+    for watch in gc_status.watches {
         rows.push(vec![
             watch.name,
             format!("{} s", watch.lag_seconds),

@@ -1,14 +1,14 @@
-//! `skerry ctl page`: serves the scheduler's page on loopback, so that a browser needs neither a certificate nor trust
-//! in the cluster's authority. Each request is repeated to a scheduler with the operator's certificate.
+//! `skerry ctl page`: serves the scheduler's web UI on loopback, so that a browser needs no client certificate and need
+//! not trust the cluster's CA. Each request is forwarded to a scheduler with the operator's certificate.
 //!
 //! | threat | defence |
 //! | --- | --- |
 //! | other machines | it listens only on 127.0.0.1 |
 //! | other users of this machine | each path begins with a random token, which is printed and kept nowhere else |
 //! | other web sites, DNS rebinding | the token, and the scheduler's own check of `Host` and `Origin` |
-//! | a leaked token | only GET, and only the page's paths; no header or body is passed on |
+//! | a leaked token | only GET, and only the web UI's paths; no header or body is forwarded |
 //!
-//! **Invariant.** A request without the token, or for anything but the page, never reaches a scheduler.
+//! **Invariant.** A request without the token, or for anything but the web UI, never reaches a scheduler.
 //! Checked by `ctl_page_passes_on_only_reads_of_the_page_with_its_token`.
 //!
 //! What it does not do: it sets no cookie, which a browser would send to every port of this machine, and it starts no
@@ -36,23 +36,25 @@ use crate::http::{HttpClient, http_client};
 use crate::output::text::shell_quote;
 use crate::process::{StopSignals, print_stdout};
 
-/// Tells the page how the `ctl` lines that it offers reach the cluster.
+/// The response header with the connection flags that the web UI adds to the `ctl` commands that it suggests.
 const FLAGS_HEADER: &str = "skerry-ctl-flags";
-/// The scheduler's headers that the browser gets.
+/// The headers of the scheduler's response that are forwarded to the browser.
 const FORWARDED_HEADERS: [&str; 3] =
     ["content-type", "content-security-policy", "x-content-type-options"];
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// The port on 127.0.0.1; default: any that is free
+    /// The port on 127.0.0.1; default: any free port
     #[arg(long)]
     port: Option<u16>,
 }
 
+/// The state that all forwarded requests share.
 struct Proxy {
     http: HttpClient,
-    /// A slash and the token.
+    /// The prefix that every request path must have: a slash and the token.
     prefix: String,
+    /// The value of [`FLAGS_HEADER`].
     flags: HeaderValue,
 }
 
@@ -63,7 +65,8 @@ pub(super) async fn run(
     is_json: bool,
 ) -> Result<CommandOutput> {
     let http = http_client(addresses.to_vec());
-    // A wrong address or role is reported here, and not in the browser.
+
+    // Send one request now, so that a wrong address or role is reported in the terminal instead of the browser.
     http.get_unprefixed::<Value>(paths::WEB_UI_OVERVIEW).await?;
     let flags = format!("--scheduler-addr {}{tls_flags}", shell_quote(&addresses.join(",")));
     let flags = HeaderValue::try_from(flags)?;
@@ -75,60 +78,73 @@ pub(super) async fn run(
     let address = listener.local_addr()?.to_string();
     let prefix = format!("/{:016x}{:016x}", entropy(), entropy());
     let url = format!("http://{address}{prefix}/");
+
     let mut signals = StopSignals::install()?;
-    print_stdout(&if is_json {
+    let banner = if is_json {
         format!("{}\n", json!({ "url": url }))
     } else {
         format!(
             "Ready: {url}\nOpen it in a browser, and keep it to yourself. Ctrl-C stops serving it.\n"
         )
-    });
+    };
+    print_stdout(&banner);
+
     let router =
         Router::new().fallback(forward_request).with_state(Arc::new(Proxy { http, prefix, flags }));
     tokio::select! {
-        served = axum::serve(listener, with_cross_site_guard(router, &address, &[])) => served?,
+        result = axum::serve(listener, with_cross_site_guard(router, &address, &[])) => result?,
         () = signals.next() => {}
     }
-    // The one value of `--json` is printed already.
+
+    // Exit instead of returning an output, because `--json` prints exactly one value, and that was the URL.
     std::process::exit(0)
 }
 
 async fn forward_request(State(proxy): State<Arc<Proxy>>, method: Method, uri: Uri) -> Response {
     let Some(path) = strip_token_prefix(&proxy.prefix, uri.path()) else {
-        return refusal(
+        return error_response(
             StatusCode::FORBIDDEN,
-            "open the whole address that `skerry ctl page` has printed",
+            "open the full URL that `skerry ctl page` printed",
         );
     };
     if method != Method::GET || !is_web_ui_path(path) {
-        return refusal(
+        return error_response(
             StatusCode::FORBIDDEN,
-            "only the page is served here, and only for reading",
+            "only GET requests for the web UI are allowed",
         );
     }
+
     let target = uri.query().map_or(path.to_string(), |query| format!("{path}?{query}"));
     match proxy.http.get_raw(&target).await {
         Ok(response) => proxy.convert_response(response),
-        Err(error) => refusal(StatusCode::BAD_GATEWAY, &error.to_string()),
+        Err(error) => error_response(StatusCode::BAD_GATEWAY, &error.to_string()),
     }
 }
 
-/// Strips `prefix`, in a time that does not show how much of it was right. A slash must follow, because the page's
-/// links are relative.
+/// Strips `prefix` from `path`. The comparison takes constant time, so that timing does not reveal the token. A slash
+/// must follow, because the web UI's links are relative.
 fn strip_token_prefix<'a>(prefix: &str, path: &'a str) -> Option<&'a str> {
-    let (given, rest) = path.split_at_checked(prefix.len())?;
-    let difference =
-        given.bytes().zip(prefix.bytes()).fold(0, |sum, (one, other)| sum | (one ^ other));
-    (std::hint::black_box(difference) == 0 && rest.starts_with('/')).then_some(rest)
+    let (candidate, rest) = path.split_at_checked(prefix.len())?;
+
+    let mut difference = 0;
+    for (actual, expected) in candidate.bytes().zip(prefix.bytes()) {
+        difference |= actual ^ expected;
+    }
+    let has_token = std::hint::black_box(difference) == 0;
+
+    if has_token && rest.starts_with('/') { Some(rest) } else { None }
 }
 
-/// Allows no escapes and no `..`, which a reverse proxy in front of the scheduler might resolve.
+/// Returns whether `path` belongs to the web UI. Percent escapes and `..` are rejected, because a reverse proxy in
+/// front of the scheduler might resolve them.
 fn is_web_ui_path(path: &str) -> bool {
-    let is_plain = path.chars().all(|it| it.is_ascii_alphanumeric() || "/.-_".contains(it));
-    path == "/" || path.starts_with("/page/") && is_plain && !path.contains("..")
+    let is_plain = path.chars().all(|c| c.is_ascii_alphanumeric() || "/.-_".contains(c));
+    path == "/" || (path.starts_with("/page/") && is_plain && !path.contains(".."))
 }
 
 impl Proxy {
+    /// Builds the browser's response from the scheduler's. Caching and referrers are disabled, because the URL contains
+    /// the token.
     fn convert_response(&self, upstream: Response<Bytes>) -> Response {
         let (head, body) = upstream.into_parts();
         let mut response = Response::new(body.into());
@@ -147,6 +163,6 @@ impl Proxy {
     }
 }
 
-fn refusal(status: StatusCode, reason: &str) -> Response {
+fn error_response(status: StatusCode, reason: &str) -> Response {
     (status, Json(ErrorResponse { error: reason.into() })).into_response()
 }

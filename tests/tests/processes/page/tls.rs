@@ -88,14 +88,14 @@ fn ctl_page_passes_on_only_reads_of_the_page_with_its_token() {
     assert!(ask("GET /TOKEN/", "").contains("content-security-policy: default-src 'none'"));
     assert!(ask("GET /TOKEN/page/activity?keys=show", "").contains("hot_keys"));
     for (request, headers, reason) in [
-        ("GET /page/overview", "", "the whole address"),
-        ("GET /OTHER/page/overview", "", "the whole address"),
-        ("GET /TOKEN", "", "the whole address"),
-        ("POST /TOKEN/page/overview", "", "only the page"),
-        ("GET /TOKEN/pd/api/v1/stores", "", "only the page"),
-        ("GET /TOKEN/kv/raw/secret", "", "only the page"),
-        ("GET /TOKEN/page/../metrics", "", "only the page"),
-        ("GET /TOKEN/page/%2e%2e/metrics", "", "only the page"),
+        ("GET /page/overview", "", "the full URL"),
+        ("GET /OTHER/page/overview", "", "the full URL"),
+        ("GET /TOKEN", "", "the full URL"),
+        ("POST /TOKEN/page/overview", "", "only GET requests for the web UI"),
+        ("GET /TOKEN/pd/api/v1/stores", "", "only GET requests for the web UI"),
+        ("GET /TOKEN/kv/raw/secret", "", "only GET requests for the web UI"),
+        ("GET /TOKEN/page/../metrics", "", "only GET requests for the web UI"),
+        ("GET /TOKEN/page/%2e%2e/metrics", "", "only GET requests for the web UI"),
         ("GET /TOKEN/", "Host: evil.test\r\nAccept-Language: en\r\n", "under the name evil.test"),
         ("GET /TOKEN/", "Host: 127.0.0.1:1\r\nOrigin: http://127.0.0.1:2\r\n", "other web sites"),
     ] {
