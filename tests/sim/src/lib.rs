@@ -36,7 +36,7 @@
 //! In some runs clients commit transactions over several keys instead ([`transactions`]), and their history must
 //! satisfy snapshot isolation ([`crate::checker::isolation`]).
 //!
-//! In some runs regions are merged (`merges`), and in some a majority is lost for good (`recovery`).
+//! In some runs regions are merged, and in some a majority is lost for good (`recovery`).
 //!
 //! In some runs the stores are in zones, and whole zones fail (`scheduler::zones`).
 //!
@@ -77,7 +77,6 @@ pub mod invariants;
 pub mod lab;
 pub mod long_faults;
 pub mod members;
-mod merges;
 pub mod network;
 pub mod node;
 mod queue;

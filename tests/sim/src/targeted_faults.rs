@@ -18,8 +18,9 @@
 
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::raft_cmdpb::admin_request::Command;
+use skerry_proto::raft_serverpb::RaftMessage;
 
-use super::faults::Fault;
+use super::faults::{ActorKind, Fault};
 use super::queue::Event;
 use super::scheduler::Step;
 use super::trace::{MILLISECOND, Moment, SECOND};
@@ -33,6 +34,9 @@ const SPLIT_AFTER_ADD_PERCENT: u64 = 15;
 
 /// How long before the rival is cut off clients stop writing. Its log must be up to date, or it would get no votes.
 const READ_ONLY_LEAD_TIME: Moment = 300 * MILLISECOND;
+
+/// The percentage of replicas that the plot is after.
+const MERGE_FAULT_PERCENT: u64 = 14;
 
 /// A leader and its two followers, by the numbers of their stores.
 struct RaftGroup {
@@ -186,6 +190,33 @@ impl World {
             let cut = self.now + self.rng.between(5 * MILLISECOND, 200 * MILLISECOND);
             self.queue.schedule(cut, Event::Split { region: step.region.id });
         }
+    }
+
+    /// Looks at a message that store `node` is about to send.
+    pub(super) fn maybe_disrupt_merge(&mut self, node: usize, message: &RaftMessage) {
+        if message.merge_version == 0 || !self.is_fault_phase {
+            return;
+        }
+        let is_new = self.seen_merges.insert((node, message.region_id, message.merge_version));
+        if !is_new || !self.rng.percent(MERGE_FAULT_PERCENT) {
+            return;
+        }
+        self.trace.count("fault: ambush of a merge");
+        self.last_fault_at = self.now + 6 * SECOND;
+        let end = self.now + self.rng.between(SECOND, 6 * SECOND);
+        let others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != node).collect();
+        let silence = match self.rng.below(4) {
+            0 => {
+                self.stall(node, ActorKind::Appliers, end);
+                return;
+            }
+            // The store gets nothing of the absorb...
+            1 | 2 => Event::CloseLinks { senders: others, receivers: vec![node] },
+            // ...or what it says is lost.
+            _ => Event::CloseLinks { senders: vec![node], receivers: others },
+        };
+        self.queue.schedule(self.now + self.rng.below(MILLISECOND), silence);
+        self.queue.schedule(end, Event::HealPartition);
     }
 
     /// Splits a region if it has a leader.
