@@ -1,12 +1,12 @@
-//! Did every transaction see one snapshot, and was no update lost? A checker of snapshot isolation.
+//! Checks a history for snapshot isolation: every transaction sees one snapshot, and no update is lost.
 //!
-//! # How
+//! # How it works
 //!
 //! 1. Clients record their [`Transaction`]s: start and end times, reads with their timestamps, writes, and outcome.
 //!    Values are unique, so a read identifies the write it saw.
-//! 2. The committed writes of a key, by their commit timestamps, are its *versions*. That is the only order there is:
-//!    timestamps are the store's own, so nothing has to be searched for.
-//! 3. Each read must have found the newest version at or below its timestamp, and that of a committed transaction.
+//! 2. The committed writes of a key, ordered by commit timestamp, are its *versions*. Because the timestamps define
+//!    the order, no search is needed.
+//! 3. Each read must have found the newest committed version at or below its timestamp.
 //! 4. Of two transactions that wrote one key, the later must have begun to hold the key after the earlier had
 //!    committed.
 //! 5. A transaction that began after another had ended must see that one's writes.
@@ -18,10 +18,10 @@
 //! | lost update | two transactions held a key at the same time |
 //! | stale snapshot | a start timestamp is below the commit of a transaction that had already ended |
 //!
-//! Write skew breaks none of them: two transactions may read each other's keys and write their own.
+//! Write skew is allowed: two transactions may read each other's keys and write their own.
 //!
-//! What it does not do: it does not handle unknown outcomes. The caller must first look up, in the stores' records, how
-//! the transactions of dead clients ended.
+//! The checker does not handle unknown outcomes. The caller must first look up in the stores' records how the
+//! transactions of crashed clients ended.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,21 +29,23 @@ use std::fmt;
 use bytes::Bytes;
 use skerry_proto::types::Ts;
 
+/// A transaction as its client observed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transaction {
     pub client: usize,
-    /// When its client began it, in any unit in which later is greater.
+    /// When the client began the transaction, on any monotonic clock that all clients share.
     pub began: u64,
-    /// When its client learned the outcome; [`u64::MAX`] if it never did.
+    /// When the client learned the outcome, or [`u64::MAX`] if it never did.
     pub ended: u64,
     pub start_ts: Ts,
     pub reads: Vec<Read>,
-    /// Its writes, committed or not.
+    /// The attempted writes, whether or not they were committed.
     pub writes: Vec<Write>,
-    /// `None` if it did not commit.
+    /// `None` if the transaction did not commit.
     pub commit_ts: Option<Ts>,
 }
 
+/// A read of one key, and the value that it returned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Read {
     pub key: Bytes,
@@ -51,29 +53,31 @@ pub struct Read {
     pub found: Option<Bytes>,
 }
 
+/// A put or delete of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
     pub key: Bytes,
     /// `None` for a delete.
     pub value: Option<Bytes>,
-    /// No other transaction may commit the key in between: the start timestamp, or that of the pessimistic lock.
+    /// The start timestamp, or the timestamp of the pessimistic lock. No other transaction may commit the key between
+    /// this timestamp and the commit of this write.
     pub held_since: Ts,
 }
 
 /// Statistics of a check, so that a test can assert that it covered enough.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CheckStats {
-    /// Transactions that were committed.
+    /// The number of transactions that committed.
     pub committed: usize,
-    /// Those that were not.
+    /// The number of transactions that did not commit.
     pub rolled_back: usize,
     pub reads: usize,
 }
 
-/// What is wrong with a history.
+/// An anomaly that snapshot isolation forbids.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Violation {
-    /// A commit is not after its start.
+    /// A transaction's commit timestamp is not above its start timestamp.
     CommitBeforeStart(Box<Transaction>),
     /// Two transactions committed a key at one timestamp.
     DuplicateCommitTs(Bytes, Ts),
@@ -90,62 +94,70 @@ pub enum Violation {
 /// A version of a key and the transaction that wrote it.
 struct Version<'a> {
     value: &'a Option<Bytes>,
-    since: Ts,
+    held_since: Ts,
     writer: &'a Transaction,
 }
 
 /// The versions of a key by their commit timestamps.
 type Versions<'a> = BTreeMap<Ts, Version<'a>>;
 
-/// Checks all rules. Keys begin absent.
+/// Checks that a history satisfies snapshot isolation. All keys are initially absent.
 pub fn check(history: &[Transaction]) -> Result<CheckStats, Violation> {
-    let mut checked = CheckStats::default();
-    let mut keys: BTreeMap<&Bytes, Versions<'_>> = BTreeMap::new();
+    let mut stats = CheckStats::default();
+    let mut versions_by_key: BTreeMap<&Bytes, Versions<'_>> = BTreeMap::new();
     for transaction in history {
         let Some(commit_ts) = transaction.commit_ts else {
-            checked.rolled_back += 1;
+            stats.rolled_back += 1;
             continue;
         };
-        checked.committed += 1;
+        stats.committed += 1;
         if commit_ts <= transaction.start_ts {
             return Err(Violation::CommitBeforeStart(transaction.into()));
         }
+
         for Write { key, value, held_since } in &transaction.writes {
-            let version = Version { value, since: *held_since, writer: transaction };
-            if keys.entry(key).or_default().insert(commit_ts, version).is_some() {
+            let version = Version { value, held_since: *held_since, writer: transaction };
+            if versions_by_key.entry(key).or_default().insert(commit_ts, version).is_some() {
                 return Err(Violation::DuplicateCommitTs(key.clone(), commit_ts));
             }
         }
     }
-    for (key, versions) in &keys {
+
+    for (key, versions) in &versions_by_key {
         check_no_overlapping_writers(key, versions)?;
     }
-    let none = Versions::new();
+
+    let no_versions = Versions::new();
     for transaction in history {
         for read in &transaction.reads {
-            checked.reads += 1;
-            check_read_is_newest(keys.get(&read.key).unwrap_or(&none), transaction, read)?;
+            stats.reads += 1;
+            check_read_is_newest(
+                versions_by_key.get(&read.key).unwrap_or(&no_versions),
+                transaction,
+                read,
+            )?;
         }
     }
+
     check_real_time_order(history)?;
-    Ok(checked)
+    Ok(stats)
 }
 
+/// Checks for lost updates: each writer of a key must have acquired it after the previous writer committed.
 fn check_no_overlapping_writers(key: &Bytes, versions: &Versions<'_>) -> Result<(), Violation> {
-    let mut before: Option<(&Ts, &Version<'_>)> = None;
-    for (commit_ts, version) in versions {
-        if let Some((earlier, first)) = before
-            && *earlier > version.since
-        {
-            let first = first.writer.clone();
-            let second = version.writer.clone();
-            return Err(Violation::LostUpdate(key.clone(), first.into(), second.into()));
+    for ((earlier_commit_ts, earlier), later) in versions.iter().zip(versions.values().skip(1)) {
+        if *earlier_commit_ts > later.held_since {
+            return Err(Violation::LostUpdate(
+                key.clone(),
+                earlier.writer.into(),
+                later.writer.into(),
+            ));
         }
-        before = Some((commit_ts, version));
     }
     Ok(())
 }
 
+/// Checks that a read returned the newest version at or below its timestamp.
 fn check_read_is_newest(
     versions: &Versions<'_>,
     transaction: &Transaction,
@@ -156,6 +168,7 @@ fn check_read_is_newest(
     if value == read.found.as_ref() {
         return Ok(());
     }
+
     let was_committed =
         read.found.is_none() || versions.values().any(|version| *version.value == read.found);
     if !was_committed {
@@ -172,12 +185,13 @@ fn check_real_time_order(history: &[Transaction]) -> Result<(), Violation> {
         .filter(|transaction| transaction.ended != u64::MAX && transaction.commit_ts.is_some())
         .collect();
     by_end.sort_by_key(|transaction| transaction.ended);
-    let mut by_beginning: Vec<&Transaction> = history.iter().collect();
-    by_beginning.sort_by_key(|transaction| transaction.began);
+    let mut by_start: Vec<&Transaction> = history.iter().collect();
+    by_start.sort_by_key(|transaction| transaction.began);
+
     // Sweep in order of beginning, tracking the highest commit among the transactions that have ended.
     let mut ended = by_end.into_iter().peekable();
     let mut latest: Option<&Transaction> = None;
-    for transaction in by_beginning {
+    for transaction in by_start {
         while let Some(other) = ended.next_if(|other| other.ended < transaction.began) {
             if latest.is_none_or(|latest| latest.commit_ts < other.commit_ts) {
                 latest = Some(other);
@@ -201,22 +215,25 @@ impl From<&Transaction> for Box<Transaction> {
 impl fmt::Display for Violation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Violation::CommitBeforeStart(it) => {
-                write!(formatter, "it commits before it begins: {it}")
+            Violation::CommitBeforeStart(transaction) => {
+                write!(
+                    formatter,
+                    "commit timestamp is not above the start timestamp: {transaction}"
+                )
             }
             Violation::DuplicateCommitTs(key, ts) => {
-                write!(formatter, "two commit {} at {ts}", format_value(Some(key)))
+                write!(formatter, "two transactions committed {} at {ts}", format_value(Some(key)))
             }
-            Violation::DirtyRead(it, read) => {
-                write!(formatter, "dirty read: {read} was never committed\n  {it}")
+            Violation::DirtyRead(transaction, read) => {
+                write!(formatter, "dirty read: {read} was never committed\n  {transaction}")
             }
-            Violation::WrongVersion(it, read, newest) => {
-                write!(formatter, "not a snapshot: {read}, the newest there is ")?;
+            Violation::WrongVersion(transaction, read, newest) => {
+                write!(formatter, "wrong version read: {read}, expected ")?;
                 match newest {
-                    None => formatter.write_str("none")?,
-                    Some(ts) => write!(formatter, "that of {ts}")?,
+                    None => formatter.write_str("no version")?,
+                    Some(ts) => write!(formatter, "the version committed at {ts}")?,
                 }
-                write!(formatter, "\n  {it}")
+                write!(formatter, "\n  {transaction}")
             }
             Violation::LostUpdate(key, first, second) => {
                 write!(
@@ -232,7 +249,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// `client 3, 10 to 20: reads "a" at 10 -> "1"; writes "b" = "2"`.
+/// Formats as `client 3, 10 to 20: reads "a" at 10 -> "1"; writes "b" = "2", held since 10;`.
 impl fmt::Display for Transaction {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "client {}, {} to ", self.client, self.start_ts)?;
@@ -240,13 +257,14 @@ impl fmt::Display for Transaction {
             Some(commit_ts) => write!(formatter, "{commit_ts}:")?,
             None => formatter.write_str("no commit:")?,
         }
+
         for read in &self.reads {
             write!(formatter, " reads {read};")?;
         }
         for Write { key, value, held_since } in &self.writes {
             let key = format_value(Some(key));
             let value = format_value(value.as_ref());
-            write!(formatter, " writes {key} = {value}, its own since {held_since};")?;
+            write!(formatter, " writes {key} = {value}, held since {held_since};")?;
         }
         Ok(())
     }
@@ -263,9 +281,9 @@ impl fmt::Display for Read {
 /// Formats a key or value, shortened if it is long.
 fn format_value(value: Option<&Bytes>) -> String {
     let Some(value) = value else { return "nothing".to_string() };
-    let (part, rest) = value.split_at(value.len().min(40));
-    let more = if rest.is_empty() { "" } else { "..." };
-    format!("\"{}{more}\"", part.escape_ascii())
+    let (prefix, rest) = value.split_at(value.len().min(40));
+    let ellipsis = if rest.is_empty() { "" } else { "..." };
+    format!("\"{}{ellipsis}\"", prefix.escape_ascii())
 }
 
 #[cfg(test)]
@@ -278,7 +296,7 @@ mod tests {
         Bytes::copy_from_slice(text.as_bytes())
     }
 
-    /// A transaction that takes as long for its client as its timestamps say.
+    /// A transaction whose real times equal its timestamps. A `commit` of 0 means that it rolled back.
     fn transaction(start: u64, commit: u64) -> Transaction {
         Transaction {
             client: 0,
@@ -305,7 +323,7 @@ mod tests {
         }
     }
 
-    /// The key has this value from 2 on.
+    /// A transaction that commits the key's initial value at timestamp 2.
     fn beginning(key: &str, value: &str) -> Transaction {
         transaction(1, 2).writes(key, value)
     }

@@ -1,7 +1,6 @@
-//! Was there one order in which all operations could have happened? A checker of linearizability, key by
-//! key.
+//! Checks a history for linearizability: there must be a single order of all operations that explains their results.
 //!
-//! # How
+//! # How it works
 //!
 //! 1. Clients record a [`History`]: each operation with its start time, outcome and end time.
 //! 2. It is split by key: a history is linearizable if and only if the history of every key is.
@@ -9,12 +8,13 @@
 //!    comes first) and that explains every result.
 //! 4. If there is none, the [`Violation`] shows the longest valid prefix and the operations that cannot follow it.
 //!
-//! An operation ends in one of three ways. *Done*: it happened at one moment between its two times.
-//! *Refused*: it never happened and leaves no trace. *Unknown*: it may have happened at any moment after it
-//! began, today or in a year, or never.
+//! An operation ends in one of three ways:
 //!
-//! What it does not do: it knows nothing of operations on several keys at once, for which there is [`isolation`], and
-//! it takes a compare-and-set that swapped nothing for a read.
+//! * *Done*: it took effect at one moment between its start and its end.
+//! * *Refused*: it had no effect.
+//! * *Unknown*: it may take effect at any moment after its start, however late, or never.
+//!
+//! A compare-and-set that swapped nothing counts as a read. For operations on several keys, see [`isolation`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -44,11 +44,11 @@ pub enum Action {
 pub enum OperationResult {
     /// A write happened.
     Written,
-    /// A read, or a compare-and-set, found this. The latter swapped if it is what was expected.
+    /// The value that a read or a compare-and-set found. A compare-and-set swapped if this is the expected value.
     Found(Option<Bytes>),
-    /// It did not happen and never will.
+    /// The operation had no effect and never will.
     Refused,
-    /// It may or may not have happened. Includes operations still pending at the end of the run.
+    /// The operation may or may not have taken effect. Includes operations still pending at the end of the run.
     Unknown,
 }
 
@@ -57,18 +57,18 @@ pub enum OperationResult {
 pub struct Operation {
     pub client: usize,
     pub action: Action,
-    /// When it began, in any unit in which later is greater.
+    /// The start time, on any monotonic clock that all clients share.
     pub began: u64,
-    /// When it ended; without meaning if the ending is unknown.
+    /// The end time, which is meaningless if the result is unknown.
     pub ended: u64,
     pub result: OperationResult,
 }
 
-/// Names an operation of a [`History`] until it ends.
+/// Identifies an operation in a [`History`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OperationId(usize);
 
-/// Everything that clients did.
+/// The operations of all clients, each with its key.
 #[derive(Debug, Default)]
 pub struct History {
     operations: Vec<(Bytes, Operation)>,
@@ -79,7 +79,7 @@ pub struct History {
 pub struct CheckStats {
     /// Keys with at least one operation.
     pub keys: usize,
-    /// Operations that were done.
+    /// Operations that completed successfully.
     pub done: usize,
     /// Operations with an unknown outcome.
     pub unknown: usize,
@@ -96,7 +96,7 @@ pub struct Violation {
 }
 
 impl History {
-    /// Notes that an operation begins. Until it is ended its outcome is unknown.
+    /// Records the start of an operation. Its outcome is unknown until [`History::end`] is called.
     pub fn begin(&mut self, client: usize, key: Bytes, action: Action, now: u64) -> OperationId {
         let operation = Operation {
             client,
@@ -110,15 +110,16 @@ impl History {
     }
 
     /// Records an operation's outcome.
-    pub fn end(&mut self, id: OperationId, ending: OperationResult, now: u64) {
+    pub fn end(&mut self, id: OperationId, result: OperationResult, now: u64) {
         let (_, operation) = &mut self.operations[id.0];
         assert_eq!(operation.result, OperationResult::Unknown, "{operation} ends a second time");
         assert!(now >= operation.began, "{operation} ends before it began");
-        operation.result = ending;
+
+        operation.result = result;
         operation.ended = now;
     }
 
-    /// How many operations began.
+    /// Returns the number of operations, including unfinished ones.
     pub fn len(&self) -> usize {
         self.operations.len()
     }
@@ -127,7 +128,7 @@ impl History {
         self.operations.is_empty()
     }
 
-    /// How many operations are done.
+    /// Returns the number of operations that completed successfully.
     pub fn acknowledged(&self) -> usize {
         self.operations.iter().filter(|(_, operation)| operation.is_done()).count()
     }
@@ -135,21 +136,22 @@ impl History {
     /// Checks that each key's history is linearizable. All keys begin absent.
     pub fn check(&self) -> Result<CheckStats, Violation> {
         let mut by_key: BTreeMap<&Bytes, Vec<&Operation>> = BTreeMap::new();
-        let mut checked = CheckStats::default();
+        let mut stats = CheckStats::default();
         for (key, operation) in &self.operations {
             by_key.entry(key).or_default().push(operation);
             match operation.result {
-                OperationResult::Refused => checked.refused += 1,
-                OperationResult::Unknown => checked.unknown += 1,
-                OperationResult::Written | OperationResult::Found(_) => checked.done += 1,
+                OperationResult::Refused => stats.refused += 1,
+                OperationResult::Unknown => stats.unknown += 1,
+                OperationResult::Written | OperationResult::Found(_) => stats.done += 1,
             }
         }
-        checked.keys = by_key.len();
+        stats.keys = by_key.len();
+
         for (key, operations) in by_key {
             search::find_order(&operations)
                 .map_err(|explanation| Violation { key: key.clone(), explanation })?;
         }
-        Ok(checked)
+        Ok(stats)
     }
 }
 
@@ -158,7 +160,8 @@ impl Operation {
         matches!(self.result, OperationResult::Written | OperationResult::Found(_))
     }
 
-    /// Returns the key's value after the operation, if it writes. An unknown outcome counts as done.
+    /// Returns the key's value after the operation, if it writes; `Some(None)` is a delete. An operation with an
+    /// unknown outcome is assumed to take effect.
     fn written_value(&self) -> Option<Option<&Bytes>> {
         match (&self.action, &self.result) {
             (Action::Get, _) => None,
@@ -171,7 +174,7 @@ impl Operation {
         }
     }
 
-    /// Returns the value that the key must have before the operation, if that matters.
+    /// Returns the value that the key must have before the operation, if that matters; `Some(None)` means absent.
     fn required_value(&self) -> Option<Option<&Bytes>> {
         match (&self.action, &self.result) {
             (_, OperationResult::Found(found)) => Some(found.as_ref()),
@@ -181,15 +184,16 @@ impl Operation {
     }
 }
 
-/// `12..34 client 3: get -> "v7"`.
+/// Formats as `12..34 client 3: get -> "v7"`.
 impl fmt::Display for Operation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_done() {
-            write!(formatter, "{}..{} ", self.began, self.ended)?
+            write!(formatter, "{}..{} ", self.began, self.ended)?;
         } else {
-            write!(formatter, "{}.. ", self.began)?
+            write!(formatter, "{}.. ", self.began)?;
         }
         write!(formatter, "client {}: ", self.client)?;
+
         match &self.action {
             Action::Get => formatter.write_str("get")?,
             Action::Put(value) => write!(formatter, "put {}", format_value(Some(value)))?,
@@ -200,6 +204,7 @@ impl fmt::Display for Operation {
                 write!(formatter, "set {expected} to {new}")?;
             }
         }
+
         match &self.result {
             OperationResult::Written => Ok(()),
             OperationResult::Found(found) => {
@@ -214,7 +219,7 @@ impl fmt::Display for Operation {
 impl fmt::Display for Violation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = format_value(Some(&self.key));
-        write!(formatter, "the history of key {key} has no order\n{}", self.explanation)
+        write!(formatter, "the history of key {key} is not linearizable\n{}", self.explanation)
     }
 }
 

@@ -22,13 +22,13 @@ fn set(expected: Option<&str>, new: &str) -> Action {
     Action::CompareAndSet { expected: expected.map(bytes), new: bytes(new) }
 }
 
-/// A history of one key out of (began, ended, action, ending); every operation has a client of its own.
+/// Builds a history of one key from (began, ended, action, result). Every operation has its own client.
 fn history(operations: &[(u64, u64, Action, OperationResult)]) -> History {
     let mut history = History::default();
-    for (client, (began, ended, action, ending)) in operations.iter().enumerate() {
+    for (client, (began, ended, action, result)) in operations.iter().enumerate() {
         let id = history.begin(client, bytes("k"), action.clone(), *began);
-        if *ending != OperationResult::Unknown {
-            history.end(id, ending.clone(), *ended);
+        if *result != OperationResult::Unknown {
+            history.end(id, result.clone(), *ended);
         }
     }
     history
@@ -237,7 +237,7 @@ fn unknown_operations_may_build_on_each_other() {
         (3, 0, set(Some("b"), "c"), OperationResult::Unknown),
         (4, 5, Action::Get, found("c")),
     ]);
-    // Without the middle one there is no way.
+    // Without the middle operation, the key can never become "c".
     let violation = history(&[
         (1, 0, put("a"), OperationResult::Unknown),
         (3, 0, set(Some("b"), "c"), OperationResult::Unknown),
@@ -263,8 +263,8 @@ fn keys_do_not_disturb_each_other() {
     assert_eq!(checked, CheckStats { keys: 3, done: 4, unknown: 1, refused: 1 });
 }
 
-/// Eight clients at once on one key, a tenth of the outcomes unknown: the order is found without trying
-/// many. Were it not for the four observations this test would not end.
+/// Eight concurrent clients use one key, and a tenth of the outcomes are unknown. This test would not finish without
+/// the pruning that `search` describes.
 #[test]
 fn a_long_history_of_one_key_is_checked() {
     const OPERATIONS: usize = 20_000;
@@ -272,7 +272,7 @@ fn a_long_history_of_one_key_is_checked() {
     let checked = long.check().unwrap_or_else(|violation| panic!("{violation}"));
     assert_eq!(checked.done + checked.unknown, OPERATIONS);
 
-    // The same with one read at the very end that sees the first write again.
+    // Append a stale read, which sees the very first write again.
     let mut stale = long_history(OPERATIONS);
     let id = stale.begin(9, bytes("k"), Action::Get, u64::MAX / 2);
     stale.end(id, found("v0"), u64::MAX / 2 + 1);
@@ -296,7 +296,7 @@ fn long_history(operations: usize) -> History {
             _ => Action::Get,
         };
         let id = history.begin(client, bytes("k"), action.clone(), moment);
-        let ending = match action {
+        let result = match action {
             Action::Get => OperationResult::Found(value.clone()),
             _ => OperationResult::Written,
         };
@@ -308,17 +308,17 @@ fn long_history(operations: usize) -> History {
             }
         }
         if !is_unknown {
-            // Its moment of effect was its beginning; it is answered while others run.
-            ends.push((id, ending, moment + 35));
+            // The operation takes effect at its start, but ends only after later ones have begun.
+            ends.push((id, result, moment + 35));
         }
     }
-    for (id, ending, ended) in ends {
-        history.end(id, ending, ended);
+    for (id, result, ended) in ends {
+        history.end(id, result, ended);
     }
     history
 }
 
-/// Tries every order of every choice of the operations that may have happened.
+/// The brute-force checker: tries every order, with every subset of the operations of unknown outcome.
 fn has_order(operations: &[&Operation], value: Option<&Bytes>) -> bool {
     if operations.iter().all(|operation| operation.result == OperationResult::Unknown) {
         return true;
@@ -344,10 +344,10 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         2 => (value(), prop::sample::select(vec!["a", "b"])).prop_map(|(old, new)| set(old, new)),
     ];
     let times = (0..12_u64, 1..6_u64);
-    (action, times, value(), 0..10).prop_map(|(action, (began, length), seen, luck)| {
+    (action, times, value(), 0..10).prop_map(|(action, (began, length), seen, roll)| {
         let result = match &action {
-            _ if luck < 2 => OperationResult::Unknown,
-            _ if luck < 3 => OperationResult::Refused,
+            _ if roll < 2 => OperationResult::Unknown,
+            _ if roll < 3 => OperationResult::Refused,
             Action::Get | Action::CompareAndSet { .. } => OperationResult::Found(seen.map(bytes)),
             Action::Put(_) | Action::Delete => OperationResult::Written,
         };
