@@ -1,13 +1,13 @@
 //! Clients: each runs one operation at a time on a handful of keys and records it in the history.
 //!
 //! 1. A client picks a key and an action, and looks up the region: first in its cache, then at the scheduler.
-//! 2. It sends the request. *Refused* means certainly not done: it retries, following any hint in the refusal.
+//! 2. It sends the request. A refused request had no effect, so the client retries, following any hint in the refusal.
 //! 3. On a timeout a read is retried; a write has an unknown outcome, and the client moves on.
 //!
 //! Values are unique, so a read identifies the write it saw. Some reads go to any replica, some try the leader's lease
 //! first, and some go through the leader's queue.
 //!
-//! This file holds the clients' logic and state; [`super::world`] delivers requests and answers.
+//! This file holds the clients' logic and state; [`super::world`] delivers requests and responses.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ use crate::checker::{Action, History, OperationId, OperationResult};
 /// The number of keys. Small, so that clients contend.
 pub const KEYS: u64 = 24;
 
-/// How long a client waits for an answer.
+/// How long a client waits for a response.
 pub const REQUEST_TIMEOUT: Moment = 1_500 * MILLISECOND;
 
 /// Returns the key with this number. Each starts with a different letter, so split keys are easy to name.
@@ -57,11 +57,11 @@ pub enum RequestPath {
 pub enum StoreResponse {
     /// The write happened, at this index and term of the region's log.
     Written { region_id: RegionId, index: u64, term: u64 },
-    /// The key holds this.
+    /// The value that a read found, or `None` if the key is absent.
     Found(Option<Bytes>),
-    /// It certainly did not happen.
+    /// The request had no effect.
     Refused(Refusal),
-    /// It may or may not have happened.
+    /// The request may or may not have taken effect.
     Unknown,
 }
 
@@ -69,10 +69,10 @@ pub enum StoreResponse {
 #[derive(Clone, Debug)]
 pub struct Request {
     pub client: usize,
-    /// The client's attempt number. Answers to earlier attempts are ignored.
+    /// The client's attempt number. Responses to earlier attempts are ignored.
     pub attempt: u64,
     pub store: StoreId,
-    /// Which region, as the client knows it.
+    /// The key's region according to the client's cache, which may be stale.
     pub region: Region,
     pub key: Bytes,
     pub action: Action,
@@ -82,7 +82,7 @@ pub struct Request {
 /// What a client does next.
 #[derive(Debug)]
 pub enum NextAction {
-    /// Begin another operation or ask again, after this long.
+    /// Begin another operation, or retry the current one, after this delay.
     After(Moment),
     /// Nothing: no operation is in progress.
     Nothing,
@@ -98,28 +98,28 @@ struct Route {
 /// The behaviour of the clients in one run.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientProfile {
-    /// How many of the keys they use, spread over all.
+    /// How many keys the clients use. These are spread evenly over all [`KEYS`].
     keys: u64,
     /// The longest pause between two operations.
     pause_max: Moment,
-    /// The longest value, if values are long.
+    /// Values are padded to a random length of up to this many bytes.
     value_max: u64,
 }
 
 impl ClientProfile {
-    /// Few or many keys, short values.
+    /// Draws a profile with short values, and a random number of keys and request rate.
     pub fn from_seed(seed: u64) -> ClientProfile {
         let mut rng = Rng::for_purpose(seed, "clients");
-        let keys = rng.choose(&[3, 8, KEYS, KEYS]).expect("there are several");
+        let keys = rng.choose(&[3, 8, KEYS, KEYS]).expect("the list is not empty");
         let pauses = [20 * MILLISECOND, 100 * MILLISECOND, 150 * MILLISECOND];
         ClientProfile {
             keys,
-            pause_max: rng.choose(&pauses).expect("there are several"),
+            pause_max: rng.choose(&pauses).expect("the list is not empty"),
             value_max: 0,
         }
     }
 
-    /// All keys, and values of any length, with the pauses that these need.
+    /// Returns the profile for a run with a long fault: all keys, long values, and longer pauses to make up for them.
     pub fn for_long_run(seed: u64) -> ClientProfile {
         ClientProfile {
             keys: KEYS,
@@ -129,6 +129,7 @@ impl ClientProfile {
     }
 }
 
+/// A simulated client that reads and writes single keys.
 pub struct Client {
     number: usize,
     profile: ClientProfile,
@@ -137,9 +138,11 @@ pub struct Client {
     reread_key: Option<Bytes>,
     routes: BTreeMap<RegionId, Route>,
     current: Option<PendingOperation>,
+    /// The current attempt number. It also advances when an attempt ends, so that its pending timeout is ignored.
     attempts: u64,
-    values: u64,
-    /// Operations that ended with an answer.
+    /// The number of puts so far, which makes each value unique.
+    puts: u64,
+    /// The number of operations that ended with a known outcome.
     pub acknowledged: u64,
 }
 
@@ -161,7 +164,7 @@ impl Client {
             routes: BTreeMap::new(),
             current: None,
             attempts: 0,
-            values: 0,
+            puts: 0,
             acknowledged: 0,
         }
     }
@@ -177,26 +180,31 @@ impl Client {
     }
 
     /// Begins an operation unless one is in progress, and returns its request; `None` if there is no route.
+    ///
+    /// `logical_time` is the clock of the history, and `look_up` queries the scheduler for a key's region and leader.
     pub fn next_request(
         &mut self,
         history: &mut History,
-        stamp: u64,
+        logical_time: u64,
         only_reads: bool,
         look_up: impl FnOnce(&[u8]) -> Option<(Region, Option<Peer>)>,
     ) -> Option<Request> {
         if self.current.is_none() {
-            self.begin(history, stamp, only_reads);
+            self.begin(history, logical_time, only_reads);
         }
         self.attempts += 1;
+
         let current = self.current.as_ref().expect("an operation was begun");
         let key = current.key.clone();
         let action = current.action.clone();
         let path = current.path;
+
         let route = self.route(&key, look_up)?;
         let peer = match (path, route.leader) {
             (RequestPath::Replica, _) | (_, None) => self.rng.choose(&route.region.peers)?,
             (_, Some(leader)) => leader,
         };
+
         Some(Request {
             client: self.number,
             attempt: self.attempts,
@@ -208,49 +216,52 @@ impl Client {
         })
     }
 
-    /// Handles an answer to the current attempt.
+    /// Handles the response to the current attempt.
     pub fn on_response(
         &mut self,
         history: &mut History,
-        stamp: u64,
+        logical_time: u64,
         region_id: RegionId,
-        answer: &StoreResponse,
+        response: &StoreResponse,
     ) -> NextAction {
-        let ending = match answer {
+        let result = match response {
             StoreResponse::Written { .. } => OperationResult::Written,
-            StoreResponse::Found(found) => OperationResult::Found(found.clone()),
+            StoreResponse::Found(value) => OperationResult::Found(value.clone()),
             StoreResponse::Unknown => OperationResult::Unknown,
             StoreResponse::Refused(refusal) => {
                 self.update_routes(region_id, refusal);
                 return NextAction::After(self.retry_delay());
             }
         };
-        self.end(history, stamp, ending)
+        self.end(history, logical_time, result)
     }
 
     /// Handles a timeout of the current attempt.
-    pub fn on_timeout(&mut self, history: &mut History, stamp: u64) -> NextAction {
+    pub fn on_timeout(&mut self, history: &mut History, logical_time: u64) -> NextAction {
         self.routes.clear();
         let Some(current) = &self.current else { return NextAction::Nothing };
         match current.action {
             Action::Get => NextAction::After(self.retry_delay()),
-            _ => self.end(history, stamp, OperationResult::Unknown),
+            _ => self.end(history, logical_time, OperationResult::Unknown),
         }
     }
 
-    fn begin(&mut self, history: &mut History, stamp: u64, only_reads: bool) {
-        let again = self.reread_key.take();
+    /// Draws the next operation and records its start in the history.
+    fn begin(&mut self, history: &mut History, logical_time: u64, only_reads: bool) {
+        let reread_key = self.reread_key.take();
         let number = self.rng.below(self.profile.keys) * (KEYS / self.profile.keys);
-        let luck = if again.is_some() || only_reads {
+        // Rolls of 50 and above select a read.
+        let roll = if reread_key.is_some() || only_reads {
             self.rng.between(50, 99)
         } else {
             self.rng.below(100)
         };
-        let key = again.unwrap_or_else(|| key(number));
-        let (action, path) = match luck {
+        let key = reread_key.unwrap_or_else(|| key(number));
+
+        let (action, path) = match roll {
             0..45 => {
-                self.values += 1;
-                let mut value = format!("c{}-{}", self.number, self.values).into_bytes();
+                self.puts += 1;
+                let mut value = format!("c{}-{}", self.number, self.puts).into_bytes();
                 let length = self.rng.below(self.profile.value_max + 1) as usize;
                 value.resize(value.len().max(length), b'.');
                 (Action::Put(Bytes::from(value)), RequestPath::Write)
@@ -260,17 +271,25 @@ impl Client {
             68..86 => (Action::Get, RequestPath::Lease),
             _ => (Action::Get, RequestPath::Leader),
         };
-        let id = history.begin(self.number, key.clone(), action.clone(), stamp);
+
+        let id = history.begin(self.number, key.clone(), action.clone(), logical_time);
         self.current = Some(PendingOperation { id, key, action, path });
     }
 
-    fn end(&mut self, history: &mut History, stamp: u64, ending: OperationResult) -> NextAction {
+    /// Ends the current operation. If its outcome is unknown, it stays open in the history.
+    fn end(
+        &mut self,
+        history: &mut History,
+        logical_time: u64,
+        result: OperationResult,
+    ) -> NextAction {
         let Some(current) = self.current.take() else { return NextAction::Nothing };
         self.attempts += 1;
-        if ending != OperationResult::Unknown {
-            history.end(current.id, ending, stamp);
+        if result != OperationResult::Unknown {
+            history.end(current.id, result, logical_time);
             self.acknowledged += 1;
         }
+
         if current.action == Action::Get && self.rng.percent(30) {
             self.reread_key = Some(current.key);
             return NextAction::After(self.rng.between(1, MILLISECOND));
@@ -284,11 +303,12 @@ impl Client {
         key: &[u8],
         look_up: impl FnOnce(&[u8]) -> Option<(Region, Option<Peer>)>,
     ) -> Option<Route> {
-        let known = self.routes.values().filter(|route| route.region.contains_key(key));
-        let newest = known.max_by_key(|route| route.region.epoch().version);
+        let cached = self.routes.values().filter(|route| route.region.contains_key(key));
+        let newest = cached.max_by_key(|route| route.region.epoch().version);
         if let Some(route) = newest {
             return Some(route.clone());
         }
+
         let (region, leader) = look_up(key)?;
         let route = Route { region, leader };
         self.routes.insert(route.region.region_id(), route.clone());
@@ -311,14 +331,18 @@ impl Client {
                 }
             }
             Refusal::Busy(_) | Refusal::StaleCommand => {}
-            _ => drop(self.routes.remove(&region_id)),
+            _ => {
+                self.routes.remove(&region_id);
+            }
         }
+
         // The hint may itself be stale, so occasionally go back to the scheduler.
         if self.rng.percent(10) {
             self.routes.clear();
         }
     }
 
+    /// Ends the current attempt, and returns how long to wait before the next.
     fn retry_delay(&mut self) -> Moment {
         self.attempts += 1;
         self.rng.between(5 * MILLISECOND, 100 * MILLISECOND)

@@ -15,16 +15,19 @@ use crate::trace::{MILLISECOND, Moment};
 
 /// The true wall time when a run begins.
 const EPOCH_MS: u64 = 1_700_000_000_000;
-/// Each restart may skip a window of timestamps. A wrong clock is off by far more than all of them.
+/// The tolerated error of the cluster's time. Each restart may skip a window of timestamps, but a wrong clock is off by
+/// far more than all those windows together.
 const ERROR_MAX_MS: u64 = 600_000;
 const HOUR_MS: i64 = 3_600_000;
 
 /// The true monotonic time, with a wall clock that may be wrong. Raft has a node's drifting clock instead.
 #[derive(Default)]
 pub(crate) struct WallClock {
+    /// The simulated time, in microseconds.
     pub(crate) now: Arc<AtomicU64>,
-    /// How far it is ahead while it counts as right.
+    /// A constant skew, which does not count as an error.
     ahead_ms: u64,
+    /// The injected error, or 0 if the clock is correct.
     error_ms: AtomicI64,
 }
 
@@ -33,14 +36,20 @@ impl WallClock {
         WallClock { now, ahead_ms, error_ms: 0.into() }
     }
 
-    /// Sets the clock wrong, or mostly right if it was wrong. Returns the name of the event.
+    /// Moves the clock far ahead or behind. A clock that is already wrong is usually corrected instead. Returns the
+    /// name of the event's counter.
     pub(crate) fn jump(&self, rng: &mut Rng) -> &'static str {
-        let hours = rng.choose(&[1, 3 * 24, 365 * 24, 20 * 365 * 24]).expect("there are several");
-        let (sign, event) = match rng.percent(50) {
-            _ if self.is_wrong() && rng.percent(70) => (0, "clock: set right"),
-            true => (1, "clock: far ahead"),
-            false => (-1, "clock: far behind"),
+        let hours =
+            rng.choose(&[1, 3 * 24, 365 * 24, 20 * 365 * 24]).expect("the list is not empty");
+        let jumps_ahead = rng.percent(50);
+        let (sign, event) = if self.is_wrong() && rng.percent(70) {
+            (0, "clock: set right")
+        } else if jumps_ahead {
+            (1, "clock: far ahead")
+        } else {
+            (-1, "clock: far behind")
         };
+
         self.error_ms.store(sign * hours * HOUR_MS, Relaxed);
         event
     }
@@ -60,19 +69,24 @@ impl Clock for WallClock {
     }
 
     fn wall_ms(&self) -> u64 {
-        let right_ms = true_ms(self.now.load(Relaxed)) + self.ahead_ms;
-        right_ms.saturating_add_signed(self.error_ms.load(Relaxed))
+        let correct_ms = true_ms(self.now.load(Relaxed)) + self.ahead_ms;
+        correct_ms.saturating_add_signed(self.error_ms.load(Relaxed))
     }
 }
 
+/// Converts simulated time to the correct wall time, in milliseconds since the Unix epoch.
 pub(crate) fn true_ms(now: Moment) -> u64 {
     EPOCH_MS + now / MILLISECOND
 }
 
-/// Checks a new timestamp and the cluster's time. Timestamps never go back, so they would hide a time that is behind.
+/// Checks that a new timestamp and the cluster's time are both close to the true time. The timestamp alone would not
+/// reveal a clock that is behind, because timestamps never go back.
 pub(crate) fn check_time(ts: Ts, cluster_ms: u64, now: Moment) -> Result<(), InvariantViolation> {
-    let errors_ms = [ts.physical_ms(), cluster_ms].map(|it| it as i64 - true_ms(now) as i64);
-    ensure(errors_ms.iter().all(|it| it.unsigned_abs() < ERROR_MAX_MS), TIME_IS_SANE, || {
-        format!("timestamps and the time are off by {errors_ms:?} ms")
-    })
+    let errors_ms =
+        [ts.physical_ms(), cluster_ms].map(|time_ms| time_ms as i64 - true_ms(now) as i64);
+    ensure(
+        errors_ms.iter().all(|error_ms| error_ms.unsigned_abs() < ERROR_MAX_MS),
+        TIME_IS_SANE,
+        || format!("the timestamp and the cluster's time are off by {errors_ms:?} ms"),
+    )
 }

@@ -8,40 +8,49 @@ use skerry_base::random::Rng;
 
 use super::trace::{MILLISECOND, Moment, SECOND};
 
-/// The range of bandwidths, in bytes per second. A lightly loaded store sends a few kilobytes per second.
-const BANDWIDTH_RANGE: (u64, u64) = (10_000, 200_000);
-/// How long a message may wait for those before it.
-const WAIT_MAX: Moment = SECOND;
-/// How long a connection lasts, at least and at most, and how long a new one takes.
-const LIFETIME_RANGE: (Moment, Moment) = (200 * MILLISECOND, 5 * SECOND);
-const RECONNECT_DELAY_RANGE: (Moment, Moment) = (MILLISECOND, 300 * MILLISECOND);
+/// The lowest bandwidth. For comparison, a lightly loaded store sends a few kilobytes per second.
+const BYTES_PER_SECOND_MIN: u64 = 10_000;
+const BYTES_PER_SECOND_MAX: u64 = 200_000;
 
+/// How long a message may wait behind earlier messages.
+const WAIT_MAX: Moment = SECOND;
+
+/// The shortest time until a connection breaks.
+const LIFETIME_MIN: Moment = 200 * MILLISECOND;
+const LIFETIME_MAX: Moment = 5 * SECOND;
+
+const RECONNECT_DELAY_MIN: Moment = MILLISECOND;
+const RECONNECT_DELAY_MAX: Moment = 300 * MILLISECOND;
+
+/// The state of one throttled link.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Connection {
     bytes_per_second: u64,
-    /// When the last message that was sent is through.
+    /// When all queued messages will have been transmitted.
     free_at: Moment,
     breaks_at: Moment,
 }
 
 impl Connection {
     pub(super) fn new(now: Moment, rng: &mut Rng) -> Connection {
-        let bytes_per_second = rng.between(BANDWIDTH_RANGE.0, BANDWIDTH_RANGE.1);
-        let breaks_at = now + rng.between(LIFETIME_RANGE.0, LIFETIME_RANGE.1);
+        let bytes_per_second = rng.between(BYTES_PER_SECOND_MIN, BYTES_PER_SECOND_MAX);
+        let breaks_at = now + rng.between(LIFETIME_MIN, LIFETIME_MAX);
         Connection { bytes_per_second, free_at: now, breaks_at }
     }
 
     /// Returns the delay of a message of this size, or `None` if it is lost.
     pub(super) fn transmit(&mut self, bytes: u64, now: Moment, rng: &mut Rng) -> Option<Moment> {
         if now >= self.breaks_at {
-            self.free_at = now + rng.between(RECONNECT_DELAY_RANGE.0, RECONNECT_DELAY_RANGE.1);
-            self.breaks_at = self.free_at + rng.between(LIFETIME_RANGE.0, LIFETIME_RANGE.1);
+            self.free_at = now + rng.between(RECONNECT_DELAY_MIN, RECONNECT_DELAY_MAX);
+            self.breaks_at = self.free_at + rng.between(LIFETIME_MIN, LIFETIME_MAX);
         }
-        let begins = self.free_at.max(now);
-        if begins - now > WAIT_MAX {
+
+        let starts_at = self.free_at.max(now);
+        if starts_at - now > WAIT_MAX {
             return None;
         }
-        self.free_at = begins + bytes * SECOND / self.bytes_per_second;
+
+        self.free_at = starts_at + bytes * SECOND / self.bytes_per_second;
         (self.free_at < self.breaks_at).then(|| self.free_at - now)
     }
 }
@@ -67,7 +76,7 @@ mod tests {
         let rng = &mut Rng::for_purpose(1, "connection");
         let mut connection = Connection { bytes_per_second: 1_000, free_at: 0, breaks_at: SECOND };
         assert_eq!(connection.transmit(1_000, 0, rng), None);
-        let way = connection.transmit(1, 2 * SECOND, rng).expect("there is a new connection");
-        assert!((RECONNECT_DELAY_RANGE.0..=RECONNECT_DELAY_RANGE.1 + MILLISECOND).contains(&way));
+        let delay = connection.transmit(1, 2 * SECOND, rng).expect("there is a new connection");
+        assert!((RECONNECT_DELAY_MIN..=RECONNECT_DELAY_MAX + MILLISECOND).contains(&delay));
     }
 }

@@ -1,13 +1,13 @@
-//! The disk of one store: two in-memory engines, a plug that can be pulled before any write, and a ledger of the state
-//! that must survive any crash.
+//! The simulated disk of one store. It has two in-memory engines, can lose power before any write, and tracks the
+//! state that must survive a crash.
 //!
 //! 1. *Power loss* keeps all synced writes and a prefix of the rest, for each engine independently
 //!    ([`Disk::lose_power`]). It may strike between two writes of one actor turn: from then on every write fails, the
 //!    actor stops, and the store is dropped.
-//! 2. *Death of the process* keeps everything written.
+//! 2. A *process crash* keeps everything written.
 //! 3. Every write is hashed into the trace.
 //! 4. A *full disk* has no space for snapshot files; the engines have reserved space for themselves.
-//! 5. The ledger tracks the durable state of each region's log. Votes and acknowledgements are checked against it.
+//! 5. The durable state of each region's log is tracked. Votes and acknowledgements are checked against it.
 //!
 //! Snapshot files live in a real directory, in memory if possible. Power loss truncates the temporary ones and leaves
 //! the others intact, since they are synced before they are renamed.
@@ -33,9 +33,10 @@ use skerry_raftstore::{Error, Result};
 
 use super::trace::Digest;
 
-/// No power loss is scheduled.
+/// The value of `writes_left` while no write failure is scheduled.
 const UNLIMITED_WRITES: u64 = u64::MAX;
 
+/// A store's data engine, raft log and snapshot files.
 pub struct Disk {
     engine: Arc<FaultyEngine>,
     log: Arc<FaultyLog>,
@@ -46,29 +47,29 @@ pub struct Disk {
 /// State shared by both engines of a disk.
 #[derive(Debug)]
 struct DiskState {
-    /// Writes until the power goes.
+    /// How many more writes succeed before all writes fail.
     writes_left: AtomicU64,
     /// A hash of everything written.
     digest: Mutex<Digest>,
     writes: AtomicU64,
     /// Whether there is no space for another table file.
     is_full: AtomicBool,
-    /// Table files for which there was no space.
+    /// The number of table files for which there was no space.
     no_space_errors: AtomicU64,
     /// Writes to the transactional column families, if recording is on.
     recorded: Mutex<Option<Vec<Operation>>>,
-    /// The commit records of the table that an entry is becoming. They are noted when it is ingested.
+    /// The commit records in the table file that is being built from a log entry. Ingestion moves them to `recorded`.
     pending_table_records: Mutex<Vec<Operation>>,
-    /// The region and index of each entry that has become a table.
+    /// The region id and index of each log entry that was applied as a table file.
     ingested: Mutex<BTreeSet<(u64, u64)>>,
 }
 
 /// A summary of one region's log.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LogState {
-    /// The newest entry, if there was any.
+    /// The index of the last appended entry, if any.
     pub last: Option<u64>,
-    /// The newest raft state, if there was any.
+    /// The last written raft state, if any.
     pub state: Option<RaftLocalState>,
 }
 
@@ -93,6 +94,7 @@ impl Disk {
             pending_table_records: Mutex::default(),
             ingested: Mutex::default(),
         });
+
         let engine = Arc::new(FaultyEngine { inner: engine, disk: shared.clone() });
         let tracker = Mutex::new(DurabilityTracker::from_log(&log));
         let log = Arc::new(FaultyLog { inner: log, disk: shared.clone(), tracker });
@@ -109,17 +111,17 @@ impl Disk {
         self.log.clone()
     }
 
-    /// Where snapshot files are.
+    /// The directory that holds the snapshot files.
     pub fn snapshot_directory(&self) -> &Path {
         self.snapshot_directory.path()
     }
 
-    /// Pulls the plug after `writes` more writes.
+    /// Lets `writes` more writes succeed and fails all later ones. `u64::MAX` cancels the failure.
     pub fn fail_after_writes(&self, writes: u64) {
         self.shared.writes_left.store(writes, Ordering::Relaxed);
     }
 
-    /// Whether a write has failed because the plug is pulled.
+    /// Whether the limit set by [`Disk::fail_after_writes`] has been reached.
     pub fn is_failing(&self) -> bool {
         self.shared.writes_left.load(Ordering::Relaxed) == 0
     }
@@ -138,7 +140,7 @@ impl Disk {
         self.shared.no_space_errors.swap(0, Ordering::Relaxed)
     }
 
-    /// Returns the region and index of the entries that have become tables since the last call.
+    /// Returns the region id and index of the log entries that were applied as table files since the last call.
     pub fn take_ingested(&self) -> BTreeSet<(u64, u64)> {
         std::mem::take(&mut self.shared.ingested.lock())
     }
@@ -155,42 +157,44 @@ impl Disk {
 
     /// Returns the disk as a restart finds it after power loss. The store must have been dropped.
     pub fn lose_power(self, rng: &mut Rng) -> Disk {
-        let survive = |rng: &mut Rng, unsynced: usize| match rng.below(4) {
+        // The extremes, in which no or all unsynced batches survive, get extra weight.
+        let draw_surviving = |rng: &mut Rng, unsynced: usize| match rng.below(4) {
             0 => 0,
             1 => unsynced,
             _ => rng.index(unsynced + 1),
         };
-        let engine = self.engine.inner.crash(survive(rng, self.engine.inner.unsynced_batches()));
-        let unsynced = self.log.inner.unsynced_batches();
-        let surviving = survive(rng, unsynced);
-        self.log.inner.crash(surviving);
+        let engine =
+            self.engine.inner.crash(draw_surviving(rng, self.engine.inner.unsynced_batches()));
+        self.log.inner.crash(draw_surviving(rng, self.log.inner.unsynced_batches()));
         self.tear_files(rng);
+
         let ingested = self.take_ingested();
         let Ok(log) = Arc::try_unwrap(self.log) else {
-            panic!("the log of a store that is gone is still in use");
+            panic!("the raft log is still in use after its store was dropped");
         };
         let disk = Disk::from_engines(engine, log.inner, self.snapshot_directory);
         *disk.shared.ingested.lock() = ingested;
         disk
     }
 
-    /// Files of snapshots that are being written, in the order of their names.
+    /// Returns the temporary files of snapshots that are being written, sorted by name.
     pub fn unfinished_files(&self) -> Vec<PathBuf> {
         let entries =
-            std::fs::read_dir(self.snapshot_directory.path()).expect("the directory is there");
-        let mut found: Vec<PathBuf> =
-            entries.map(|entry| entry.expect("an entry").path()).collect();
-        found.retain(|path| path.extension().is_some_and(|extension| extension == "tmp"));
-        found.sort();
-        found
+            std::fs::read_dir(self.snapshot_directory.path()).expect("the directory exists");
+        let mut paths: Vec<PathBuf> =
+            entries.map(|entry| entry.expect("failed to list snapshot files").path()).collect();
+        paths.retain(|path| path.extension().is_some_and(|extension| extension == "tmp"));
+        paths.sort();
+        paths
     }
 
     /// Truncates each unfinished file to a random length.
     fn tear_files(&self, rng: &mut Rng) {
         for path in self.unfinished_files() {
-            let length = std::fs::metadata(&path).expect("it is there").len();
-            let file = std::fs::OpenOptions::new().write(true).open(&path).expect("it is there");
-            file.set_len(rng.below(length + 1)).expect("it gets shorter");
+            let length = std::fs::metadata(&path).expect("the file exists").len();
+            let file =
+                std::fs::OpenOptions::new().write(true).open(&path).expect("the file exists");
+            file.set_len(rng.below(length + 1)).expect("failed to truncate the file");
         }
     }
 
@@ -201,20 +205,22 @@ impl Disk {
 
     /// Returns the value of a key in the data engine if all unsynced writes were lost now.
     pub fn get_durable(&self, family: ColumnFamily, key: &[u8]) -> Option<Bytes> {
-        self.engine.inner.crash(0).get(family, key).expect("memory is read")
+        self.engine.inner.crash(0).get(family, key).expect("in-memory reads succeed")
     }
 
     /// Returns the payload size of a region's log.
     pub fn log_bytes(&self, region: u64) -> u64 {
-        let Some(bounds) = self.log.bounds(region).expect("memory is read") else { return 0 };
+        let Some(bounds) = self.log.bounds(region).expect("in-memory reads succeed") else {
+            return 0;
+        };
         let entries = self.log.entries(region, bounds.first, bounds.last + 1, usize::MAX);
-        entries.expect("memory is read").iter().map(|entry| entry.data.len() as u64).sum()
+        entries.expect("in-memory reads succeed").iter().map(|entry| entry.data.len() as u64).sum()
     }
 
     /// Returns the durable state of a region's log.
     pub fn durable_log_state(&self, region: u64) -> LogState {
-        let ledger = self.log.tracker.lock();
-        ledger.durable.get(&region).cloned().unwrap_or_default()
+        let tracker = self.log.tracker.lock();
+        tracker.durable.get(&region).cloned().unwrap_or_default()
     }
 }
 
@@ -224,37 +230,41 @@ impl Default for Disk {
     }
 }
 
-/// A directory in memory if there is one: syncing it costs nothing.
+/// Creates a temporary directory, on a memory file system if there is one, where syncing costs nothing.
 pub(crate) fn snapshot_directory() -> tempfile::TempDir {
     let builder = tempfile::Builder::new();
     let in_memory = Path::new("/dev/shm");
     let directory =
         if in_memory.is_dir() { builder.tempdir_in(in_memory) } else { builder.tempdir() };
-    directory.expect("a temporary directory can be made")
+    directory.expect("failed to create a temporary directory")
 }
 
-/// Returns the region and index of the entry that a table is made of.
-fn entry_of(table: &Path) -> Option<(u64, u64)> {
+/// Returns the region id and index of the log entry that a table file was built from, or `None` for other tables.
+fn source_entry(table: &Path) -> Option<(u64, u64)> {
     let mut parts = table.file_name()?.to_str()?.strip_prefix(TABLE_PREFIX)?.split('-');
-    parts.next()?.parse().ok().zip(parts.next()?.parse().ok())
+    let region_id = parts.next()?.parse().ok()?;
+    let index = parts.next()?.parse().ok()?;
+    Some((region_id, index))
 }
 
 impl DiskState {
     /// Counts a write, or fails it if the power is off.
     fn admit_write(&self) -> Result<()> {
-        let left = self.writes_left.load(Ordering::Relaxed);
-        if left == 0 {
+        let remaining = self.writes_left.load(Ordering::Relaxed);
+        if remaining == 0 {
             let reason = "the power is off".to_string();
             return Err(Error::Engine { operation: "a write", reason });
         }
-        if left != UNLIMITED_WRITES {
-            self.writes_left.store(left - 1, Ordering::Relaxed);
+
+        if remaining != UNLIMITED_WRITES {
+            self.writes_left.store(remaining - 1, Ordering::Relaxed);
         }
         self.writes.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 }
 
+/// A data engine whose writes are hashed, optionally recorded, and can be made to fail.
 struct FaultyEngine {
     inner: MemoryEngine,
     disk: Arc<DiskState>,
@@ -271,6 +281,7 @@ impl Engine for FaultyEngine {
 
     fn write(&self, batch: WriteBatch, durability: Durability) -> Result<()> {
         self.disk.admit_write()?;
+
         let mut digest = self.disk.digest.lock();
         digest.write_u64(u64::from(durability == Durability::Synced));
         for operation in batch.operations() {
@@ -284,16 +295,18 @@ impl Engine for FaultyEngine {
             digest.write_bytes(second);
         }
         drop(digest);
-        if let Some(noted) = &mut *self.disk.recorded.lock() {
-            let is_of_transactions = |operation: &&Operation| {
+
+        if let Some(recorded) = &mut *self.disk.recorded.lock() {
+            let is_transactional = |operation: &&Operation| {
                 matches!(
                     operation,
                     Operation::Put(ColumnFamily::Lock | ColumnFamily::Write, ..)
                         | Operation::Delete(ColumnFamily::Write, _)
                 )
             };
-            noted.extend(batch.operations().iter().filter(is_of_transactions).cloned());
+            recorded.extend(batch.operations().iter().filter(is_transactional).cloned());
         }
+
         self.inner.write(batch, durability)
     }
 
@@ -306,18 +319,18 @@ impl Engine for FaultyEngine {
     fn table_writer(&self, family: ColumnFamily, path: &Path) -> Result<Box<dyn TableWriter>> {
         let inner = self.inner.table_writer(family, path)?;
         self.disk.pending_table_records.lock().clear();
-        self.disk.ingested.lock().extend(entry_of(path));
-        let is_recorded = family == ColumnFamily::Write && entry_of(path).is_some();
+        self.disk.ingested.lock().extend(source_entry(path));
+        let is_recorded = family == ColumnFamily::Write && source_entry(path).is_some();
         Ok(Box::new(FaultyTableWriter { inner, is_recorded, disk: self.disk.clone() }))
     }
 
     fn ingest(&self, family: ColumnFamily, tables: &[PathBuf]) -> Result<()> {
         self.disk.admit_write()?;
         self.disk.digest.lock().write_u64(tables.len() as u64);
-        if let Some(noted) = &mut *self.disk.recorded.lock()
-            && tables.iter().any(|path| entry_of(path).is_some())
+        if let Some(recorded) = &mut *self.disk.recorded.lock()
+            && tables.iter().any(|path| source_entry(path).is_some())
         {
-            noted.append(&mut self.disk.pending_table_records.lock());
+            recorded.append(&mut self.disk.pending_table_records.lock());
         }
         self.inner.ingest(family, tables)
     }
@@ -338,6 +351,7 @@ impl Engine for FaultyEngine {
 /// A table writer that fails in `finish` if the disk is full.
 struct FaultyTableWriter {
     inner: Box<dyn TableWriter>,
+    /// Whether the pairs are commit records from a log entry, which are copied to `pending_table_records`.
     is_recorded: bool,
     disk: Arc<DiskState>,
 }
@@ -349,12 +363,12 @@ impl TableWriter for FaultyTableWriter {
 
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         if self.is_recorded {
-            let [key, value] = [key, value].map(Bytes::copy_from_slice);
-            self.disk.pending_table_records.lock().push(Operation::Put(
+            let record = Operation::Put(
                 ColumnFamily::Write,
-                key,
-                value,
-            ));
+                Bytes::copy_from_slice(key),
+                Bytes::copy_from_slice(value),
+            );
+            self.disk.pending_table_records.lock().push(record);
         }
         self.inner.put(key, value)
     }
@@ -369,32 +383,36 @@ impl TableWriter for FaultyTableWriter {
     }
 }
 
+/// A raft log whose writes are hashed, tracked for durability, and can be made to fail.
 struct FaultyLog {
     inner: MemoryLog,
     disk: Arc<DiskState>,
     tracker: Mutex<DurabilityTracker>,
 }
 
+/// Tracks, by region id, the log state that is certain to survive a power loss.
+///
 /// **Invariant.** `current` is `durable` plus the writes since the last sync.
 #[derive(Debug, Default)]
 struct DurabilityTracker {
     current: BTreeMap<u64, LogState>,
     durable: BTreeMap<u64, LogState>,
-    /// Regions in which the two may differ.
+    /// The regions for which `current` and `durable` may differ.
     dirty_regions: Vec<u64>,
 }
 
 impl DurabilityTracker {
-    /// Everything found in a log after a restart is durable.
+    /// Starts tracking a log after a restart, when all of its contents are durable.
     fn from_log(log: &MemoryLog) -> DurabilityTracker {
-        let mut ledger = DurabilityTracker::default();
-        for region in log.regions().expect("memory is read") {
-            let last = log.bounds(region).expect("memory is read").map(|bounds| bounds.last);
-            let state = log.state(region).expect("memory is read");
-            ledger.current.insert(region, LogState { last, state });
+        let mut tracker = DurabilityTracker::default();
+        for region in log.regions().expect("in-memory reads succeed") {
+            let last =
+                log.bounds(region).expect("in-memory reads succeed").map(|bounds| bounds.last);
+            let state = log.state(region).expect("in-memory reads succeed");
+            tracker.current.insert(region, LogState { last, state });
         }
-        ledger.durable = ledger.current.clone();
-        ledger
+        tracker.durable = tracker.current.clone();
+        tracker
     }
 
     fn write(&mut self, batch: &[LogOperation], durability: Durability) {
@@ -418,11 +436,14 @@ impl DurabilityTracker {
             };
             self.dirty_regions.push(region);
         }
+
+        // A sync also makes the earlier writes of all other regions durable.
         if durability == Durability::Synced {
             for region in self.dirty_regions.drain(..) {
-                match self.current.get(&region) {
-                    Some(kept) => drop(self.durable.insert(region, kept.clone())),
-                    None => drop(self.durable.remove(&region)),
+                if let Some(state) = self.current.get(&region) {
+                    self.durable.insert(region, state.clone());
+                } else {
+                    self.durable.remove(&region);
                 }
             }
         }
@@ -432,6 +453,7 @@ impl DurabilityTracker {
 impl LogEngine for FaultyLog {
     fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
         self.disk.admit_write()?;
+
         let mut digest = self.disk.digest.lock();
         digest.write_u64(u64::from(durability == Durability::Synced));
         for operation in &batch {
@@ -453,8 +475,9 @@ impl LogEngine for FaultyLog {
             }
         }
         drop(digest);
-        let mut ledger = self.tracker.lock();
-        ledger.write(&batch, durability);
+
+        let mut tracker = self.tracker.lock();
+        tracker.write(&batch, durability);
         self.inner.write(batch, durability)
     }
 
@@ -501,7 +524,7 @@ mod tests {
 
     #[test]
     fn power_loss_keeps_what_was_synced_and_a_prefix_of_the_rest() {
-        let mut found = std::collections::BTreeSet::new();
+        let mut outcomes = std::collections::BTreeSet::new();
         for seed in 0..64 {
             let disk = Disk::new();
             put(&disk, "a", Durability::Synced).expect("the power is on");
@@ -512,12 +535,17 @@ mod tests {
 
             let disk = disk.lose_power(&mut Rng::for_purpose(seed, "disk"));
             let has = |key: &str| disk.engine().get(ColumnFamily::Raw, key.as_bytes());
-            assert!(has("a").expect("memory is read").is_some());
-            let last = disk.log().bounds(4).expect("memory is read").expect("one was synced").last;
-            found.insert((has("b").expect("memory is read").is_some(), last));
+            assert!(has("a").expect("in-memory reads succeed").is_some());
+            let last = disk
+                .log()
+                .bounds(4)
+                .expect("in-memory reads succeed")
+                .expect("one was synced")
+                .last;
+            outcomes.insert((has("b").expect("in-memory reads succeed").is_some(), last));
         }
         let every_combination = [(false, 1), (false, 2), (true, 1), (true, 2)];
-        assert_eq!(Vec::from_iter(found), every_combination);
+        assert_eq!(outcomes, BTreeSet::from(every_combination));
     }
 
     #[test]
@@ -529,6 +557,9 @@ mod tests {
         let before = disk.write_digest();
         assert!(put(&disk, "b", Durability::Synced).is_err());
         assert_eq!(disk.write_digest(), before);
-        assert_eq!(disk.engine().get(ColumnFamily::Raw, b"b").expect("memory is read"), None);
+        assert_eq!(
+            disk.engine().get(ColumnFamily::Raw, b"b").expect("in-memory reads succeed"),
+            None
+        );
     }
 }

@@ -12,7 +12,7 @@ use super::world::World;
 /// How long a hanging disk must be the only fault before its store must have given up all leadership.
 const SOLE_FAULT_DURATION_MIN: Moment = 12 * SECOND;
 
-/// How long such a store must also have had unapplied entries.
+/// How long a store with a hanging disk must have had unapplied entries before it must have noticed the hang.
 const HANG_DETECTION_TIME: Moment = 6 * SECOND;
 
 /// How many times slower a slow disk is.
@@ -27,28 +27,33 @@ impl World {
         if !self.is_fault_phase {
             return Ok(());
         }
-        let (fault, lasts) = self.fault_generator.next_fault();
-        let alone = if matches!(fault, Fault::HangingDisk(_)) { lasts } else { 0 };
-        let pause = alone + self.fault_generator.next_interval();
+
+        let (fault, duration) = self.fault_generator.next_fault();
+        // No other fault starts while a disk hangs, so that the store's reaction can be checked in isolation.
+        let exclusive_duration = if matches!(fault, Fault::HangingDisk(_)) { duration } else { 0 };
+        let pause = exclusive_duration + self.fault_generator.next_interval();
         self.queue.schedule(self.now + pause, Event::Fault);
-        if !self.inject(fault, lasts) {
+
+        if !self.inject(fault, duration) {
             return Ok(());
         }
+
         self.last_fault_at = self.now;
         self.trace.count(fault.name());
-        self.trace.hash_event(self.now, 4, lasts);
-        self.trace.log(self.now, "!", || format!("{fault:?} for {} ms", lasts / MILLISECOND));
+        self.trace.hash_event(self.now, 4, duration);
+        self.trace.log(self.now, "!", || format!("{fault:?} for {} ms", duration / MILLISECOND));
         Ok(())
     }
 
     /// Injects a fault. Returns false if it found no target.
-    fn inject(&mut self, fault: Fault, lasts: Moment) -> bool {
-        let end = self.now + lasts;
+    fn inject(&mut self, fault: Fault, duration: Moment) -> bool {
+        let end = self.now + duration;
         match fault {
             Fault::PowerLoss(node)
             | Fault::Kill(node)
             | Fault::PowerLossAtWrite(node, _)
             | Fault::FailingDisk(node, _)
+            | Fault::Pause(node)
                 if !self.nodes[node].is_active(self.now) =>
             {
                 return false;
@@ -56,12 +61,10 @@ impl World {
             Fault::PowerLoss(node) => self.lose_power_until(node, end),
             Fault::PowerLossAtWrite(node, writes) => {
                 self.nodes[node].disk().fail_after_writes(writes);
-                return true;
             }
             Fault::FailingDisk(node, writes) => {
                 self.nodes[node].disk().fail_after_writes(writes);
                 self.nodes[node].disk_fails_until = end;
-                return true;
             }
             Fault::ClockJump(node) => self.nodes[node].jump_clock(self.now, &mut self.rng),
             Fault::Congestion => {
@@ -70,14 +73,9 @@ impl World {
             }
             Fault::Kill(node) => self.kill_until(node, end),
             Fault::Blackout => self.black_out(end),
-            Fault::Pause(node) => {
-                if !self.nodes[node].is_active(self.now) {
-                    return false;
-                }
-                self.nodes[node].paused_until = end;
-            }
-            Fault::Partition(shape) => {
-                self.network.partition(shape);
+            Fault::Pause(node) => self.nodes[node].paused_until = end,
+            Fault::Partition(kind) => {
+                self.network.partition(kind);
                 self.queue.schedule(end, Event::FaultEnd(fault));
             }
             Fault::DegradedNetwork => {
@@ -89,7 +87,7 @@ impl World {
                     node.drift(self.now, &mut self.rng);
                 }
             }
-            Fault::Stall(node, part) => return self.stall(node, part, end),
+            Fault::Stall(node, kind) => return self.stall(node, kind, end),
             Fault::HangingDisk(node) => return self.hang_disk(node, end),
             Fault::SlowDisk(node) => {
                 self.nodes[node].disk_slowdown = SLOW_DISK_FACTOR;
@@ -107,7 +105,7 @@ impl World {
         true
     }
 
-    /// All stores lose power, and come back one after the other.
+    /// Cuts the power of all stores. They restart one after the other, from `end` on.
     fn black_out(&mut self, end: Moment) {
         for node in 0..self.nodes.len() {
             let stagger = self.fault_generator.stagger();
@@ -117,33 +115,41 @@ impl World {
         }
     }
 
-    /// The actors of one kind do nothing until `end`.
-    pub(super) fn stall(&mut self, node: usize, part: ActorKind, end: Moment) -> bool {
-        let stalled = self.nodes[node].stalled_until.iter_mut().enumerate();
-        for (_, until) in stalled.filter(|(actor, _)| actor_kind(&self.config, *actor) == part) {
-            *until = end;
+    /// Stalls a store's actors of one kind until `end`. Returns whether the store is running.
+    pub(super) fn stall(&mut self, node: usize, kind: ActorKind, end: Moment) -> bool {
+        for (actor, until) in self.nodes[node].stalled_until.iter_mut().enumerate() {
+            if actor_kind(&self.config, actor) == kind {
+                *until = end;
+            }
         }
         self.nodes[node].store.is_some()
     }
 
-    /// The log writer of a store does nothing until `end`.
+    /// Stalls a store's log writer until `end`. Returns false if the store is down or paused.
     fn hang_disk(&mut self, node: usize, end: Moment) -> bool {
         if !self.nodes[node].is_active(self.now) || !self.stall(node, ActorKind::LogWriter, end) {
             return false;
         }
+
         // Check just before the hang ends.
         self.queue.schedule(end - MILLISECOND, Event::FaultEnd(Fault::HangingDisk(node)));
         true
     }
 
+    /// Reverts a fault. A hanging disk recovers by itself, so for that fault this only checks the store's reaction.
     pub(super) fn end_fault(&mut self, fault: Fault) -> Result<(), InvariantViolation> {
-        self.trace.log(self.now, "!", || format!("{fault:?} is over"));
+        self.trace.log(self.now, "!", || format!("{fault:?} ends"));
         if let Fault::HangingDisk(node) = fault {
             // Healing ends the hang early.
-            let is_alone = self.is_fault_phase
+            let is_sole_fault = self.is_fault_phase
                 && self.now.saturating_sub(self.last_fault_at) >= SOLE_FAULT_DURATION_MIN;
-            return if is_alone { self.check_hanging_store_has_no_leaders(node) } else { Ok(()) };
+            return if is_sole_fault {
+                self.check_hanging_store_has_no_leaders(node)
+            } else {
+                Ok(())
+            };
         }
+
         self.last_fault_at = self.now;
         match fault {
             Fault::Partition(_) => self.network.heal_partition(),
@@ -164,27 +170,34 @@ impl World {
         if self.nodes[node].stalled_until.iter().all(|until| *until <= self.now) {
             return Ok(());
         }
+
         // A store cannot notice the hang while it has nothing to write.
-        let has_work = self.invariants.unapplied_since(node);
-        if has_work.is_none_or(|since| self.now - since < HANG_DETECTION_TIME) {
+        let unapplied_since = self.invariants.unapplied_since(node);
+        if unapplied_since.is_none_or(|since| self.now - since < HANG_DETECTION_TIME) {
             return Ok(());
         }
-        self.trace.count("hanging disk seen through");
+
+        self.trace.count("hanging disk: leader handover checked");
+
+        // The store may keep leading a region only if no other replica is able to take over.
         let others = (0..self.nodes.len()).filter(|other| *other != node);
-        let elsewhere: Vec<PeerStatus> =
+        let other_replicas: Vec<PeerStatus> =
             others.flat_map(|other| self.invariants.statuses(other).cloned()).collect();
-        for led in self.invariants.statuses(node).filter(|status| status.is_leader) {
+        for leader in self.invariants.statuses(node).filter(|status| status.is_leader) {
             let could_lead = |other: &&PeerStatus| {
-                let votes =
-                    led.region.peer_by_id(other.peer.peer_id()).is_some_and(|it| !it.is_learner());
-                votes
+                let is_voter = leader
+                    .region
+                    .peer_by_id(other.peer.peer_id())
+                    .is_some_and(|peer| !peer.is_learner());
+                is_voter
                     && !other.is_installing
                     && !other.is_destroying
-                    && other.last_index >= led.last_index
+                    && other.last_index >= leader.last_index
             };
-            let heir = elsewhere.iter().find(could_lead);
-            ensure(heir.is_none(), HANGING_LEADS_NOTHING, || {
-                format!("{led:?} leads, {:?} could", heir.expect("there is one"))
+            let successor = other_replicas.iter().find(could_lead);
+            ensure(successor.is_none(), HANGING_LEADS_NOTHING, || {
+                let successor = successor.expect("the check fails only with a successor");
+                format!("{leader:?} still leads, although {successor:?} could take over")
             })?;
         }
         Ok(())
@@ -203,9 +216,10 @@ impl World {
         if until <= self.now {
             return self.lose_power(node);
         }
+
         let id = self.nodes[node].id;
-        self.trace.log(self.now, id, || "ends, because its disk fails".to_string());
-        self.trace.count("ended by its disk");
+        self.trace.log(self.now, id, || "exits after a disk failure".to_string());
+        self.trace.count("exit after a disk failure");
         self.nodes[node].disk().fail_after_writes(u64::MAX);
         self.last_fault_at = until;
         self.kill_until(node, until);
@@ -217,26 +231,30 @@ impl World {
         self.lose_power_until(node, end);
     }
 
+    /// Cuts a store's power, and restarts the store at `end`.
     pub(super) fn lose_power_until(&mut self, node: usize, end: Moment) {
         self.lose_power_now(node);
         self.last_fault_at = end;
         self.queue.schedule(end, Event::Start { node });
     }
 
+    /// Cuts a store's power without scheduling a restart.
     pub(super) fn lose_power_now(&mut self, node: usize) {
         let id = self.nodes[node].id;
         self.trace.log(self.now, id, || "loses power".to_string());
         self.trace.count("power loss");
+
         self.nodes[node].lose_power(&mut self.rng);
         self.outbox.lock().clear();
         self.invariants.on_store_stopped(node);
     }
 
-    /// A store starts, or loses power while it does.
+    /// Starts a store, unless it is running or permanently lost. A power loss may interrupt the start.
     pub(super) fn start_store(&mut self, node: usize) -> Result<(), InvariantViolation> {
         if self.nodes[node].store.is_some() || self.nodes[node].is_lost {
             return Ok(());
         }
+
         let seed = self.settings.seed;
         if self.is_operator_active() && self.rng.percent(INTERRUPTED_START_PERCENT) {
             let writes = self.rng.below(4);
@@ -247,15 +265,19 @@ impl World {
             self.lose_power(node);
             return Ok(());
         }
+
+        // The start succeeded, so cancel the power loss that may have been aimed at it.
         self.nodes[node].disk().fail_after_writes(u64::MAX);
+
         let id = self.nodes[node].id;
         let incarnation = self.nodes[node].incarnation;
         self.trace.log(self.now, id, || "starts".to_string());
         if incarnation > 1 {
             self.trace.count("restart");
         }
-        let first = self.rng.between(0, self.config.tick_ms * MILLISECOND);
-        self.queue.schedule(self.now + first, Event::Tick { node, incarnation });
+
+        let first_tick_delay = self.rng.between(0, self.config.tick_ms * MILLISECOND);
+        self.queue.schedule(self.now + first_tick_delay, Event::Tick { node, incarnation });
         self.start_etcd(node);
         self.after_store_event(node)
     }

@@ -1,14 +1,15 @@
 //! Which faults occur, and when. They are drawn from the seed as the run goes: about one a second, each with a
 //! duration.
 //!
-//! Faults may come together (a partition and a crash and a slow disk), but never so that a majority of
-//! stores is down for good: every store comes back. Everything is over when the safety phase ends.
+//! Faults may overlap, for example a partition with a crash and a slow disk. None is permanent: every store restarts,
+//! and all faults end with the fault phase.
 
 use skerry_base::random::Rng;
 
 use super::network::PartitionKind;
 use super::trace::{MILLISECOND, Moment, SECOND};
 
+/// A fault to inject. A `usize` field is the number of the affected node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// A store loses power at once.
@@ -68,7 +69,7 @@ pub enum ActorKind {
 }
 
 impl Fault {
-    /// Its name in the counts.
+    /// Returns the name of the fault's counter.
     pub fn name(self) -> &'static str {
         match self {
             Fault::PowerLoss(_) => "fault: power loss",
@@ -82,18 +83,18 @@ impl Fault {
             Fault::SlowDisk(_) => "fault: slow disk",
             Fault::FullDisk(_) => "fault: full disk",
             Fault::FailingDisk(..) => "fault: failing disk",
-            Fault::ClockJump(_) => "fault: clock leap",
+            Fault::ClockJump(_) => "fault: clock jump",
             Fault::Congestion => "fault: congestion",
             Fault::Stall(..) => "fault: stall",
             Fault::HangingDisk(_) => "fault: hanging disk",
-            Fault::PausedFollowers => "fault: doze",
-            Fault::RivalCandidate => "fault: rival",
-            Fault::SendOnlyLeader => "fault: deaf leader",
-            Fault::DelayedResponses => "fault: echo",
+            Fault::PausedFollowers => "fault: paused followers",
+            Fault::RivalCandidate => "fault: rival candidate",
+            Fault::SendOnlyLeader => "fault: send-only leader",
+            Fault::DelayedResponses => "fault: delayed responses",
         }
     }
 
-    /// All names, for a check that each occurs.
+    /// The names of all fault counters, for checking that every fault occurs.
     pub const NAMES: [&'static str; 19] = [
         "fault: power loss",
         "fault: power loss at a write",
@@ -106,14 +107,14 @@ impl Fault {
         "fault: slow disk",
         "fault: full disk",
         "fault: failing disk",
-        "fault: clock leap",
+        "fault: clock jump",
         "fault: congestion",
         "fault: stall",
         "fault: hanging disk",
-        "fault: doze",
-        "fault: rival",
-        "fault: deaf leader",
-        "fault: echo",
+        "fault: paused followers",
+        "fault: rival candidate",
+        "fault: send-only leader",
+        "fault: delayed responses",
     ];
 }
 
@@ -128,7 +129,7 @@ const STALLABLE_ACTORS: [ActorKind; 6] = [
     ActorKind::Background,
 ];
 
-/// Draws faults.
+/// Draws the sequence of faults from a seed.
 #[derive(Debug)]
 pub struct FaultGenerator {
     rng: Rng,
@@ -136,19 +137,20 @@ pub struct FaultGenerator {
 }
 
 impl FaultGenerator {
-    /// The plan of a seed.
     pub fn new(stores: usize, seed: u64) -> FaultGenerator {
         FaultGenerator { rng: Rng::for_purpose(seed, "faults"), stores }
     }
 
-    /// How long until the next fault begins.
+    /// Draws the time until the next fault begins.
     pub fn next_interval(&mut self) -> Moment {
         self.rng.between(300 * MILLISECOND, 5 * SECOND / 2)
     }
 
-    /// The next fault, and how long it lasts.
+    /// Draws the next fault and its duration.
     pub fn next_fault(&mut self) -> (Fault, Moment) {
         let store = self.rng.index(self.stores);
+
+        // The width of each range is the fault's relative frequency.
         let fault = match self.rng.below(134) {
             0..12 => Fault::PowerLoss(store),
             12..28 => Fault::PowerLossAtWrite(store, self.rng.between(0, 30)),
@@ -156,11 +158,15 @@ impl FaultGenerator {
             31..42 => Fault::Kill(store),
             42..53 => Fault::Pause(store),
             53..70 => Fault::Partition(
-                self.rng.choose(&PartitionKind::ALL).expect("there are several shapes"),
+                self.rng.choose(&PartitionKind::ALL).expect("the list is not empty"),
             ),
             70..77 => Fault::DegradedNetwork,
             77..83 => Fault::ClockDrift,
             83..90 => Fault::SlowDisk(store),
+            90..98 => Fault::Stall(
+                store,
+                self.rng.choose(&STALLABLE_ACTORS).expect("the list is not empty"),
+            ),
             98..100 => Fault::HangingDisk(store),
             100..103 => Fault::FullDisk(store),
             103..108 => Fault::PausedFollowers,
@@ -170,16 +176,13 @@ impl FaultGenerator {
             120..125 => Fault::FailingDisk(store, self.rng.between(0, 30)),
             125..128 => Fault::ClockJump(store),
             128.. => Fault::Congestion,
-            _ => Fault::Stall(
-                store,
-                self.rng.choose(&STALLABLE_ACTORS).expect("there are several parts"),
-            ),
         };
-        let lasts = match fault {
-            // Sometimes shorter than the others take to notice, sometimes longer.
+
+        let duration = match fault {
+            // The other stores notice only the longer pauses.
             Fault::Pause(_) => self.rng.between(300 * MILLISECOND, 4 * SECOND),
             Fault::Kill(_) | Fault::PowerLoss(_) if self.rng.percent(40) => {
-                // Back before the other stores notice.
+                // The store restarts before the others notice.
                 self.rng.between(MILLISECOND, 300 * MILLISECOND)
             }
             Fault::Blackout => self.rng.between(200 * MILLISECOND, 2 * SECOND),
@@ -190,10 +193,10 @@ impl FaultGenerator {
             Fault::HangingDisk(_) => self.rng.between(15 * SECOND, 25 * SECOND),
             _ => self.rng.between(200 * MILLISECOND, 6 * SECOND),
         };
-        (fault, lasts)
+        (fault, duration)
     }
 
-    /// How much later than the others a store comes back after a blackout.
+    /// Draws the extra delay of one store's restart after a blackout.
     pub fn stagger(&mut self) -> Moment {
         self.rng.below(SECOND)
     }

@@ -1,10 +1,12 @@
 //! Runs in which stores know that their disks are full, and act on it as in production.
 //!
-//! * In a lasting run, one disk is full or exhausted until the end ([`crate::long_fault`]). No write may be refused for
-//!   it, clients must be served as promptly as ever, and the other stores must stay within their budgets.
-//! * In other runs, any number of disks fill up and are emptied, beside all the usual faults.
+//! * In a run with a [long fault](crate::long_faults), one disk is full or exhausted for the rest of the fault phase.
+//!   No write may be refused because of it, clients must be served as promptly as ever, and the other stores must stay
+//!   within their budgets.
+//! * In other runs, any number of disks fill up and are emptied, in addition to the usual faults.
 //!
-//! What it does not do: it counts no bytes. Another program fills the disks, and deletes do not empty them.
+//! Disk usage is set directly and not computed from the data, as if another program filled the disks. Deletes therefore
+//! free no space.
 
 use std::collections::BTreeMap;
 
@@ -20,9 +22,10 @@ use crate::queue::Event;
 use crate::trace::SECOND;
 use crate::world::World;
 
+/// The state for injecting and checking full disks.
 pub(super) struct FullDisks {
     rng: Rng,
-    /// By peer id, the last index of each replica on the exhausted disk of a lasting run.
+    /// By peer id, the last log index that each replica on the full store of a long fault had at its first check.
     last_indexes: BTreeMap<u64, u64>,
 }
 
@@ -38,12 +41,13 @@ impl World {
         if !self.is_fault_phase {
             return Ok(());
         }
+
         let rng = &mut self.full_disks.rng;
         self.queue.schedule(self.now + rng.between(SECOND / 10, 2 * SECOND), Event::DiskUsage);
 
         let node = &mut self.nodes[rng.index(self.settings.stores)];
         let usage = match rng.below(10) {
-            // The model of etcd knows no refused delete.
+            // An exhausted disk also refuses deletes, which the etcd model does not expect.
             0 if !self.settings.etcd => DiskUsage::Exhausted,
             0..3 => DiskUsage::Full,
             _ => DiskUsage::Enough,
@@ -53,11 +57,13 @@ impl World {
         Ok(())
     }
 
-    /// Tells a store the disk state of a message's sender, as the transport does with every batch.
+    /// Reports the disk usage of the store `sender` to `node`, as the transport does with every batch.
     pub(super) fn report_disk_usage(&mut self, node: usize, sender: u64) {
-        let Some(sender) = self.node_of(sender).filter(|_| self.settings.full_disks) else {
+        if !self.settings.full_disks {
             return;
-        };
+        }
+        let Some(sender) = self.node_of(sender) else { return };
+
         self.nodes[node].advance_clock(self.now);
         if let Some(store) = &self.nodes[node].store {
             let sender = &self.nodes[sender];
@@ -71,20 +77,23 @@ impl World {
         node: usize,
         request: &Request,
     ) -> Result<bool, InvariantViolation> {
-        let refused_from = match request.action {
+        let refusal_threshold = match request.action {
             Action::Get => return Ok(true),
             Action::Put(_) => DiskUsage::Full,
             _ => DiskUsage::Exhausted,
         };
+
         let Some(store) = &self.nodes[node].store else { return Ok(true) };
         let region = || store.handle().reader().region(request.region.region_id());
-        let Err(refusal) = store.handle().disk_space().admit(refused_from, region) else {
+        let Err(refusal) = store.handle().disk_space().admit(refusal_threshold, region) else {
             return Ok(true);
         };
 
         if let NoSpace::InMajority { full, silent } = &refusal {
             self.trace.count("write refused for full disks");
-            // Beside other faults, a store may rightly take another for silent. One of two voters is no minority.
+
+            // One full disk must not stop writes, unless the quorum depends on that voter. It may if there are only
+            // two voters, in a joint configuration, or if another fault has made a second store unreachable.
             let region = region().expect("only a leader refuses");
             let voters = region.peers.iter().filter(|peer| !peer.is_learner()).count();
             let is_one_of_many = full.len() == 1 && voters >= 3 && !is_joint(&region);
@@ -96,15 +105,15 @@ impl World {
         Ok(false)
     }
 
-    /// Checks that the one full store of a lasting run leads nothing, and that its logs stand still if it is exhausted.
+    /// Checks that the full store of a long fault has no leaders, and that its logs do not grow if it is exhausted.
     pub(super) fn check_full_store_lags(&mut self, node: usize) -> Result<(), InvariantViolation> {
         let is_exhausted = self.nodes[node].disk_usage == DiskUsage::Exhausted;
         for status in self.invariants.statuses(node) {
-            let before =
+            let initial_index =
                 *self.full_disks.last_indexes.entry(status.peer.id).or_insert(status.last_index);
-            let has_grown = is_exhausted && status.last_index > before;
+            let has_grown = is_exhausted && status.last_index > initial_index;
             ensure(!status.is_leader && !has_grown, FULL_STORE_LAGS, || {
-                format!("its log ended at {before}: {status:?}")
+                format!("the last index was {initial_index} at the first check: {status:?}")
             })?;
         }
         Ok(())

@@ -1,9 +1,9 @@
-//! Compares the scheduler's verdict on health with the truth, in all runs that have stores.
+//! Compares the scheduler's health verdict with the actual state of the cluster, in all runs that have stores.
 //!
 //! **Invariant.** If the verdict has been healthy for a whole window, then every key was served at some time in it,
 //! and the newest backup could be restored when it was last checked.
 //!
-//! What it does not do: it sends no requests, which would keep regions from sleeping. It looks at replicas and links.
+//! The check inspects replicas and links directly, because sending requests would keep regions from hibernating.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,6 @@ use skerry_proto::metapb::{Peer, PeerRole};
 use skerry_raftstore::peer::PeerStatus;
 use skerry_scheduler::state::backup::BackupSchedule;
 
-use crate::Settings;
 use crate::clients::{KEYS, key};
 use crate::invariants::{HEALTH_IS_TRUE, InvariantViolation, ensure};
 use crate::queue::Event;
@@ -19,15 +18,18 @@ use crate::trace::{Moment, SECOND};
 use crate::transactions::Transactions;
 use crate::world::World;
 
+/// The time between two checks.
 const INTERVAL: Moment = SECOND / 4;
 
-/// The scheduler promises a minute. Only a lasting fault is that long, so other runs have half of it, or a third
-/// if the scheduler governs, because it then notices silence within seconds.
+/// How long an outage may go unreported. The scheduler promises a minute, but only a long fault lasts that long.
+/// Other runs use half of this window. Scheduler-driven runs use a third, because their scheduler notices an
+/// unresponsive store within seconds.
 const WINDOW: Moment = 60 * SECOND;
 
+/// What the health check remembers between its runs.
 #[derive(Default)]
 pub(super) struct HealthChecker {
-    /// When there last was a fault in the verdict, or no verdict.
+    /// When the verdict was last unhealthy, or the scheduler was unavailable.
     unhealthy_at: Moment,
     /// When each key was last served, by its number.
     served_at: [Moment; KEYS as usize],
@@ -43,62 +45,77 @@ impl HealthChecker {
 }
 
 impl World {
-    /// Runs every [`INTERVAL`].
+    /// Evaluates the scheduler's verdict and checks the invariant of this module. Runs every [`INTERVAL`].
     pub(super) fn check_health(&mut self) -> Result<(), InvariantViolation> {
         self.queue.schedule(self.now + INTERVAL, Event::HealthCheck);
         self.record_served_keys();
+
         let (status, corruption) =
             self.transactions.as_ref().and_then(Transactions::last_backup).unzip();
-        let mut facts = self.scheduler.health_inputs(self.now);
-        facts.backups.schedule = status.as_ref().map(|status| BackupSchedule {
+        let mut inputs = self.scheduler.health_inputs(self.now);
+        inputs.backups.schedule = status.as_ref().map(|status| BackupSchedule {
             interval_seconds: 3_600,
             set_ms: status.began_ms,
             ..BackupSchedule::default()
         });
-        facts.backups.status = status;
-        if self.scheduler.is_unavailable(self.now) || !facts.evaluate().healthy {
+        inputs.backups.status = status;
+        if self.scheduler.is_unavailable(self.now) || !inputs.evaluate().healthy {
             self.health.unhealthy_at = self.now;
         }
-        let window = match self.settings {
-            Settings { long_fault: true, .. } => WINDOW,
-            Settings { scheduler_driven: true, .. } => WINDOW / 3,
-            _ => WINDOW / 2,
+
+        let window = if self.settings.long_fault {
+            WINDOW
+        } else if self.settings.scheduler_driven {
+            WINDOW / 3
+        } else {
+            WINDOW / 2
         };
         if self.now - self.health.unhealthy_at < window {
             return Ok(());
         }
-        self.trace.count("healthy for long");
-        for (number, at) in (0..).zip(self.health.served_at) {
-            ensure(self.now - at <= window, HEALTH_IS_TRUE, || {
-                format!("{:?} was last served at {at} us\n{}", key(number), self.describe_cluster())
+
+        self.trace.count("healthy verdict checked");
+        for (number, served_at) in (0..).zip(self.health.served_at) {
+            ensure(self.now - served_at <= window, HEALTH_IS_TRUE, || {
+                format!(
+                    "{:?} was last served at {served_at} us\n{}",
+                    key(number),
+                    self.describe_cluster()
+                )
             })?;
         }
-        corruption.flatten().map_or(Ok(()), |details| {
-            Err(InvariantViolation { invariant: HEALTH_IS_TRUE, details })
-        })
+        match corruption.flatten() {
+            Some(details) => Err(InvariantViolation { invariant: HEALTH_IS_TRUE, details }),
+            None => Ok(()),
+        }
     }
 
-    /// A leader serves its keys if it has a quorum, is not frozen, and has applied all that it had proposed before.
+    /// Records which keys are being served. A leader serves its keys if it has a quorum, is not frozen for a merge, and
+    /// has applied everything that it had proposed by the previous check.
     fn record_served_keys(&mut self) {
-        let before = std::mem::take(&mut self.health.proposed);
+        let previously_proposed = std::mem::take(&mut self.health.proposed);
         let keys: Vec<_> = (0..KEYS).map(key).collect();
+
         for node in (0..self.nodes.len()).filter(|node| self.nodes[*node].is_active(self.now)) {
             for leader in self.invariants.statuses(node).filter(|status| status.is_leader) {
                 self.health.proposed.insert(leader.peer.id, leader.last_index);
-                let proposed = before.get(&leader.peer.id).unwrap_or(&leader.last_index);
+                let proposed =
+                    previously_proposed.get(&leader.peer.id).unwrap_or(&leader.last_index);
                 let is_frozen = leader.merge.as_ref().is_some_and(|step| step.target().is_some());
                 if leader.applied >= *proposed && !is_frozen && self.has_quorum(node, leader) {
-                    let all = keys.iter().zip(&mut self.health.served_at);
-                    for (_, at) in all.filter(|(key, _)| leader.region.contains_key(key)) {
-                        *at = self.now;
+                    for (key, served_at) in keys.iter().zip(&mut self.health.served_at) {
+                        if leader.region.contains_key(key) {
+                            *served_at = self.now;
+                        }
                     }
                 }
             }
         }
     }
 
+    /// Whether a majority of voters is running, in the leader's term, and connected to its `node` in both directions.
     fn has_quorum(&self, node: usize, leader: &PeerStatus) -> bool {
-        let follows = |peer: &&Peer| {
+        let is_following = |peer: &&Peer| {
             let other = self.node_of(peer.store_id).expect("all stores are known");
             self.nodes[other].is_active(self.now)
                 && self.network.is_open(node, other)
@@ -106,13 +123,17 @@ impl World {
                 && self
                     .invariants
                     .statuses(other)
-                    .any(|it| it.peer.id == peer.id && it.term == leader.term)
+                    .any(|status| status.peer.id == peer.id && status.term == leader.term)
         };
-        // A joint configuration needs both majorities.
-        [PeerRole::IncomingVoter, PeerRole::DemotingVoter].into_iter().all(|absent| {
-            let voters =
-                leader.region.peers.iter().filter(|it| !it.is_learner() && it.role() != absent);
-            2 * voters.clone().filter(follows).count() > voters.count()
+
+        // A joint configuration needs a majority of the old voters and a majority of the new voters.
+        [PeerRole::IncomingVoter, PeerRole::DemotingVoter].into_iter().all(|excluded_role| {
+            let voters = leader
+                .region
+                .peers
+                .iter()
+                .filter(|peer| !peer.is_learner() && peer.role() != excluded_role);
+            2 * voters.clone().filter(is_following).count() > voters.count()
         })
     }
 }

@@ -4,18 +4,18 @@
 //!
 //! A seed decides everything: the cluster's settings, the order in which actors run, the fate of every message, the
 //! faults and the clients' requests. The same seed gives the same run, down to the last byte written. Runs are compared
-//! by [`Summary::trace_hash`], a hash of every delivered message, every write and every answer.
+//! by [`Summary::trace_hash`], a hash of every delivered message, every write and every response.
 //!
-//! # To replay
+//! # Replaying a seed
 //!
 //! `make sim SEED=7` runs one seed and prints its *trace*, a line per notable event: time, component, event.
 //! `make sim SEEDS=500` runs many. A failure prints the command that replays it.
 //!
-//! # How
+//! # How it works
 //!
 //! ```text
 //!              clients ── requests ──► nodes: Store over memory engines ◄── ticks, turns
-//!     history ◄───┘  ◄── answers ────    │  ▲                    ▲
+//!     history ◄───┘  ◄── responses ──    │  ▲                    ▲
 //!                                        ▼  │ delay, loss, order │ crash, pause, drift
 //!   scheduler ◄── reports, steps ──►   network                 faults
 //! ```
@@ -24,31 +24,36 @@
 //!    runs between events, and nothing waits.
 //! 2. [`node`] is a store with its disk and its clock; `store_events` runs its actors and delivers their output. The
 //!    actors are production code; only the disk, the clock and the network are simulated.
-//! 3. [`faults`] draws faults, `fault_injection` injects them, and `targeted_faults` coordinates those that involve several stores.
+//! 3. [`faults`] draws random faults, and `fault_injection` injects them. `targeted_faults` coordinates the faults
+//!    that involve several stores.
 //! 4. [`invariants`] are checked after every step, and `health` compares the scheduler's verdict with the truth.
 //! 5. At the end everything heals, clients must make progress, replicas must converge (`convergence`), and the clients'
 //!    history must be linearizable ([`crate::checker`]).
 //!
-//! A *life* of a store or client lasts from one start to the next crash. Events for an earlier life are dropped.
+//! # Terms
 //!
-//! In some runs a single fault lasts for minutes or an hour ([`long_faults`]). In some, disks fill up (`full_disks`).
+//! * An *incarnation* of a store or client lasts from one start to the next crash. Events for an earlier incarnation
+//!   are dropped.
+//! * The *fault phase* is the first part of a run, in which faults are injected.
+//! * The *random operator* stands in for an administrator: it splits regions, and moves replicas and leaders.
 //!
-//! In some runs clients commit transactions over several keys instead ([`transactions`]), and their history must
-//! satisfy snapshot isolation ([`crate::checker::isolation`]).
+//! # Kinds of runs
 //!
-//! In some runs regions are merged, and in some a majority is lost for good (`recovery`).
+//! By default, clients read and write single keys under many short faults. [`Settings`] selects variations:
 //!
-//! In some runs the stores are in zones, and whole zones fail (`scheduler::zones`).
+//! * A single fault lasts for minutes or an hour ([`long_faults`]).
+//! * Disks fill up (`full_disks`).
+//! * Clients commit transactions over several keys ([`transactions`]), and their history must satisfy snapshot
+//!   isolation ([`crate::checker::isolation`]).
+//! * Regions are merged, or a majority is lost permanently (`recovery`).
+//! * The stores are in zones, and whole zones fail (`scheduler::zones`).
+//! * The stores also serve etcd tenants, whose responses and events must match a model (`etcd`).
+//! * The nodes are schedulers that form a group ([`members`]).
+//! * Several clusters back up, restore and follow each other through an object store (`disaster`).
 //!
-//! In some runs the stores also serve etcd's tenants, whose responses and events must match a model (`etcd`).
+//! A test may also choose the requests and faults itself ([`script`]), as the labs do.
 //!
-//! In some runs the nodes are schedulers that form a group ([`members`]).
-//!
-//! In some runs several clusters back up, restore and follow each other through an object store (`disaster`).
-//!
-//! A test may drive a world itself instead of leaving it to a seed ([`script`]): the labs do.
-//!
-//! What it does not do: it has no threads, so it finds no data races, and its disks never lose synced data.
+//! The simulator has no threads, so it finds no data races. Its disks never lose synced data.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -94,7 +99,7 @@ pub mod world;
 /// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Decides everything else.
+    /// The source of all randomness in the run.
     pub seed: u64,
     pub stores: usize,
     pub clients: usize,
@@ -104,17 +109,17 @@ pub struct Settings {
     pub prints_trace: bool,
     /// Whether the scheduler places replicas. Otherwise the random operator does, as long as faults are injected.
     pub scheduler_driven: bool,
-    /// Whether the stores of a governed run are in zones, one of which is lost during a drain.
+    /// Whether the stores are in zones, one of which is lost during a drain. Requires `scheduler_driven`.
     pub zones: bool,
-    /// Whether clients run transactions; else they read and write single keys.
+    /// Whether clients run transactions. Otherwise they read and write single keys.
     pub transactions: bool,
-    /// Whether one of those also makes backups, and reads them back.
+    /// Whether one transactional client also makes backups and reads them back.
     pub backups: bool,
-    /// Whether one of those is a limited client that attacks the others.
+    /// Whether one transactional client has limited permissions and attacks the others.
     pub hostile: bool,
-    /// Whether some of those watch ranges.
+    /// Whether some transactional clients watch key ranges.
     pub watches: bool,
-    /// Whether regions are also merged. If the scheduler governs, replicas are corrupted too.
+    /// Whether regions are also merged. With `scheduler_driven`, replicas are corrupted too.
     pub merges: bool,
     /// Whether the faults end with the loss of a majority, which is then recovered.
     pub majority_loss: bool,
@@ -128,17 +133,17 @@ pub struct Settings {
     pub etcd: bool,
     /// Whether the run has several clusters of one store each, which share backup locations.
     pub disaster: bool,
-    /// A bug in every store, to show that it is found.
+    /// A bug to plant in every raftstore, to show that the checks find it.
     pub planted: Option<Planted>,
-    /// A bug in the scheduler, likewise.
+    /// A bug to plant in the scheduler.
     pub planted_scheduler: Option<skerry_scheduler::planted::Planted>,
-    /// A bug in the executor of every store.
+    /// A bug to plant in the transaction executor of every store.
     pub planted_txn: Option<TxnPlanted>,
-    /// A bug in the making of backups.
+    /// A bug to plant in backup and restore.
     pub planted_backup: Option<skerry_backup::planted::Planted>,
-    /// A bug in the client's watches.
+    /// A bug to plant in the client's watches.
     pub planted_client: Option<skerry_client_core::planted::Planted>,
-    /// A bug in etcd's API.
+    /// A bug to plant in the etcd API.
     pub planted_etcd: Option<skerry_etcd::planted::Planted>,
 }
 
@@ -157,7 +162,7 @@ impl Settings {
         )
     }
 
-    /// The settings that `make sim` uses.
+    /// Returns the default settings: five stores, eight single-key clients and one minute of faults.
     pub fn from_seed(seed: u64) -> Settings {
         Settings {
             seed,
@@ -192,7 +197,7 @@ impl Settings {
 #[derive(Clone, Debug)]
 pub struct Summary {
     pub seed: u64,
-    /// How long it took in the simulated world.
+    /// The length of the run.
     pub simulated_time: Moment,
     /// The number of events.
     pub steps: u64,
@@ -212,7 +217,7 @@ pub struct Summary {
 #[derive(Clone, Debug)]
 pub struct Failure {
     pub seed: u64,
-    /// When, in the simulated world.
+    /// The simulated time at which the violation was detected.
     pub at: Moment,
     pub message: String,
 }
@@ -228,9 +233,12 @@ impl fmt::Display for Failure {
 pub fn run(settings: Settings) -> Result<Summary, Failure> {
     let _planted = settings.plant();
     if settings.disaster {
-        return disaster::run(&settings);
+        disaster::run(&settings)
+    } else if settings.members {
+        members::run(&settings)
+    } else {
+        World::new(settings).run()
     }
-    if settings.members { members::run(&settings) } else { World::new(settings).run() }
 }
 
 /// Returns an environment variable, unless it is unset or empty.
@@ -239,7 +247,7 @@ pub fn text_from_environment(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|text| !text.is_empty())
 }
 
-/// The same, as a number.
+/// Returns a numeric environment variable, unless it is unset or empty. Panics if it is not a number.
 pub fn number_from_environment(name: &str) -> Option<u64> {
     let text = text_from_environment(name)?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))

@@ -16,9 +16,8 @@ use super::trace::{MILLISECOND, Moment, SECOND};
 /// How a link treats messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct LinkQuality {
-    /// The minimum and maximum delay.
-    delay: (Moment, Moment),
-    /// In percent, like `duplicate_percent`.
+    delay_min: Moment,
+    delay_max: Moment,
     loss_percent: u64,
     duplicate_percent: u64,
     /// The percentage of messages that are delayed by up to two seconds.
@@ -26,33 +25,38 @@ struct LinkQuality {
 }
 
 const HEALTHY: LinkQuality = LinkQuality {
-    delay: (100, 2 * MILLISECOND),
+    delay_min: 100,
+    delay_max: 2 * MILLISECOND,
     loss_percent: 0,
     duplicate_percent: 0,
     straggler_percent: 0,
 };
 const DEGRADED: LinkQuality = LinkQuality {
-    delay: (100, 60 * MILLISECOND),
+    delay_min: 100,
+    delay_max: 60 * MILLISECOND,
     loss_percent: 5,
     duplicate_percent: 5,
     straggler_percent: 2,
 };
-/// The course's "unreliable" network drops one message in ten; this one also duplicates, delays and reorders.
+/// TinyKV's "unreliable" network drops one message in ten. This one also duplicates, delays and reorders.
 const UNRELIABLE: LinkQuality = LinkQuality {
-    delay: (100, 20 * MILLISECOND),
+    delay_min: 100,
+    delay_max: 20 * MILLISECOND,
     loss_percent: 10,
     duplicate_percent: 5,
     straggler_percent: 2,
 };
 const SEVERELY_DEGRADED: LinkQuality = LinkQuality {
-    delay: (MILLISECOND, 300 * MILLISECOND),
+    delay_min: MILLISECOND,
+    delay_max: 300 * MILLISECOND,
     loss_percent: 30,
     duplicate_percent: 10,
     straggler_percent: 5,
 };
 
 const LAGGING: LinkQuality = LinkQuality {
-    delay: (300 * MILLISECOND, 3 * SECOND),
+    delay_min: 300 * MILLISECOND,
+    delay_max: 3 * SECOND,
     loss_percent: 0,
     duplicate_percent: 0,
     straggler_percent: 0,
@@ -61,23 +65,23 @@ const LAGGING: LinkQuality = LinkQuality {
 /// The percentage of partitions that also affect the scheduler.
 const SCHEDULER_PARTITION_PERCENT: u64 = 60;
 
-/// The maximum delay of a `straggler_percent` message.
+/// The maximum delay of a straggler, a message that takes much longer than is usual on its link.
 const STRAGGLER_DELAY_MAX: Moment = 2 * SECOND;
 
 /// The shape of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartitionKind {
-    /// One store alone.
+    /// One store is cut off from all others.
     Isolated,
-    /// Two sides.
+    /// The stores form two groups that cannot reach each other.
     Halves,
-    /// Two sides, and one store that hears both.
+    /// The stores form two groups, except for one store that reaches both.
     Bridge,
     /// One store can receive but not send.
     ReceiveOnly,
     /// One store can send but not receive.
     SendOnly,
-    /// Each hears only its neighbours.
+    /// Each store reaches only its two neighbours.
     Ring,
     /// Any link may be closed.
     Random,
@@ -95,11 +99,12 @@ impl PartitionKind {
     ];
 }
 
-/// Stores are numbered from 0.
+/// The links between all stores, which are numbered from 0.
 #[derive(Debug)]
 pub struct Network {
     stores: usize,
     rng: Rng,
+    /// Whether each link is closed. Like `quality` and `throttle`, this is indexed by `Network::link`.
     closed: Vec<bool>,
     quality: Vec<LinkQuality>,
     /// The low-bandwidth links.
@@ -109,7 +114,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// A calm network.
+    /// Creates a network in which all links are open and healthy.
     pub fn new(stores: usize, seed: u64) -> Network {
         let links = stores * stores;
         Network {
@@ -124,17 +129,20 @@ impl Network {
 
     /// Adds a store, with healthy links to and from all others.
     pub fn add_store(&mut self) {
-        let before = self.stores;
+        let old_stores = self.stores;
         self.stores += 1;
         let links = self.stores * self.stores;
         self.throttle.clear();
+
+        // The index of a link depends on the number of stores, so the existing links move.
         let closed = std::mem::replace(&mut self.closed, vec![false; links]);
         let quality = std::mem::replace(&mut self.quality, vec![HEALTHY; links]);
-        for from in 0..before {
-            for to in 0..before {
-                let old = from * before + to;
+        for from in 0..old_stores {
+            for to in 0..old_stores {
+                let old = from * old_stores + to;
                 let new = self.link(from, to);
-                (self.closed[new], self.quality[new]) = (closed[old], quality[old]);
+                self.closed[new] = closed[old];
+                self.quality[new] = quality[old];
             }
         }
     }
@@ -149,46 +157,56 @@ impl Network {
         if let Some(connection) = self.throttle.get_mut(&link) {
             return [connection.transmit(bytes, now, &mut self.rng), None];
         }
+
         let first = self.random_delay(quality);
-        let second =
-            self.rng.percent(quality.duplicate_percent).then(|| self.random_delay(quality));
-        [Some(first), second]
+        if self.rng.percent(quality.duplicate_percent) {
+            [Some(first), Some(self.random_delay(quality))]
+        } else {
+            [Some(first), None]
+        }
     }
 
-    /// Whether a long transfer would get through now.
+    /// Whether the link is open, regardless of its quality.
     pub fn is_open(&self, from: usize, to: usize) -> bool {
         !self.closed[self.link(from, to)]
     }
 
     /// Whether the scheduler and a store reach each other.
     pub fn reaches_scheduler(&self, store: usize) -> bool {
-        let reaches = |beside| self.is_open(store, beside) && self.is_open(beside, store);
-        self.scheduler_host.is_none_or(reaches)
+        self.scheduler_host
+            .is_none_or(|host| self.is_open(store, host) && self.is_open(host, store))
     }
 
     /// Partitions the network, usually including the scheduler. Replaces the previous partition.
-    pub fn partition(&mut self, shape: PartitionKind) {
-        let beside = self.rng.index(self.stores);
-        self.scheduler_host = self.rng.percent(SCHEDULER_PARTITION_PERCENT).then_some(beside);
+    pub fn partition(&mut self, kind: PartitionKind) {
+        let host = self.rng.index(self.stores);
+        self.scheduler_host = self.rng.percent(SCHEDULER_PARTITION_PERCENT).then_some(host);
+
+        // Shapes are defined on a random ranking of the stores, so that any store can play any role.
         let mut order: Vec<usize> = (0..self.stores).collect();
         self.rng.shuffle(&mut order);
         let rank: BTreeMap<usize, usize> =
             order.iter().enumerate().map(|(rank, store)| (*store, rank)).collect();
-        let left = self.rng.between(1, self.stores as u64 / 2) as usize;
+        let group_size = self.rng.between(1, self.stores as u64 / 2) as usize;
+
         for from in 0..self.stores {
             for to in 0..self.stores {
-                let a = rank[&from];
-                let b = rank[&to];
-                let is_closed = match shape {
-                    PartitionKind::Isolated => a == 0 || b == 0,
-                    PartitionKind::Halves => (a < left) != (b < left),
+                let from_rank = rank[&from];
+                let to_rank = rank[&to];
+                let is_closed = match kind {
+                    PartitionKind::Isolated => from_rank == 0 || to_rank == 0,
+                    PartitionKind::Halves => (from_rank < group_size) != (to_rank < group_size),
                     PartitionKind::Bridge => {
-                        let last = self.stores - 1;
-                        a != last && b != last && (a < left) != (b < left)
+                        let bridge = self.stores - 1;
+                        from_rank != bridge
+                            && to_rank != bridge
+                            && (from_rank < group_size) != (to_rank < group_size)
                     }
-                    PartitionKind::ReceiveOnly => a == 0,
-                    PartitionKind::SendOnly => b == 0,
-                    PartitionKind::Ring => ![1, self.stores - 1].contains(&a.abs_diff(b)),
+                    PartitionKind::ReceiveOnly => from_rank == 0,
+                    PartitionKind::SendOnly => to_rank == 0,
+                    PartitionKind::Ring => {
+                        ![1, self.stores - 1].contains(&from_rank.abs_diff(to_rank))
+                    }
                     PartitionKind::Random => self.rng.percent(40),
                 };
                 let link = self.link(from, to);
@@ -207,7 +225,7 @@ impl Network {
         }
     }
 
-    /// Closes the link from one store to another, in this direction, besides those that are closed already.
+    /// Closes the link from one store to another, in this direction only. A store always reaches itself.
     pub fn close(&mut self, from: usize, to: usize) {
         let link = self.link(from, to);
         self.closed[link] = from != to;
@@ -219,7 +237,7 @@ impl Network {
         self.scheduler_host = None;
     }
 
-    /// Delays all messages from one store to another by up to seconds.
+    /// Delays all messages from one store to another by up to three seconds.
     pub fn lag(&mut self, from: usize, to: usize) {
         let link = self.link(from, to);
         self.quality[link] = LAGGING;
@@ -250,7 +268,7 @@ impl Network {
         }
     }
 
-    /// Makes all links equally bad, whatever they were.
+    /// Makes every link drop, duplicate and delay some messages.
     pub fn make_unreliable(&mut self) {
         self.quality.fill(UNRELIABLE);
     }
@@ -261,15 +279,16 @@ impl Network {
         self.quality.fill(HEALTHY);
     }
 
+    /// Returns the index of the link from one store to another.
     fn link(&self, from: usize, to: usize) -> usize {
         from * self.stores + to
     }
 
     fn random_delay(&mut self, quality: LinkQuality) -> Moment {
         if self.rng.percent(quality.straggler_percent) {
-            self.rng.between(quality.delay.1, STRAGGLER_DELAY_MAX)
+            self.rng.between(quality.delay_max, STRAGGLER_DELAY_MAX)
         } else {
-            self.rng.between(quality.delay.0, quality.delay.1)
+            self.rng.between(quality.delay_min, quality.delay_max)
         }
     }
 }

@@ -1,7 +1,7 @@
 //! One store of the simulated cluster: its disk, its clock, and the store itself while it runs.
 //!
-//! A clock runs up to a twentieth too fast or too slow, ticks come at a pace of their own, and after a restart
-//! the clock may show anything, as after a reboot. Nothing in a store may rely on more.
+//! A node's clock runs up to 5% too fast or too slow, and its ticks drift independently of the clock. After a restart
+//! the clock has an arbitrary reading, as after a reboot. A store must not rely on any stronger guarantee.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,16 +21,15 @@ use super::disk::Disk;
 use super::trace::Moment;
 use super::transactions::server::Server;
 
-/// How much a clock may be off, in parts of a thousand.
+/// The maximum error of a clock's rate, in parts per thousand.
 pub(crate) const DRIFT_MAX: u64 = 50;
 
-/// In nanoseconds.
 const HOUR_NS: u64 = 3_600 * 1_000_000_000;
 
-/// A clock that follows the simulated world at a pace of its own.
+/// A clock that follows the simulated time at its own rate.
 #[derive(Debug, Default)]
 pub struct DriftingClock {
-    /// Nanoseconds it shows.
+    /// The reading of the monotonic clock.
     reading_ns: AtomicU64,
     /// How far the wall clock is ahead.
     skew_ms: AtomicU64,
@@ -42,8 +41,8 @@ impl Clock for DriftingClock {
     }
 
     fn wall_ms(&self) -> u64 {
-        let shows_ms = self.reading_ns.load(Ordering::Relaxed) / 1_000_000;
-        1_700_000_000_000 + shows_ms + self.skew_ms.load(Ordering::Relaxed)
+        let reading_ms = self.reading_ns.load(Ordering::Relaxed) / 1_000_000;
+        1_700_000_000_000 + reading_ms + self.skew_ms.load(Ordering::Relaxed)
     }
 }
 
@@ -59,23 +58,24 @@ impl ClockRate {
     }
 }
 
+/// A simulated machine, which outlives the crashes of the store that runs on it.
 pub struct Node {
-    /// Its number among the nodes, from 0.
+    /// The node's index among all nodes.
     pub number: usize,
     pub id: StoreId,
     /// `Some` while the store runs.
     pub store: Option<Store>,
-    /// Counts replies that were dropped unanswered.
+    /// Counts reply callbacks that were dropped without being called.
     pub replies: Arc<ReplyTracker>,
-    /// How often the store has started. Events for an earlier life are dropped.
+    /// How often the store has started. Events for an earlier incarnation are dropped.
     pub incarnation: u64,
-    /// Until when it does nothing, if it is paused.
+    /// When the current pause ends. The node is not paused if this is in the past.
     pub paused_until: Moment,
     /// Which actors have a turn scheduled.
     pub scheduled: Vec<bool>,
-    /// Until when each of its actors does nothing, if it is stalled.
+    /// When the current stall of each actor ends.
     pub stalled_until: Vec<Moment>,
-    /// How many times slower than usual its disk is.
+    /// How many times slower than usual the disk is.
     pub disk_slowdown: u64,
     /// What a disk monitor would report. Outlives the store.
     pub(crate) disk_usage: DiskUsage,
@@ -84,24 +84,26 @@ pub struct Node {
     pub(crate) clock: Arc<DriftingClock>,
     clock_rate: ClockRate,
     tick_rate: ClockRate,
-    /// When the clock was last moved, and what it showed then.
-    last_clock_update: (Moment, u64),
+    /// The simulated time at which the clock was last advanced.
+    clock_updated_at: Moment,
+    /// The reading of the clock at `clock_updated_at`.
+    clock_base_ns: u64,
     /// The number of disk writes already hashed into the trace.
     pub traced_writes: u64,
-    /// Until when its disk refuses writes, once it has begun to.
+    /// When a failing disk recovers. A write that fails before then is a disk error and not a power loss.
     pub disk_fails_until: Moment,
     /// `Some` while the store runs, in runs with transactions.
     pub server: Option<Server>,
-    /// The same, in runs with etcd's tenants.
+    /// `Some` while the store runs, in runs with etcd tenants.
     pub(crate) etcd: Option<crate::etcd::server::Server>,
     /// The settings of the run, if it has transactions.
     txn_settings: Option<Settings>,
-    /// Whether it is gone for good.
+    /// Whether the node is permanently lost, and never restarts.
     pub is_lost: bool,
 }
 
 impl Node {
-    /// A node with an empty disk, not running.
+    /// Creates a stopped node with an empty disk.
     pub fn new(number: usize, id: StoreId) -> Node {
         Node {
             number,
@@ -118,7 +120,8 @@ impl Node {
             clock: Arc::new(DriftingClock::default()),
             clock_rate: ClockRate::EXACT,
             tick_rate: ClockRate::EXACT,
-            last_clock_update: (0, 0),
+            clock_updated_at: 0,
+            clock_base_ns: 0,
             traced_writes: 0,
             disk_fails_until: 0,
             server: None,
@@ -152,12 +155,14 @@ impl Node {
 
     /// Starts the store with a random clock reading. Returns false if it lost power while starting.
     pub fn start(&mut self, config: &RaftConfig, seed: u64, now: Moment, rng: &mut Rng) -> bool {
-        assert!(self.store.is_none(), "{} runs already", self.id);
+        assert!(self.store.is_none(), "{} is already running", self.id);
         self.incarnation += 1;
         self.paused_until = 0;
         self.replies = ReplyTracker::new();
-        self.last_clock_update = (now, rng.below(HOUR_NS));
+        self.clock_updated_at = now;
+        self.clock_base_ns = rng.below(HOUR_NS);
         self.advance_clock(now);
+
         let store = Store::open(StoreOptions {
             store_id: self.id,
             engine: self.disk().engine(),
@@ -172,14 +177,14 @@ impl Node {
         if self.disk().is_failing() {
             return false;
         }
-        let store = store.unwrap_or_else(|error| panic!("{} does not start: {error}", self.id));
+
+        let store = store.unwrap_or_else(|error| panic!("{} failed to start: {error}", self.id));
         store.handle().disk_space().set_local_usage(self.disk_usage);
         self.scheduled = vec![false; store.actor_count()];
         self.stalled_until = vec![0; store.actor_count()];
-        let serves = |settings| {
+        self.server = self.txn_settings.as_ref().map(|settings| {
             Server::new(self.id, &store, self.disk().engine(), self.clock.clone(), settings)
-        };
-        self.server = self.txn_settings.as_ref().map(serves);
+        });
         self.store = Some(store);
         true
     }
@@ -210,13 +215,15 @@ impl Node {
         self.tick_rate = ClockRate::random(rng);
     }
 
-    /// Makes the wall clock jump either way and the monotonic clock forward. No machine should do the latter, but raft
-    /// leases must survive it. Runs with transactions skip it: they use the monotonic clock to bound the timestamps
-    /// that the scheduler may have issued. So do runs with etcd's tenants, whose leases end by that clock.
+    /// Makes the wall clock jump in either direction, and the monotonic clock forward.
+    ///
+    /// A monotonic clock should never jump, but raft leases must survive it. Runs with transactions or etcd tenants
+    /// skip that jump: transactions use the monotonic clock to bound the timestamps that the scheduler may have issued,
+    /// and etcd leases expire by it.
     pub fn jump_clock(&mut self, now: Moment, rng: &mut Rng) {
         self.advance_clock(now);
         if self.txn_settings.is_none() && self.etcd.is_none() {
-            self.last_clock_update.1 += rng.below(HOUR_NS);
+            self.clock_base_ns += rng.below(HOUR_NS);
         }
         self.clock.skew_ms.store(rng.below(HOUR_NS / 1_000_000), Ordering::Relaxed);
         self.advance_clock(now);
@@ -225,28 +232,31 @@ impl Node {
     /// Ends clock drift, disk slowness, lack of space and stalls.
     pub fn clear_faults(&mut self, now: Moment) {
         self.advance_clock(now);
-        (self.clock_rate, self.tick_rate) = (ClockRate::EXACT, ClockRate::EXACT);
+        self.clock_rate = ClockRate::EXACT;
+        self.tick_rate = ClockRate::EXACT;
         self.disk_slowdown = 1;
         self.set_disk_usage(DiskUsage::Enough);
         self.stalled_until.fill(0);
     }
 
-    /// Lets the time up to `now` pass without the clock, as in a frozen virtual machine.
+    /// Lets the time up to `now` pass without advancing the clock, as in a frozen virtual machine.
     pub fn skip_clock(&mut self, now: Moment) {
-        self.last_clock_update.0 = now;
+        self.clock_updated_at = now;
     }
 
     /// Advances the clock to the simulated time `now`.
     pub fn advance_clock(&mut self, now: Moment) {
-        let shows = u64::try_from(self.clock_at(now).as_nanos()).expect("less than centuries");
-        self.last_clock_update = (now, shows);
-        self.clock.reading_ns.store(shows, Ordering::Relaxed);
+        let reading_ns =
+            u64::try_from(self.clock_at(now).as_nanos()).expect("the reading fits in 64 bits");
+        self.clock_updated_at = now;
+        self.clock_base_ns = reading_ns;
+        self.clock.reading_ns.store(reading_ns, Ordering::Relaxed);
     }
 
-    /// Returns the clock's reading at `now`, which must not precede the last move.
+    /// Returns the clock's reading at `now`, which must not precede the clock's last update.
     pub fn clock_at(&self, now: Moment) -> Duration {
-        let (before, showed) = self.last_clock_update;
-        Duration::from_nanos(showed + (now - before) * self.clock_rate.0)
+        let elapsed = now - self.clock_updated_at;
+        Duration::from_nanos(self.clock_base_ns + elapsed * self.clock_rate.0)
     }
 
     /// Returns the length of a tick in simulated time.

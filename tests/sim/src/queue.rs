@@ -14,57 +14,32 @@ use super::script::{ScriptRequest, ScriptRequestId};
 use super::trace::Moment;
 use super::transactions::TxnEvent;
 
-/// A future event. Stores are identified by number; an event that a restart cancels also names the store's life.
+/// A future event. Stores are identified by node number. An event with an `incarnation` is tied to that run of a store.
 #[derive(Debug)]
 pub(super) enum Event {
     /// A tick of a store.
-    Tick {
-        node: usize,
-        incarnation: u64,
-    },
-    /// An actor of a store takes a batch.
-    RunActor {
-        node: usize,
-        incarnation: u64,
-        actor: usize,
-    },
+    Tick { node: usize, incarnation: u64 },
+    /// An actor of a store gets a turn, in which it handles one batch of messages.
+    RunActor { node: usize, incarnation: u64, actor: usize },
     /// A message reaches a store.
-    Deliver {
-        node: usize,
-        message: Box<RaftMessage>,
-    },
-    /// A snapshot, with its files, reaches a store.
-    DeliverSnapshot {
-        from: usize,
-        incarnation: u64,
-        node: usize,
-        message: Box<RaftMessage>,
-    },
+    Deliver { node: usize, message: Box<RaftMessage> },
+    /// A snapshot, with its files, reaches `node`. The incarnation is that of the sender.
+    DeliverSnapshot { from: usize, incarnation: u64, node: usize, message: Box<RaftMessage> },
     /// A request reaches a store.
     Request(Box<Request>),
-    /// An answer reaches a client.
-    Response {
-        client: usize,
-        attempt: u64,
-        region: u64,
-        response: Box<StoreResponse>,
-    },
+    /// A response reaches a client.
+    Response { client: usize, attempt: u64, region: u64, response: Box<StoreResponse> },
     /// A client sends a request.
-    ClientSend {
-        client: usize,
-    },
+    ClientSend { client: usize },
     /// A client's attempt times out.
-    ClientTimeout {
-        client: usize,
-        attempt: u64,
-    },
+    ClientTimeout { client: usize, attempt: u64 },
     /// A report reaches the scheduler.
     Report(Box<RegionReport>),
     /// A split request reaches the scheduler.
     SplitRequest(Box<AskSplit>),
     /// Some stores send a heartbeat.
     StoreHeartbeats,
-    /// The scheduler judges the cluster's health.
+    /// The scheduler evaluates the cluster's health.
     HealthCheck,
     /// The scheduler ticks.
     SchedulerTick,
@@ -83,30 +58,22 @@ pub(super) enum Event {
     /// A fault ends.
     FaultEnd(Fault),
     /// A store starts.
-    Start {
-        node: usize,
-    },
+    Start { node: usize },
     /// A leader is isolated, and a voter that was following it goes down until `restart_at`.
-    IsolateLeader {
-        leader: usize,
-        voter: usize,
-        restart_at: Moment,
-    },
+    IsolateLeader { leader: usize, voter: usize, restart_at: Moment },
     /// The links from some stores to others close.
-    CloseLinks {
-        senders: Vec<usize>,
-        receivers: Vec<usize>,
-    },
+    CloseLinks { senders: Vec<usize>, receivers: Vec<usize> },
     /// A region is split, whatever its range is by then.
-    Split {
-        region: u64,
-    },
+    Split { region: u64 },
     /// All links open.
     HealPartition,
+    /// An event of the transactional workload.
     Transactions(Box<TxnEvent>),
+    /// An event of the etcd workload.
     Etcd(Box<EtcdEvent>),
 }
 
+/// All future events, earliest first.
 #[derive(Debug, Default)]
 pub(super) struct EventQueue {
     events: BinaryHeap<Reverse<ScheduledEvent>>,
@@ -116,6 +83,7 @@ pub(super) struct EventQueue {
 #[derive(Debug)]
 struct ScheduledEvent {
     at: Moment,
+    /// Breaks ties, so that simultaneous events run in the order in which they were scheduled.
     sequence: u64,
     event: Event,
 }
@@ -126,7 +94,7 @@ impl EventQueue {
         self.events.push(Reverse(ScheduledEvent { at, sequence: self.last_sequence, event }));
     }
 
-    /// The next event before `end`.
+    /// Removes and returns the earliest event, if it is due before `end`.
     pub(super) fn pop_before(&mut self, end: Moment) -> Option<(Moment, Event)> {
         let Reverse(next) = self.events.peek()?;
         if next.at >= end {

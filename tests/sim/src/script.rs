@@ -1,11 +1,11 @@
 //! A world that a script drives: there are no faults and no requests unless the script asks for them.
 //!
 //! 1. [`World::scripted`] begins with a replica of the first region on every store and all stores running.
-//! 2. [`World::send_script_request`] sends a [`ScriptRequest`] to a store, as a client or the scheduler would; [`World::run_for`]
-//!    advances time, and [`World::take_script_response`] polls for the answer. It may never come: stores lose power, and a few
-//!    answers are lost.
+//! 2. [`World::send_script_request`] sends a [`ScriptRequest`] to a store, as a client or the scheduler would.
+//!    [`World::run_for`] advances time, and [`World::take_script_response`] polls for the response. It may never
+//!    arrive: stores lose power, and a few responses are lost.
 //! 3. In between, the script partitions and degrades the network and turns power off and on.
-//! 4. [`World::finish`] ends the run as usual: all heals, clients progress, replicas converge, the history is checked.
+//! 4. [`World::finish`] ends all faults and makes the usual final checks: progress, convergence and linearizability.
 //!
 //! The invariants are checked after every step, as in any other run.
 
@@ -34,6 +34,7 @@ use super::trace::{MILLISECOND, Moment};
 use super::world::{PendingResponse, ResponseOutbox, World};
 use super::{Failure, Settings, Summary};
 
+/// A request from a script to one store.
 #[derive(Clone, Debug)]
 pub struct ScriptRequest {
     pub store: StoreId,
@@ -42,34 +43,37 @@ pub struct ScriptRequest {
     pub command: ScriptCommand,
 }
 
+/// The operation that a [`ScriptRequest`] performs.
 #[derive(Clone, Debug)]
 pub enum ScriptCommand {
-    /// Change pairs; keys are data keys.
+    /// Writes a batch, whose keys must already be encoded as data keys.
     Write(WriteBatch),
-    /// Get a view.
+    /// Gets a view of the region's data.
     Read(Consistency),
-    /// Change the region itself.
+    /// Changes the region itself, for example its range or its peers.
     Admin(admin_request::Command),
 }
 
+/// A store's response to a [`ScriptRequest`].
 #[derive(Debug)]
 pub enum ScriptResponse {
     /// The write was applied.
     Written(WriteReceipt),
+    /// The result of a read.
     View(RegionView),
     /// The region was changed.
     Changed(AdminResult),
-    /// It certainly did not happen.
+    /// The request had no effect.
     Refused(Refusal),
-    /// It may or may not have happened.
+    /// The request may or may not have taken effect.
     Unknown,
 }
 
-/// Identifies a request until its answer is taken.
+/// Identifies a request until its response is taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ScriptRequestId(u64);
 
-/// The number of requests sent, and the answers not yet taken.
+/// The number of requests that a script has sent, and the responses that it has not yet taken.
 #[derive(Debug, Default)]
 pub(super) struct ScriptMailbox {
     sent: u64,
@@ -77,7 +81,7 @@ pub(super) struct ScriptMailbox {
 }
 
 impl World {
-    /// A world with a replica of the first region on every store, all of them running.
+    /// Creates a world in which every store is running and has a replica of the first region.
     pub fn scripted(settings: Settings, config: RaftConfig) -> Result<World, Failure> {
         let stores = settings.stores;
         let mut world = World::with_config(settings, stores, config);
@@ -88,39 +92,38 @@ impl World {
         Ok(world)
     }
 
-    /// Lets time go by.
-    pub fn run_for(&mut self, span: Moment) -> Result<(), Failure> {
-        let outcome = self.run_until(self.now + span);
-        outcome.map_err(|broken| self.failure(&broken))
+    /// Advances the simulated time, handling all events on the way.
+    pub fn run_for(&mut self, duration: Moment) -> Result<(), Failure> {
+        self.run_until(self.now + duration).map_err(|violation| self.failure(&violation))
     }
 
     pub fn now(&self) -> Moment {
         self.now
     }
 
-    /// Sends a request.
-    pub fn send_script_request(&mut self, scripted: ScriptRequest) -> ScriptRequestId {
+    /// Sends a request, and returns the id with which to poll for its response.
+    pub fn send_script_request(&mut self, request: ScriptRequest) -> ScriptRequestId {
         self.script_mailbox.sent += 1;
-        let ticket = ScriptRequestId(self.script_mailbox.sent);
-        let arrives = self.now + self.rng.between(100, MILLISECOND);
-        self.queue.schedule(arrives, Event::ScriptRequest(Box::new(scripted), ticket));
-        ticket
+        let request_id = ScriptRequestId(self.script_mailbox.sent);
+        let arrives_at = self.now + self.rng.between(100, MILLISECOND);
+        self.queue.schedule(arrives_at, Event::ScriptRequest(Box::new(request), request_id));
+        request_id
     }
 
-    /// The answer, if it has come.
-    pub fn take_script_response(&mut self, ticket: ScriptRequestId) -> Option<ScriptResponse> {
-        self.script_mailbox.responses.remove(&ticket)
+    /// Takes the response to a request, if it has arrived.
+    pub fn take_script_response(&mut self, request_id: ScriptRequestId) -> Option<ScriptResponse> {
+        self.script_mailbox.responses.remove(&request_id)
     }
 
     /// Starts or stops the background clients.
-    pub fn set_clients_active(&mut self, is_busy: bool) {
-        if is_busy && !self.has_active_clients {
+    pub fn set_clients_active(&mut self, is_active: bool) {
+        if is_active && !self.has_active_clients {
             for client in 0..self.clients.len() {
                 let at = self.now + self.rng.below(50 * MILLISECOND);
                 self.queue.schedule(at, Event::ClientSend { client });
             }
         }
-        self.has_active_clients = is_busy;
+        self.has_active_clients = is_active;
     }
 
     /// Turns a store's power off: it stops at once, and its disk loses what was not synced.
@@ -132,7 +135,7 @@ impl World {
 
     /// Turns a store's power on again.
     pub fn power_on(&mut self, node: usize) -> Result<(), Failure> {
-        self.start_store(node).map_err(|broken| self.failure(&broken))
+        self.start_store(node).map_err(|violation| self.failure(&violation))
     }
 
     /// Makes a store lose power in mid-turn, after `writes` more writes. It restarts by itself.
@@ -149,38 +152,38 @@ impl World {
         &mut self.rng
     }
 
-    /// Counts something that the script did.
-    pub fn count(&mut self, what: &'static str) {
-        self.trace.log(self.now, "!", || what.to_string());
-        self.trace.count(what);
+    /// Counts an event of the script, and adds it to the trace.
+    pub fn count(&mut self, name: &'static str) {
+        self.trace.log(self.now, "!", || name.to_string());
+        self.trace.count(name);
     }
 
     /// Adds a line to the trace.
-    pub fn log_event(&self, what: impl FnOnce() -> String) {
-        self.trace.log(self.now, "lab", what);
+    pub fn log_event(&self, message: impl FnOnce() -> String) {
+        self.trace.log(self.now, "lab", message);
     }
 
-    /// How often something has happened so far.
-    pub fn event_count(&self, what: &str) -> u64 {
-        self.trace.counts().get(what).copied().unwrap_or(0)
+    /// Returns how often the named event has happened so far.
+    pub fn event_count(&self, name: &str) -> u64 {
+        self.trace.counts().get(name).copied().unwrap_or(0)
     }
 
-    /// How many stores there are.
+    /// Returns the number of stores.
     pub fn stores(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Whether a store runs.
+    /// Whether a node's store is running.
     pub fn is_running(&self, node: usize) -> bool {
         self.nodes[node].store.is_some()
     }
 
-    /// The store with a number.
+    /// Returns the store id of a node.
     pub fn store_id(&self, node: usize) -> StoreId {
         self.nodes[node].id
     }
 
-    /// The number of a store.
+    /// Returns the node number of a store.
     pub fn store_number(&self, store: StoreId) -> usize {
         self.node_of(store.get()).expect("all stores are known")
     }
@@ -190,7 +193,7 @@ impl World {
         self.invariants.statuses(node)
     }
 
-    /// The data engine of a store, which is there also while the store is off.
+    /// The data engine of a store. It can be read even while the store is off.
     pub fn engine(&self, node: usize) -> Arc<dyn Engine> {
         self.nodes[node].disk().engine()
     }
@@ -215,7 +218,7 @@ impl World {
         self.scheduler.split_at(region, vec![key])
     }
 
-    /// The regions as their leaders show them, in the order of their keys.
+    /// Returns the regions as their leaders see them, in key order.
     pub fn regions(&self) -> Vec<Arc<Region>> {
         self.led_regions()
     }
@@ -227,7 +230,8 @@ impl World {
             self.must_progress()?;
             self.must_converge()
         });
-        outcome.map_err(|broken| self.failure(&broken))?;
+        outcome.map_err(|violation| self.failure(&violation))?;
+
         self.read_all_keys();
         self.summary()
     }
@@ -235,29 +239,29 @@ impl World {
     /// Delivers a request to its store.
     pub(super) fn run_script_request(
         &mut self,
-        scripted: ScriptRequest,
-        ticket: ScriptRequestId,
+        request: ScriptRequest,
+        request_id: ScriptRequestId,
     ) -> Result<(), InvariantViolation> {
-        let Some(number) = self.node_of(scripted.store.get()) else { return Ok(()) };
-        let ScriptRequest { context, command, .. } = scripted;
+        let Some(number) = self.node_of(request.store.get()) else { return Ok(()) };
+        let ScriptRequest { context, command, .. } = request;
         let region = context.region_id.get();
         self.nodes[number].advance_clock(self.now);
         let node = &mut self.nodes[number];
         let Some(store) = &mut node.store else { return Ok(()) };
+
         let replies = &node.replies;
-        let letters = &self.outbox;
-        let desk = (ticket, region);
+        let outbox = &self.outbox;
         let kind = match command {
             ScriptCommand::Write(batch) => {
-                let reply = reply(replies, letters, desk, ScriptResponse::Written);
+                let reply = reply(replies, outbox, request_id, region, ScriptResponse::Written);
                 CommandKind::Write { batch, reply }
             }
             ScriptCommand::Read(consistency) => {
-                let reply = reply(replies, letters, desk, ScriptResponse::View);
+                let reply = reply(replies, outbox, request_id, region, ScriptResponse::View);
                 CommandKind::Read { consistency, reply }
             }
             ScriptCommand::Admin(request) => {
-                let reply = reply(replies, letters, desk, ScriptResponse::Changed);
+                let reply = reply(replies, outbox, request_id, region, ScriptResponse::Changed);
                 CommandKind::Admin { request, reply }
             }
         };
@@ -265,44 +269,47 @@ impl World {
         self.after_store_event(number)
     }
 
-    /// Stores an answer for the script, or occasionally loses it.
+    /// Puts a response into the script's mailbox, or occasionally drops it.
     pub(super) fn deliver_script_response(
         &mut self,
-        ticket: ScriptRequestId,
+        request_id: ScriptRequestId,
         region: u64,
-        told: ScriptResponse,
+        response: ScriptResponse,
     ) -> Result<(), InvariantViolation> {
-        if let ScriptResponse::Written(WriteReceipt { index, term, .. }) = &told {
+        if let ScriptResponse::Written(WriteReceipt { index, term, .. }) = &response {
             self.trace.hash_event(self.now, 5, *index);
             self.invariants.check_acknowledged_write(region, *index, term.get())?;
         }
+
         if self.rng.below(1_000) >= RESPONSE_LOSS_PER_MILLE {
-            self.script_mailbox.responses.insert(ticket, told);
+            self.script_mailbox.responses.insert(request_id, response);
         }
         Ok(())
     }
 }
 
-/// Returns a reply that appends its answer to `outbox`.
+/// Returns a reply callback that appends its response to `outbox`. `to_response` wraps a successful result.
 fn reply<T: 'static>(
     replies: &Arc<ReplyTracker>,
-    letters: &ResponseOutbox,
-    (request_id, region): (ScriptRequestId, u64),
-    done: fn(T) -> ScriptResponse,
+    outbox: &ResponseOutbox,
+    request_id: ScriptRequestId,
+    region: u64,
+    to_response: fn(T) -> ScriptResponse,
 ) -> Reply<T> {
-    let letters = letters.clone();
+    let outbox = outbox.clone();
     replies.reply(move |outcome| {
         let response = match outcome {
-            Outcome::Done(value) => done(value),
+            Outcome::Done(value) => to_response(value),
             Outcome::Refused(refusal) => ScriptResponse::Refused(refusal),
             Outcome::Unknown(_) => ScriptResponse::Unknown,
         };
-        let letter = PendingResponse::Script { request_id, region, response };
-        letters.lock().push(letter);
+        outbox.lock().push(PendingResponse::Script { request_id, region, response });
     })
 }
 
 /// Reads a user key directly from an engine.
 pub fn value_in(engine: &dyn Engine, family: ColumnFamily, key: &[u8]) -> Option<Bytes> {
-    engine.get(family, &skerry_raftstore::engine::keys::data_key(key)).expect("memory is read")
+    engine
+        .get(family, &skerry_raftstore::engine::keys::data_key(key))
+        .expect("in-memory reads succeed")
 }

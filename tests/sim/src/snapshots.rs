@@ -13,19 +13,19 @@ use super::disk::Disk;
 /// The percentage of transfers that may be corrupted.
 const CORRUPTION_PERCENT: u64 = 4;
 
-/// The percentage of transfers during the dangerous phase in which the receiver loses power.
+/// The percentage of transfers during the fault phase in which the receiver loses power.
 const POWER_LOSS_PERCENT: u64 = 2;
 
 /// How a transfer ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TransferResult {
-    /// The receiver took it.
+    /// The receiver accepted the intact snapshot.
     Arrived,
-    /// The sender no longer has it, or the receiver rejects it.
+    /// The sender no longer has the snapshot, or the receiver could not store it.
     Failed,
     /// The receiver noticed the corruption.
     Refused,
-    /// The receiver took it in spite of the corruption.
+    /// The receiver accepted the snapshot in spite of the corruption.
     AcceptedCorrupted,
     /// The receiver has lost power.
     PowerLost,
@@ -36,73 +36,82 @@ pub(super) fn transfer_snapshot(
     from: &Disk,
     to: &Disk,
     message: &RaftMessage,
-    is_dangerous: bool,
+    may_lose_power: bool,
     rng: &mut Rng,
 ) -> TransferResult {
-    let (id, data) = from_message(message).expect("only snapshots are carried");
-    if is_dangerous
+    let (id, data) = from_message(message).expect("the message is a snapshot");
+    if may_lose_power
         && rng.percent(POWER_LOSS_PERCENT)
         && transfer_partially(from, to, message, rng).is_ok()
     {
         return TransferResult::PowerLost;
     }
-    let is_corrupted = rng.percent(CORRUPTION_PERCENT);
-    let outcome = SnapshotWriter::begin(to.snapshot_directory(), id, &data).and_then(|incoming| {
-        let outgoing = SnapshotReader::open(from.snapshot_directory(), id)?;
-        stream(outgoing, incoming, to.is_full(), is_corrupted.then_some(rng))
+
+    let may_corrupt = rng.percent(CORRUPTION_PERCENT);
+    let outcome = SnapshotWriter::begin(to.snapshot_directory(), id, &data).and_then(|writer| {
+        let reader = SnapshotReader::open(from.snapshot_directory(), id)?;
+        stream(reader, writer, to.is_full(), may_corrupt.then_some(rng))
     });
-    match (outcome, is_corrupted) {
-        (Ok(true), _) => TransferResult::AcceptedCorrupted,
-        (Ok(false), _) => TransferResult::Arrived,
-        (Err(_), true) => TransferResult::Refused,
-        (Err(_), false) => TransferResult::Failed,
+    match outcome {
+        Ok(was_corrupted) if was_corrupted => TransferResult::AcceptedCorrupted,
+        Ok(_) => TransferResult::Arrived,
+        Err(_) if may_corrupt => TransferResult::Refused,
+        Err(_) => TransferResult::Failed,
     }
 }
 
-/// Transfers some of the bytes and leaves the partial files behind, which `SnapshotWriter` normally removes when dropped.
+/// Transfers some of the bytes and leaves the partial files behind, as a power loss would.
 fn transfer_partially(from: &Disk, to: &Disk, message: &RaftMessage, rng: &mut Rng) -> Result<()> {
-    // `SnapshotUnchecked` applies only to transfers that can complete.
+    // The planted bug `SnapshotUnchecked` applies only to transfers that can complete.
     let _suspended = plant(&SWITCH, None);
-    let (id, data) = from_message(message).expect("only snapshots are carried");
-    let mut incoming = SnapshotWriter::begin(to.snapshot_directory(), id, &data)?;
-    let mut outgoing = SnapshotReader::open(from.snapshot_directory(), id)?;
+
+    let (id, data) = from_message(message).expect("the message is a snapshot");
+    let mut writer = SnapshotWriter::begin(to.snapshot_directory(), id, &data)?;
+    let mut reader = SnapshotReader::open(from.snapshot_directory(), id)?;
     for _ in 0..rng.between(1, 3) {
-        let Some(chunk) = outgoing.next_chunk()? else { break };
-        incoming.write(&chunk[..rng.index(chunk.len() + 1)])?;
+        let Some(chunk) = reader.next_chunk()? else { break };
+        writer.write(&chunk[..rng.index(chunk.len() + 1)])?;
     }
-    let remains = to.unfinished_files().into_iter().map(|path| (std::fs::read(&path), path));
-    let remains: Vec<_> = remains.collect();
-    drop(incoming);
-    for (bytes, path) in remains {
-        std::fs::write(path, bytes.expect("it was there")).expect("there is space");
+
+    // Dropping the writer removes its partial files, so save them first and put them back afterwards.
+    let mut partial_files = Vec::new();
+    for path in to.unfinished_files() {
+        let bytes = std::fs::read(&path).expect("the file exists");
+        partial_files.push((path, bytes));
+    }
+    drop(writer);
+    for (path, bytes) in partial_files {
+        std::fs::write(path, bytes).expect("failed to restore a partial file");
     }
     Ok(())
 }
 
-/// Transfers the bytes. Returns whether any were corrupted.
+/// Copies all chunks. If `corruption_rng` is given, one of them may be corrupted. Returns whether that happened.
 fn stream(
-    mut outgoing: SnapshotReader,
-    mut incoming: SnapshotWriter,
+    mut reader: SnapshotReader,
+    mut writer: SnapshotWriter,
     is_full: bool,
-    mut corruption: Option<&mut Rng>,
+    mut corruption_rng: Option<&mut Rng>,
 ) -> Result<bool> {
     let mut is_corrupted = false;
-    while let Some(chunk) = outgoing.next_chunk()? {
+    while let Some(chunk) = reader.next_chunk()? {
         let mut bytes = chunk.to_vec();
-        if let Some(rng) = &mut corruption
+        if let Some(rng) = &mut corruption_rng
             && !is_corrupted
             && rng.percent(30)
         {
             is_corrupted = true;
             corrupt_chunk(&mut bytes, rng);
         }
-        if is_full && !incoming.is_complete() {
+
+        if is_full && !writer.is_complete() {
             let reason = "no space left on device".to_string();
             return Err(Error::Engine { operation: "a received table", reason });
         }
-        incoming.write(&bytes)?;
+        writer.write(&bytes)?;
     }
-    incoming.finish()?;
+
+    writer.finish()?;
     Ok(is_corrupted)
 }
 
@@ -113,16 +122,16 @@ fn corrupt_chunk(bytes: &mut Vec<u8>, rng: &mut Rng) {
         1 => flip_bit(bytes, rng),
         // Corruption that predates the engine's checksum: only the snapshot's own checksum can detect it.
         _ => {
-            let end = bytes.len().saturating_sub(4).max(1);
-            flip_bit(&mut bytes[..end], rng);
-            let checksum = crc32fast::hash(&bytes[..end]).to_be_bytes();
-            let length = checksum.len().min(bytes.len() - end);
-            bytes[end..end + length].copy_from_slice(&checksum[..length]);
+            let payload_end = bytes.len().saturating_sub(4).max(1);
+            flip_bit(&mut bytes[..payload_end], rng);
+            let checksum = crc32fast::hash(&bytes[..payload_end]).to_be_bytes();
+            let length = checksum.len().min(bytes.len() - payload_end);
+            bytes[payload_end..payload_end + length].copy_from_slice(&checksum[..length]);
         }
     }
 }
 
 fn flip_bit(bytes: &mut [u8], rng: &mut Rng) {
-    let place = rng.index(bytes.len());
-    bytes[place] ^= 1 << rng.below(8);
+    let index = rng.index(bytes.len());
+    bytes[index] ^= 1 << rng.below(8);
 }

@@ -1,7 +1,7 @@
 //! Drives the simulated stores: ticks, actor turns, messages, requests, and the stores' output.
 //!
-//! Every event at a store ends in [`World::after_store_event`], which sends the store's output, schedules turns for actors that
-//! have work, and checks the invariants.
+//! Every event at a store ends in [`World::after_store_event`], which sends the store's output, schedules turns for
+//! actors that have work, and checks the invariants.
 
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use skerry_proto::types::{PeerId, RegionId};
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::keys::data_key;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
+use skerry_raftstore::message::effects::{AskSplit, RegionReport};
 use skerry_raftstore::message::reply::{Outcome, Refusal};
 use skerry_raftstore::message::{
     Command, CommandKind, Consistency, RegionView, RequestContext, WriteReceipt,
@@ -23,6 +24,7 @@ use skerry_raftstore::message::{
 use super::clients::{Request, RequestPath, StoreResponse};
 use super::faults::ActorKind;
 use super::invariants::{InvariantViolation, ensure_store_alive};
+use super::node::Node;
 use super::queue::Event;
 use super::scheduler::Step;
 use super::snapshots::{TransferResult, transfer_snapshot};
@@ -36,22 +38,31 @@ const LATE_TURN_ONE_IN: u64 = 2_000;
 /// The size of a message beyond its raft payload.
 const ENVELOPE_BYTES: u64 = 100;
 
-/// Answers to clients that are lost, per thousand.
+/// The percentage of region reports that are lost on their way to the scheduler.
+const REPORT_LOSS_PERCENT: u64 = 5;
+
+/// The percentage of lost messages for which the sender learns that the peer is unreachable.
+const UNREACHABLE_REPORT_PERCENT: u64 = 20;
+
+/// How many of a thousand responses to clients are lost.
 pub(super) const RESPONSE_LOSS_PER_MILLE: u64 = 3;
 
 impl World {
+    /// Ticks a store and schedules its next tick.
     pub(super) fn tick(&mut self, node: usize, incarnation: u64) -> Result<(), InvariantViolation> {
         if self.nodes[node].incarnation != incarnation || self.nodes[node].store.is_none() {
             return Ok(());
         }
-        let length = self.nodes[node].tick_length(self.config.tick_ms);
+
+        let tick_length = self.nodes[node].tick_length(self.config.tick_ms);
         if let Some(until) = self.paused_until(node) {
             // After a pause, threads may wake in any order.
-            let wakes = until + self.rng.below(length);
-            self.queue.schedule(wakes, Event::Tick { node, incarnation });
+            let wakes_at = until + self.rng.below(tick_length);
+            self.queue.schedule(wakes_at, Event::Tick { node, incarnation });
             return Ok(());
         }
-        self.queue.schedule(self.now + length, Event::Tick { node, incarnation });
+
+        self.queue.schedule(self.now + tick_length, Event::Tick { node, incarnation });
         self.nodes[node].advance_clock(self.now);
         if let Some(store) = &mut self.nodes[node].store {
             store.tick();
@@ -59,6 +70,7 @@ impl World {
         self.after_store_event(node)
     }
 
+    /// Gives an actor one turn, or postpones the turn if the store is paused or the actor is stalled.
     pub(super) fn run_actor(
         &mut self,
         node: usize,
@@ -72,18 +84,20 @@ impl World {
             self.queue.schedule(until, Event::RunActor { node, incarnation, actor });
             return Ok(());
         }
-        let acting = &mut self.nodes[node];
-        if acting.stalled_until[actor] > self.now {
+        let machine = &mut self.nodes[node];
+        if machine.stalled_until[actor] > self.now {
             let event = Event::RunActor { node, incarnation, actor };
-            self.queue.schedule(acting.stalled_until[actor], event);
+            self.queue.schedule(machine.stalled_until[actor], event);
             return Ok(());
         }
-        acting.scheduled[actor] = false;
-        acting.advance_clock(self.now);
-        let store = acting.store.as_mut().expect("looked at above");
+
+        machine.scheduled[actor] = false;
+        machine.advance_clock(self.now);
+        let store = machine.store.as_mut().expect("the store is running");
         let outcome = store.run_actor(actor);
-        if acting.disk().is_failing() {
-            // Writes from before the power loss may survive.
+
+        if machine.disk().is_failing() {
+            // Writes from before the failure may survive, so the checkers must see them.
             self.check_records(node)?;
             self.check_tenants(node)?;
             self.on_write_failed(node);
@@ -93,6 +107,7 @@ impl World {
         self.after_store_event(node)
     }
 
+    /// Delivers a raft message. A paused store receives it after the pause, and a stopped store never does.
     pub(super) fn deliver(
         &mut self,
         node: usize,
@@ -102,6 +117,7 @@ impl World {
             self.queue.schedule(until, Event::Deliver { node, message });
             return Ok(());
         }
+
         self.report_disk_usage(node, message.from_peer.unwrap_or_default().store_id);
         let Some(store) = &mut self.nodes[node].store else { return Ok(()) };
         self.invariants.on_message_delivered(node, &message, self.now);
@@ -111,9 +127,12 @@ impl World {
         self.after_store_event(node)
     }
 
+    /// Copies a snapshot's files to `node`, reports the result to the sender, and on success delivers the message.
+    /// The sender gets no report if it has restarted since `incarnation`.
     pub(super) fn deliver_snapshot(
         &mut self,
-        (from, incarnation): (usize, u64),
+        from: usize,
+        incarnation: u64,
         node: usize,
         message: Box<RaftMessage>,
     ) -> Result<(), InvariantViolation> {
@@ -121,21 +140,23 @@ impl World {
             self.queue.schedule(until, Event::DeliverSnapshot { from, incarnation, node, message });
             return Ok(());
         }
+
         let region_id = RegionId::new(message.region_id);
         let to_peer = PeerId::new(message.to_peer.unwrap_or_default().id);
         let is_open = self.nodes[node].store.is_some() && self.network.is_open(from, node);
-        let is_restless = self.is_operator_active();
+        let may_lose_power = self.is_operator_active();
         let transfer = if is_open {
             transfer_snapshot(
                 self.nodes[from].disk(),
                 self.nodes[node].disk(),
                 &message,
-                is_restless,
+                may_lose_power,
                 &mut self.rng,
             )
         } else {
             TransferResult::Failed
         };
+
         self.trace.count(match transfer {
             TransferResult::Arrived | TransferResult::AcceptedCorrupted => "snapshot sent",
             TransferResult::Failed => "snapshot lost",
@@ -145,6 +166,7 @@ impl World {
         if transfer == TransferResult::PowerLost {
             self.lose_power(node);
         }
+
         // A receiver that has the files from an earlier message discards the new ones, corrupted or not.
         let arrived =
             matches!(transfer, TransferResult::Arrived | TransferResult::AcceptedCorrupted);
@@ -165,12 +187,14 @@ impl World {
 
     // ---- Requests -----------------------------------------------------------------------------------
 
+    /// Handles a client's request as a server would: checks for disk space, then reads locally or sends a command.
     pub(super) fn on_client_request(&mut self, request: Request) -> Result<(), InvariantViolation> {
         let Some(node) = self.node_of(request.store.get()) else { return Ok(()) };
         if let Some(until) = self.paused_until(node) {
             self.queue.schedule(until, Event::Request(Box::new(request)));
             return Ok(());
         }
+
         let context = RequestContext {
             region_id: request.region.region_id(),
             epoch: request.region.epoch(),
@@ -185,19 +209,21 @@ impl World {
             );
             return self.after_store_event(node);
         }
-        let acting = &mut self.nodes[node];
-        let Some(store) = &mut acting.store else { return Ok(()) };
-        let id = acting.id;
+
+        let machine = &mut self.nodes[node];
+        let Some(store) = &mut machine.store else { return Ok(()) };
+        let id = machine.id;
         let steps = self.steps;
         self.trace.log(self.now, format_args!("c{}", request.client), || {
             let action = &request.action;
             let key = request.key.escape_ascii();
-            format!("at {steps} asks {id} for {action:?} of {key} by {:?}", request.path)
+            format!("step {steps}: {action:?} of {key} at {id} via {:?}", request.path)
         });
-        let letters = self.outbox.clone();
+
+        let outbox = self.outbox.clone();
         let kind = match (&request.action, request.path) {
             (Action::Get, RequestPath::Replica) => {
-                read_command(acting, &request, Consistency::Replica, letters)
+                read_command(machine, &request, Consistency::Replica, outbox)
             }
             (Action::Get, RequestPath::Lease) => {
                 if let Some(outcome) = store.handle().reader().read(&context) {
@@ -206,34 +232,38 @@ impl World {
                         Ok(view) => Outcome::Done(view),
                         Err(refusal) => Outcome::Refused(refusal),
                     };
-                    queue_response(&letters, &request, read_response(outcome, &request.key));
+                    queue_response(&outbox, &request, read_response(outcome, &request.key));
                     return self.after_store_event(node);
                 }
+
                 self.trace.count("lease read not possible");
-                let shows = acting.clock_at(self.now);
-                let mut shown = self.invariants.statuses(node);
-                let has_expired = shown.any(|status| {
-                    let is_over = status.lease.is_some_and(|until| until <= shows);
-                    status.region.id == request.region.id && status.is_leader && is_over
+                let clock_reading = machine.clock_at(self.now);
+                let mut statuses = self.invariants.statuses(node);
+                let has_expired = statuses.any(|status| {
+                    let is_expired = status.lease.is_some_and(|until| until <= clock_reading);
+                    status.region.id == request.region.id && status.is_leader && is_expired
                 });
                 if has_expired {
                     self.trace.count("lease expiry");
                 }
-                read_command(acting, &request, Consistency::Leader, letters)
+                read_command(machine, &request, Consistency::Leader, outbox)
             }
-            (Action::Get, _) => read_command(acting, &request, Consistency::Leader, letters),
-            _ => write_command(acting, &request, letters),
+            (Action::Get, _) => read_command(machine, &request, Consistency::Leader, outbox),
+            _ => write_command(machine, &request, outbox),
         };
-        let store = self.nodes[node].store.as_mut().expect("looked at above");
+
+        let store = self.nodes[node].store.as_mut().expect("the store is running");
         store.send_command(Command { context, kind });
         self.after_store_event(node)
     }
 
+    /// Hands an operator's step to the leader. The step is lost if the store is paused or cut off from the scheduler.
     pub(super) fn on_operator_step(&mut self, step: Step) -> Result<(), InvariantViolation> {
         let Some(node) = self.node_of(step.leader.store_id) else { return Ok(()) };
         if self.paused_until(node).is_some() || !self.network.reaches_scheduler(node) {
             return Ok(());
         }
+
         let context = RequestContext {
             region_id: step.region.region_id(),
             epoch: step.region.epoch(),
@@ -244,17 +274,19 @@ impl World {
         self.trace.log(self.now, "op", || format!("{id} {name} {}", step.region));
         self.maybe_disrupt_voter_swap(node, &step);
         self.maybe_split_after_add_peer(&step);
-        let letters = self.outbox.clone();
+
+        let outbox = self.outbox.clone();
         let reply = self.nodes[node].replies.reply(move |outcome: Outcome<_>| {
-            let ending = match outcome {
+            let counter = match outcome {
                 Outcome::Done(_) => name,
                 Outcome::Refused(_) => "operator: refused",
                 Outcome::Unknown(_) => "operator: unknown",
             };
-            letters.lock().push(PendingResponse::Operator(ending));
+            outbox.lock().push(PendingResponse::Operator(counter));
         });
-        let acting = &mut self.nodes[node];
-        let Some(store) = &mut acting.store else { return Ok(()) };
+
+        let machine = &mut self.nodes[node];
+        let Some(store) = &mut machine.store else { return Ok(()) };
         store.send_command(Command {
             context,
             kind: CommandKind::Admin { request: step.command, reply },
@@ -276,135 +308,166 @@ impl World {
         for _ in 0..node.disk().take_no_space_errors() {
             self.trace.count("snapshot without space");
         }
+
         let Some(store) = &mut node.store else { return Ok(()) };
         let sent = store.take_sent();
         let reports = store.take_reports();
-        let split_asks = store.take_split_requests();
+        let split_requests = store.take_split_requests();
+
         for actor in 0..store.actor_count() {
             if store.has_work(actor) && !node.scheduled[actor] {
                 node.scheduled[actor] = true;
-                let pause = turn_delay(&mut self.rng, &self.config, actor, node.disk_slowdown);
+                let delay = turn_delay(&mut self.rng, &self.config, actor, node.disk_slowdown);
                 let turn = Event::RunActor { node: number, incarnation: node.incarnation, actor };
-                self.queue.schedule(self.now + pause, turn);
+                self.queue.schedule(self.now + delay, turn);
             }
         }
+
+        // This also refreshes the replica statuses, which the steps below read.
         self.invariants.check_store(&self.nodes, number, self.now, &mut self.trace)?;
         self.check_records(number)?;
         self.check_tenants(number)?;
         self.wake_executor(number);
         self.wake_etcd(number);
+
         for message in sent {
             self.invariants.check_sent_message(&self.nodes[number], &message)?;
             self.maybe_disrupt_merge(number, &message);
             self.send(number, message);
         }
         self.respond_to_orphans(number);
-        for report in reports {
-            self.invariants.check_region_report(&report)?;
-            if !self.rng.percent(5) && self.network.reaches_scheduler(number) {
-                let arrives = self.now + self.rng.between(200, 20 * MILLISECOND);
-                let arrives = arrives + self.report_delay();
-                self.queue.schedule(arrives, Event::Report(Box::new(report)));
-            }
-        }
-        for ask in split_asks.into_iter().filter(|_| self.network.reaches_scheduler(number)) {
-            let arrives = self.now + self.rng.between(200, 20 * MILLISECOND);
-            self.queue.schedule(arrives, Event::SplitRequest(Box::new(ask)));
-        }
+        self.send_to_scheduler(number, reports, split_requests)?;
         self.flush_outbox(number)
     }
 
-    /// Has the scheduler judge the replicas of a store that have lost contact with all their peers.
+    /// Sends the region reports and split requests of node `number`, if it can reach the scheduler.
+    fn send_to_scheduler(
+        &mut self,
+        number: usize,
+        reports: Vec<RegionReport>,
+        split_requests: Vec<AskSplit>,
+    ) -> Result<(), InvariantViolation> {
+        let is_reachable = self.network.reaches_scheduler(number);
+        for report in reports {
+            self.invariants.check_region_report(&report)?;
+            if !self.rng.percent(REPORT_LOSS_PERCENT) && is_reachable {
+                let network_delay = self.rng.between(200, 20 * MILLISECOND);
+                let arrives_at = self.now + network_delay + self.report_delay();
+                self.queue.schedule(arrives_at, Event::Report(Box::new(report)));
+            }
+        }
+
+        if is_reachable {
+            for request in split_requests {
+                let arrives_at = self.now + self.rng.between(200, 20 * MILLISECOND);
+                self.queue.schedule(arrives_at, Event::SplitRequest(Box::new(request)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports the replicas that have lost contact with all their peers to the scheduler, which responds with a
+    /// tombstone message for each one that has been removed.
     fn respond_to_orphans(&mut self, node: usize) {
         let Some(store) = &mut self.nodes[node].store else {
             return;
         };
         let orphans = store.take_orphaned();
-        for orphan in orphans.iter().filter(|_| self.network.reaches_scheduler(node)) {
-            let own =
+        if !self.network.reaches_scheduler(node) {
+            return;
+        }
+
+        for orphan in &orphans {
+            let replica =
                 self.invariants.statuses(node).find(|status| status.peer.id == orphan.peer.id);
-            if let Some(verdict) =
-                own.and_then(|own| self.scheduler.tombstone_for_orphan(orphan, &own.region))
+            if let Some(replica) = replica
+                && let Some(tombstone) =
+                    self.scheduler.tombstone_for_orphan(orphan, &replica.region)
             {
-                self.trace.count("orphan told by the scheduler");
+                self.trace.count("tombstone sent to an orphan");
                 self.queue.schedule(
                     self.now + MILLISECOND,
-                    Event::Deliver { node, message: Box::new(verdict) },
+                    Event::Deliver { node, message: Box::new(tombstone) },
                 );
             }
         }
     }
 
+    /// Sends a raft message over the simulated network. Snapshots travel separately, and take longer.
     fn send(&mut self, from: usize, mut message: RaftMessage) {
         let Some(to) = self.node_of(message.to_peer.unwrap_or_default().store_id) else { return };
         if peek_message_type(&message.message) == Some(MessageType::MsgSnapshot) {
-            let arrives = self.now + self.rng.between(2 * MILLISECOND, 400 * MILLISECOND);
+            let arrives_at = self.now + self.rng.between(2 * MILLISECOND, 400 * MILLISECOND);
             let incarnation = self.nodes[from].incarnation;
             let message = Box::new(message);
             let event = Event::DeliverSnapshot { from, incarnation, node: to, message };
-            return self.queue.schedule(arrives, event);
+            return self.queue.schedule(arrives_at, event);
         }
+
         self.messages_sent += u64::from(message.region_id > 0);
-        if let Some(news) = self.maybe_unknown_message(from, to, &message) {
-            let arrives = self.now + MILLISECOND;
-            self.queue.schedule(arrives, Event::Deliver { node: to, message: Box::new(news) });
+        if let Some(unknown) = self.maybe_unknown_message(from, to, &message) {
+            let arrives_at = self.now + MILLISECOND;
+            self.queue
+                .schedule(arrives_at, Event::Deliver { node: to, message: Box::new(unknown) });
         }
         self.strip_newer_fields(from, to, &mut message);
+
         let bytes = message.message.len() as u64 + ENVELOPE_BYTES;
         match self.network.send(from, to, bytes, self.now) {
             [None, None] => {
-                if self.rng.percent(20)
+                if self.rng.percent(UNREACHABLE_REPORT_PERCENT)
                     && let Some(store) = &mut self.nodes[from].store
                 {
                     let to_peer = PeerId::new(message.to_peer.unwrap_or_default().id);
                     store.handle().report_unreachable(RegionId::new(message.region_id), to_peer);
                 }
             }
-            ways => {
-                let held = self.extra_link_delay(from, to);
-                for way in ways.into_iter().flatten() {
+            delays => {
+                let extra_delay = self.extra_link_delay(from, to);
+                for delay in delays.into_iter().flatten() {
                     let message = Box::new(message.clone());
-                    self.queue
-                        .schedule(self.now + held + way, Event::Deliver { node: to, message });
+                    self.queue.schedule(
+                        self.now + extra_delay + delay,
+                        Event::Deliver { node: to, message },
+                    );
                 }
             }
         }
     }
 
+    /// Checks and sends the responses that node `number` has produced.
     fn flush_outbox(&mut self, number: usize) -> Result<(), InvariantViolation> {
-        let letters = std::mem::take(&mut *self.outbox.lock());
-        for letter in letters {
-            match letter {
-                PendingResponse::Operator(ending) => self.trace.count(ending),
-                PendingResponse::Script { request_id, region, response: told } => {
-                    self.deliver_script_response(request_id, region, told)?
+        let responses = std::mem::take(&mut *self.outbox.lock());
+        for pending in responses {
+            match pending {
+                PendingResponse::Operator(counter) => self.trace.count(counter),
+                PendingResponse::Script { request_id, region, response } => {
+                    self.deliver_script_response(request_id, region, response)?
                 }
-                PendingResponse::Client {
-                    client,
-                    attempt,
-                    region,
-                    is_replica_read,
-                    response: answer,
-                } => {
-                    if let StoreResponse::Written { index, term, .. } = answer {
+                PendingResponse::Client { client, attempt, region, is_replica_read, response } => {
+                    if let StoreResponse::Written { index, term, .. } = response {
                         self.invariants.check_acknowledged_write(region, index, term)?;
                     }
-                    let leads = self
+
+                    let is_leader = self
                         .invariants
                         .statuses(number)
                         .any(|status| status.region.id == region && status.is_leader);
-                    if is_replica_read && !leads && matches!(answer, StoreResponse::Found(_)) {
+                    if is_replica_read && !is_leader && matches!(response, StoreResponse::Found(_))
+                    {
                         self.trace.count("follower read");
                     }
+
+                    // In a run with a long fault nothing else may fail, because latencies are checked.
                     if self.long_fault.is_none() && self.rng.below(1_000) < RESPONSE_LOSS_PER_MILLE
                     {
                         continue;
                     }
-                    let arrives = self.now + self.rng.between(100, MILLISECOND);
-                    let answer = Box::new(answer);
+                    let arrives_at = self.now + self.rng.between(100, MILLISECOND);
+                    let response = Box::new(response);
                     self.queue.schedule(
-                        arrives,
-                        Event::Response { client, attempt, region, response: answer },
+                        arrives_at,
+                        Event::Response { client, attempt, region, response },
                     );
                 }
             }
@@ -413,36 +476,41 @@ impl World {
     }
 }
 
-/// How long an actor waits for its thread, or for its disk.
-fn turn_delay(rng: &mut Rng, config: &RaftConfig, actor: usize, disk_slowness: u64) -> Moment {
-    let hiccup = match rng.below(LATE_TURN_ONE_IN) {
-        0 => rng.between(10 * MILLISECOND, 400 * MILLISECOND),
-        _ => 0,
+/// Draws how long an actor waits for its thread or its disk before its next turn.
+fn turn_delay(rng: &mut Rng, config: &RaftConfig, actor: usize, disk_slowdown: u64) -> Moment {
+    let is_late = rng.below(LATE_TURN_ONE_IN) == 0;
+    let extra_delay = if is_late { rng.between(10 * MILLISECOND, 400 * MILLISECOND) } else { 0 };
+
+    let usual_delay = match actor_kind(config, actor) {
+        ActorKind::Workers => rng.between(10, 300),
+        ActorKind::LogWriter => disk_slowdown * rng.between(200, 2 * MILLISECOND),
+        ActorKind::Appliers => disk_slowdown * rng.between(20, 500),
+        ActorKind::Store => rng.between(50, 500),
+        ActorKind::Background => disk_slowdown * rng.between(MILLISECOND, 30 * MILLISECOND),
     };
-    hiccup
-        + match actor_kind(config, actor) {
-            ActorKind::Workers => rng.between(10, 300),
-            ActorKind::LogWriter => disk_slowness * rng.between(200, 2 * MILLISECOND),
-            ActorKind::Appliers => disk_slowness * rng.between(20, 500),
-            ActorKind::Store => rng.between(50, 500),
-            ActorKind::Background => disk_slowness * rng.between(MILLISECOND, 30 * MILLISECOND),
-        }
+    usual_delay + extra_delay
 }
 
-/// Which kind an actor is, by its number.
+/// Returns the kind of the actor with this index in its store.
 pub(super) fn actor_kind(config: &RaftConfig, actor: usize) -> ActorKind {
-    let workers = config.workers;
-    let appliers = config.apply_workers;
-    match actor {
-        _ if actor < workers => ActorKind::Workers,
-        _ if actor == workers => ActorKind::LogWriter,
-        _ if actor <= workers + appliers => ActorKind::Appliers,
-        _ if actor == workers + appliers + 1 => ActorKind::Store,
-        _ => ActorKind::Background,
+    let log_writer = config.workers;
+    let store_worker = log_writer + config.apply_workers + 1;
+
+    if actor < log_writer {
+        ActorKind::Workers
+    } else if actor == log_writer {
+        ActorKind::LogWriter
+    } else if actor < store_worker {
+        ActorKind::Appliers
+    } else if actor == store_worker {
+        ActorKind::Store
+    } else {
+        ActorKind::Background
     }
 }
 
-/// The type of an encoded raft message, without decoding it: field 1 comes first and is left out for 0.
+/// Returns the type of an encoded raft message without decoding the rest. The type is protobuf field 1 (tag `0x08`),
+/// which is encoded first. Type 0 is omitted from the encoding, and yields `None`.
 pub(super) fn peek_message_type(message: &[u8]) -> Option<MessageType> {
     match message {
         [0x08, kind, ..] => MessageType::from_i32(i32::from(*kind)),
@@ -450,6 +518,7 @@ pub(super) fn peek_message_type(message: &[u8]) -> Option<MessageType> {
     }
 }
 
+/// Returns the name of the counter for a successful operator step.
 fn operator_event_name(command: &admin_request::Command) -> &'static str {
     match command {
         admin_request::Command::CompactLog(_) => "operator: compact",
@@ -464,8 +533,8 @@ fn operator_event_name(command: &admin_request::Command) -> &'static str {
     }
 }
 
-fn queue_response(letters: &ResponseOutbox, request: &Request, response: StoreResponse) {
-    letters.lock().push(PendingResponse::Client {
+fn queue_response(outbox: &ResponseOutbox, request: &Request, response: StoreResponse) {
+    outbox.lock().push(PendingResponse::Client {
         client: request.client,
         attempt: request.attempt,
         region: request.region.id,
@@ -474,20 +543,18 @@ fn queue_response(letters: &ResponseOutbox, request: &Request, response: StoreRe
     });
 }
 
-fn write_command(
-    node: &super::node::Node,
-    request: &Request,
-    letters: ResponseOutbox,
-) -> CommandKind {
+/// Builds the command for a client's put or delete. Its response goes to `outbox`.
+fn write_command(node: &Node, request: &Request, outbox: ResponseOutbox) -> CommandKind {
     let mut batch = WriteBatch::new();
     let key = data_key(&request.key);
     match &request.action {
         Action::Put(value) => batch.put(ColumnFamily::Raw, key, value.clone()),
         _ => batch.delete(ColumnFamily::Raw, key),
     }
+
     let request = Arc::new(request.clone());
     let reply = node.replies.reply(move |outcome: Outcome<WriteReceipt>| {
-        let answer = match outcome {
+        let response = match outcome {
             Outcome::Done(WriteReceipt { index, term, .. }) => StoreResponse::Written {
                 region_id: request.region.region_id(),
                 index,
@@ -496,21 +563,22 @@ fn write_command(
             Outcome::Refused(refusal) => StoreResponse::Refused(refusal),
             Outcome::Unknown(_) => StoreResponse::Unknown,
         };
-        queue_response(&letters, &request, answer);
+        queue_response(&outbox, &request, response);
     });
     CommandKind::Write { batch, reply }
 }
 
+/// Builds the command for a client's read. Its response goes to `outbox`.
 fn read_command(
-    node: &super::node::Node,
+    node: &Node,
     request: &Request,
     consistency: Consistency,
-    letters: ResponseOutbox,
+    outbox: ResponseOutbox,
 ) -> CommandKind {
     let request = request.clone();
     let reply = node.replies.reply(move |outcome: Outcome<RegionView>| {
-        let answer = read_response(outcome, &request.key);
-        queue_response(&letters, &request, answer);
+        let response = read_response(outcome, &request.key);
+        queue_response(&outbox, &request, response);
     });
     CommandKind::Read { consistency, reply }
 }
@@ -526,7 +594,7 @@ fn read_response(outcome: Outcome<RegionView>, key: &Bytes) -> StoreResponse {
                 });
             }
             StoreResponse::Found(
-                view.get(ColumnFamily::Raw, &data_key(key)).expect("memory is read"),
+                view.get(ColumnFamily::Raw, &data_key(key)).expect("in-memory reads succeed"),
             )
         }
         Outcome::Refused(refusal) => StoreResponse::Refused(refusal),

@@ -23,14 +23,16 @@ impl Default for Digest {
 }
 
 impl Digest {
-    /// Mixes a number in.
+    /// Adds a number to the hash.
     pub fn write_u64(&mut self, number: u64) {
         self.0 = splitmix64(self.0 ^ number);
     }
 
-    /// Mixes bytes in, with their length.
+    /// Adds a byte string and its length to the hash.
     pub fn write_bytes(&mut self, bytes: &[u8]) {
         self.write_u64(bytes.len() as u64);
+
+        // Hash whole blocks first, then the remaining whole words, then the remaining bytes.
         let (words, rest) = bytes.as_chunks::<8>();
         let (blocks, words) = words.as_chunks::<LANES>();
         if !blocks.is_empty() {
@@ -44,8 +46,9 @@ impl Digest {
                 self.write_u64(lane);
             }
         }
+
         self.0 = words.iter().fold(self.0, mix_word);
-        self.write_u64(rest.iter().fold(0, |rest, byte| rest << 8 | u64::from(*byte)));
+        self.write_u64(rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)));
     }
 
     /// The hash so far.
@@ -54,14 +57,15 @@ impl Digest {
     }
 }
 
-/// Words of a long value that are mixed side by side, so that one multiplication does not wait for the last.
+/// The number of words that are hashed independently, so that the CPU can overlap their multiplications.
 const LANES: usize = 8;
 
-/// A weaker mix than that of numbers: it runs over every byte that is sent or written.
+/// Mixes one word into a hash. This is weaker but faster than `splitmix64`, as it runs over all data sent or written.
 fn mix_word(state: u64, word: &[u8; 8]) -> u64 {
     (state ^ u64::from_le_bytes(*word)).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(29)
 }
 
+/// Collects the hash and the event counts of a run, and optionally prints its events.
 #[derive(Debug, Default)]
 pub struct Trace {
     digest: Digest,
@@ -71,15 +75,16 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// The trace is printed if `is_printed` is set.
+    /// Creates an empty trace.
     pub fn new(is_printed: bool) -> Trace {
         Trace { is_printed, ..Trace::default() }
     }
 
-    /// Hashes an event: a delivery, an answer or a disk write.
-    pub fn hash_event(&mut self, now: Moment, kind: u64, number: u64) {
+    /// Hashes an event, such as a delivery, a response or a disk write. `kind` is an arbitrary tag that distinguishes
+    /// the call sites, and `detail` is any number that characterizes the event.
+    pub fn hash_event(&mut self, now: Moment, kind: u64, detail: u64) {
         self.digest.write_u64(now);
-        self.digest.write_u64(kind << 56 ^ number);
+        self.digest.write_u64(kind << 56 ^ detail);
     }
 
     /// Mixes bytes into the hash.
@@ -93,8 +98,8 @@ impl Trace {
     }
 
     /// Counts a fault or a rare event.
-    pub fn count(&mut self, what: &'static str) {
-        *self.counts.entry(what).or_default() += 1;
+    pub fn count(&mut self, name: &'static str) {
+        *self.counts.entry(name).or_default() += 1;
     }
 
     /// All counts, by name.
@@ -102,17 +107,12 @@ impl Trace {
         &self.counts
     }
 
-    /// Whether the trace is printed.
-    pub fn is_printed(&self) -> bool {
-        self.is_printed
-    }
-
     /// Prints a line of the trace: time, component, event.
     pub fn log(&self, now: Moment, component: impl Display, event: impl FnOnce() -> String) {
         if self.is_printed {
             let seconds = now / SECOND;
-            let rest = now % SECOND;
-            println!("{seconds:3}.{rest:06} {component:>4}  {}", event());
+            let micros = now % SECOND;
+            println!("{seconds:3}.{micros:06} {component:>4}  {}", event());
         }
     }
 }

@@ -4,7 +4,7 @@
 //! version lacks are dropped, as protobuf drops unknown fields. Occasionally a newer store also sends a message type
 //! that the older one does not know.
 //!
-//! What it does not do: it runs no old code.
+//! Only the messages are altered: all stores run the current code.
 
 use skerry_proto::raft_serverpb::{ExtraMessage, RaftMessage};
 
@@ -13,11 +13,11 @@ use super::world::World;
 /// A kind of message that does not exist yet.
 const UNKNOWN_MESSAGE_TYPE: i32 = 4_711;
 
-/// One in this many messages to an older store is accompanied by such a message.
+/// One in this many messages to an older store is accompanied by a message of an unknown type.
 const UNKNOWN_MESSAGE_ONE_IN: u64 = 300;
 
-/// Whether the store with this number is older than others in the run of a seed.
-pub(super) fn is_older(number: usize, seed: u64) -> bool {
+/// Whether the node with this number acts as the older version.
+fn is_older(number: usize, seed: u64) -> bool {
     seed % 3 == 1 && number % 2 == 1
 }
 
@@ -28,8 +28,10 @@ impl World {
         if is_older(from, seed) == is_older(to, seed) {
             return;
         }
+
         if let Some(extra) = &mut message.extra_msg {
-            (extra.election_ms, extra.sync_us) = (0, 0);
+            extra.election_ms = 0;
+            extra.sync_us = 0;
         }
     }
 
@@ -41,14 +43,14 @@ impl World {
         message: &RaftMessage,
     ) -> Option<RaftMessage> {
         let seed = self.settings.seed;
-        let is_new = !is_older(from, seed) && is_older(to, seed) && message.region_id > 0;
-        if !is_new || self.rng.below(UNKNOWN_MESSAGE_ONE_IN) > 0 {
+        let is_newer_to_older =
+            !is_older(from, seed) && is_older(to, seed) && message.region_id > 0;
+        if !is_newer_to_older || self.rng.below(UNKNOWN_MESSAGE_ONE_IN) > 0 {
             return None;
         }
+
         self.trace.count("message of a newer version");
         let extra = ExtraMessage { r#type: UNKNOWN_MESSAGE_TYPE, ..ExtraMessage::default() };
-        let message =
-            RaftMessage { message: Default::default(), extra_msg: Some(extra), ..message.clone() };
-        Some(message)
+        Some(RaftMessage { message: Default::default(), extra_msg: Some(extra), ..message.clone() })
     }
 }

@@ -1,6 +1,6 @@
 //! The simulated world: stores, network, clients, scheduler and faults, moved from one event to the next.
 //!
-//! A run has three phases. In the *dangerous* phase faults come and go. Then everything heals, and each client must
+//! A run has three phases. In the *fault phase*, faults come and go. Then everything heals, and each client must
 //! soon finish a few operations. Then clients stop, and all replicas must converge (`super::convergence`). Finally the
 //! clients' history is checked.
 
@@ -52,13 +52,14 @@ pub(super) enum PendingResponse {
     },
     /// To a script.
     Script { request_id: ScriptRequestId, region: u64, response: ScriptResponse },
-    /// To the operator: how a step ended.
+    /// To the operator. Holds the name of the counter for the step's outcome.
     Operator(&'static str),
 }
 
 /// Responses waiting to be delivered. Shared with the stores' reply callbacks.
 pub(super) type ResponseOutbox = Arc<Mutex<Vec<PendingResponse>>>;
 
+/// The whole state of a run. Each module of the simulator adds the methods that handle its events.
 pub struct World {
     pub(super) settings: Settings,
     pub(super) now: Moment,
@@ -92,23 +93,23 @@ pub struct World {
     pub(super) expected_voters: Option<usize>,
     /// Until when clients begin only reads.
     pub(super) read_only_until: Moment,
-    /// The link on which a plot delays messages.
+    /// The link on which a targeted fault delays messages.
     pub(super) delayed_link: Option<DelayedLink>,
     /// The long-lasting fault, in runs that have one.
     pub(super) long_fault: Option<LongFaultRun>,
     pub(super) full_disks: FullDisks,
-    /// The merges that a plot has seen a store get ready for: its number, the region and the version.
+    /// The node, region id and version of each merge that was already considered for a targeted fault.
     pub(super) seen_merges: BTreeSet<(usize, u64, u64)>,
     /// The store that is waiting to be released from corrupted replicas.
     pub(super) corrupted_store: Option<CorruptedStore>,
     /// Clients of transactions, in runs that have them.
     pub(super) transactions: Option<Transactions>,
-    /// etcd's tenants, likewise.
+    /// The etcd tenants, in runs that have them.
     pub(super) tenants: Option<Tenants>,
 }
 
 impl World {
-    /// The world of a seed, before anything has happened.
+    /// Creates the world of a seed and schedules its first events.
     pub fn new(settings: Settings) -> World {
         let seed = settings.seed;
         let config = if settings.long_fault { long_faults::config(seed) } else { config(seed) };
@@ -119,30 +120,37 @@ impl World {
         world
     }
 
-    /// A world with no scheduled events, and the first region on the first `replicas` stores.
+    /// Creates a world with no scheduled events, and with the first region on the first `replicas` stores.
     pub(super) fn with_config(settings: Settings, replicas: usize, config: RaftConfig) -> World {
         let seed = settings.seed;
+
         // A run must be the same on every machine.
         let mut config = config.for_cores(4);
         if !settings.merges {
             config.measure_bytes_per_second = ByteSize(0);
         } else if !settings.majority_loss && !seed.is_multiple_of(3) {
             // With so short a log, a store that misses a merge gets it as a snapshot.
-            (config.log_gc_ticks, config.log_gc_threshold, config.log_gc_count_max) = (2, 4, 8);
+            config.log_gc_ticks = 2;
+            config.log_gc_threshold = 4;
+            config.log_gc_count_max = 8;
         }
         if settings.etcd {
             // A tenant's snapshot is then built and installed in many steps.
             config.snapshot_table_size = ByteSize(1_000);
         }
+
         let (scheduler, region) = Scheduler::new(&settings, replicas);
         let ids = scheduler.stores().iter().enumerate();
         let mut nodes: Vec<Node> = ids.map(|(number, id)| Node::new(number, *id)).collect();
-        let transactions = settings.transactions.then(|| {
-            for node in nodes.iter_mut() {
+        let transactions = if settings.transactions {
+            for node in &mut nodes {
                 node.serve_transactions(&settings);
             }
-            Transactions::new(settings.clients, settings.stores, seed)
-        });
+            Some(Transactions::new(settings.clients, settings.stores, seed))
+        } else {
+            None
+        };
+
         let clients = if settings.transactions { 0 } else { settings.clients };
         let profile = if settings.long_fault {
             ClientProfile::for_long_run(seed)
@@ -150,11 +158,13 @@ impl World {
             ClientProfile::from_seed(seed)
         };
         let long_fault = settings.long_fault.then(|| LongFaultRun::new(&settings, clients));
+
         for node in &nodes[..replicas] {
             let disk = node.disk();
             bootstrap::bootstrap(&*disk.engine(), &*disk.log(), &region)
-                .expect("an empty disk takes the first region");
+                .expect("failed to bootstrap the first region");
         }
+
         World {
             now: 0,
             queue: EventQueue::default(),
@@ -198,9 +208,11 @@ impl World {
             let at = self.rng.between(SECOND, 2 * SECOND);
             self.queue.schedule(at, Event::ClientSend { client });
         }
+
         self.queue.schedule(SECOND, Event::OperatorTick);
         self.queue.schedule(SECOND / 2, Event::StoreHeartbeats);
         self.queue.schedule(SECOND, Event::HealthCheck);
+
         if self.settings.scheduler_driven {
             self.start_scheduling();
         }
@@ -210,10 +222,11 @@ impl World {
         if self.settings.etcd {
             self.schedule_etcd_event(SECOND, EtcdEvent::InjectFault);
         }
+
         if self.settings.long_fault {
             return self.schedule_long_fault();
         }
-        // Long enough for the first region to have three replicas.
+        // The delay gives the first region time to grow to three replicas.
         self.queue.schedule(5 * SECOND, Event::Fault);
         if self.settings.full_disks {
             self.queue.schedule(5 * SECOND, Event::DiskUsage);
@@ -222,21 +235,20 @@ impl World {
 
     /// Runs all phases and checks the history.
     pub fn run(mut self) -> Result<Summary, Failure> {
-        let outcome = self.run_phases();
-        outcome.map_err(|broken| self.failure(&broken))?;
+        self.run_phases().map_err(|violation| self.failure(&violation))?;
         self.summary()
     }
 
-    /// A failure at this moment.
-    pub(super) fn failure(&self, what: &dyn Display) -> Failure {
-        Failure { seed: self.settings.seed, at: self.now, message: what.to_string() }
+    /// Creates a failure with the run's seed and the current time.
+    pub(super) fn failure(&self, message: &dyn Display) -> Failure {
+        Failure { seed: self.settings.seed, at: self.now, message: message.to_string() }
     }
 
     /// Checks the history and returns the run's statistics.
     pub(super) fn summary(&self) -> Result<Summary, Failure> {
         let linearizability = self.history.check().map_err(|violation| self.failure(&violation))?;
-        let isolated = self.transactions.as_ref().map(Transactions::check).transpose();
-        let isolated = isolated.map_err(|broken| self.failure(&broken))?;
+        let isolation = self.transactions.as_ref().map(Transactions::check).transpose();
+        let isolation = isolation.map_err(|violation| self.failure(&violation))?;
         let faults = self.trace.counts().iter().filter(|(name, _)| name.starts_with("fault"));
         Ok(Summary {
             seed: self.settings.seed,
@@ -246,29 +258,32 @@ impl World {
             faults: faults.map(|(_, count)| count).sum(),
             counts: self.trace.counts().clone(),
             linearizability,
-            isolation: isolated.unwrap_or_default(),
+            isolation: isolation.unwrap_or_default(),
         })
     }
 
     fn run_phases(&mut self) -> Result<(), InvariantViolation> {
         self.run_until(self.settings.fault_duration)?;
         if self.settings.majority_loss {
-            self.lose_majority_and_recover()?
+            self.lose_majority_and_recover()?;
         } else {
-            self.heal()?
+            self.heal()?;
         }
         self.must_progress()?;
+
         if self.settings.zones {
             self.must_survive_zone_loss()?;
         }
         self.check_transactions_finish()?;
         self.check_tenants_settle()?;
+
         self.must_converge()?;
         if self.settings.watches {
-            self.check_watches_settle()?
+            self.check_watches_settle()?;
         } else {
-            self.must_become_idle()?
+            self.must_become_idle()?;
         }
+
         self.read_all_keys();
         Ok(())
     }
@@ -276,10 +291,11 @@ impl World {
     /// Handles all events scheduled before `end`.
     pub(super) fn run_until(&mut self, end: Moment) -> Result<(), InvariantViolation> {
         while let Some((at, event)) = self.queue.pop_before(end) {
-            assert!(at >= self.now, "time goes back");
+            assert!(at >= self.now, "an event was scheduled in the past");
             self.now = at;
             self.steps += 1;
             self.handle_event(event)?;
+
             if self.steps.is_multiple_of(EVENTS_PER_DISK_CHECK) {
                 self.invariants.check_disks(&self.nodes)?;
                 self.invariants.check_hibernating_replicas(&self.nodes, self.now)?;
@@ -297,11 +313,13 @@ impl World {
             }
             Event::Deliver { node, message } => self.deliver(node, message),
             Event::DeliverSnapshot { from, incarnation, node, message } => {
-                self.deliver_snapshot((from, incarnation), node, message)
+                self.deliver_snapshot(from, incarnation, node, message)
             }
             Event::Request(request) => self.on_client_request(*request),
             Event::Step(step) => self.on_operator_step(*step),
-            Event::ScriptRequest(scripted, ticket) => self.run_script_request(*scripted, ticket),
+            Event::ScriptRequest(request, request_id) => {
+                self.run_script_request(*request, request_id)
+            }
             Event::Start { node } => self.start_store(node),
             Event::Response { client, attempt, region, response } => {
                 self.on_client_response(client, attempt, region, &response);
@@ -319,8 +337,8 @@ impl World {
             Event::StoreHeartbeats => self.send_store_heartbeats(),
             Event::HealthCheck => self.check_health(),
             Event::SchedulerTick => self.tick_scheduler(),
-            Event::SplitRequest(ask) => {
-                self.on_split_request(&ask);
+            Event::SplitRequest(request) => {
+                self.on_split_request(&request);
                 Ok(())
             }
             Event::OperatorTick => {
@@ -347,67 +365,70 @@ impl World {
                 self.network.heal_partition();
                 Ok(())
             }
-            Event::Transactions(happening) => self.handle_txn_event(*happening),
+            Event::Transactions(event) => self.handle_txn_event(*event),
             Event::Etcd(event) => self.handle_etcd_event(*event),
         }
     }
 
     // ---- Clients ------------------------------------------------------------------------------------
 
+    /// Sends a client's next attempt. If the client has no route to its key, it tries again later.
     fn send_client_request(&mut self, client: usize) {
         if !self.has_active_clients {
             return;
         }
-        let scheduler = &self.scheduler;
-        let look_up = |key: &[u8]| scheduler.look_up(key);
+
         let only_reads = self.now < self.read_only_until;
-        let asking = &mut self.clients[client];
-        let request = asking.next_request(&mut self.history, self.steps, only_reads, look_up);
-        match request {
-            Some(request) => {
-                self.record_client_attempt(&request);
-                let attempt = request.attempt;
-                let arrives = self.now + self.rng.between(100, MILLISECOND);
-                self.queue.schedule(arrives, Event::Request(Box::new(request)));
-                self.queue
-                    .schedule(self.now + REQUEST_TIMEOUT, Event::ClientTimeout { client, attempt });
-            }
-            None => self.queue.schedule(self.now + 50 * MILLISECOND, Event::ClientSend { client }),
-        }
+        let look_up = |key: &[u8]| self.scheduler.look_up(key);
+        let Some(request) =
+            self.clients[client].next_request(&mut self.history, self.steps, only_reads, look_up)
+        else {
+            self.queue.schedule(self.now + 50 * MILLISECOND, Event::ClientSend { client });
+            return;
+        };
+
+        self.record_client_attempt(&request);
+        let attempt = request.attempt;
+        let arrives_at = self.now + self.rng.between(100, MILLISECOND);
+        self.queue.schedule(arrives_at, Event::Request(Box::new(request)));
+        self.queue.schedule(self.now + REQUEST_TIMEOUT, Event::ClientTimeout { client, attempt });
     }
 
+    /// Delivers a response to a client, unless the client has moved on to a later attempt.
     fn on_client_response(
         &mut self,
         client: usize,
         attempt: u64,
         region: u64,
-        answer: &StoreResponse,
+        response: &StoreResponse,
     ) {
         if self.clients[client].attempt() != attempt {
             return;
         }
-        let mixed = match answer {
+
+        let fingerprint = match response {
             StoreResponse::Written { index, .. } => *index,
-            StoreResponse::Found(found) => {
-                self.trace.hash_bytes(found.as_deref().unwrap_or_default());
+            StoreResponse::Found(value) => {
+                self.trace.hash_bytes(value.as_deref().unwrap_or_default());
                 1
             }
             StoreResponse::Refused(_) => 2,
             StoreResponse::Unknown => 3,
         };
-        self.trace.hash_event(self.now, 2, mixed);
-        let steps = self.steps;
+        self.trace.hash_event(self.now, 2, fingerprint);
         self.trace.log(self.now, format_args!("c{client}"), || {
-            format!("at {steps} hears from r{region}: {answer:?}")
+            format!("step {}: response from r{region}: {response:?}", self.steps)
         });
+
         let region = region.into();
-        let next = self.clients[client].on_response(&mut self.history, self.steps, region, answer);
+        let next =
+            self.clients[client].on_response(&mut self.history, self.steps, region, response);
         self.schedule_client(client, next);
     }
 
     fn on_client_timeout(&mut self, client: usize, attempt: u64) {
         if self.clients[client].attempt() == attempt {
-            self.trace.count("client gives up");
+            self.trace.count("client timeout");
             let next = self.clients[client].on_timeout(&mut self.history, self.steps);
             self.schedule_client(client, next);
         }
@@ -425,6 +446,7 @@ impl World {
     fn tick_operator(&mut self) {
         let pause = self.rng.between(100 * MILLISECOND, 700 * MILLISECOND);
         self.queue.schedule(self.now + pause, Event::OperatorTick);
+
         if self.scheduler.is_unavailable(self.now) {
             return;
         }
@@ -438,31 +460,34 @@ impl World {
         if self.scheduler.is_unavailable(self.now) {
             return Ok(());
         }
+
         let region = report.region.region_id();
         self.scheduler.on_region_report(report, self.now);
-        // A script places replicas itself.
-        let is_ruled = self.settings.scheduler_driven || !self.is_operator_active();
-        if is_ruled
+
+        // Without `expected_voters`, a script places the replicas itself.
+        let scheduler_decides = self.settings.scheduler_driven || !self.is_operator_active();
+        if scheduler_decides
             && self.expected_voters.is_some()
             && let Some(step) = self.scheduler.scheduled_step(region, self.now)
         {
-            self.trace.count("step by the rule");
+            self.trace.count("step in response to a region report");
             self.schedule_step(step);
         }
         self.scheduler.invariants.take_violation()
     }
 
     /// Handles a store's request to split a region that has grown.
-    fn on_split_request(&mut self, ask: &AskSplit) {
-        if let Some(step) = self.scheduler.allow_split(ask) {
-            self.trace.count("split asked for by a store");
+    fn on_split_request(&mut self, request: &AskSplit) {
+        if let Some(step) = self.scheduler.allow_split(request) {
+            self.trace.count("split requested by a store");
             self.schedule_step(step);
         }
     }
 
+    /// Sends an operator's step to the region's leader.
     pub(super) fn schedule_step(&mut self, step: Step) {
-        let arrives = self.now + self.rng.between(100, 2 * MILLISECOND);
-        self.queue.schedule(arrives, Event::Step(Box::new(step)));
+        let arrives_at = self.now + self.rng.between(100, 2 * MILLISECOND);
+        self.queue.schedule(arrives_at, Event::Step(Box::new(step)));
     }
 
     /// Returns the number of the node with this store id.
@@ -470,27 +495,30 @@ impl World {
         self.nodes.iter().position(|node| node.id.get() == store)
     }
 
-    /// The regions as their leaders show them, in the order of their keys.
+    /// Returns the regions as their leaders see them, in key order.
     pub(super) fn led_regions(&self) -> Vec<Arc<Region>> {
-        let shown = (0..self.nodes.len()).flat_map(|number| self.invariants.statuses(number));
-        let mut led: Vec<_> =
-            shown.filter(|status| status.is_leader).map(|status| status.region.clone()).collect();
-        led.sort_by(|a, b| a.start_key.cmp(&b.start_key));
-        led
+        let statuses = (0..self.nodes.len()).flat_map(|number| self.invariants.statuses(number));
+        let mut regions: Vec<_> = statuses
+            .filter(|status| status.is_leader)
+            .map(|status| status.region.clone())
+            .collect();
+        regions.sort_by(|a, b| a.start_key.cmp(&b.start_key));
+        regions
     }
 }
 
-/// Settings that make rare events frequent: short logs, short timeouts, small caches and batches.
+/// Draws raft settings that make rare events frequent: short logs, short timeouts, small caches and batches.
 fn config(seed: u64) -> RaftConfig {
     let mut rng = Rng::for_purpose(seed, "config");
-    let mut size = |small: u64, usual: ByteSize| {
-        if rng.percent(50) { ByteSize(rng.between(1, small)) } else { usual }
+    let mut small_or_default = |small_max: u64, default: ByteSize| {
+        if rng.percent(50) { ByteSize(rng.between(1, small_max)) } else { default }
     };
-    let usual = RaftConfig::default();
-    let message_size_max = size(2_000, usual.message_size_max);
-    let apply_size_max = size(2_000, usual.apply_size_max);
-    let entry_cache_size = size(1_000, usual.entry_cache_size);
-    let split_check_size = size(4_000, usual.split_check_size);
+    let defaults = RaftConfig::default();
+    let message_size_max = small_or_default(2_000, defaults.message_size_max);
+    let apply_size_max = small_or_default(2_000, defaults.apply_size_max);
+    let entry_cache_size = small_or_default(1_000, defaults.entry_cache_size);
+    let split_check_size = small_or_default(4_000, defaults.split_check_size);
+
     let config = RaftConfig {
         workers: rng.between(1, 3) as usize,
         apply_workers: rng.between(1, 2) as usize,
@@ -514,8 +542,9 @@ fn config(seed: u64) -> RaftConfig {
         snapshot_keep_ticks: rng.between(10, 60),
         // Regions are split at plain letters here.
         raw_boundaries: RawBoundaries::Allow,
-        ..usual
+        ..defaults
     };
+
     // Scale the split sizes to the clients' tiny pairs.
     let keys = config.region_keys_max;
     RaftConfig {

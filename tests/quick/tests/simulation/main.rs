@@ -1,7 +1,7 @@
-//! Seeds of the simulator, kind by kind. `tests/sim/src/lib.rs` describes a run and its checks.
+//! The kinds of simulator runs, with one test for each. `tests/sim/src/lib.rs` describes a run and its checks.
 //!
-//! `make test` runs one seed of each kind, and `make verify` three and those that once failed. `make test-all` runs the
-//! usual number, and `make nightly` many that never ran before.
+//! `make test` runs one seed of each kind. `make verify` runs three, and the seeds that once failed. `make test-all`
+//! runs each kind's `seed_count`, and `make nightly` runs many seeds that never ran before.
 //!
 //! `make sim SEEDS=500 KIND=governed` runs that many of one kind, from `FIRST_SEED` or 1 on, and
 //! `make sim SEED=7 KIND=governed` replays one with its trace.
@@ -17,12 +17,13 @@ mod planted;
 mod watches;
 
 /// Whether a run with single keys was short, or had few faults or acknowledged operations.
-fn has_less_than(operations: usize, summary: &Summary) -> bool {
+fn did_too_little(operations_min: usize, summary: &Summary) -> bool {
     summary.simulated_time < 60 * SECOND
-        || summary.linearizability.done < operations
+        || summary.linearizability.done < operations_min
         || summary.faults < 5
 }
 
+/// Returns the base settings of all kinds whose clients run transactions.
 fn transactional(seed: u64) -> Settings {
     Settings { transactions: true, fault_duration: 45 * SECOND, ..Settings::from_seed(seed) }
 }
@@ -33,7 +34,7 @@ const RAFT: SeedKind = SeedKind {
     seed_count: 50,
     // A leader whose disk hung kept handing over to a replica that it had removed.
     regression_seeds: &[374],
-    has_low_coverage: |summary| has_less_than(1_000, summary),
+    has_low_coverage: |summary| did_too_little(1_000, summary),
     required_events: &[
         "split",
         "conf change",
@@ -61,27 +62,27 @@ const RAFT: SeedKind = SeedKind {
         "fault: full disk",
         "fault: stall",
         "fault: failing disk",
-        "ended by its disk",
-        "fault: clock leap",
+        "exit after a disk failure",
+        "fault: clock jump",
         "fault: congestion",
         "snapshot torn by a loss of power",
         "message of a newer version",
         "fault: hanging disk",
-        "hanging disk seen through",
-        "fault: doze",
-        "fault: rival",
-        "fault: deaf leader",
-        "fault: echo",
-        "fault: schism",
-        "newcomer's region cut",
+        "hanging disk: leader handover checked",
+        "fault: paused followers",
+        "fault: rival candidate",
+        "fault: send-only leader",
+        "fault: delayed responses",
+        "fault: partitioned voter swap",
+        "split after adding a peer",
         "corrupted snapshot refused",
         "snapshot without space",
-        "split asked for by a store",
-        "healthy for long",
+        "split requested by a store",
+        "healthy verdict checked",
     ],
 };
 
-/// Replicas agree, and every history has an order, under all faults.
+/// Replicas converge, and every history is linearizable, under all faults.
 #[test]
 fn raft_seeds_hold() {
     RAFT.run_and_check(&[]);
@@ -93,13 +94,13 @@ const GOVERNED: SeedKind = SeedKind {
     seed_count: 15,
     // A removed, uninitialised replica whose only known peer was removed too: it must ask the scheduler.
     regression_seeds: &[17_987_424_590_177],
-    // Stores are away for longer than in other kinds.
-    has_low_coverage: |summary| has_less_than(300, summary),
+    // The threshold is lower because stores are down for longer than in other kinds.
+    has_low_coverage: |summary| did_too_little(300, summary),
     required_events: &[
         "step by a deposed scheduler",
         "fault: scheduler crash",
         "fault: store loss",
-        "step by the rule",
+        "step in response to a region report",
         "step by the scheduler, unasked",
         "operator: transfer",
         "operator: leave joint",
@@ -112,7 +113,7 @@ const GOVERNED: SeedKind = SeedKind {
         "clock: far ahead",
         "clock: far behind",
         "clock: wrong from the start",
-        "healthy for long",
+        "healthy verdict checked",
     ],
 };
 
@@ -137,7 +138,7 @@ const ZONES: SeedKind = SeedKind {
     // 7,900,032: a rule replaced a voter of a region that had too few.
     // 7,900,230: a region was merged into one that lacked a voter.
     regression_seeds: &[7_900_032, 7_900_230],
-    has_low_coverage: |summary| has_less_than(300, summary),
+    has_low_coverage: |summary| did_too_little(300, summary),
     required_events: &[
         "fault: zone loss",
         "fault: store loss",
@@ -158,10 +159,10 @@ const TRANSACTIONAL: SeedKind = SeedKind {
     name: "transactional",
     settings: transactional,
     seed_count: 60,
-    // A snapshot for a replica that a split had just replaced.
+    // 439: a snapshot arrived for a replica that a split had just replaced.
     // 49,153: a reported lock wait ended before the checker saw it.
     // 2,000,000 and 2,000,002 use the empty key.
-    // The last: a lock changed hands twice before the checker saw the wait that was reported in between.
+    // 17,986,606,300,146: a lock changed hands twice before the checker saw the wait that was reported in between.
     regression_seeds: &[49_153, 439, 2_000_000, 2_000_002, 17_986_606_300_146],
     has_low_coverage: |summary| summary.isolation.committed < 25 || summary.faults < 10,
     required_events: &[
@@ -217,12 +218,12 @@ const TRANSACTIONAL: SeedKind = SeedKind {
         "clock: far ahead",
         "clock: far behind",
         "clock: wrong from the start",
-        "healthy for long",
+        "healthy verdict checked",
         "split",
     ],
 };
 
-/// Clients commit over several regions while stores, scheduler, network and they themselves fail.
+/// Transactions over several regions keep snapshot isolation while stores, scheduler, network and clients fail.
 #[test]
 fn transactional_seeds_hold() {
     TRANSACTIONAL.run_and_check(&[]);
@@ -245,7 +246,7 @@ const HOSTILE: SeedKind = SeedKind {
     ],
 };
 
-/// Transactions keep all their guarantees beside a limited client that uses their timestamps.
+/// Transactions keep all their guarantees while a client with limited permissions misuses their timestamps.
 #[test]
 fn hostile_seeds_hold() {
     HOSTILE.run_and_check(&[]);
@@ -276,11 +277,11 @@ const BACKUP: SeedKind = SeedKind {
         "log: raw reload",
         "log: deposed",
         "log: begun anew",
-        "healthy for long",
+        "healthy verdict checked",
     ],
 };
 
-/// Backups under the same faults hold exactly what was committed, at every moment that they claim to hold.
+/// Backups that are made under faults restore exactly the committed data, at every point in time that they cover.
 #[test]
 fn backup_seeds_hold() {
     BACKUP.run_and_check(&[("backup: moment restored", 100)]);
@@ -407,7 +408,7 @@ const WATCH: SeedKind = SeedKind {
     ],
 };
 
-/// Watches deliver exactly the changes of their ranges under the same faults, and through restarts of their consumers.
+/// Watches deliver exactly the changes in their ranges, under faults and across restarts of their consumers.
 #[test]
 fn watch_seeds_hold() {
     WATCH.run_and_check(&[("watch: commit", 1_000), ("watch: raw changes", 500)]);
@@ -454,7 +455,7 @@ const ETCD: SeedKind = SeedKind {
     ],
 };
 
-/// etcd's tenants give the responses and the events of one etcd each, on every store and under all faults.
+/// Each etcd tenant's responses and events match those of a single etcd, on every store and under all faults.
 #[test]
 fn etcd_seeds_hold() {
     ETCD.run_and_check(&[]);
@@ -468,10 +469,13 @@ const MERGE: SeedKind = SeedKind {
         _ => Settings { merges: true, ..Settings::from_seed(seed) },
     },
     seed_count: 32,
-    // False alarms: a hang that a restart had ended, and replicas that were absorbed or counted right after a restart.
-    // Then: after a restart, a target applied its absorb before the source had started; a false alarm when a merge
-    // lowered the share of reported regions; a region lost its majority to learners that were added twice; a store
-    // became a tombstone by an outdated heartbeat; a late heartbeat brought a merged region back.
+    // These seeds found:
+    // * false alarms for a hang that a restart had ended, and for replicas absorbed or counted right after a restart;
+    // * a target that, after a restart, applied its merge before the source had started;
+    // * a false alarm when a merge lowered the share of reported regions;
+    // * a region that lost its majority to learners that were added twice;
+    // * a store that became a tombstone because of an outdated heartbeat;
+    // * a late heartbeat that brought a merged region back.
     regression_seeds: &[
         64,
         427,
@@ -489,12 +493,12 @@ const MERGE: SeedKind = SeedKind {
         "thaw",
         "frozen replica told of its end",
         "corrupted replica given up",
-        "healthy for long",
+        "healthy verdict checked",
         "txn: stale read at a follower",
     ],
 };
 
-/// Regions are merged under all faults, with stores that fail just when they have said that they are ready.
+/// Regions are merged under all faults, including stores that fail right after reporting that they are ready.
 #[test]
 fn merge_seeds_hold() {
     MERGE.run_and_check(&[]);
@@ -503,13 +507,13 @@ fn merge_seeds_hold() {
 const RECOVERY: SeedKind = SeedKind {
     name: "recovery",
     settings: |seed| {
-        // The loss comes at any moment of splits, merges and moves.
-        let dangerous = 8 * SECOND + splitmix64(seed) % (17 * SECOND);
+        // Vary the time of the loss, so that it hits every stage of splits, merges and moves.
+        let fault_duration = 8 * SECOND + splitmix64(seed) % (17 * SECOND);
         Settings {
             majority_loss: true,
             merges: true,
             stores: 6,
-            fault_duration: dangerous,
+            fault_duration,
             ..Settings::from_seed(seed)
         }
     },
@@ -523,11 +527,11 @@ const RECOVERY: SeedKind = SeedKind {
         "recovery: empty region",
         "recovery: uncommitted entries kept",
         "recovery: interrupted",
-        "healthy for long",
+        "healthy verdict checked",
     ],
 };
 
-/// After the loss of a majority every key is served again, with the newest data that was left, in one history.
+/// After the loss of a majority, every key is served again, linearizably and with the newest surviving data.
 #[test]
 fn recovery_seeds_hold() {
     RECOVERY.run_and_check(&[]);
@@ -549,7 +553,7 @@ const MEMBER: SeedKind = SeedKind {
         "fault: wipe",
         "fault: pause",
         "fault: blackout",
-        "fault: clock leap",
+        "fault: clock jump",
         "fault: power loss in the conversion",
         "clock: far ahead",
         "clock: far behind",
@@ -571,16 +575,16 @@ const LASTING: SeedKind = SeedKind {
         ..Settings::from_seed(seed)
     },
     seed_count: 12,
-    // A false alarm: a store went away while a region had two voters.
+    // A false alarm: a store went down while a region had two voters.
     regression_seeds: &[1_227_160],
     has_low_coverage: |summary| summary.linearizability.done < 1_000,
     required_events: &[
-        "lasting: store away",
+        "lasting: store down",
         "lasting: disk hangs",
         "lasting: connection broken",
-        "lasting: scheduler away",
-        "lasting: all stores cut",
-        "healthy for long",
+        "lasting: scheduler down",
+        "lasting: full partition",
+        "healthy verdict checked",
         "snapshot install",
     ],
 };
@@ -623,21 +627,24 @@ fn full_disk_seeds_hold() {
     FULL_DISK.run_and_check(&[]);
 }
 
+/// The same seed always produces the same run, and different seeds produce different runs.
 #[test]
 fn a_seed_is_a_run() {
     let run = |seed| {
         let short = Settings { fault_duration: 20 * SECOND, ..Settings::from_seed(seed) };
         skerry_sim::run(short).unwrap_or_else(|failure| panic!("{failure}"))
     };
-    let mut traces = Vec::new();
+
+    let mut hashes = Vec::new();
     for seed in 1_001..1_006 {
         let first = run(seed);
         let second = run(seed);
-        assert_eq!(first.trace_hash, second.trace_hash, "seed {seed} is not the same twice");
+        assert_eq!(first.trace_hash, second.trace_hash, "seed {seed} is not deterministic");
         assert_eq!((first.steps, first.counts), (second.steps, second.counts));
-        traces.push(first.trace_hash);
+        hashes.push(first.trace_hash);
     }
-    traces.sort_unstable();
-    traces.dedup();
-    assert_eq!(traces.len(), 5, "different seeds are the same run");
+
+    hashes.sort_unstable();
+    hashes.dedup();
+    assert_eq!(hashes.len(), 5, "different seeds produced the same run");
 }

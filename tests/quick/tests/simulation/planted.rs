@@ -1,7 +1,7 @@
-//! Every planted bug, with the seeds that find it and the one that did so last.
+//! Checks that the simulator finds every planted bug. Each row has a bug, a kind of run and the last seed to find it.
 //!
 //! Any change to the code changes what a seed does. So if the last known seed finds nothing, the first 200 are tried,
-//! and the output names the one to note here. `PLANTED=StaleLease` looks for a single bug.
+//! and the output names the seed to record here. `PLANTED=StaleLease` looks for a single bug.
 
 use skerry_sim::Settings;
 use skerry_tests::text_from_environment;
@@ -13,9 +13,10 @@ use crate::{
     TRANSACTIONAL, WATCH, ZONES,
 };
 
-/// Within this many seeds each bug must be found.
+/// Each bug must be found within this many seeds.
 const SEEDS_MAX: u64 = 200;
 
+/// A planted bug in any component.
 #[derive(Clone, Copy, Debug)]
 enum Bug {
     Store(skerry_raftstore::planted::Planted),
@@ -26,12 +27,14 @@ enum Bug {
     Etcd(skerry_etcd::planted::Planted),
 }
 
-type Seeds = fn(u64) -> Settings;
+/// Returns the settings for a seed.
+type SettingsForSeed = fn(u64) -> Settings;
 
-const RAFT_WITH_MERGES: Seeds = |seed| Settings { merges: true, ..(RAFT.settings)(seed) };
-/// Every third seed has them. More transactions give them more commits to miss.
-const WITH_STALE_READS: Seeds = |seed| Settings { clients: 16, ..(WATCH.settings)(3 * seed) };
-const STALE_READS_WITH_MERGES: Seeds =
+const RAFT_WITH_MERGES: SettingsForSeed = |seed| Settings { merges: true, ..(RAFT.settings)(seed) };
+/// Only every third seed has stale reads. Additional clients produce more commits that a faulty read could miss.
+const WITH_STALE_READS: SettingsForSeed =
+    |seed| Settings { clients: 16, ..(WATCH.settings)(3 * seed) };
+const STALE_READS_WITH_MERGES: SettingsForSeed =
     |seed| Settings { merges: true, ..(TRANSACTIONAL.settings)(3 * seed) };
 
 impl Bug {
@@ -47,25 +50,44 @@ impl Bug {
     }
 }
 
-fn find_all(bugs: &[(Bug, Seeds, u64)]) {
-    let named =
+/// Checks that some seed detects each bug, trying the known seed first.
+fn find_all(bugs: &[(Bug, SettingsForSeed, u64)]) {
+    // Without `PLANTED`, the filter is empty and matches every bug.
+    let filter =
         text_from_environment("PLANTED").map(|name| format!("({name})")).unwrap_or_default();
-    assert!(include_str!("planted.rs").contains(&format!("{named},")), "there is no bug {named}");
+    assert!(
+        include_str!("planted.rs").contains(&format!("{filter},")),
+        "unknown planted bug {filter}"
+    );
+
     let mut missed = Vec::new();
-    for &(bug, settings, known) in bugs.iter().filter(|row| format!("{:?}", row.0).contains(&named))
-    {
-        let mut seeds = std::iter::once(known).chain((1..=SEEDS_MAX).filter(|seed| *seed != known));
-        let found = seeds.find_map(|seed| Some((seed, run(bug.planted_in(settings(seed))).err()?)));
-        if let Some(failure) = found.as_ref().and_then(|(seed, _)| run(settings(*seed)).err()) {
-            panic!("the seed fails without {bug:?} too: {failure}");
+    for &(bug, settings, known_seed) in bugs {
+        if !format!("{bug:?}").contains(&filter) {
+            continue;
         }
-        match found {
-            Some((seed, what)) if seed == known => println!("{bug:?}: {what}"),
-            Some((seed, what)) => println!("{bug:?}: now seed {seed}, no longer {known}: {what}"),
-            None => missed.push(bug),
+
+        let other_seeds = (1..=SEEDS_MAX).filter(|seed| *seed != known_seed);
+        let first_failure = std::iter::once(known_seed).chain(other_seeds).find_map(|seed| {
+            let failure = run(bug.planted_in(settings(seed))).err()?;
+            Some((seed, failure))
+        });
+        let Some((seed, failure)) = first_failure else {
+            missed.push(bug);
+            continue;
+        };
+
+        // The failure counts only if the planted bug caused it.
+        if let Err(failure) = run(settings(seed)) {
+            panic!("seed {seed} also fails without {bug:?}: {failure}");
+        }
+        if seed == known_seed {
+            println!("{bug:?}: {failure}");
+        } else {
+            println!("{bug:?}: now found by seed {seed} instead of {known_seed}: {failure}");
         }
     }
-    assert!(missed.is_empty(), "not found in {SEEDS_MAX} seeds: {missed:?}");
+
+    assert!(missed.is_empty(), "bugs not found in {SEEDS_MAX} seeds: {missed:?}");
 }
 
 #[test]

@@ -71,7 +71,7 @@ impl GroupWorld {
                     self.machines[BAD_CLOCK_MACHINE].wall_clock.jump(rng),
                     BAD_CLOCK_MACHINE,
                 );
-                "fault: clock leap"
+                "fault: clock jump"
             }
             10.. if is_whole => {
                 machine.lose_power(until, rng);
