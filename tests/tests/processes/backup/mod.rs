@@ -4,11 +4,11 @@
 mod bulk;
 mod disasters;
 mod empty_key;
+mod faults;
 mod incremental;
 mod load;
 mod locks;
 mod log;
-mod mishaps;
 mod moments;
 mod moving;
 mod ownership;
