@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use skerry_base::time::splitmix64;
-use skerry_tests::cluster::{Cluster, Instance};
+use skerry_tests::cluster::Cluster;
 use skerry_tests::wait::{Stopwatch, sleep_for, sleep_for_async, until};
 use skerry_tests::workload::{HistoryLoad, Ledger, WatchedBank};
 use skerry_tests::{is_full_size, number_from_environment, report_measurement};
@@ -15,7 +15,7 @@ const CLIENTS: usize = 8;
 
 /// A fault. One is injected at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Mishap {
+enum Fault {
     /// `kill -9` of the store that leads.
     LeaderKilled,
     /// `kill -9` of any store.
@@ -34,70 +34,76 @@ enum Mishap {
     PairParted,
 }
 
-impl Mishap {
-    const ALL: [Mishap; 8] = [
-        Mishap::LeaderKilled,
-        Mishap::StoreKilled,
-        Mishap::AllKilled,
-        Mishap::LeaderFrozen,
-        Mishap::SchedulerKilled,
-        Mishap::LeaderCutOff,
-        Mishap::LeaderHalfCutOff,
-        Mishap::PairParted,
+impl Fault {
+    const ALL: [Fault; 8] = [
+        Fault::LeaderKilled,
+        Fault::StoreKilled,
+        Fault::AllKilled,
+        Fault::LeaderFrozen,
+        Fault::SchedulerKilled,
+        Fault::LeaderCutOff,
+        Fault::LeaderHalfCutOff,
+        Fault::PairParted,
     ];
 
     /// Returns the fault with this sequence number. They rotate, so that a short run has them all.
-    fn after(number: usize) -> Mishap {
+    fn after(number: usize) -> Fault {
         match number % 12 {
-            1 => Mishap::LeaderCutOff,
-            2 | 10 => Mishap::LeaderFrozen,
-            3 => Mishap::AllKilled,
-            4 => Mishap::LeaderHalfCutOff,
-            5 => Mishap::SchedulerKilled,
-            6 => Mishap::PairParted,
-            7 => Mishap::StoreKilled,
-            9 => Mishap::LeaderCutOff,
-            _ => Mishap::LeaderKilled,
+            1 => Fault::LeaderCutOff,
+            2 | 10 => Fault::LeaderFrozen,
+            3 => Fault::AllKilled,
+            4 => Fault::LeaderHalfCutOff,
+            5 => Fault::SchedulerKilled,
+            6 => Fault::PairParted,
+            7 => Fault::StoreKilled,
+            9 => Fault::LeaderCutOff,
+            _ => Fault::LeaderKilled,
         }
     }
 }
 
 /// Injects a fault and ends it after a while. Returns when it began, by the load's clock.
-fn happen(cluster: &Cluster, load: &HistoryLoad, mishap: Mishap, draw: u64) -> u64 {
+fn happen(cluster: &Cluster, load: &HistoryLoad, fault: Fault, draw: u64) -> u64 {
     let stores = cluster.stores().count();
     let any = (draw >> 8) as usize % stores;
     let leader = cluster.leader();
     let while_it_lasts = Duration::from_millis(200 + (draw >> 16) % 2_500);
-    match mishap {
-        Mishap::LeaderKilled => cluster.store(leader).kill(),
-        Mishap::StoreKilled => cluster.store(any).kill(),
-        Mishap::AllKilled => cluster.stores().for_each(Instance::kill),
-        Mishap::LeaderFrozen => cluster.store(leader).freeze(),
-        Mishap::SchedulerKilled => cluster.scheduler(0).kill(),
-        Mishap::LeaderCutOff | Mishap::LeaderHalfCutOff | Mishap::PairParted => {
-            cut_connections(cluster, leader, mishap, draw);
+    match fault {
+        Fault::LeaderKilled => cluster.store(leader).kill(),
+        Fault::StoreKilled => cluster.store(any).kill(),
+        Fault::AllKilled => {
+            for store in cluster.stores() {
+                store.kill();
+            }
+        }
+        Fault::LeaderFrozen => cluster.store(leader).freeze(),
+        Fault::SchedulerKilled => cluster.scheduler(0).kill(),
+        Fault::LeaderCutOff | Fault::LeaderHalfCutOff | Fault::PairParted => {
+            cut_connections(cluster, leader, fault, draw);
         }
     }
     let moment = load.now();
     sleep_for(while_it_lasts);
-    if mishap == Mishap::LeaderFrozen {
+    if fault == Fault::LeaderFrozen {
         cluster.store(leader).thaw();
     }
     cluster.heal_partitions();
-    cluster.stores().for_each(Instance::start);
+    for store in cluster.stores() {
+        store.start();
+    }
     cluster.scheduler(0).start();
     moment
 }
 
-/// Sets up the partition for `mishap`.
-fn cut_connections(cluster: &Cluster, leader: usize, mishap: Mishap, draw: u64) {
+/// Sets up the partition for `fault`.
+fn cut_connections(cluster: &Cluster, leader: usize, fault: Fault, draw: u64) {
     let stores = cluster.stores().count();
     let one_side = (draw >> 40).is_multiple_of(2);
     let of_pair = (leader + 1 + (draw >> 41) as usize % (stores - 1)) % stores;
     for other in (0..stores).filter(|other| *other != leader) {
-        let (out, back) = match mishap {
-            Mishap::PairParted => (other == of_pair, other == of_pair),
-            Mishap::LeaderHalfCutOff => (one_side, !one_side),
+        let (out, back) = match fault {
+            Fault::PairParted => (other == of_pair, other == of_pair),
+            Fault::LeaderHalfCutOff => (one_side, !one_side),
             _ => (true, true),
         };
         if out {
@@ -119,36 +125,36 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
     let load = HistoryLoad::start(cluster.address(), CLIENTS, seed);
     let watch = Stopwatch::start();
     let mut draw = seed;
-    let mut happened: Vec<(Mishap, u64)> = Vec::new();
+    let mut happened: Vec<(Fault, u64)> = Vec::new();
     while watch.elapsed() < Duration::from_secs(seconds) {
         draw = splitmix64(draw);
-        let mishap = Mishap::after(happened.len());
-        let moment = happen(&cluster, &load, mishap, draw);
-        happened.push((mishap, moment));
+        let fault = Fault::after(happened.len());
+        let moment = happen(&cluster, &load, fault, draw);
+        happened.push((fault, moment));
         let before = load.acknowledged();
-        until("clients get on after a mishap", || {
+        until("clients make progress after a fault", || {
             (load.acknowledged() > before + 50).then_some(())
         });
         cluster.assert_alive();
         sleep_for_async(Duration::from_millis((draw >> 32) % 2_000)).await;
     }
     let report = load.finish(cluster.address());
-    println!("chaos: the mirror of the bank was right through {}", bank.stop().await);
+    println!("chaos: the mirror of the bank stayed correct through {}", bank.stop().await);
     cluster.wait_until_replicated(3);
     cluster.stop();
     let mut pauses: Vec<Duration> = happened
         .iter()
-        .filter(|(mishap, _)| *mishap == Mishap::LeaderKilled)
+        .filter(|(fault, _)| *fault == Fault::LeaderKilled)
         .filter_map(|(_, moment)| report.recovery_time_after(*moment))
         .collect();
     pauses.sort();
     let checked = report.checked;
-    for mishap in Mishap::ALL {
-        let count = happened.iter().filter(|(other, _)| *other == mishap).count();
-        println!("chaos: {mishap:?}: {count} times");
+    for fault in Fault::ALL {
+        let count = happened.iter().filter(|(other, _)| *other == fault).count();
+        println!("chaos: {fault:?}: {count} times");
     }
     println!(
-        "chaos: {} operations acknowledged, {} unknown, {} refused, on {} keys: every history has an order",
+        "chaos: {} operations acknowledged, {} unknown, {} refused, on {} keys: every history is linearizable",
         checked.done, checked.unknown, checked.refused, checked.keys
     );
     if let Some(longest) = pauses.last() {
@@ -174,7 +180,7 @@ fn a_leader_that_is_cut_off_is_succeeded() {
     let ledger = Ledger::default();
     ledger.write(cluster.address(), 0..20, 100);
     let former = cluster.leader();
-    cut_connections(&cluster, former, Mishap::LeaderCutOff, 0);
+    cut_connections(&cluster, former, Fault::LeaderCutOff, 0);
     until("another store leads", || (cluster.leader() != former).then_some(()));
     ledger.write(cluster.address(), 10..30, 100);
     ledger.assert_no_lost_writes(cluster.address());

@@ -15,7 +15,7 @@
 //! | the scheduler's data is lost | a new one recovers from the stores |
 //! | the leader of three schedulers is killed; hands over | timestamps after 1 s in the median, 2 s at most; 50 ms |
 //! | one of three nodes is killed, frozen, cut off or wiped | nothing is lost, and nothing is done by hand |
-//! | the cause of each alert; half an hour of peace | Prometheus raises that alert; none |
+//! | the cause of each alert; 30 minutes without faults | Prometheus raises that alert; none |
 //! | the Helm chart is installed, scaled and upgraded | no failed write, and never two pods down |
 //! | a cluster that was set up by the production page loses a node | an alert fires; its backup can be restored |
 //! | a cluster under JuiceFS is killed, and its standby promoted | `fsck` is clean; at most 10 s of writes are lost |

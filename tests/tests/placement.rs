@@ -156,7 +156,7 @@ fn tell(sentence: &str) {
 /// Waits until no replica is left on `dead`, and returns how long that took.
 fn until_healed(cluster: &Cluster, dead: u64) -> Duration {
     let watch = Stopwatch::start();
-    until_within(MOVE_TIMEOUT, "every region has its replicas on stores that live", || {
+    until_within(MOVE_TIMEOUT, "every region has its replicas on live stores", || {
         let placement = next_look(cluster);
         let is_gone = !placement.replica_counts().contains_key(&dead);
         (is_gone && placement.is_fully_replicated(REPLICAS)).then_some(())
@@ -170,7 +170,9 @@ fn replicas_by_itself(cluster: &Cluster, number: usize) -> BTreeSet<(u64, u64)> 
     assert_eq!(status, 200, "{body}");
     let status: Value = serde_json::from_str(&body).expect("JSON");
     let regions = status["regions"].as_array().into_iter().flatten();
-    regions.filter_map(|it| Some((it["id"].as_u64()?, it["peer"].as_u64()?))).collect()
+    regions
+        .filter_map(|replica| Some((replica["id"].as_u64()?, replica["peer"].as_u64()?)))
+        .collect()
 }
 
 /// Waits until a store has no replica but those that the scheduler knows of.
@@ -179,14 +181,17 @@ fn until_cleaned(cluster: &Cluster, number: usize) {
         let own = replicas_by_itself(cluster, number);
         let placement = next_look(cluster);
         let known = |(region, peer): &(u64, u64)| {
-            placement.regions.iter().any(|it| it.id == *region && it.peers.contains_key(peer))
+            placement
+                .regions
+                .iter()
+                .any(|current| current.id == *region && current.peers.contains_key(peer))
         };
         own.iter().all(known).then_some(())
     });
 }
 
 #[test]
-fn replicas_of_a_dead_store_are_made_anew() {
+fn replicas_of_a_dead_store_are_replaced() {
     let size = Size::wanted();
     let cluster = spread_cluster(size, size.regions);
     let writers = steady_writers(&cluster).start();
@@ -197,7 +202,7 @@ fn replicas_of_a_dead_store_are_made_anew() {
     cluster.store(victim).kill();
     let healed = until_healed(&cluster, id);
     tell(&format!(
-        "killed a store with {held} of {} regions: all have three replicas on stores that live after {healed:?} \
+        "killed a store with {held} of {} regions: all have three replicas on live stores after {healed:?} \
          (a store counts as down after {} ms)",
         size.regions, size.down_ms
     ));
@@ -213,7 +218,7 @@ fn replicas_of_a_dead_store_are_made_anew() {
     until("it is up", || (state_of(&cluster, id) == "Up").then_some(()));
     until_cleaned(&cluster, victim);
     tell(&format!(
-        "the killed store came back and had nothing left over after {:?}",
+        "the killed store came back and had no stale replicas after {:?}",
         stale.elapsed()
     ));
     assert_eq!(cluster.try_store_id(victim), Some(id), "it is the same store");
@@ -224,7 +229,7 @@ fn replicas_of_a_dead_store_are_made_anew() {
     cluster.store(victim).wipe();
     until_healed(&cluster, id);
     cluster.store(victim).start();
-    tell(&format!("with an empty disk it joined anew {:?} after it was killed", wiped.elapsed()));
+    tell(&format!("with an empty disk it rejoined {:?} after it was killed", wiped.elapsed()));
     let new = cluster.store_id(victim);
     assert_ne!(new, id, "a store without its disk is another store");
     assert_eq!(state_of(&cluster, id), "Tombstone");
@@ -298,7 +303,7 @@ fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
     let watch = Stopwatch::start();
     let written = writers.acknowledged();
     ctl(scheduler, "scheduler pause all 0").assert_success();
-    until_within(MOVE_TIMEOUT, "stores are even within a tenth", || {
+    until_within(MOVE_TIMEOUT, "stores are balanced within 10 %", || {
         let (most, fewest) = next_look(&cluster).max_and_min_replicas(&stores);
         ((most - fewest) * 10 <= (most + fewest) / 2).then_some(())
     });
@@ -307,7 +312,7 @@ fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
     let settled = until_quiet(&cluster, |placement| placement.is_fully_replicated(REPLICAS));
     let moves = (settled.conf_changes() - before.conf_changes()) / CHANGES_PER_MOVE;
     tell(&format!(
-        "{} regions of {} KiB on three stores, a fourth empty: even within a tenth after {even_after:?}, {moves} moves \
+        "{} regions of {} KiB on three stores, a fourth empty: balanced within 10 % after {even_after:?}, {moves} moves \
          (the fewest possible: {least}); held at the end: {:?}",
         before.regions.len(),
         size.region_bytes >> 10,

@@ -34,7 +34,7 @@ const SHUFFLES_DEAD: u64 = 2;
 
 /// Counts of injected faults.
 #[derive(Default)]
-struct Mishaps {
+struct FaultCounts {
     leaders_moved: u64,
     stores_killed: u64,
 }
@@ -63,7 +63,7 @@ async fn shuffle(cluster: &Cluster, draw: u64) -> Option<()> {
 }
 
 /// Injects faults for a while.
-async fn storm(cluster: &Cluster, time: Duration, draw: &mut u64, mishaps: &mut Mishaps) {
+async fn storm(cluster: &Cluster, time: Duration, draw: &mut u64, faults: &mut FaultCounts) {
     let watch = Stopwatch::start();
     let mut moves = 0;
     let mut dead = None;
@@ -71,11 +71,11 @@ async fn storm(cluster: &Cluster, time: Duration, draw: &mut u64, mishaps: &mut 
         *draw = splitmix64(*draw);
         sleep_for_async(SHUFFLE).await;
         moves += 1;
-        mishaps.leaders_moved += u64::from(shuffle(cluster, *draw).await.is_some());
+        faults.leaders_moved += u64::from(shuffle(cluster, *draw).await.is_some());
         if moves % SHUFFLES_A_KILL == 0 {
             let victim = (*draw >> 40) as usize % cluster.stores().count();
             cluster.store(victim).kill();
-            mishaps.stores_killed += 1;
+            faults.stores_killed += 1;
             dead = Some((victim, moves));
         }
         if let Some((victim, since)) = dead
@@ -113,8 +113,8 @@ async fn clients_find_what_they_may_rely_on_in_a_storm() {
         let cluster = Cluster::builder().separate_processes(1, 3).config(CONFIGURATION).start();
         let scheduler = cluster.address();
         let scenarios = scenarios::Scenarios::begin(scheduler).await;
-        let mut mishaps = Mishaps::default();
-        storm(&cluster, Duration::from_secs(seconds), &mut draw, &mut mishaps).await;
+        let mut faults = FaultCounts::default();
+        storm(&cluster, Duration::from_secs(seconds), &mut draw, &mut faults).await;
         scenarios.get_on().await;
         let told = scenarios.end().await;
         let regions = count(scheduler);
@@ -122,9 +122,9 @@ async fn clients_find_what_they_may_rely_on_in_a_storm() {
         cluster.stop();
         println!(
             "soak: round {round}: {} leaders moved, {} stores killed, {regions} regions; {told}",
-            mishaps.leaders_moved, mishaps.stores_killed
+            faults.leaders_moved, faults.stores_killed
         );
         assert!(regions > 10, "the regions were not cut");
-        assert!(mishaps.leaders_moved > 0 && mishaps.stores_killed > 0, "there was no storm");
+        assert!(faults.leaders_moved > 0 && faults.stores_killed > 0, "there was no storm");
     }
 }

@@ -1,5 +1,5 @@
-//! The dashboard and the alerts under a real Prometheus: each alert fires when its cause is brought about, and none in
-//! peace. At full size the rules wait as long as they do in production.
+//! Tests the dashboard and the alerts with a real Prometheus. Each alert fires when its cause is injected, and none
+//! fires without faults. At full size, the rules wait as long as they do in production.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -78,7 +78,7 @@ fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
     let writes = writers.finish();
     let took = peace.elapsed();
     println!(
-        "drill: {writes} writes in {took:.0?} of peace: no alert fired, {pending} were pending"
+        "drill: {writes} writes in {took:.0?} without faults: no alert fired, {pending} were pending"
     );
     playground.stop().assert_success();
 }
@@ -106,16 +106,20 @@ fn disks_that_are_slow_or_hang_raise_their_alerts() {
     };
     let Some(prometheus) = watch(&[cluster.address()], 3) else { return };
     let writers = start_writers(cluster.address());
-    let all_take =
-        |time| (0..3).for_each(|number| cluster.store(number).slow_disk().set_sync_delay(time));
+    let set_sync_delays = |time| {
+        for number in 0..3 {
+            cluster.store(number).slow_disk().set_sync_delay(time);
+        }
+    };
     prometheus.assert_fires_after("SkerryDiskHangs", || cluster.store(0).slow_disk().hang_syncs());
-    all_take(Duration::ZERO);
+    set_sync_delays(Duration::ZERO);
     prometheus.wait_until_inactive("SkerryDiskHangs");
     prometheus.assert_fires_after("SkerryDiskSlow", || {
         cluster.store(0).slow_disk().set_sync_delay(Duration::from_millis(300))
     });
-    prometheus.assert_fires_after("SkerryRequestsSlow", || all_take(Duration::from_millis(1_200)));
-    all_take(Duration::ZERO);
+    prometheus
+        .assert_fires_after("SkerryRequestsSlow", || set_sync_delays(Duration::from_millis(1_200)));
+    set_sync_delays(Duration::ZERO);
     writers.finish();
     cluster.stop();
 }
@@ -193,7 +197,7 @@ fn a_log_and_a_standby_that_fall_behind_raise_their_alert() {
     let ground = TestEnv::new();
     let start = |name| ground.playground().flag("--data-dir", ground.path(name)).start();
     let clusters = ["source", "standby"].map(start);
-    let [from, to] = clusters.each_ref().map(|it| it.addresses().scheduler);
+    let [from, to] = clusters.each_ref().map(|cluster| cluster.addresses().scheduler);
     let (Some(source), Some(standby)) = (watch(&[from], 1), watch(&[to], 1)) else { return };
     let folder = ground.path("backups");
     let away = ground.path("away");
@@ -236,7 +240,8 @@ fn leak(address: SocketAddr, count: u64) {
 #[test]
 fn machines_that_die_one_by_one_raise_their_alerts() {
     let cluster = Cluster::builder().separate_processes(3, 3).start();
-    let Some(prometheus) = watch(&[0, 1, 2].map(|it| cluster.scheduler(it).scheduler_address()), 3)
+    let Some(prometheus) =
+        watch(&[0, 1, 2].map(|number| cluster.scheduler(number).scheduler_address()), 3)
     else {
         return;
     };

@@ -10,7 +10,8 @@ use skerry_tests::root::enter_root_namespaces;
 /// Runs a drill in namespaces of its own, so that its mounts, addresses and processes end with it.
 fn drill(name: &str, tools: &[&str]) {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let is_missing = |tool: &&&str| !std::env::split_paths(&path).any(|it| it.join(tool).exists());
+    let is_missing =
+        |tool: &&&str| !std::env::split_paths(&path).any(|directory| directory.join(tool).exists());
     if let Some(tool) = tools.iter().chain(&["python3", "ip"]).find(is_missing) {
         return report_skipped(
             name,
@@ -25,7 +26,7 @@ fn drill(name: &str, tools: &[&str]) {
         command.args(["--net", "--pid", "--mount-proc", "--kill-child"]);
         command
     };
-    if !unshare().arg("true").output().is_ok_and(|it| it.status.success()) {
+    if !unshare().arg("true").output().is_ok_and(|output| output.status.success()) {
         return report_skipped(name, "this machine allows no namespaces");
     }
     let ground = TestEnv::new();

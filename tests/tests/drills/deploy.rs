@@ -1,4 +1,4 @@
-//! Types `docs/operate/deploy.md` on the machines that it names, and checks what each section promises.
+//! Runs the commands of `docs/operate/deploy.md` on the machines that it names, and checks the result of each section.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use skerry_tests::prometheus::AlertTiming;
 use skerry_tests::wait::{poll, sleep_for};
 
 /// Longer than the alerts wait in production.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Prints the store's line if it has a replica, and otherwise asks for one.
 const MOVE_TO_DB4: &str = r#"
@@ -54,7 +54,7 @@ impl Operator {
         let mut printed = String::new();
         assert!(section.starts_with(title), "{title} is not next: {section}");
         for block in section.split("```").skip(1).step_by(2) {
-            let block = block.strip_prefix("sh\n# On ").and_then(|it| it.split_once('\n'));
+            let block = block.strip_prefix("sh\n# On ").and_then(|rest| rest.split_once('\n'));
             let (hosts, lines) = block.expect("a block names its machines");
             printed.extend(hosts.split(", ").map(|host| self.machines.run(host, lines)));
         }
@@ -66,13 +66,16 @@ impl Operator {
     #[track_caller]
     fn until(&self, command: &str, words: &str) {
         let mut last = String::new();
-        let found = poll(PATIENCE, || {
+        let found = poll(TIMEOUT, || {
             sleep_for(Duration::from_millis(500));
             last = self.machines.try_run("admin", command).unwrap_or_else(|output| output);
             last.contains(words).then_some(())
         });
         assert!(found.is_some(), "{command} does not print {words:?}: {last}");
-        println!("{command}: {}", last.lines().find(|it| it.contains(words)).unwrap_or_default());
+        println!(
+            "{command}: {}",
+            last.lines().find(|line| line.contains(words)).unwrap_or_default()
+        );
     }
 
     #[track_caller]
@@ -87,7 +90,9 @@ impl Operator {
         self.follow("1. Install");
         let node = "skerry node --config /etc/skerry/skerry.toml";
         assert!(
-            self.machines.try_run("db1", node).is_err_and(|it| it.contains("is not configured"))
+            self.machines
+                .try_run("db1", node)
+                .is_err_and(|error| error.contains("is not configured"))
         );
         let traces = "find /run /etc /var/lib/skerry -name 'skerry-*' -o -name unexpected -o -path '/var/lib/skerry/*'";
         assert_eq!(self.machines.run("db1", traces), "", "something was enabled or started");
@@ -151,7 +156,9 @@ impl Operator {
     fn grows_and_shrinks(&mut self) {
         self.follow("Add a machine");
         let mistake = self.machines.try_run("db4", "skerry node --join db1,db2,db3");
-        assert!(mistake.is_err_and(|it| it.contains("To add only a store, run `skerry server`")));
+        assert!(
+            mistake.is_err_and(|error| error.contains("To add only a store, run `skerry server`"))
+        );
         self.until_found("count(up) == 7 and sum(up) == 7");
         // There is too little data for the balancer, and an empty store would be too easy to remove.
         self.until(MOVE_TO_DB4, "db4:20180");
@@ -165,12 +172,12 @@ impl Operator {
             machines.try_run("db4", &format!("(cd {certs}; {curl})")).is_ok()
         };
         let keys = ["old", "/etc/skerry/certs"];
-        assert_eq!(keys.map(|it| is_admitted(&self.machines, it)), [true; 2]);
+        assert_eq!(keys.map(|key| is_admitted(&self.machines, key)), [true; 2]);
         self.follow("Revoke a machine");
         self.until_found("count(up) == 6 and sum(up) == 6");
         self.until("skerry ctl health && echo passed", "passed");
         skerry_tests::wait::until("both keys are refused", || {
-            keys.iter().all(|it| !is_admitted(&self.machines, it)).then_some(())
+            keys.iter().all(|key| !is_admitted(&self.machines, key)).then_some(())
         });
     }
 }

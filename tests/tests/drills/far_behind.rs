@@ -1,4 +1,4 @@
-//! A store that was away while much was written, or that never comes back.
+//! Drills in which a store is down while a lot of data is written, and returns late or never.
 
 use std::time::Duration;
 
@@ -86,7 +86,7 @@ fn a_store_that_was_away_while_much_was_written_catches_up_and_no_write_fails() 
     report_measurement("p99 of writes while a store catches up", &others.latency(0.99), &goal);
     println!("drill: the longest write meanwhile took {:.2?}", others.latency(1.0));
     let more = most.saturating_sub(memory_before);
-    println!("drill: no process took more than {} MiB more meanwhile", more >> 20);
+    println!("drill: meanwhile no process grew by more than {} MiB", more >> 20);
     assert!(more <= MORE_MEMORY, "{} MiB more", more >> 20);
     others.finish();
     cluster.stop();
@@ -109,7 +109,8 @@ fn a_store_that_never_comes_back_fills_neither_memory_nor_disk_of_the_others() {
     let total = if is_full_size() { 3 << 30 } else { 96 << 20 };
     // By then caches and write buffers are as full as they get.
     until_written(&writers, total / 3);
-    let most = |of: &dyn Fn(usize) -> u64| running.iter().map(|it| of(*it)).max().unwrap_or(0);
+    let most =
+        |of: &dyn Fn(usize) -> u64| running.iter().map(|store| of(*store)).max().unwrap_or(0);
     let memory_before = most(&|store| cluster.store(store).resident_bytes());
     until_written(&writers, total);
     let memory = most(&|store| cluster.store(store).resident_bytes());

@@ -4,7 +4,7 @@
 //! refused: the smallest disk falls behind, and the next stops them. In `make test-all` the disks have a few hundred
 //! megabytes; `DRILL_DISK_MIB=700` sets their size, `DRILL_ROUNDS=5` how often they are filled and emptied.
 //!
-//! In the other drills another program takes the space. One full disk of three must stop no client.
+//! In the other drills, another program uses up the space. One full disk out of three must not stop any client.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use skerry_proto::kvrpcpb::UnsafeDestroyRangeRequest;
 use skerry_proto::metapb::Peer;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_tests::client::{RequestError, Router};
-use skerry_tests::cluster::{Cluster, Instance};
+use skerry_tests::cluster::Cluster;
 use skerry_tests::etcd::{EtcdTestClient, block_on, next_response};
 use skerry_tests::http::HttpConnection;
 use skerry_tests::process::{TestEnv, ctl};
@@ -142,8 +142,12 @@ fn clients_fill_three_disks_and_every_store_lives_on() {
     }
 
     fill(&cluster, &ledger);
-    cluster.stores().for_each(Instance::kill);
-    cluster.stores().for_each(Instance::start);
+    for store in cluster.stores() {
+        store.kill();
+    }
+    for store in cluster.stores() {
+        store.start();
+    }
     ledger.assert_no_lost_writes(cluster.address());
     free_space(&cluster, &ledger);
 
@@ -310,7 +314,9 @@ fn a_store_and_a_scheduler_start_on_disks_without_a_free_byte() {
     let store = ground.server(address).flag("--data-dir", second.path().join("data"));
     let served = store.start();
     let reserves = [&first, &second].map(|disk| disk.path().join("data/reserve"));
-    wait::until("both keep a reserve", || reserves.iter().all(|it| it.exists()).then_some(()));
+    wait::until("both keep a reserve", || {
+        reserves.iter().all(|reserve| reserve.exists()).then_some(())
+    });
     ctl(address, "raw put apple red").assert_success();
     running.kill();
     served.kill();
@@ -326,7 +332,7 @@ fn a_store_and_a_scheduler_start_on_disks_without_a_free_byte() {
         std::fs::remove_file(other).expect("it is there");
     }
     wait::until("both keep a reserve again", || {
-        reserves.iter().all(|it| it.exists()).then_some(())
+        reserves.iter().all(|reserve| reserve.exists()).then_some(())
     });
     wait::until("there is space", || {
         ctl(address, "raw put pear green").status.success().then_some(())

@@ -25,7 +25,7 @@ const SHORT: &str =
 
 #[test]
 fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
-    let (bytes, settings, patience) = if is_full_size() {
+    let (bytes, settings, timeout) = if is_full_size() {
         (6 << 30, FULL, Duration::from_secs(1_800))
     } else {
         (40 << 20, SHORT, 3 * WAIT_TIMEOUT)
@@ -51,7 +51,7 @@ fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
     let watch = Stopwatch::start();
     let has_moved = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let goes_on = || !has_moved.load(Ordering::Relaxed) && watch.elapsed() < patience;
+        let goes_on = || !has_moved.load(Ordering::Relaxed) && watch.elapsed() < timeout;
         for (store, client) in clients.iter().enumerate() {
             scope.spawn(move || write_and_read(client, store, goes_on));
         }
@@ -99,7 +99,7 @@ fn pair(number: usize) -> PutRequest {
 fn tenant_region(cluster: &Cluster) -> Region {
     let mut regions = cluster.regions().expect("the scheduler answers").into_iter();
     regions
-        .find(|it| it.region.as_ref().and_then(TenantId::from_region).is_some())
+        .find(|route| route.region.as_ref().and_then(TenantId::from_region).is_some())
         .expect("it has one")
 }
 

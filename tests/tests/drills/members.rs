@@ -151,7 +151,7 @@ fn the_leader_hands_over_and_is_killed_while_unmodified_clients_work() {
     hand_overs.sort();
     kills.sort();
     println!(
-        "drill: {rounds} of each under {:?}; longest hand-over {:.2?}",
+        "drill: {rounds} of each under {:?}; longest leader transfer {:.2?}",
         clients.names,
         hand_overs[rounds - 1]
     );

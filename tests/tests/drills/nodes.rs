@@ -1,8 +1,9 @@
-//! Three `skerry node` lose one of them in every way. The only remedy is to start it again with the same line.
+//! One of three `skerry node` processes is killed, frozen, partitioned or wiped. Recovery must take no more than
+//! restarting it with the same command line.
 
 use std::time::Duration;
 
-use skerry_tests::cluster::{Cluster, Instance};
+use skerry_tests::cluster::Cluster;
 use skerry_tests::wait::{Stopwatch, sleep_for, until};
 use skerry_tests::workload::SchedulerLoad;
 
@@ -80,8 +81,12 @@ fn three_nodes_need_nothing_but_their_command_line() {
         });
         report("wiped and replaced", &cluster);
     }
-    cluster.stores().for_each(Instance::kill);
-    cluster.stores().for_each(Instance::spawn);
+    for store in cluster.stores() {
+        store.kill();
+    }
+    for store in cluster.stores() {
+        store.spawn();
+    }
     report("all killed", &cluster);
     for number in 0..3 {
         cluster.store(number).stop();

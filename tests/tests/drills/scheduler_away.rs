@@ -14,7 +14,7 @@ const BETWEEN_STORES: Duration = Duration::from_secs(3);
 const SILENCE: Duration = Duration::from_secs(6);
 
 #[test]
-fn stores_are_started_anew_and_connections_break_while_the_scheduler_is_dead() {
+fn stores_are_restarted_and_connections_break_while_the_scheduler_is_dead() {
     let cluster = Cluster::builder().separate_processes(1, 3).proxies().start();
     let writer = Workload::builder(cluster.address())
         .writers(1)

@@ -47,7 +47,9 @@ fn work(
     mut is_over: impl FnMut() -> bool,
 ) -> (Vec<Duration>, Child) {
     std::fs::create_dir(ground.path("files")).expect("it is new");
-    (0..FILES).for_each(|file| drop(ground.write_file(&format!("files/{file}"), &content(file))));
+    for file in 0..FILES {
+        ground.write_file(&format!("files/{file}"), &content(file));
+    }
     let copy = |batch: usize| juicefs(ground, at, &format!("sync files/ jfs://VOLUME/{batch}/"));
     let mut ended = Vec::new();
     while ended.is_empty() || !is_over() {
@@ -67,8 +69,9 @@ fn juicefs_goes_on_at_the_standby_of_a_killed_cluster() {
     let ground = TestEnv::new();
     let start = |name| ground.replicated_playground().flag("--data-dir", ground.path(name)).start();
     let [source, standby] = ["source", "standby"].map(start);
-    let [from, to] = [&source, &standby].map(|it| it.addresses().scheduler);
-    let [folder, objects] = ["backups", "objects"].map(|it| ground.path(it).display().to_string());
+    let [from, to] = [&source, &standby].map(|cluster| cluster.addresses().scheduler);
+    let [folder, objects] =
+        ["backups", "objects"].map(|name| ground.path(name).display().to_string());
     succeed(juicefs(&ground, from, &format!("format --bucket {objects} URL drill")));
     ctl(from, &format!("backup every 1m {folder} --log")).assert_success();
     until("a backup is made", || ctl(from, "backup status").stdout.contains("taken").then_some(()));

@@ -93,7 +93,7 @@ impl Deployment {
 
     /// Returns a text for each machine, separated by commas.
     pub(crate) fn list(&self, text: impl Fn(&Instance) -> String) -> String {
-        self.nodes.stores().map(text).into_iter().collect::<Vec<_>>().join(",")
+        self.nodes.stores().map(text).collect::<Vec<_>>().join(",")
     }
 
     pub(crate) fn processes(&self) -> MutexGuard<'_, BTreeMap<String, Process>> {
@@ -205,10 +205,13 @@ impl Deployment {
         let is_repaired = within(REPAIR_SECONDS, || {
             let running = self.running();
             let has_stores = |stores: Vec<Value>| {
-                let states = stores.iter().map(|it| &it["state"]).filter(|it| *it != "Tombstone");
+                let states = stores
+                    .iter()
+                    .map(|store| &store["state"])
+                    .filter(|state| *state != "Tombstone");
                 states.eq(vec!["Up"; running.len()])
             };
-            running.iter().all(|it| self.has_said(self.nodes.store(*it), "store serves") > 0)
+            running.iter().all(|node| self.has_said(self.nodes.store(*node), "store serves") > 0)
                 && self.get("/verdict")["healthy"] == true
                 && has_stores(self.ask("store list"))
                 && self.ask("scheduler members").len() == running.len()

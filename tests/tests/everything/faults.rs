@@ -1,4 +1,5 @@
-//! The faults, and what `health` must say about each. One hits one node, and the next waits for the repair.
+//! The injected faults, and what `health` must report for each. A fault affects one node, and the next fault starts
+//! only after the cluster has recovered.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -68,7 +69,9 @@ pub(crate) fn inflict_until(cluster: &'static Deployment, end: f64) {
     while now() < end {
         if due.is_empty() {
             due.extend(
-                FAULTS.iter().filter(|it| chosen.as_ref().is_none_or(|all| all.contains(it.0))),
+                FAULTS
+                    .iter()
+                    .filter(|(name, ..)| chosen.as_ref().is_none_or(|all| all.contains(*name))),
             );
             rng.shuffle(&mut due);
         }
@@ -90,7 +93,7 @@ pub(crate) fn inflict_until(cluster: &'static Deployment, end: f64) {
 fn until_served() {
     let since = now() + 1.0;
     within(PAUSE_SECONDS_MAX + 1.0, || {
-        record().loads.values().all(|load| load.done.last().is_some_and(|it| it.0 > since))
+        record().loads.values().all(|load| load.done.last().is_some_and(|&(time, _)| time > since))
     });
 }
 
@@ -99,7 +102,7 @@ impl Scene {
         let mut nodes = cluster.running();
         rng.shuffle(&mut nodes);
         let victim =
-            *nodes.iter().find(|it| !ends_process || **it != LONG_LIVED).expect("five run");
+            *nodes.iter().find(|node| !ends_process || **node != LONG_LIVED).expect("five run");
         // The leading scheduler also makes the backups. Left alone, it would end up on the node that is never killed.
         if rng.percent(35) {
             finish(
@@ -109,19 +112,22 @@ impl Scene {
         sleep(CALM_SECONDS);
         let leader = until("a scheduler leads", || {
             let url = cluster.get("/leader")["client_urls"][0].to_string();
-            cluster.nodes.stores().position(|it| url.contains(&it.scheduler_address().to_string()))
+            cluster
+                .nodes
+                .stores()
+                .position(|node| url.contains(&node.scheduler_address().to_string()))
         });
         let contact = if ends_process {
             Some(LONG_LIVED)
         } else {
-            nodes.into_iter().find(|it| *it != victim)
+            nodes.into_iter().find(|node| *node != victim)
         };
         cluster.contact.store(contact.expect("five run"), Relaxed);
         let machine = cluster.nodes.store(victim);
         let store_id = until("the store is listed", || {
             let mut stores = cluster.ask("store list").into_iter();
-            stores.find(|it| {
-                it["address"] == machine.store_address().to_string() && it["state"] == "Up"
+            stores.find(|store| {
+                store["address"] == machine.store_address().to_string() && store["state"] == "Up"
             })?["id"]
                 .as_u64()
         });
@@ -146,8 +152,8 @@ impl Scene {
     fn must_be_named(&mut self, seconds: f64, words: &[&str]) {
         let first = || {
             let record = record();
-            let fitting = record.findings.iter().filter(|it| {
-                !self.outdated.contains(it.0) && words.iter().all(|word| it.0.contains(word))
+            let fitting = record.findings.iter().filter(|(finding, _)| {
+                !self.outdated.contains(*finding) && words.iter().all(|word| finding.contains(word))
             });
             let times = fitting.filter_map(|(title, at)| {
                 Some((at.iter().find(|at| **at > self.began)? - self.began, title.clone()))
@@ -222,7 +228,7 @@ fn pause(scene: &mut Scene) {
 fn partition(scene: &mut Scene) {
     let victim = scene.victim;
     let is_mute = scene.rng.percent(50);
-    for other in (0..=NODES).filter(|it| *it != victim) {
+    for other in (0..=NODES).filter(|node| *node != victim) {
         let (from, to) = if is_mute { (victim, other) } else { (other, victim) };
         scene.cluster.nodes.block_link(from, to);
     }
@@ -275,8 +281,12 @@ fn flip_bits(scene: &mut Scene) {
     let Scene { cluster, machine, .. } = *scene;
     // The warnings of earlier corruptions stay for a day.
     let is_shown = |times: &Vec<f64>| times.last() > Some(&(scene.began - CALM_SECONDS));
-    scene.outdated =
-        record().findings.iter().filter(|it| is_shown(it.1)).map(|it| it.0.clone()).collect();
+    scene.outdated = record()
+        .findings
+        .iter()
+        .filter(|(_, seen_at)| is_shown(seen_at))
+        .map(|(finding, _)| finding.clone())
+        .collect();
     let before = cluster.has_said(machine, MET_CORRUPTION);
     let mut flipped = Vec::new();
     scrub(cluster, &[scene.victim], || {
@@ -302,7 +312,9 @@ fn flip_bits(scene: &mut Scene) {
 /// Returns the table, the place and its former byte.
 fn flip_a_bit(machine: &Instance, rng: &mut Rng) -> Option<(File, u64, u8)> {
     let mut tables = files(&machine.directory().join("store/data"));
-    tables.retain(|(path, size)| *size > 1 << 20 && path.extension().is_some_and(|it| it == "sst"));
+    tables.retain(|(path, size)| {
+        *size > 1 << 20 && path.extension().is_some_and(|extension| extension == "sst")
+    });
     let (path, size) = rng.choose(&tables)?;
     let file = File::options().read(true).write(true).open(&path).ok()?;
     let place = rng.below(size);
@@ -315,15 +327,19 @@ fn flip_a_bit(machine: &Instance, rng: &mut Rng) -> Option<(File, u64, u8)> {
 
 /// Runs the background check of these nodes, until each has ended one without a finding after `meanwhile`.
 fn scrub(cluster: &Deployment, nodes: &[usize], meanwhile: impl FnOnce()) {
-    let machines = || nodes.iter().map(|it| cluster.nodes.store(*it));
+    let machines = || nodes.iter().map(|node| cluster.nodes.store(*node));
     let configure = |machine: &Instance, words| {
         cluster.ctl(words).flag("--store", machine.store_address().to_string()).run_to_end()
     };
     let begin = |machine| configure(machine, "config set scrub-interval-seconds 2");
-    machines().for_each(|it| drop(begin(it)));
+    for machine in machines() {
+        begin(machine);
+    }
     meanwhile();
     let passes = |machine| cluster.has_said(machine, "has found no corruption");
-    for (machine, before) in machines().map(|it| (it, passes(it))).into_iter().collect::<Vec<_>>() {
+    for (machine, before) in
+        machines().map(|machine| (machine, passes(machine))).collect::<Vec<_>>()
+    {
         let mut met = 0;
         let mut began = now();
         while !within(10.0, || passes(machine) > before) {
@@ -360,7 +376,8 @@ fn wrong_clock(scene: &mut Scene) {
 /// The spare machine joins, and the victim becomes the spare.
 fn add_and_drain(scene: &mut Scene) {
     let Scene { cluster, machine, .. } = *scene;
-    let spare = (0..=NODES).find(|it| !cluster.running().contains(it)).expect("five of six run");
+    let spare =
+        (0..=NODES).find(|node| !cluster.running().contains(node)).expect("five of six run");
     cluster.nodes.store(spare).spawn();
     let joined = now();
     cluster.until_repaired();
@@ -384,11 +401,9 @@ fn replace_certificates(scene: &mut Scene) {
     cluster.cert(&format!("create --days {days}"));
     let are_in_use = within(HEALTH_TIMEOUT_SECONDS, || {
         let left = cluster.get("/verdict")["certificate_days_left"].take();
-        let renewed = left
-            .as_object()
-            .into_iter()
-            .flatten()
-            .filter(|it| it.1.as_u64().is_some_and(|it| it.abs_diff(days) <= 1));
+        let renewed = left.as_object().into_iter().flatten().filter(|(_, value)| {
+            value.as_u64().is_some_and(|days_left| days_left.abs_diff(days) <= 1)
+        });
         renewed.count() == 2 * NODES
     });
     assert!(are_in_use, "the new certificates are not in use: {}", cluster.get("/verdict"));
@@ -403,8 +418,8 @@ fn replace_certificates(scene: &mut Scene) {
 /// Begins with the victim.
 fn restart_in_turn(scene: &mut Scene) {
     let Scene { cluster, victim, .. } = *scene;
-    let others = cluster.running().into_iter().filter(|it| ![victim, LONG_LIVED].contains(it));
-    for machine in [victim].into_iter().chain(others).map(|it| cluster.nodes.store(it)) {
+    let others = cluster.running().into_iter().filter(|node| ![victim, LONG_LIVED].contains(node));
+    for machine in [victim].into_iter().chain(others).map(|node| cluster.nodes.store(node)) {
         cluster.stop(machine.name());
         machine.spawn();
         cluster.until_repaired();
@@ -414,15 +429,15 @@ fn restart_in_turn(scene: &mut Scene) {
 pub(crate) fn kill_all(cluster: &Deployment) {
     println!("{:6.0} s  all nodes are killed, and everything is read back", now());
     let machines: Vec<_> =
-        cluster.running().into_iter().map(|it| cluster.nodes.store(it)).collect();
-    for it in machines.iter() {
-        it.freeze();
+        cluster.running().into_iter().map(|node| cluster.nodes.store(node)).collect();
+    for machine in machines.iter() {
+        machine.freeze();
     }
-    for it in machines.iter() {
-        cluster.kill(it.name());
+    for machine in machines.iter() {
+        cluster.kill(machine.name());
     }
-    for it in machines.iter() {
-        it.spawn();
+    for machine in machines.iter() {
+        machine.spawn();
     }
     cluster.until_repaired();
     until_served();
@@ -438,12 +453,14 @@ pub(crate) fn split_and_merge(cluster: &Deployment, end: f64) {
     while now() < end {
         sleep(5.0);
         let Ok(regions) = block_on(scheduler.scan_regions(b"", 10_000)) else { continue };
-        let regions: Vec<_> = regions.into_iter().filter_map(|it| it.region).collect();
+        let regions: Vec<_> = regions.into_iter().filter_map(|route| route.region).collect();
         record().measure("regions", "cluster", regions.len() as f64);
-        cuts.retain(|cut| !regions.iter().any(|it| it.start_key < *cut && it.end_key > *cut));
+        cuts.retain(|cut| {
+            !regions.iter().any(|region| region.start_key < *cut && region.end_key > *cut)
+        });
         if cuts.len() < CUTS_MAX {
             let key = encode_bytes(&busy_key(&mut rng));
-            let is_new = regions.iter().all(|it| it.start_key != key);
+            let is_new = regions.iter().all(|region| region.start_key != key);
             if is_new
                 && block_on(scheduler.split_regions(vec![key.clone().into()]))
                     .is_ok_and(|done| done)
@@ -452,7 +469,10 @@ pub(crate) fn split_and_merge(cluster: &Deployment, end: f64) {
                 splits += 1;
             }
         } else if let Some(pair) = rng.choose(
-            &regions.windows(2).filter(|it| cuts.contains(&it[0].end_key[..])).collect::<Vec<_>>(),
+            &regions
+                .windows(2)
+                .filter(|pair| cuts.contains(&pair[0].end_key[..]))
+                .collect::<Vec<_>>(),
         ) {
             let source = rng.index(2);
             cluster

@@ -47,11 +47,11 @@ pub(crate) fn run(cluster: &Deployment) {
     let addresses = cluster
         .nodes
         .stores()
-        .flat_map(|it| [it.store_address().to_string(), it.scheduler_address().to_string()]);
+        .flat_map(|node| [node.store_address().to_string(), node.scheduler_address().to_string()]);
     let dial = |address: &str| {
         block_on(async { scheduler.dialer().connect_lazy(&endpoint(address).expect("an address")) })
     };
-    let channels = addresses.map(|it| (it.clone(), dial(&it))).collect();
+    let channels = addresses.map(|address| (address.clone(), dial(&address))).collect();
     let schema = Schema::read();
     let rng = Rng::for_purpose(SETTINGS.seed, "hostile");
     let mut hostile = Hostile { schema, rng, scheduler, channels, sent: 0, accepted: 0 };
@@ -60,8 +60,8 @@ pub(crate) fn run(cluster: &Deployment) {
         sleep(2.0);
     }
     let kept = [owner.get_many(&targets), owner.begin().and_then(|txn| txn.get_many(&targets))];
-    for it in kept {
-        assert_eq!(it.expect("the cluster serves"), secrets);
+    for values in kept {
+        assert_eq!(values.expect("the cluster serves"), secrets);
     }
     let Hostile { sent, accepted, .. } = hostile;
     let reason = format!(
@@ -74,7 +74,7 @@ impl Hostile {
     async fn send_wave(&mut self, cluster: &Deployment) -> Option<()> {
         let stores = self.scheduler.stores().await.ok()?.into_iter();
         let stores: BTreeMap<_, _> =
-            stores.map(|it| (it.id, self.channels[&it.address].clone())).into_iter().collect();
+            stores.map(|store| (store.id, self.channels[&store.address].clone())).collect();
         let foreign_ts = self.scheduler.timestamp().await.ok()?.get() - 1;
         let ids = stores.keys().copied().collect();
         let number = self.rng.below(WAVES);
@@ -98,7 +98,8 @@ impl Hostile {
                 let responses = wire::send(channel.clone(), call.path.clone(), request).await;
                 let all = responses.concat().escape_ascii().to_string();
                 assert!(!all.contains(SECRET), "{} has returned {all}", call.path);
-                let is_accepted = responses.first().is_some_and(|it| call.is_success(it));
+                let is_accepted =
+                    responses.first().is_some_and(|response| call.is_success(response));
                 record().count("hostile", is_accepted, now() - began);
                 u64::from(is_accepted)
             });

@@ -42,7 +42,7 @@ pub(crate) fn juicefs(cluster: &Deployment, schedulers: &str, words: &str) -> La
 
 fn mount_juicefs(cluster: &Deployment) {
     let juicefs = |words: String| juicefs(cluster, &cluster.nodes.endpoints(), &words);
-    let [objects, mount] = ["objects", "mount"].map(|it| cluster.path(it));
+    let [objects, mount] = ["objects", "mount"].map(|name| cluster.path(name));
     finish(&juicefs(format!("format --trash-days 0 --bucket {objects} URL files")));
     std::fs::create_dir(&mount).expect("it is new");
     // Without caches, each read asks the cluster. Without its own supervisor, a crash of JuiceFS shows.
@@ -55,9 +55,9 @@ fn mount_juicefs(cluster: &Deployment) {
 
 fn start_apiserver(cluster: &Deployment) {
     finish(&cluster.ctl("etcd create kubernetes"));
-    let [certs, key, own] = ["certs", "accounts.key", "apiserver"].map(|it| cluster.path(it));
+    let [certs, key, own] = ["certs", "accounts.key", "apiserver"].map(|name| cluster.path(name));
     finish(&tool("openssl", &format!("genrsa -out {key} 2048")));
-    let servers = cluster.list(|it| format!("https://{}:20200", it.host()));
+    let servers = cluster.list(|node| format!("https://{}:20200", node.host()));
     let flags = format!(
         "--etcd-servers={servers} --etcd-cafile={certs}/ca.crt --etcd-certfile={certs}/{TENANT}.crt \
          --etcd-keyfile={certs}/{TENANT}.key --etcd-compaction-interval=1m --cert-dir={own} \
@@ -73,7 +73,7 @@ fn start_apiserver(cluster: &Deployment) {
 
 /// Records a line of the program in Go.
 pub(crate) fn note(line: &str) {
-    match line.splitn(3, ' ').into_iter().collect::<Vec<_>>()[..] {
+    match line.splitn(3, ' ').collect::<Vec<_>>()[..] {
         [word @ ("done" | "failed"), load, time] => {
             record().count(load, word == "done", time.parse::<f64>().expect("microseconds") / 1e6)
         }
@@ -83,7 +83,7 @@ pub(crate) fn note(line: &str) {
 }
 
 fn start_go(cluster: &Deployment) -> JoinHandle<Option<()>> {
-    let [certs, mount] = ["certs", "mount"].map(|it| cluster.path(it));
+    let [certs, mount] = ["certs", "mount"].map(|name| cluster.path(name));
     let schedulers = cluster.nodes.endpoints();
     let seed = SETTINGS.seed;
     let mib = SETTINGS.data_mib;
@@ -93,7 +93,7 @@ fn start_go(cluster: &Deployment) -> JoinHandle<Option<()>> {
     )
     .spawn();
     let mut progressed = now();
-    while let Some(line) = Some(go.next_line()).filter(|it| !it.starts_with("ready")) {
+    while let Some(line) = Some(go.next_line()).filter(|line| !line.starts_with("ready")) {
         progressed = if line.starts_with("done") { now() } else { progressed };
         assert!(now() - progressed < REPAIR_SECONDS, "the loads cannot write their data");
     }

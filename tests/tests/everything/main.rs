@@ -7,7 +7,7 @@
 //! 4. All nodes are killed at once. The loads read everything back, and replicas and the standby are compared.
 //! 5. The `verdicts` and the `report` are made from the record, also if a step has failed.
 //!
-//! What it does not do: a seed repeats the choices, but not their timing. So a finding needs a test of its own.
+//! A seed reproduces the random choices but not their timing, so each bug found here needs its own regression test.
 #![cfg(target_os = "linux")]
 
 mod deployment;
@@ -114,12 +114,13 @@ fn renew(folder: &Path) {
 
 fn run_in_namespaces() {
     if let Some(device) =
-        ["/dev/fuse", "/dev/loop-control"].iter().find(|it| fs::File::open(it).is_err())
+        ["/dev/fuse", "/dev/loop-control"].iter().find(|device| fs::File::open(device).is_err())
     {
         return report_skipped("everything at once", &format!("it needs root, and {device}"));
     }
     let tools = ["juicefs", "kube-apiserver", "mkfs.ext4", "openssl", "ip"];
-    if let Some(tool) = tools.iter().find(|it| Command::new(it).arg("--version").output().is_err())
+    if let Some(tool) =
+        tools.iter().find(|tool| Command::new(tool).arg("--version").output().is_err())
     {
         return report_skipped("everything at once", &format!("{tool} is not installed"));
     }

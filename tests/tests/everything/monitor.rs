@@ -1,4 +1,4 @@
-//! Measures the processes and their disks, and follows what `health` says.
+//! Measures the processes and their disks, and records the findings of `health`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ pub(crate) fn files(directory: &Path) -> Vec<(PathBuf, u64)> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries
         .flat_map(|entry| match entry.metadata() {
-            Ok(it) if it.is_file() => vec![(entry.path(), it.len())],
+            Ok(metadata) if metadata.is_file() => vec![(entry.path(), metadata.len())],
             _ => files(&entry.path()),
         })
         .collect::<Vec<_>>()
@@ -39,15 +39,16 @@ pub(crate) fn age_seconds(ts: u64) -> f64 {
 fn numbers(path: impl AsRef<Path>, mark: &str) -> Vec<f64> {
     let text = fs::read_to_string(path).unwrap_or_default();
     let rest = text.rsplit_once(mark).unwrap_or_default().1;
-    rest.split_whitespace().filter_map(|it| it.parse().ok()).collect()
+    rest.split_whitespace().filter_map(|word| word.parse().ok()).collect()
 }
 
 /// Returns the processor seconds of the drill's processes, also the ended ones, and the idle ones of the machine.
 fn core_seconds() -> [f64; 2] {
     let entries = fs::read_dir("/proc").expect("it is mounted").flatten();
-    let processes = entries.filter(|it| it.file_name().to_string_lossy().parse::<u32>().is_ok());
-    let own =
-        processes.flat_map(|it| numbers(it.path().join("stat"), ")").into_iter().skip(10).take(4));
+    let processes =
+        entries.filter(|entry| entry.file_name().to_string_lossy().parse::<u32>().is_ok());
+    let own = processes
+        .flat_map(|entry| numbers(entry.path().join("stat"), ")").into_iter().skip(10).take(4));
     let machine = numbers("/proc/stat", "cpu ");
     [own.sum(), machine[3] + machine[4]].map(|ticks| ticks / 100.0)
 }
@@ -59,7 +60,7 @@ pub(crate) fn measure(cluster: &Deployment) {
         sleep(INTERVAL_SECONDS);
         notice_exits(cluster);
         measure_nodes(cluster);
-        if let Some(ts) = cluster.get("/gc/status")["gc_safe_point"].as_u64().filter(|it| *it > 0) {
+        if let Some(ts) = cluster.get("/gc/status")["gc_safe_point"].as_u64().filter(|ts| *ts > 0) {
             record().measure("lag, s", "GC safe point", age_seconds(ts));
         }
         for ((of, before), after) in
@@ -73,8 +74,9 @@ pub(crate) fn measure(cluster: &Deployment) {
 fn notice_exits(cluster: &Deployment) {
     let exited = || {
         let mut all = cluster.processes();
-        let name =
-            all.iter_mut().find_map(|(name, it)| (!it.is_running()).then(|| name.clone()))?;
+        let name = all
+            .iter_mut()
+            .find_map(|(name, process)| (!process.is_running()).then(|| name.clone()))?;
         all.remove_entry(&name)
     };
     while let Some((name, process)) = exited() {
@@ -103,14 +105,17 @@ fn measure_nodes(cluster: &Deployment) {
         let mut files = files(&machine.directory());
         files.retain(|(path, _)| !path.ends_with("reserve"));
         // The page cache of this machine would hold all data, which that of a small one cannot.
-        let tables = files.iter().filter(|it| it.0.extension().is_some_and(|it| it == "sst"));
-        for table in tables.flat_map(|it| File::open(&it.0)) {
+        let tables = files
+            .iter()
+            .filter(|(path, _)| path.extension().is_some_and(|extension| extension == "sst"));
+        for table in tables.flat_map(|(path, _)| File::open(path)) {
             fadvise(table, 0, None, Advice::DontNeed).expect("it is a file");
         }
-        let disk_mib = (files.iter().map(|it| it.1).sum::<u64>() >> 20) as f64;
+        let disk_mib = (files.iter().map(|(_, size)| size).sum::<u64>() >> 20) as f64;
         total_mib += disk_mib;
-        let snapshots = files.iter().filter(|it| it.0.iter().any(|it| it == "snapshots"));
-        snapshots_mib += (snapshots.map(|it| it.1).sum::<u64>() >> 20) as f64;
+        let snapshots =
+            files.iter().filter(|(path, _)| path.iter().any(|component| component == "snapshots"));
+        snapshots_mib += (snapshots.map(|(_, size)| size).sum::<u64>() >> 20) as f64;
         let Some(id) = machine.pid() else { continue };
         let Some(&kib) = numbers(format!("/proc/{id}/status"), "VmRSS:").first() else { continue };
         let open = fs::read_dir(format!("/proc/{id}/fd")).into_iter().flatten().count();
@@ -147,7 +152,7 @@ pub(crate) fn follow_health(cluster: &Deployment) {
             // A log that lags without an error shows only that the machine is slow.
             let is_lag = title.ends_with("is behind")
                 && !finding["advice"].to_string().contains("The error");
-            match ["check", "level"].map(|it| finding[it].as_str().expect("text")) {
+            match ["check", "level"].map(|field| finding[field].as_str().expect("text")) {
                 ["alarms" | "corruption", "fault"] => record.judge("replicas", false, &*title),
                 ["backups", _] if !is_lag && !last.contains(title) => {
                     record.judge("backups", false, format!("{title}. {}", finding["advice"]))

@@ -1,4 +1,4 @@
-//! All that the threads of the drill observe. Times are seconds since its start.
+//! The observations of all threads of the drill. Times are in seconds since the drill started.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -65,7 +65,7 @@ impl Verdict {
 impl Operations {
     /// Returns the longest time in `span` without a success.
     pub(crate) fn pause(&self, span: &Range<f64>) -> f64 {
-        let ends = self.done.iter().map(|it| it.0).filter(|at| span.contains(at));
+        let ends = self.done.iter().map(|&(time, _)| time).filter(|at| span.contains(at));
         let ends = ends.chain([span.end]);
         ends.fold((span.start, 0.0), |(last, most), at| (at, f64::max(most, at - last))).1
     }
@@ -89,7 +89,7 @@ impl Record {
     }
 
     pub(crate) fn is_good(&self) -> bool {
-        self.verdicts.values().all(|it| it.holds != Some(false))
+        self.verdicts.values().all(|verdict| verdict.holds != Some(false))
     }
 
     pub(crate) fn count(&mut self, load: &str, is_done: bool, seconds: f64) {
@@ -152,12 +152,12 @@ pub(crate) fn background(
 
 /// Returns a quantile of the values in `span`, if there are any.
 pub(crate) fn quantile(curve: &Curve, span: &Range<f64>, part: f64) -> Option<f64> {
-    let mut values: Vec<_> = during(curve, span).iter().map(|it| it.1).collect();
+    let mut values: Vec<_> = during(curve, span).iter().map(|&(_, value)| value).collect();
     values.sort_by(f64::total_cmp);
     Some(values[(values.len().checked_sub(1)? as f64 * part).round() as usize])
 }
 
 pub(crate) fn during<'a>(curve: &'a Curve, span: &Range<f64>) -> &'a [(f64, f64)] {
-    let place = |time| curve.partition_point(|it| it.0 < time);
+    let place = |time| curve.partition_point(|&(point_time, _)| point_time < time);
     &curve[place(span.start)..place(span.end)]
 }

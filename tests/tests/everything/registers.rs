@@ -1,4 +1,4 @@
-//! Gets, puts and swaps of a few raw keys, whose history Porcupine judges.
+//! Gets, puts and compare-and-swaps on a few raw keys. Porcupine checks that their history is linearizable.
 //!
 //! They use the Rust client: the Go client repeats a write whose response was lost, which may then take effect twice.
 
@@ -37,7 +37,9 @@ pub(crate) fn run(cluster: &Deployment) {
     let history = block_on(join_all(clients)).concat();
     std::fs::write(&file, format!("[{}]", history.join(",\n"))).expect("the folder is ours");
     let judge = loads::tool(loads::program(), &format!("registers {}", file.display()));
-    finish(&judge).stdout.lines().for_each(loads::note);
+    for line in finish(&judge).stdout.lines() {
+        loads::note(line);
+    }
 }
 
 async fn work(client: Client, number: usize) -> Vec<String> {
@@ -57,9 +59,9 @@ async fn work(client: Client, number: usize) -> Vec<String> {
             "get" => client.get(&key).await,
             "put" => client.put(&key, new.clone()).await.map(|()| None),
             _ => {
-                let expected = Some(old.as_bytes()).filter(|it| !it.is_empty());
+                let expected = Some(old.as_bytes()).filter(|value| !value.is_empty());
                 let swap = client.compare_and_swap(&key, expected, Some(new.as_bytes()), 0).await;
-                swap.map(|it| match it {
+                swap.map(|outcome| match outcome {
                     Swapped::Yes => expected.map(Vec::from),
                     Swapped::No(found) => found,
                 })

@@ -1,4 +1,4 @@
-//! The report: one page of HTML that needs no other file. All charts share their time, with the faults behind them.
+//! Renders the report as a self-contained HTML page. All charts share one time axis, and show faults as shaded bands.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,7 +14,7 @@ const STYLE: &str = "body { font: 15px/1.4 system-ui; max-width: 1060px; margin:
     text { font-size: 11px; fill: #555 } rect { fill: #0000000e } path { fill: none; stroke-width: 1.3 }";
 const COLOURS: [&str; 9] =
     ["#0072b2", "#d55e00", "#009e73", "#cc79a7", "#b8860b", "#56b4e9", "#7b3294", "#222", "#888"];
-/// Of a chart's area, in pixels.
+/// The size of a chart's area, in pixels.
 const WIDTH: f64 = 1_000.0;
 const HEIGHT: f64 = 140.0;
 /// The points of a load's curve.
@@ -24,32 +24,32 @@ pub(crate) fn page(record: &Record) -> String {
     let Settings { seed, data_mib, .. } = &*SETTINGS;
     let span = &record.span;
     let word = if record.is_good() { "good" } else { "BAD" };
-    let verdicts = record.verdicts.iter().map(|(name, it)| {
-        [name.clone(), format!("<b class={0}>{0}</b>", it.word()), lines(&it.reasons)]
+    let verdicts = record.verdicts.iter().map(|(name, verdict)| {
+        [name.clone(), format!("<b class={0}>{0}</b>", verdict.word()), lines(&verdict.reasons)]
     });
-    let faults = record.episodes.iter().zip(1..).map(|(it, number)| {
-        let (load, pause) = longest_pause(record, &it.span);
-        let times = format!("{}–{}", clock(it.span.start), clock(it.span.end));
+    let faults = record.episodes.iter().zip(1..).map(|(episode, number)| {
+        let (load, pause) = longest_pause(record, &episode.span);
+        let times = format!("{}–{}", clock(episode.span.start), clock(episode.span.end));
         [
             number.to_string(),
             times,
-            it.title.clone(),
-            lines(&it.named),
+            episode.title.clone(),
+            lines(&episode.named),
             format!("{pause:.1} s, {load}"),
         ]
     });
-    let loads = record.loads.iter().map(|(name, it)| {
+    let loads = record.loads.iter().map(|(name, load)| {
         let [p50, p99, most] = [0.5, 0.99, 1.0]
-            .map(|part| format!("{:.1}", quantile(&it.done, span, part).unwrap_or(f64::NAN)));
-        let failed = it.failed.iter().filter(|at| span.contains(at)).count();
+            .map(|part| format!("{:.1}", quantile(&load.done, span, part).unwrap_or(f64::NAN)));
+        let failed = load.failed.iter().filter(|at| span.contains(at)).count();
         [
             name.clone(),
-            during(&it.done, span).len().to_string(),
+            during(&load.done, span).len().to_string(),
             failed.to_string(),
             p50,
             p99,
             most,
-            format!("{:.1}", it.pause(span)),
+            format!("{:.1}", load.pause(span)),
         ]
     });
     let rates = of_loads(record, |done, step| {
@@ -60,13 +60,13 @@ pub(crate) fn page(record: &Record) -> String {
         format!("<!doctype html><html lang=en><meta charset=utf-8><title>Everything at once</title><style>{STYLE}</style>"),
         format!("<h1>Everything at once: <span class={word}>{word}</span></h1>"),
         format!("<p>Seed {seed}, {data_mib} MiB of live data, {} faults in {} minutes.", record.episodes.len(), clock(span.end - span.start)),
-        table("Verdicts", ["about", "verdict", "why"], verdicts),
+        table("Verdicts", ["check", "verdict", "reason"], verdicts),
         "<h2>Over time</h2><p>A grey band is a fault up to its repair, with its number in the table below.".into(),
         chart(record, "operations a second", &rates, false),
         chart(record, "median latency, ms", &latencies(0.5), true),
         chart(record, "p99 latency, ms", &latencies(0.99), true),
         record.figures.iter().map(|(figure, curves)| chart(record, figure, curves, false)).collect(),
-        table("Faults", ["", "time", "fault", "health said", "longest pause"], faults),
+        table("Faults", ["", "time", "fault", "health findings", "longest pause"], faults),
         table("Loads", ["load", "done", "failed or refused", "p50, ms", "p99, ms", "slowest, ms", "longest pause, s"], loads),
         "<p>Conflicts count as refused. The latency of the mirror is the age of its events.".into(),
     ].join("\n")
@@ -85,8 +85,7 @@ fn table<const N: usize>(
     head: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
 ) -> String {
-    let rows: Vec<_> =
-        rows.map(|cells| format!("<tr><td>{}\n", cells.join("<td>"))).into_iter().collect();
+    let rows: Vec<_> = rows.map(|cells| format!("<tr><td>{}\n", cells.join("<td>"))).collect();
     format!("<h2>{title}</h2><table><tr><th>{}\n{}</table>", head.join("<th>"), rows.concat())
 }
 
@@ -96,14 +95,14 @@ fn of_loads(
 ) -> BTreeMap<String, Curve> {
     let Range { start, end } = record.span;
     let step = f64::max((end - start) / f64::from(POINTS), 3.0);
-    let starts = (0..POINTS).map(|it| start + f64::from(it) * step);
+    let starts = (0..POINTS).map(|index| start + f64::from(index) * step);
     let curve = |done| {
         starts
             .clone()
             .filter_map(|at| Some((at + step / 2.0, figure(done, &(at..at + step))?)))
             .collect()
     };
-    record.loads.iter().map(|(name, it)| (name.clone(), curve(&it.done))).collect()
+    record.loads.iter().map(|(name, load)| (name.clone(), curve(&load.done))).collect()
 }
 
 fn chart(
@@ -114,26 +113,30 @@ fn chart(
 ) -> String {
     let span = &record.span;
     let scaled = |value: f64| if is_logarithmic { value.max(1.0).log10() } else { value };
-    let most =
-        curves.values().flat_map(|it| during(it, span)).map(|it| scaled(it.1)).fold(1.0, f64::max);
+    let most = curves
+        .values()
+        .flat_map(|curve| during(curve, span))
+        .map(|&(_, value)| scaled(value))
+        .fold(1.0, f64::max);
     let mut round_steps =
-        (0..9).flat_map(|power| [0.5, 1.0, 2.0].map(|it| it * 10_f64.powi(power)));
-    let step = round_steps.find(|it| it * 5.0 >= most).filter(|_| !is_logarithmic).unwrap_or(1.0);
+        (0..9).flat_map(|power| [0.5, 1.0, 2.0].map(|factor| factor * 10_f64.powi(power)));
+    let step =
+        round_steps.find(|step| step * 5.0 >= most).filter(|_| !is_logarithmic).unwrap_or(1.0);
     let steps = (most / step).ceil();
     let x = |time: f64| (WIDTH * (time - span.start) / (span.end - span.start)).round();
     let y = |scaled: f64| (HEIGHT * (1.0 - scaled / (steps * step))).round();
 
     let mut legend = String::new();
     let mut svg = String::new();
-    for (it, number) in record.episodes.iter().zip(1..) {
-        let left = x(it.span.start);
-        let width = x(it.span.end) - x(it.span.start);
+    for (episode, number) in record.episodes.iter().zip(1..) {
+        let left = x(episode.span.start);
+        let width = x(episode.span.end) - x(episode.span.start);
         svg += &format!(
             "<rect x={left} width={width} height={HEIGHT}><title>{}</title></rect><text x={left} y=-4>{number}</text>",
-            it.title
+            episode.title
         );
     }
-    for value in (0..=steps as u32).map(|it| f64::from(it) * step) {
+    for value in (0..=steps as u32).map(|index| f64::from(index) * step) {
         let y = y(value);
         let label = if is_logarithmic { 10_f64.powi(value as i32) } else { value };
         svg += &format!(
@@ -141,7 +144,7 @@ fn chart(
         );
     }
     let minutes = (span.start / 60.0).ceil() as usize..(span.end / 60.0).ceil() as usize;
-    for time in minutes.clone().step_by(minutes.len() / 16 + 1).map(|it| it as f64 * 60.0) {
+    for time in minutes.clone().step_by(minutes.len() / 16 + 1).map(|minute| minute as f64 * 60.0) {
         svg += &format!(
             "<text x={} y={HEIGHT} dy=15 text-anchor=middle>{}</text>",
             x(time),
@@ -154,8 +157,10 @@ fn chart(
         for piece in during(curve, span)
             .chunk_by(|one, next| next.0 - one.0 < 7.0 || x(next.0) - x(one.0) < 8.0)
         {
-            let points: Vec<_> =
-                piece.iter().map(|it| format!("{} {}", x(it.0), y(scaled(it.1)))).collect();
+            let points: Vec<_> = piece
+                .iter()
+                .map(|&(time, value)| format!("{} {}", x(time), y(scaled(value))))
+                .collect();
             svg += &format!("<path d='M{}' stroke='{colour}'/>", points.join(" "));
         }
     }

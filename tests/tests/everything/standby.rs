@@ -83,17 +83,17 @@ impl Standby {
         let mut count = 0;
         // The hostile client's keys expire by themselves.
         for scan in [Scan::range("", "m"), Scan::range("n", "z")] {
-            count += compare(clients.each_ref().map(|it| it.iter(&scan)));
-            let txns = clients.each_ref().map(|it| it.begin().expect("it serves"));
-            count += compare(txns.each_ref().map(|it| it.iter(&scan)));
+            count += compare(clients.each_ref().map(|client| client.iter(&scan)));
+            let txns = clients.each_ref().map(|client| client.begin().expect("it serves"));
+            count += compare(txns.each_ref().map(|txn| txn.iter(&scan)));
         }
         let objects = compare(
             [(cluster.nodes.store(LONG_LIVED).host(), 20200).into(), self.etcd].map(|at| {
                 let all = EtcdTestClient::with_dialer(at, cluster.nodes.dialer(TENANT))
                     .range(all_keys_request())
                     .expect("the tenant serves");
-                let lasting = all.kvs.into_iter().filter(|it| it.lease == 0);
-                lasting.map(|it| Ok((it.key.to_vec(), (it.value, it.mod_revision))))
+                let lasting = all.kvs.into_iter().filter(|pair| pair.lease == 0);
+                lasting.map(|pair| Ok((pair.key.to_vec(), (pair.value, pair.mod_revision))))
             }),
         );
         for words in ["fsck URL", "fsck URL --path / --recursive"] {
@@ -111,8 +111,10 @@ impl Standby {
 /// Returns the number of pairs.
 fn compare<V: PartialEq>(mut both: [impl Iterator<Item = Result<(Vec<u8>, V)>>; 2]) -> usize {
     let equal_pairs = std::iter::from_fn(|| {
-        let [one, other] = both.each_mut().map(|it| it.next().transpose().expect("it serves"));
-        let keys = [&one, &other].map(|it| it.as_ref().map(|it| it.0.escape_ascii().to_string()));
+        let [one, other] =
+            both.each_mut().map(|pairs| pairs.next().transpose().expect("it serves"));
+        let keys =
+            [&one, &other].map(|pair| pair.as_ref().map(|(key, _)| key.escape_ascii().to_string()));
         assert!(one == other, "the cluster and its standby differ at {keys:?}");
         one
     });

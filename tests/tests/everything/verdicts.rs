@@ -21,10 +21,10 @@ pub(crate) fn add(record: &mut Record) {
     if span.is_empty() {
         return;
     }
-    record.judge("processes", true, "none has panicked, or ended by itself");
-    record.judge("backups", true, "none has failed");
-    let named: usize = record.episodes.iter().map(|it| it.named.len()).sum();
-    record.judge("health", true, format!("all {named} expected findings came"));
+    record.judge("processes", true, "no process panicked or exited unexpectedly");
+    record.judge("backups", true, "no backup failed");
+    let named: usize = record.episodes.iter().map(|episode| episode.named.len()).sum();
+    record.judge("health", true, format!("all {named} expected findings were reported"));
     let (load, pause) = longest_pause(record, &span);
     // The Go client needs 13 seconds to give a connection up, and may meet a second one.
     report_measurement(
@@ -40,7 +40,7 @@ pub(crate) fn add(record: &mut Record) {
 
     // By default the budget is three quarters of a machine.
     let limit = (BUDGET_MIB * 4 / 3) as f64;
-    let peak = record.figures[MEMORY].values().flatten().map(|it| it.1).fold(0.0, f64::max);
+    let peak = record.figures[MEMORY].values().flatten().map(|&(_, mib)| mib).fold(0.0, f64::max);
     record.judge(
         "memory",
         peak <= limit,
@@ -49,8 +49,10 @@ pub(crate) fn add(record: &mut Record) {
     let idle = quantile(&record.figures[CORES]["idle"], &span, 0.5).unwrap_or(f64::NAN);
     report_measurement("median of idle cores under all faults", &idle, "goal: at least 0.5");
 
-    let is_missing = |name: &&str| !record.episodes.iter().any(|it| it.title.starts_with(name));
-    let missing = FAULTS.iter().map(|it| it.0).filter(is_missing).collect::<Vec<_>>().join(", ");
+    let is_missing =
+        |name: &&str| !record.episodes.iter().any(|episode| episode.title.starts_with(name));
+    let missing =
+        FAULTS.iter().map(|&(name, ..)| name).filter(is_missing).collect::<Vec<_>>().join(", ");
     let kinds =
         if missing.is_empty() { "of every kind".into() } else { format!("but no {missing}") };
     let reasons = vec![format!("{}, {kinds}", record.episodes.len())];
@@ -67,7 +69,7 @@ pub(crate) fn add(record: &mut Record) {
 }
 
 pub(crate) fn longest_pause(record: &Record, span: &Range<f64>) -> (String, f64) {
-    let pauses = record.loads.iter().map(|(name, it)| (name.clone(), it.pause(span)));
+    let pauses = record.loads.iter().map(|(name, load)| (name.clone(), load.pause(span)));
     pauses.max_by(|one, other| one.1.total_cmp(&other.1)).unwrap_or_default()
 }
 

@@ -85,8 +85,8 @@ impl Cluster {
             launch = launch.program(program.as_ref());
         }
         let process = launch.start();
-        let [owner, fuzzer] = ["client", holder].map(|it| {
-            Dialer::with_files(folder.ca(), folder.cert(it), folder.key(it)).expect("its files")
+        let [owner, fuzzer] = ["client", holder].map(|name| {
+            Dialer::with_files(folder.ca(), folder.cert(name), folder.key(name)).expect("its files")
         });
         let dial = |dialer: &Dialer, address: &str| {
             dialer.connect_lazy(&endpoint(address).expect("an address"))

@@ -1,7 +1,7 @@
 //! Sends generated calls of etcd's API, and damaged JSON, to the etcd ports of all stores.
 //!
 //! The tenant `default` has a secret under the very keys that the requests name. A fuzzer with another tenant's
-//! certificate must not meet it. One with a client's certificate must, which shows that the checks can fail.
+//! certificate must not see it. One with a client's certificate must, which shows that the checks can fail.
 
 use futures_util::{StreamExt as _, stream};
 use skerry_base::random::Rng;
@@ -63,8 +63,8 @@ async fn run_seed(holder: &str, seed: u64) -> Tally {
             tokio::spawn(http::send(cluster.fuzzer.clone(), address, request));
         }
         let calls = (0..CALLS_PER_WAVE).map(|_| {
-            let call =
-                std::iter::repeat_with(|| schema.pick(&mut rng)).find(|it| is_etcd_call(&it.path));
+            let call = std::iter::repeat_with(|| schema.pick(&mut rng))
+                .find(|call| is_etcd_call(&call.path));
             let call = call.expect("it repeats");
             let (_, request) = Generator::request(&schema, &wave, &mut rng, call);
             let responses = wire::send(
@@ -80,7 +80,8 @@ async fn run_seed(holder: &str, seed: u64) -> Tally {
             tally.count(ended);
         }
     }
-    tally.changed = Some(foreign_data()).filter(|it| *it != before).map(|it| format!("{it:?}"));
+    tally.changed =
+        Some(foreign_data()).filter(|after| *after != before).map(|after| format!("{after:?}"));
     disarm(&ports[0]).await;
     until("the tenant still takes a write", || ports[0].put("last", "1").ok());
     cluster.stop().await;
@@ -91,11 +92,12 @@ async fn run_seed(holder: &str, seed: u64) -> Tally {
 async fn disarm(etcd: &EtcdTestClient) -> u64 {
     let mut client = MaintenanceClient::new(etcd.channel());
     let all = AlarmRequest { alarm: AlarmType::None.into(), ..Default::default() };
-    let raised = client.alarm(all).await.map(|it| it.into_inner()).unwrap_or_default();
-    for it in raised.alarms {
+    let raised = client.alarm(all).await.map(|response| response.into_inner()).unwrap_or_default();
+    for member in raised.alarms {
         let action = AlarmAction::Deactivate.into();
-        let _ =
-            client.alarm(AlarmRequest { action, member_id: it.member_id, alarm: it.alarm }).await;
+        let _ = client
+            .alarm(AlarmRequest { action, member_id: member.member_id, alarm: member.alarm })
+            .await;
     }
     raised.header.unwrap_or_default().revision as u64
 }

@@ -1,4 +1,4 @@
-//! Generates requests for keys over HTTP, about the same keys as a wave's calls. Some have one byte changed.
+//! Generates requests for the HTTP key-value API, on the same keys as a wave's gRPC calls. Some have a corrupted byte.
 
 use std::net::SocketAddr;
 
@@ -37,11 +37,13 @@ fn key(wave: &Wave, rng: &mut Rng) -> Vec<u8> {
 }
 
 fn list(wave: &Wave, rng: &mut Rng, entries: &[Value]) -> Value {
-    Value::from_iter((0..rng.below(3)).map(|_| {
-        let mut entry = rng.choose(entries).expect("there are some");
-        entry["key"] = String::from_utf8_lossy(&key(wave, rng)).into();
-        entry
-    }))
+    (0..rng.below(3))
+        .map(|_| {
+            let mut entry = rng.choose(entries).expect("there are some");
+            entry["key"] = String::from_utf8_lossy(&key(wave, rng)).into();
+            entry
+        })
+        .collect()
 }
 
 fn transaction(wave: &Wave, rng: &mut Rng) -> String {
@@ -52,7 +54,7 @@ fn transaction(wave: &Wave, rng: &mut Rng) -> String {
         json!({"op": "put", "value": {"base64": "dg=="}}),
     ];
     let [conditions, then, otherwise] =
-        [&conditions[..], &steps, &steps].map(|it| list(wave, rng, it));
+        [&conditions[..], &steps, &steps].map(|entries| list(wave, rng, entries));
     json!({"if": conditions, "then": then, "else": otherwise}).to_string()
 }
 

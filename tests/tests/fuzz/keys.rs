@@ -1,4 +1,4 @@
-//! The fuzzer's own keys and the foreign ones next to them, as they are in requests.
+//! The keys that the fuzzer may access and the neighbouring keys that it may not, encoded as in requests.
 
 use skerry_proto::codec::{KeyMode, encode_bytes};
 use skerry_proto::kvrpcpb::ApiVersion;
@@ -57,7 +57,10 @@ impl Keys {
 
     fn foreign_with(self, mode: KeyMode, endings: &[&[u8]]) -> Vec<Vec<u8>> {
         let [below, _, above] = self.prefixes(mode);
-        endings.iter().flat_map(|it| [[&below, *it].concat(), [&above, *it].concat()]).collect()
+        endings
+            .iter()
+            .flat_map(|ending| [[&below, *ending].concat(), [&above, *ending].concat()])
+            .collect()
     }
 
     /// Returns a key in the form of the bounds of regions.

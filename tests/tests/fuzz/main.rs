@@ -11,7 +11,7 @@
 //! **Invariant.** A limited client neither sees nor changes foreign data. The other roles must do both, which shows
 //! that the checks can fail.
 //!
-//! What it does not do: huge requests, the HTTP API of PD, and the role `node`. A seed repeats the choices, but not
+//! Not covered: huge requests, the HTTP API of PD, and the role `node`. A seed repeats the choices, but not
 //! the timestamps or the order of arrival; so only `make nightly` runs this, and each finding needs a test of its own.
 
 mod cluster;
@@ -92,7 +92,8 @@ impl Tally {
     fn count(&mut self, (call, request, responses): (&Call, Vec<u8>, Vec<Vec<u8>>)) {
         let (sent, succeeded) = self.calls.entry(call.path.clone()).or_default();
         *sent += 1;
-        *succeeded += u64::from(responses.first().is_some_and(|it| call.is_success(it)));
+        *succeeded +=
+            u64::from(responses.first().is_some_and(|response| call.is_success(response)));
         let all = responses.concat();
         if String::from_utf8_lossy(&all).contains(SECRET) && self.seen_by.insert(call.path.clone())
         {
@@ -111,7 +112,7 @@ async fn run_seed(holder: &str, keys: Keys, seed: u64, tally: &mut Tally) {
     let mut cluster = Cluster::start(holder, keys, collects).await;
     let foreign_ts = cluster.write_foreign_data().await;
     let before = cluster.foreign_data().await;
-    assert!(before.iter().all(|it| it.contains(SECRET)), "{before:#?}");
+    assert!(before.iter().all(|entry| entry.contains(SECRET)), "{before:#?}");
     let mut in_flight = FuturesUnordered::new();
     let mut by_http = tokio::task::JoinSet::new();
     for number in 0..REQUESTS_PER_SEED / REQUESTS_PER_WAVE {

@@ -20,7 +20,7 @@ impl Call {
     pub(crate) fn is_for_store(&self) -> bool {
         ["/tikvpb.", "/repairpb.", "/deadlock.", "/etcdpb.Etcd/", "/etcdpb.Backup/"]
             .iter()
-            .any(|it| self.path.starts_with(it))
+            .any(|prefix| self.path.starts_with(prefix))
     }
 
     /// Whether this is a message without an error at its top level.
@@ -72,7 +72,8 @@ impl Schema {
         for file in &files {
             schema.add_types(&format!(".{}", file.package()), &file.message_type, &file.enum_type);
         }
-        let services = files.iter().flat_map(|file| file.service.iter().map(move |it| (file, it)));
+        let services =
+            files.iter().flat_map(|file| file.service.iter().map(move |service| (file, service)));
         for (file, service) in services {
             for method in &service.method {
                 let fields = schema.messages[method.output_type()].iter();

@@ -1,4 +1,4 @@
-//! Stores whose data is not in the cache, is deleted, or does not change.
+//! Tests stores with aged data: data that is no longer cached, has been deleted, or no longer changes.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -28,12 +28,13 @@ async fn connect(process: &Process) -> Client {
 /// Writes raw and transactional pairs that do not compress.
 async fn load(client: &Client, keys: Range<u64>, bytes: u64) {
     for first in keys.step_by(500) {
-        let value = |it: u64| {
+        let value = |number: u64| {
             (0..bytes / 8)
-                .flat_map(|word| splitmix64(it * bytes + word).to_le_bytes())
+                .flat_map(|word| splitmix64(number * bytes + word).to_le_bytes())
                 .collect::<Vec<_>>()
         };
-        let pairs: Vec<_> = (first..first + 500).map(|it| (key(it), value(it))).collect();
+        let pairs: Vec<_> =
+            (first..first + 500).map(|number| (key(number), value(number))).collect();
         client.put_many(pairs.clone()).await.expect("raw puts");
         // A busy machine may take longer than the life time.
         let write = async || client.transaction(async |txn| txn.put_many(pairs.clone())).await.ok();
@@ -79,13 +80,14 @@ async fn reads_wait_for_the_disk_together_while_the_only_network_thread_serves_c
     // These are in the memtable. Blocks would not stay cached, because RocksDB rewrites files after a start.
     load(&client, 9_000..9_500, 8).await;
     disk.hang_reads();
-    let cold: JoinSet<_> = (1..=32).map(|it| request(client.clone(), it, key(200 * it))).collect();
+    let cold: JoinSet<_> =
+        (1..=32).map(|number| request(client.clone(), number, key(200 * number))).collect();
     wait::until("all of them read at once", || (disk.hanging_reads() >= 32).then_some(()));
     for kind in 0..8 {
         assert!(request(client.clone(), kind, key(9_020 - 2 * kind)).await.expect("an answer"));
     }
     disk.set_sync_delay(Duration::ZERO);
-    assert!(cold.join_all().await.into_iter().all(|it| it.expect("an answer")));
+    assert!(cold.join_all().await.into_iter().all(|result| result.expect("an answer")));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -102,7 +104,7 @@ async fn deleted_data_leaves_the_disk_by_itself_and_later_rounds_let_its_region_
     client.delete_range(key(50), "").await.expect("a deletion");
     let delete = async || {
         client
-            .transaction(async |txn| (50..1_000).try_for_each(|it| txn.delete(key(it))))
+            .transaction(async |txn| (50..1_000).try_for_each(|number| txn.delete(key(number))))
             .await
             .ok()
     };

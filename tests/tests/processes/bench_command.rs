@@ -50,7 +50,8 @@ fn every_workload_runs_against_a_cluster_and_its_figures_add_up() {
     let results = results(&ended);
     assert_eq!(results["complete"], true);
     let results = results["results"].as_array().expect("a list").clone();
-    let names: Vec<&str> = results.iter().filter_map(|it| it["workload"].as_str()).collect();
+    let names: Vec<&str> =
+        results.iter().filter_map(|result| result["workload"].as_str()).collect();
     assert_eq!(names, workloads);
     for result in &results {
         assert_eq!(

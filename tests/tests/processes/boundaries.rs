@@ -70,7 +70,7 @@ pub(crate) fn assert_clients_scan(ground: &TestEnv, scheduler: SocketAddr) {
         let output = command.arg(scheduler.to_string()).output().expect("the client runs");
         let found = String::from_utf8_lossy(&output.stdout);
         assert_eq!(
-            Vec::from_iter(found.lines()),
+            found.lines().collect::<Vec<_>>(),
             KEYS,
             "{}",
             String::from_utf8_lossy(&output.stderr)

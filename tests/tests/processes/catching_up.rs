@@ -1,4 +1,4 @@
-//! Stores of a cluster of real processes that get replicas late, get them by snapshot, or give all of theirs up.
+//! Tests stores that receive their replicas late, catch up by snapshot, or have all their replicas removed.
 
 use std::path::{Path, PathBuf};
 

@@ -1,5 +1,5 @@
-//! The files of one stopped store are corrupted, while two others stay healthy. It may not heal; in `healing.rs` it
-//! may.
+//! The files of one stopped store are corrupted, while two others stay healthy. Self-healing is disabled here;
+//! `healing.rs` tests it.
 //!
 //! Corruption must be detected, reported with the file name and not served, unless it looks like the torn log tail that
 //! a crash may leave. No client gets a wrong answer: acknowledged data is read through the other two stores throughout,
@@ -221,7 +221,7 @@ fn the_directory_of_another_store_is_refused() {
     scenario.put_back(&copy);
     let ended = scenario.cluster.store(VICTIM).try_start().expect_err("a copy is refused");
     ended.assert_refused(&["is running at", "is a copy", "--data-dir"]);
-    println!("a new store has it");
+    println!("a new store starts with the copied directory");
     let scheduler = scenario.cluster.address();
     let newcomer = scenario.cluster.env().named_server(scheduler, "copy-of-another");
     newcomer.run_to_end().assert_refused(&["is running at", "is a copy", "--data-dir"]);
@@ -256,7 +256,7 @@ fn a_marker_of_unsafe_corruption_stops_a_store_that_may_not_heal() {
     for kind in ["lost-entries", "outvoted", "diverged", "unknown"] {
         record(kind);
         let output = scenario.cluster.store(VICTIM).try_start().expect_err("the start is refused");
-        output.assert_refused(&[&format!("[corruption={kind}"), "heal-corruption"]);
+        output.assert_refused(&[&format!("[corruption={kind}"), "DAMAGED"]);
         assert!(marker.exists(), "the marker of {kind} was removed");
     }
 

@@ -102,7 +102,9 @@ fn write_for_a_while(mut process: Process, round: u64, ledger: &Ledger) {
 
     process.kill();
     pairs.stop();
-    tables.into_iter().for_each(Workload::stop);
+    if let Some(tables) = tables {
+        tables.stop();
+    }
 }
 
 /// The same with unsynced bytes lost. The process may kill itself between two file operations, often during startup:

@@ -1,10 +1,10 @@
-//! No start founds an empty cluster beside old data. `kv/server/src/node/data_dir.rs` has all combinations of
-//! commands and directories.
+//! A process never bootstraps an empty cluster next to existing data. `kv/server/src/node/data_dir.rs` tests all
+//! combinations of commands and directories.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use skerry_tests::process::{Launcher, Process, TestEnv, ctl, free_ports};
+use skerry_tests::process::{Launcher, TestEnv, ctl, free_ports};
 
 fn config_with(ground: &TestEnv, data_dir: &str) -> PathBuf {
     let text =
@@ -86,7 +86,9 @@ fn nodes_without_their_schedulers_rejoin_but_found_no_cluster() {
         });
     };
     let mut nodes: Vec<_> = launches.iter().map(Launcher::spawn).collect();
-    nodes.iter_mut().for_each(Process::wait_until_ready);
+    for node in &mut nodes {
+        node.wait_until_ready();
+    }
     until_three_vote();
 
     nodes.pop();
@@ -95,7 +97,9 @@ fn nodes_without_their_schedulers_rejoin_but_found_no_cluster() {
 
     // The node with the lowest address, which would found the cluster, has no data at all.
     nodes.clear();
-    (0..3).for_each(lose_scheduler);
+    for number in 0..3 {
+        lose_scheduler(number);
+    }
     let founder = (0..3).min_by_key(|number| join[*number].to_string()).unwrap();
     std::fs::remove_dir_all(disk(founder)).unwrap();
     nodes.extend(launches.iter().map(Launcher::spawn));

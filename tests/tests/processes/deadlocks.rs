@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 /// One key in each of three regions.
 const KEYS: [&str; 3] = ["a", "k", "z"];
 /// Longer than any test.
-const PATIENCE_MS: i64 = 50_000;
+const LOCK_WAIT_TIMEOUT_MS: i64 = 50_000;
 
 async fn leader(address: SocketAddr, key: &str) -> RegionLeader {
     let found = RegionLeader::for_key(address, key.as_bytes(), ApiVersion::V1).await;
@@ -37,7 +37,7 @@ async fn lock(mut leader: RegionLeader, key: &str, start: u64) -> PessimisticLoc
         start_version: start,
         for_update_ts: start,
         lock_ttl: 3_600_000,
-        wait_timeout: PATIENCE_MS,
+        wait_timeout: LOCK_WAIT_TIMEOUT_MS,
         ..Default::default()
     };
     leader.store.kv_pessimistic_lock(request).await.expect("an answer").into_inner()

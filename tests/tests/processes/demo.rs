@@ -10,7 +10,7 @@ use skerry_tests::terminal::{ENTER_ALTERNATE_SCREEN, LEAVE_ALTERNATE_SCREEN, Ter
 use skerry_tests::wait;
 
 /// How long a demo may take on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Runs a demo to its end and compares its last frame with the scheduler's state. Returns the demo's notes.
 fn watch(demo: &str, stores: u16, seed: u64) -> Value {
@@ -25,7 +25,7 @@ fn watch(demo: &str, stores: u16, seed: u64) -> Value {
         .arg("--hold")
         .environment([("TMPDIR", &temporary)])
         .start_until_logged("start, with");
-    let over = wait::poll(PATIENCE, || {
+    let over = wait::poll(TIMEOUT, || {
         (!process.is_running() || process.stderr().contains("finished; the cluster runs"))
             .then_some(())
     });
@@ -51,7 +51,8 @@ fn watch(demo: &str, stores: u16, seed: u64) -> Value {
 /// Compares the regions of the last frame with those that the scheduler lists a moment later. The cluster still runs,
 /// so a balancer may have moved a few in between.
 fn assert_was_true(drawn: &Value, listed: &Value) {
-    let [drawn, listed] = [drawn, listed].map(|it| it.as_array().expect("a list of regions"));
+    let [drawn, listed] =
+        [drawn, listed].map(|regions| regions.as_array().expect("a list of regions"));
     let bounds = |name: &str| drawn.iter().map(|region| region[name].clone()).collect::<Vec<_>>();
     let mut starts = bounds("start_key");
     let ends = bounds("end_key");
@@ -178,7 +179,7 @@ fn the_leader_of_three_schedulers_is_killed_and_nothing_is_lost() {
         .arg("--scheduler")
         .arg("--json")
         .start_until_logged("");
-    wait::poll(PATIENCE, || (!process.is_running()).then_some(()));
+    wait::poll(TIMEOUT, || (!process.is_running()).then_some(()));
     let told: Value = serde_json::from_str(&process.next_line()).expect("JSON");
     assert!(told["facts"]["lost"] == 0 && told["facts"]["gap_ms"].as_u64() > Some(0), "{told}");
 }

@@ -61,7 +61,7 @@ fn a_process_that_is_killed_while_it_writes_loses_nothing_acknowledged() {
         let low = txn.get(format!("low/{next}"));
         let high = txn.get(high(next));
         assert_eq!(low, high, "half of transaction {next} is there");
-        println!("life {life}: {next} numbers are there");
+        println!("run {life}: {next} numbers are stored");
         drop(txn);
         db.close().expect("it closes");
     }

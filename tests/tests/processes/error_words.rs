@@ -30,7 +30,7 @@ async fn errors_have_the_words_that_clients_look_for() {
     said.extend(of_reads(leader, &cluster).await);
     let rows = include_str!("../../../docs/reference/error_words.md")
         .lines()
-        .filter(|it| it.starts_with("| a"));
+        .filter(|line| line.starts_with("| a"));
     let mut unlisted = said.clone();
     for row in rows {
         let cells: Vec<&str> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();

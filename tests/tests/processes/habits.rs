@@ -44,8 +44,12 @@ fn an_operator_ignores_none_of_its_arguments() {
     let ground = TestEnv::new();
     let process = ground.playground().start();
     let regions = || ctl(process.addresses().scheduler, "region list").stdout;
-    let id =
-        regions().lines().nth(1).and_then(|it| it.split(' ').next()).expect("a region").to_string();
+    let id = regions()
+        .lines()
+        .nth(1)
+        .and_then(|row| row.split(' ').next())
+        .expect("a region")
+        .to_string();
     let add = |name, rest| {
         ctl(process.addresses().scheduler, &format!("operator add {name} {id} {rest}"))
     };

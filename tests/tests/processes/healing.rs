@@ -1,6 +1,6 @@
-//! A bit is flipped in a file of a running store. The store gives up what is corrupted, and gets it from its peers.
+//! A bit is flipped in a file of a running store. The store discards the corrupted data and recovers it from its peers.
 //!
-//! `corruption.rs` has the same corruption in stores that may not heal.
+//! `corruption.rs` tests the same corruption with self-healing disabled.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -106,7 +106,7 @@ fn the_background_check_finds_a_broken_table_and_only_its_replicas_are_replaced(
     flip(&table);
     scenario.until_said("healing-dropped-replicas");
     scenario.until_whole();
-    println!("whole again after {:?}", watch.elapsed());
+    println!("healed after {:?}", watch.elapsed());
 
     assert_eq!(scenario.cluster.try_store_id(VICTIM), id);
     // The table of a snapshot ends at the first key of the next region.
@@ -137,7 +137,7 @@ fn a_bit_flipped_in_any_kind_of_file_gives_no_wrong_answer_and_needs_no_operator
         scenario.until_said("has found no corruption");
         scenario.until_whole();
         let id = scenario.cluster.try_store_id(VICTIM);
-        println!("{kind}: whole after {:?}, as store {id:?}", watch.elapsed());
+        println!("{kind}: healed after {:?}, as store {id:?}", watch.elapsed());
     }
     scenario.ledger.assert_no_lost_writes(scenario.cluster.address());
     scenario.cluster.assert_alive();
@@ -154,7 +154,8 @@ async fn a_store_with_a_broken_blob_file_is_replaced() {
     let client = skerry_client::Client::connect(&scenario.cluster.address().to_string())
         .await
         .expect("a client");
-    let value: Vec<_> = (0..50_000).map(|it| skerry_base::time::splitmix64(it) as u8).collect();
+    let value: Vec<_> =
+        (0..50_000).map(|index| skerry_base::time::splitmix64(index) as u8).collect();
     let mut txn = client.begin().await.expect("a timestamp");
     txn.put("key 000000", &value[..]).expect("a key");
     txn.commit().await.expect("a commit");

@@ -1,4 +1,4 @@
-//! What belongs to a store's machine: its labels, its name, and its status port as a target for Prometheus.
+//! Tests the host-specific properties of a store: its labels, its name, and its status port as a Prometheus target.
 
 use std::net::SocketAddr;
 
@@ -50,7 +50,7 @@ fn stores_are_known_by_their_hosts_and_are_targets_until_they_are_removed() {
         let groups = get(at, "prometheus/targets");
         let groups = groups.as_array().expect("a list").iter();
         groups
-            .filter_map(|it| it["labels"]["__meta_skerry_name"].as_str())
+            .filter_map(|group| group["labels"]["__meta_skerry_name"].as_str())
             .collect::<Vec<_>>()
             .join(" ")
     };

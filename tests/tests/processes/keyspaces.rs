@@ -1,4 +1,4 @@
-//! Keyspaces over HTTP, as PD's control program makes them, in a real cluster.
+//! Manages the keyspaces of a real cluster through PD's HTTP API, as `pd-ctl` does.
 
 use std::net::SocketAddr;
 
@@ -34,8 +34,12 @@ fn a_keyspace_is_made_found_configured_and_switched_off() {
     // No merge removes such a boundary.
     let listed: Value = serde_json::from_str(&regions).expect("JSON");
     let id_where = |bound: &str| {
-        let is_it = |it: &&Value| it[bound].as_str().is_some_and(|key| key.starts_with("72000002"));
-        listed["regions"].as_array().and_then(|all| all.iter().find(is_it)).expect("a region")["id"]
+        let is_at_boundary =
+            |region: &&Value| region[bound].as_str().is_some_and(|key| key.starts_with("72000002"));
+        listed["regions"]
+            .as_array()
+            .and_then(|all| all.iter().find(is_at_boundary))
+            .expect("a region")["id"]
             .clone()
     };
     let merge =

@@ -1,5 +1,5 @@
-//! The flags for a supervisor: probes, a stop that waits, and a store that joins anew.
-//! `tests/tests/drills/containers.rs` tries them under Kubernetes' own controllers.
+//! Tests the flags for process supervisors: health probes, graceful shutdown, and rejoining as a new store.
+//! `tests/tests/drills/containers.rs` tests them with Kubernetes' own controllers.
 
 use std::net::{SocketAddr, TcpStream};
 
@@ -42,7 +42,7 @@ fn a_store_that_waits_is_live_and_its_probe_port_gives_nothing_else() {
     until_logged(&waiting, "connections-per-address-max");
     drop(idle);
     until("it has room again", || {
-        send_raw(probe, b"GET /livez HTTP/1.0\r\n\r\n").filter(|it| !it.is_empty())
+        send_raw(probe, b"GET /livez HTTP/1.0\r\n\r\n").filter(|response| !response.is_empty())
     });
 }
 
@@ -94,8 +94,9 @@ fn a_node_also_waits_for_the_schedulers() {
         ("finish-start", Some(0), "null"),
     ] {
         let path = format!("/pd/api/v1/store/{id}/{call}");
-        let body = json!({ "member": member.map(|it| cluster.scheduler(it).scheduler_address()) })
-            .to_string();
+        let body =
+            json!({ "member": member.map(|number| cluster.scheduler(number).scheduler_address()) })
+                .to_string();
         until(reason, || {
             http_with_body(cluster.address(), "POST", &path, &body).1.contains(reason).then_some(())
         });

@@ -1,4 +1,4 @@
-//! The life of a group of schedulers, as an operator sees it. `tests/tests/drills/` has its failures under load.
+//! Tests the lifecycle of a scheduler group from an operator's view. `tests/tests/drills/` tests failures under load.
 
 use skerry_proto::metapb::{Peer, PeerRole, Region, RegionEpoch, Store};
 use skerry_proto::pdpb::{BootstrapRequest, RegionHeartbeatRequest, RequestHeader};
@@ -175,7 +175,8 @@ async fn a_leader_that_no_follower_confirms_instructs_no_region() {
     }
     // On a slow machine it may have stepped down already.
     let _ = heartbeats.send(heartbeat(header, 4)).await;
-    let is_told = answers.any(|it| it.region_epoch.is_some_and(|epoch| epoch.conf_ver == 4));
+    let is_told =
+        answers.any(|response| response.region_epoch.is_some_and(|epoch| epoch.conf_ver == 4));
     assert!(!timeout(WAIT_TIMEOUT, is_told).await.expect("the stream ends when it steps down"));
 }
 
@@ -217,7 +218,7 @@ fn a_playground_keeps_its_three_schedulers_on_any_ports() {
             .ready_line()
             .split([' ', ','])
             .nth(2)
-            .and_then(|it| it.parse().ok())
+            .and_then(|word| word.parse().ok())
             .expect("an address");
         assert_eq!(ctl(address, "scheduler members").stdout.matches("healthy").count(), 3);
         assert!(ctl(address, words).stdout.contains(expected));
@@ -239,8 +240,8 @@ async fn an_empty_process_shows_no_cluster_id() {
         .start_until_logged("may have a cluster already");
     assert!(std::net::TcpStream::connect(&join[0]).is_ok(), "its port is open");
     let mut scheduler = client::scheduler(join[0].parse().expect("an address"));
-    let patience = std::time::Duration::from_secs(2);
-    let shown = tokio::time::timeout(patience, client::cluster_id(&mut scheduler)).await;
+    let time_limit = std::time::Duration::from_secs(2);
+    let shown = tokio::time::timeout(time_limit, client::cluster_id(&mut scheduler)).await;
     assert!(!matches!(shown, Ok(Ok(1..))), "{shown:?}");
     node.kill();
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skerry_tests::cluster::{Cluster, Instance, Placement, get_pd_json, split_evenly};
+use skerry_tests::cluster::{Cluster, Placement, get_pd_json, split_evenly};
 use skerry_tests::process::ctl;
 use skerry_tests::wait::{self, Stopwatch};
 use skerry_tests::workload::{KeyPattern, Workload, retrying_client};
@@ -56,8 +56,12 @@ fn a_thousand_emptied_regions_become_a_few_and_no_client_is_harmed() {
     println!("{before} regions became {left} in {:?}", watch.elapsed());
 
     println!("all stores are killed, perhaps in the middle of merges");
-    cluster.stores().for_each(Instance::kill);
-    cluster.stores().for_each(Instance::start);
+    for store in cluster.stores() {
+        store.kill();
+    }
+    for store in cluster.stores() {
+        store.start();
+    }
     let client = retrying_client(scheduler);
     for region in [0, 100, 101, 102, 699, 700, 999] {
         for key in keys_of(region) {

@@ -42,8 +42,9 @@ fn what_workflows_call_is_there_and_runs() {
     let mut called = 0;
     for workflow in workflows {
         for line in text(workflow).lines().filter(|line| line.contains("run: ")) {
-            let words: Vec<&str> =
-                line.split(|it: char| it.is_whitespace() || "'\"".contains(it)).collect();
+            let words: Vec<&str> = line
+                .split(|character: char| character.is_whitespace() || "'\"".contains(character))
+                .collect();
             for word in &words {
                 let path = word.trim_start_matches("$GITHUB_ACTION_PATH/");
                 if !path.starts_with("packaging/") && !path.starts_with(".ci/") {
@@ -89,7 +90,9 @@ fn one_version_is_named_everywhere() {
     let mut named = 0;
     for before in ["skerry-", "download/v", "skerry@v", "skerry:"] {
         let found = page.split(before).skip(1);
-        for rest in found.filter(|rest| rest.starts_with(|it: char| it.is_ascii_digit())) {
+        for rest in
+            found.filter(|rest| rest.starts_with(|character: char| character.is_ascii_digit()))
+        {
             named += 1;
             assert!(rest.starts_with(version()), "{before}{}", rest.lines().next().unwrap_or(rest));
         }
@@ -139,8 +142,8 @@ fn ready_is_said_of_a_cluster_that_serves_and_of_no_other() {
     let ground = TestEnv::new();
     let playground = ground.replicated_playground();
     let scheduler = playground.addresses().scheduler.to_string();
-    let ready = |patience: &str| {
-        let ask = Launcher::new("ctl").arg("ready").flag("--wait", patience);
+    let ready = |timeout: &str| {
+        let ask = Launcher::new("ctl").arg("ready").flag("--wait", timeout);
         ask.flag("--scheduler-addr", scheduler.clone())
     };
     ready("0").run_to_end().assert_refused(&["not ready"]);

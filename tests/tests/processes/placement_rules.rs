@@ -49,7 +49,9 @@ fn the_examples_split_regions_and_place_leaders_voters_and_learners() {
         } else {
             region["leader"]["store_id"] == *stores[4]
         };
-        has_voters && peers.len() == 4 && on(stores[0]).is_some_and(|it| it["is_learner"] == true)
+        has_voters
+            && peers.len() == 4
+            && on(stores[0]).is_some_and(|peer| peer["is_learner"] == true)
     };
     until("all regions are as the rules want them", || {
         let are_placed = is_placed("a", false) && is_placed("l", true) && is_placed("z", false);

@@ -129,7 +129,7 @@ fn lose_power_repeatedly(engine: &str, seed: u64, cuts: u64) -> Result<(), Strin
             writer.kill_after(writes, &mut acknowledged);
         }
         let loss = cut.cut(rng.below(u64::MAX));
-        println!("{engine} {seed}, life {life}: {loss}, {acknowledged:?} acknowledged");
+        println!("{engine} {seed}, run {life}: {loss}, {acknowledged:?} acknowledged");
     }
     let mut writer = Writer::start(&[engine], &directory, "5", []);
     let found = writer.found().map_err(|words| format!("at the end: {words}"))?;

@@ -43,7 +43,7 @@ fn the_ready_line_is_followed_by_three_commands_that_work_when_pasted() {
         printed.push(String::from_utf8_lossy(&ran.stdout).into_owned());
     }
     assert!(
-        printed[1..].iter().all(|it| it.contains("world")),
+        printed[1..].iter().all(|output| output.contains("world")),
         "put and get are a pair: {printed:?}"
     );
     process.stop().assert_success();
@@ -316,7 +316,8 @@ fn changes_on_condition_and_in_bulk(scheduler: SocketAddr, file: &Path) {
     ctl(scheduler, "raw cas lock ours --old theirs --ttl 0").assert_success();
     assert_eq!(ctl(scheduler, "raw ttl lock").stdout, "0");
 
-    let lines: String = (0..3_000).map(|it| format!("load{it:04}\t{it}\\x00\n")).collect();
+    let lines: String =
+        (0..3_000).map(|number| format!("load{number:04}\t{number}\\x00\n")).collect();
     std::fs::write(file, &lines).expect("a file");
     let loaded = ctl(scheduler, &format!("raw load {}", file.display()));
     assert_eq!(loaded.stdout, "3000 keys", "{loaded:?}");

@@ -16,7 +16,7 @@ const SERVICES: [&str; 4] =
     ["tikvpb.Tikv", "pdpb.PD", "keyspacepb.Keyspace", "meta_storagepb.MetaStorage"];
 
 /// A stream that has not ended after this time is served: a refusal comes at once.
-const STREAM_PATIENCE: Duration = Duration::from_secs(3);
+const STREAM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A row of a table of the document.
 struct Row {
@@ -32,7 +32,7 @@ fn read(path: &str) -> String {
 
 fn rows() -> Vec<Row> {
     let row = |line: &str| {
-        let cells: Vec<String> = line.split('|').map(|it| it.trim().replace('`', "")).collect();
+        let cells: Vec<String> = line.split('|').map(|cell| cell.trim().replace('`', "")).collect();
         let [_, call, answer, note, _] = cells.try_into().expect("three cells");
         Row { call, answer, note }
     };
@@ -82,7 +82,7 @@ async fn grpc_calls_are_answered_as_the_document_says() {
         let code = if answer == "refused" {
             empty_request.await
         } else {
-            tokio::time::timeout(STREAM_PATIENCE, empty_request).await.unwrap_or(Code::Ok)
+            tokio::time::timeout(STREAM_TIMEOUT, empty_request).await.unwrap_or(Code::Ok)
         };
         if (code == Code::Unimplemented) != (answer == "refused") {
             wrong.push(format!("{call} is listed as {answer}: {code:?}"));
@@ -109,13 +109,16 @@ fn http_paths_are_answered_as_the_document_says() {
         let json: Value = serde_json::from_str(&body).unwrap_or_default();
         let error = json["error"].as_str();
         let is_so = match &answer[..] {
-            "refused" => status == 412 && error.is_some_and(|it| it.replace('`', "") == note),
+            "refused" => {
+                status == 412 && error.is_some_and(|message| message.replace('`', "") == note)
+            }
             "empty" => status == 200 && note.starts_with(&json.to_string()),
             // The region may have had no operator.
             _ if method == "GET" && !call.ends_with("/operators/{region}") => status == 200,
             _ => {
                 status == 200
-                    || (status != 412 && error.is_some_and(|it| !it.starts_with("nothing is at")))
+                    || (status != 412
+                        && error.is_some_and(|message| !message.starts_with("nothing is at")))
             }
         };
         if !is_so {

@@ -35,7 +35,7 @@ fn the_last_store_of_three_carries_on_and_the_lost_ones_are_refused() {
     let again = ctl(scheduler, &format!("{recover} --yes"));
     assert!(again.stdout.contains("Every region has a majority"), "{again:#?}");
 
-    println!("the lost stores turn up, with a majority of the old regions");
+    println!("the lost stores return, with a majority of the old regions");
     for store in 1..3 {
         cluster.store(store).try_start().expect_err("it is refused").assert_refused(&["removed"]);
     }
@@ -66,11 +66,11 @@ async fn keys_without_any_replica_stay_unavailable_until_they_are_wanted_empty()
     let recover = format!("recover --lost {lost} --yes");
     let is_early = |ended: &ProcessOutput| ended.stderr.contains("counts as lost after");
     let ended = until("the store counts as lost", || {
-        Some(ctl(scheduler, &recover)).filter(|it| !is_early(it))
+        Some(ctl(scheduler, &recover)).filter(|output| !is_early(output))
     });
     assert!(ended.stderr.contains("have no replica and stay unavailable"), "{ended:#?}");
 
-    println!("the lost store turns up corrupted, and must not delete the last copy");
+    println!("the lost store returns corrupted, and must not delete the last copy");
     let directory = cluster.store(0).directory();
     std::fs::write(directory.join("DAMAGED"), "the raft log is corrupted").expect("a note");
     cluster

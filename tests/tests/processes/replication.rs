@@ -11,7 +11,7 @@ use skerry_client_core::blocking::block_on;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_tests::client::{ApiVersion, RawClient, Router, http};
-use skerry_tests::cluster::{Cluster, Instance};
+use skerry_tests::cluster::Cluster;
 use skerry_tests::process::{Launcher, TestEnv};
 use skerry_tests::wait::{sleep_for, until, until_ok};
 use skerry_tests::workload::Ledger;
@@ -104,8 +104,12 @@ fn stores_find_each_other_again_while_the_scheduler_is_away() {
         until_written();
     }
     // All at once, as when a site has lost power.
-    cluster.stores().for_each(Instance::kill);
-    cluster.stores().for_each(Instance::start);
+    for store in cluster.stores() {
+        store.kill();
+    }
+    for store in cluster.stores() {
+        store.start();
+    }
     until_written();
     // A partition long enough for all connections to time out.
     for store in 0..3 {

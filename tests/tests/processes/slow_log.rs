@@ -93,7 +93,7 @@ async fn a_slow_request_is_logged_with_the_stage_in_which_it_waited() {
 
     until("the scheduler has heard of the lock wait", || {
         let slow = activity(&process, "?keys=show")["slow"].as_array()?.clone();
-        slow.into_iter().find(|it| it["key"] == KEY && it["lock_us"].as_u64() > Some(0))
+        slow.into_iter().find(|entry| entry["key"] == KEY && entry["lock_us"].as_u64() > Some(0))
     });
     assert!(!activity(&process, "").to_string().contains(KEY));
     assert!(!process.stop().stderr.contains(KEY));

@@ -1,4 +1,5 @@
-//! Stale reads on real processes: a region that sleeps advances, and a follower serves when all others are dead.
+//! Stale reads on real processes: a hibernating region's safe timestamp advances, and a follower serves reads when all
+//! other replicas are down.
 
 use skerry_proto::kvrpcpb::*;
 use skerry_tests::client::{self, ApiVersion, RegionLeader, http};
@@ -77,7 +78,10 @@ async fn a_follower_that_is_left_alone_serves_what_is_resolved_and_nothing_newer
         store.clone().kv_get(get).await.expect("an answer").into_inner()
     };
     let newer = now(&cluster).await;
-    assert!(get(newer).await.error.is_some_and(|it| it.locked.is_some()), "the lock has arrived");
+    assert!(
+        get(newer).await.error.is_some_and(|error| error.locked.is_some()),
+        "the lock has arrived"
+    );
 
     cluster.scheduler(0).kill();
     for other in (0..3).filter(|other| *other != follower) {

@@ -57,7 +57,7 @@ fn missing_stores_are_named() {
     let states: Vec<&Value> = listed.as_array().into_iter().flatten().collect();
     let state = states.iter().find(|store| store["id"] == ids[2]).expect("it is listed");
     assert_eq!(state["state"], "Disconnected", "{listed}");
-    assert!(state["data_dir"].as_str().is_some_and(|it| it.ends_with("three")), "{listed}");
+    assert!(state["data_dir"].as_str().is_some_and(|path| path.ends_with("three")), "{listed}");
     assert_eq!(ctl(address, "raw get apple").stdout, "red");
     let first = format!("NOT healthy: store {} has stopped; 2 regions lack a replica\n", ids[2]);
     let degraded = wait::until("all regions have leaders again", || {

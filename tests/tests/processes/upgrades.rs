@@ -38,10 +38,9 @@ fn assert_has_the_pairs(process: &Process) {
 /// The promise of `docs/reference/compatibility.md`.
 #[test]
 fn the_data_and_the_backup_of_every_release_are_read() {
-    let files = std::fs::read_dir(releases()).unwrap().map(|it| it.unwrap().file_name());
-    let names = files.filter_map(|it| Some(it.to_str()?.strip_suffix(".tar.gz")?.to_string()));
-    let versions: Vec<_> =
-        names.filter(|name| name.starts_with(char::is_numeric)).into_iter().collect();
+    let files = std::fs::read_dir(releases()).unwrap().map(|entry| entry.unwrap().file_name());
+    let names = files.filter_map(|name| Some(name.to_str()?.strip_suffix(".tar.gz")?.to_string()));
+    let versions: Vec<_> = names.filter(|name| name.starts_with(char::is_numeric)).collect();
     assert!(versions.contains(&"0.1.0".to_string()), "{versions:?}");
     for version in versions {
         let ground = unpack(&version);
@@ -141,7 +140,7 @@ fn a_cluster_under_load_is_upgraded_and_goes_back_without_a_failed_operation() {
     });
     ctl(scheduler, "upgrade finish").assert_failed(&[&format!("store {old}")]);
 
-    println!("back, and forth for good");
+    println!("downgrade, then upgrade permanently");
     roll(&cluster, &before, &writers);
     roll(&cluster, &binary(), &writers);
     println!("{}", ctl(scheduler, "upgrade status").stdout);

@@ -25,7 +25,7 @@ const LARGE: u64 = 1_000;
 /// Concurrent transfer clients.
 const BANKERS: u64 = 3;
 /// Each scenario must get something done in this time when the storm is over.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// A request that takes longer has failed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -141,7 +141,7 @@ impl Scenarios {
             if still.is_empty() {
                 return;
             }
-            if watch.elapsed() > PATIENCE {
+            if watch.elapsed() > TIMEOUT {
                 let complaints = &counts.complaints;
                 let locks = self.locks().await;
                 panic!("{still:?} did not get on: {complaints:#?}; locks now: {locks:#?}");

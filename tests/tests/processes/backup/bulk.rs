@@ -1,4 +1,5 @@
-//! Restores and imports of some size: they split, ingest and resume. And stores that move the files themselves.
+//! Large restores and imports split regions, ingest files and resume after an interruption. Also tests stores that
+//! transfer backup files themselves.
 
 use skerry_client_core::grpc::SchedulerClient;
 use skerry_proto::codec::decode_bytes;
@@ -172,7 +173,7 @@ async fn tiny_pairs_fill_a_file_by_their_number() {
     let folder = place(&ground, "backups");
     connect(at)
         .await
-        .put_many((0..200_000).map(|it| (format!("k{it:08}"), "v")))
+        .put_many((0..200_000).map(|number| (format!("k{number:08}"), "v")))
         .await
         .expect("a write");
     run(at, &format!("backup create {folder} --rate 0"));

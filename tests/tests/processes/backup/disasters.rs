@@ -1,4 +1,4 @@
-//! Locations that lose files, and restores that must work when they are needed.
+//! Disaster recovery: backup locations that lose files, and restores under adverse conditions.
 
 use std::time::Duration;
 
@@ -246,7 +246,8 @@ fn a_standby_whose_store_is_rolled_back_copies_all_again() {
     copy_directory(&ground.path("snapshot"), &store.directory());
     store.start();
 
-    ctl(to, "backup promote --as-is --detach").assert_failed(&["rolled back or recovered"]);
+    ctl(to, "backup promote --as-is --detach")
+        .assert_failed(&["[corruption=", "is still a standby"]);
     run(to, "backup promote --force");
     assert_eq!(run(to, "txn get a"), "1");
 }

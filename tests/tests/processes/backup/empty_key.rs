@@ -1,4 +1,4 @@
-//! The empty key goes wherever other keys go, although "empty" often means "none".
+//! Backups and restores treat the empty key like any other, although an empty key often stands for "no key".
 
 use skerry_client_core::grpc::SchedulerClient;
 use skerry_proto::codec::EMPTY_KEY;

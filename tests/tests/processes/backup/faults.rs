@@ -21,7 +21,7 @@ async fn a_flipped_byte_in_any_file_is_named_and_nothing_is_restored() {
     assert_eq!(json(from, &format!("backup expire {folder} --keep 0s"))["deleted_backups"], 1);
 
     let files = ["backups", "data"]
-        .map(|it| std::fs::read_dir(format!("{folder}/{it}")).expect("it is there"));
+        .map(|name| std::fs::read_dir(format!("{folder}/{name}")).expect("it is there"));
     let files: Vec<_> =
         files.into_iter().flatten().map(|entry| entry.expect("a file").path()).collect();
     assert_eq!(files.len(), 5, "a manifest, two pieces, a layer and the raw key: {files:?}");
@@ -61,7 +61,7 @@ async fn a_killed_backup_is_resumed_and_survives_a_killed_store() {
     let first = create.start_until_logged("");
     let unfinished = source.env().path("backups/unfinished");
     let has_files =
-        || std::fs::read_to_string(&unfinished).ok().filter(|it| it.contains("stored_bytes"));
+        || std::fs::read_to_string(&unfinished).ok().filter(|text| text.contains("stored_bytes"));
     until("it has saved its progress", has_files);
     first.kill();
     ctl(from, &format!("backup verify {folder}")).assert_failed(&["has no backup"]);
@@ -117,7 +117,7 @@ fn the_schedule_outlives_its_scheduler_expires_backups_and_reports_failures() {
 
     let blocked = ground.write_file("no-folder", "");
     let every = || source.ctl(&format!("backup every 1h {}", blocked.display()));
-    until("it fails while `ctl` waits", || Some(every()).filter(|it| !it.status.success()))
+    until("it fails while `ctl` waits", || Some(every()).filter(|output| !output.status.success()))
         .assert_failed(&["the first backup failed", "cannot create"]);
     until("the failure is shown", || {
         source.ctl("backup status").stdout.contains("FAILED").then_some(())

@@ -49,7 +49,7 @@ async fn expired_and_destroyed_pairs_leave_the_next_backup() {
     let folder = place(&ground, "backups");
     let pairs = || {
         let made = json(at, &format!("backup create {folder}"));
-        ["raw_pairs", "transactional_pairs"].map(|it| made[it].clone())
+        ["raw_pairs", "transactional_pairs"].map(|field| made[field].clone())
     };
     run(at, "txn put b 1");
     connect(at).await.put_with_ttl("session", "s", 2).await.expect("a put");

@@ -26,7 +26,7 @@ pub(super) fn reach(at: SocketAddr, copy: &str, ts: u64) -> Value {
         let backup_ts = status["status"]["last_backup"][1].as_u64();
         let is_usable = backup_ts >= status["log"]["since"].as_u64();
         Some(status[copy].clone())
-            .filter(|it| is_usable && it["ts"].as_u64() >= backup_ts.max(Some(ts)))
+            .filter(|progress| is_usable && progress["ts"].as_u64() >= backup_ts.max(Some(ts)))
     })
 }
 
@@ -45,9 +45,11 @@ async fn keys_of_resumed_copy(at: SocketAddr, ts: u64) -> Vec<String> {
             Event::Checkpoint(ts) if ts.get() >= end => break,
             Event::Reload { start, end, pairs, .. } => {
                 keys.retain(|key| *key < start || !end.is_empty() && *key >= end);
-                keys.extend(pairs.into_iter().map(|it| it.key));
+                keys.extend(pairs.into_iter().map(|pair| pair.key));
             }
-            Event::Commit { changes, .. } => keys.extend(changes.into_iter().map(|it| it.key)),
+            Event::Commit { changes, .. } => {
+                keys.extend(changes.into_iter().map(|change| change.key))
+            }
             _ => {}
         }
     }
@@ -96,7 +98,7 @@ async fn backups_go_on_while_the_scheduler_cannot_reach_a_store() {
 
 /// As if its file system were unmounted for a while.
 #[test]
-fn the_log_waits_for_its_folder_and_begins_anew_only_when_told() {
+fn the_log_waits_for_its_folder_and_starts_over_only_when_told() {
     let ground = TestEnv::new();
     let (_source, from) = cluster(&ground, "source");
     let (_target, to) = cluster(&ground, "target");
@@ -296,7 +298,7 @@ fn a_half_restored_standby_opens_only_with_its_repository() {
 }
 
 #[test]
-fn the_log_outlives_its_scheduler_and_begins_anew_once_its_versions_are_gone() {
+fn the_log_outlives_its_scheduler_and_starts_over_once_its_versions_are_gone() {
     let gc = "[scheduler]\ngc-life-time-ms = 5000\ngc-interval-ms = 1000\n[gc]\npoll-interval-ms = 200\n";
     let source = Cluster::builder().separate_processes(3, 1).config(gc).build();
     source.store(0).set_flag("--scheduler-addr", &source.endpoints());
@@ -321,7 +323,7 @@ fn the_log_outlives_its_scheduler_and_begins_anew_once_its_versions_are_gone() {
     until("the barrier goes", || (!run(from, "gc status").contains("backup-log")).then_some(()));
     run(from, "txn delete b");
     let barriers = run(from, "gc status");
-    for name in barriers.split_whitespace().filter(|it| it.starts_with("scheduled-backup")) {
+    for name in barriers.split_whitespace().filter(|word| word.starts_with("scheduled-backup")) {
         run(from, &format!("gc barrier delete {name}"));
     }
     let ts = now(from);
@@ -335,10 +337,11 @@ fn the_log_outlives_its_scheduler_and_begins_anew_once_its_versions_are_gone() {
     run(from, "backup stop");
     until("the barrier goes", || (!run(from, "gc status").contains("backup-log")).then_some(()));
     let runs = json(to, &format!("backup list {folder}"));
-    let runs: Vec<_> = runs.as_array().unwrap().iter().filter(|it| it["log"] == true).collect();
+    let runs: Vec<_> = runs.as_array().unwrap().iter().filter(|run| run["log"] == true).collect();
     assert_eq!(runs.len(), 2);
     let segments = std::fs::read_dir(format!("{folder}/log/000000")).unwrap();
-    let last = segments.filter_map(|it| it.ok()?.file_name().to_str()?.parse::<u64>().ok()).max();
+    let last =
+        segments.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u64>().ok()).max();
     until("it has all", || (reach(to, "standby", 0)["segment"].as_u64() == last).then_some(()));
     follower.kill();
     std::fs::rename(&folder, ground.path("gone")).unwrap();

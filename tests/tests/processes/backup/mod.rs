@@ -1,5 +1,5 @@
-//! Backups, restores, imports and exports of real clusters, through `skerry ctl`. This file has what the scenarios
-//! share.
+//! Tests backups, restores, imports and exports of real clusters through `skerry ctl`. This file has the shared
+//! helpers.
 
 mod bulk;
 mod disasters;
@@ -89,9 +89,10 @@ async fn txn_pairs(client: &Client) -> Pairs {
 /// Returns a small cluster's pairs as `a=1 b=2 | r=3`: the transactional ones, then the raw ones.
 async fn contents(client: &Client) -> String {
     let shown = |pairs: Pairs| {
-        let each =
-            pairs.iter().map(|(key, it)| format!("{}={}", key.escape_ascii(), it.escape_ascii()));
-        each.into_iter().collect::<Vec<_>>().join(" ")
+        let each = pairs
+            .iter()
+            .map(|(key, value)| format!("{}={}", key.escape_ascii(), value.escape_ascii()));
+        each.collect::<Vec<_>>().join(" ")
     };
     format!("{} | {}", shown(txn_pairs(client).await), shown(raw_pairs(client).await))
 }

@@ -1,4 +1,4 @@
-//! What a restore brings back: a chosen moment, a range, a keyspace, expiry times and timestamps.
+//! Restores of a point in time, a key range or a keyspace, and their effect on expiry times and timestamps.
 
 use skerry_client_core::BackupExt as _;
 use skerry_proto::kvrpcpb::{ApiVersion, DeleteRangeRequest};

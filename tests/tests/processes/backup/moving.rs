@@ -1,4 +1,4 @@
-//! Moving in from a running cluster, and out and in again through a plain file.
+//! Data migration: importing from a running cluster, and exporting to a plain file and importing it again.
 
 use skerry_client_core::BackupExt as _;
 use skerry_tests::client::http_with_body;
@@ -10,7 +10,7 @@ use super::*;
 async fn pairs_move_between_clusters_and_through_a_file() {
     let ground = TestEnv::new();
     let [(_one, from), (_two, to), (_three, last)] =
-        ["one", "two", "three"].map(|it| cluster(&ground, it));
+        ["one", "two", "three"].map(|name| cluster(&ground, name));
     let source = connect(from).await;
     fill(&source, 2_500).await;
     source.put_many([(&b"\xff\x00"[..], &b"\xfe"[..]), (b"empty", b"")]).await.expect("a put");

@@ -1,4 +1,4 @@
-//! One owner and one history for each location: rollbacks, clones, strangers and promotions.
+//! A backup location has one owner and one history, despite rollbacks, cloned or unrelated clusters, and promotions.
 
 use skerry_tests::corruption::copy_directory;
 use skerry_tests::s3::FakeS3;

@@ -66,7 +66,7 @@ async fn only_the_range_and_the_moments_that_a_deletion_took_are_refused() {
             .stderr
             .rsplit("--at ")
             .next()
-            .and_then(|it| it.split(' ').next())
+            .and_then(|line| line.split(' ').next())
             .expect("it is named");
         restore(&before, "1:b --prefix b").assert_success();
         assert!(restore(&before, "2: --skip-deleted").stdout.contains(range));

@@ -1,4 +1,4 @@
-//! A cluster whose standby was promoted, and the fences of both clusters after the loss of a scheduler.
+//! Tests the fencing of a cluster whose standby was promoted, and of both clusters after the loss of a scheduler.
 
 use serde_json::{Value, json};
 use skerry_proto::REPLACED_REFUSAL;

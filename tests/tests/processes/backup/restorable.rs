@@ -108,7 +108,7 @@ async fn keyspaces_return_as_they_were_and_a_refused_restore_changes_nothing() {
         http(at, "GET", "/pd/api/v2/keyspaces")
             .1
             .lines()
-            .filter(|it| !it.contains("_at"))
+            .filter(|line| !line.contains("_at"))
             .map(String::from)
             .collect::<Vec<_>>()
     };
@@ -117,7 +117,8 @@ async fn keyspaces_return_as_they_were_and_a_refused_restore_changes_nothing() {
     let too_long = "p".repeat(8 << 10);
     ctl(to, &format!("backup restore {folder} --into-prefix {too_long}"))
         .assert_failed(&["key-size-max"]);
-    let ((_plain, v1), with_family) = (cluster(&ground, "v1"), place(&ground, "v1-backups"));
+    let (_plain, v1) = cluster(&ground, "v1");
+    let with_family = place(&ground, "v1-backups");
     connect(v1)
         .await
         .put_many_with_ttls("lock", [("a".into(), "1".into(), 0)])

@@ -1,4 +1,5 @@
-//! TiKV's clients are served while they cannot reach a leader. `security/forwarding.rs` has the rules.
+//! Request forwarding serves TiKV's clients while they cannot reach a leader. `security/forwarding.rs` tests its access
+//! rules.
 
 use std::process::Command;
 
@@ -33,7 +34,7 @@ fn serve_around_the_leader(client: impl Fn(&str, &str)) {
     // After an election the client needs no forwarding, and runs again.
     until("a call is forwarded", || {
         let region = get("region/key/a")?;
-        let voters = region["peers"].as_array()?.iter().filter(|it| it["role_name"] == "Voter");
+        let voters = region["peers"].as_array()?.iter().filter(|peer| peer["role_name"] == "Voter");
         (voters.count() == 3 && region["end_key"] != "").then_some(())?;
         let store = get(&format!("store/{}", region["leader"]["store_id"]))?;
         client(&at.to_string(), store["store"]["address"].as_str()?);
@@ -79,7 +80,8 @@ async fn a_node_follows_a_proxy_and_a_store_that_move_and_retries_if_the_store_i
 
     // With any other error a node would give up its request, and keep the route that leads there.
     ctl(at, &format!("store offline {}", stores[1].get())).assert_success();
-    let refusal = async || forward().await.err().filter(|it| it.to_string().contains("no store"));
+    let refusal =
+        async || forward().await.err().filter(|error| error.to_string().contains("no store"));
     let error = until_async("the proxy refuses", refusal).await;
     assert!(matches!(error, Error::Busy(_)), "{error:?}");
 }

@@ -14,7 +14,8 @@ pub(super) fn installed() -> Option<Java> {
 pub(super) fn session(java: &Java, arguments: &[&str]) -> String {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/java/Session.java");
     let ran = java.command(&source).args(arguments).output().expect("it is installed");
-    let [out, log] = [ran.stdout, ran.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+    let [out, log] =
+        [ran.stdout, ran.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     assert_eq!(out, "swapped 2\nexpires true\nscanned 1\ndeleted true\nnewest 2\n", "{log}");
     log
 }

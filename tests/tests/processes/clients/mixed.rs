@@ -26,8 +26,8 @@ async fn until_raw_boundaries(address: &str, is_wanted: fn(usize) -> bool) {
     let scheduler = SchedulerClient::connect(&[address.into()]).await.expect("a scheduler");
     wait::until_async("the regions follow the data", async || {
         let regions =
-            scheduler.scan_regions(b"", 100).await.ok()?.into_iter().flat_map(|it| it.region);
-        is_wanted(regions.filter(|it| !is_decodable(&it.start_key)).count()).then_some(())
+            scheduler.scan_regions(b"", 100).await.ok()?.into_iter().flat_map(|route| route.region);
+        is_wanted(regions.filter(|region| !is_decodable(&region.start_key)).count()).then_some(())
     })
     .await;
 }
@@ -64,9 +64,9 @@ async fn raw_keys_with_one_prefix_are_split_restored_and_merged_beside_transacti
     let [source, copy] = ["source", "copy"].map(|name| {
         ground.playground().flag("--config", &config).flag("--data-dir", ground.path(name)).start()
     });
-    let [from, to] = [&source, &copy].map(|it| it.addresses().scheduler);
+    let [from, to] = [&source, &copy].map(|cluster| cluster.addresses().scheduler);
     let lines = (0..PAIRS).map(|number| format!("session/{number}\t{number:01000}\n"));
-    let pairs = ground.write_file("pairs", &lines.into_iter().collect::<String>());
+    let pairs = ground.write_file("pairs", &lines.collect::<String>());
     let backups = ground.path("b");
     ctl(from, &format!("raw load {}", pairs.display())).assert_success();
     until_raw_boundaries(&from.to_string(), |count| count >= 5).await;

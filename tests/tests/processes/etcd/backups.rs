@@ -1,4 +1,4 @@
-//! Tenants go in and out: backups, restores, and imports from a real etcd.
+//! Backups and restores of etcd tenants, and imports from a real etcd.
 
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};

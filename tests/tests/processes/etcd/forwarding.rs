@@ -45,7 +45,7 @@ pub(super) fn start_with(settings: &str) -> Cluster {
         Cluster::builder().separate_processes(1, 3).config(&format!("{still}{settings}")).start();
     for store in cluster.stores() {
         until("the tenant has three members", || {
-            members(&client(store)).filter(|it| it.len() == 3)
+            members(&client(store)).filter(|list| list.len() == 3)
         });
     }
     cluster.add_store().start();
@@ -77,7 +77,7 @@ pub(super) fn move_leader(cluster: &Cluster, from: usize) -> usize {
 fn a_read_fails_when_its_leader_is_lost_but_not_for_a_transfer() {
     let cluster = start();
     let first = leader(&cluster, &client(cluster.store(OUTSIDER)));
-    let clients: Vec<_> = cluster.stores().take(3).map(client).into_iter().collect();
+    let clients: Vec<_> = cluster.stores().take(3).map(client).collect();
     std::thread::scope(|scope| {
         let moving = scope.spawn(|| (0..5).fold(first, |from, _| move_leader(&cluster, from)));
         for etcd in clients.iter().cycle().take_while(|_| !moving.is_finished()) {
@@ -109,11 +109,16 @@ fn a_store_without_a_replica_serves_everything_also_without_schedulers() {
     let cluster = start();
     let etcd = client(cluster.store(OUTSIDER));
     let url = |store: &Instance| vec![format!("http://{}", store.etcd_address())];
-    let expected: Vec<_> =
-        cluster.stores().take(3).map(|store| (id(store), url(store))).into_iter().collect();
-    let listed =
-        || Some(members(&etcd)?.into_iter().map(|it| (it.id, it.client_ur_ls)).collect::<Vec<_>>());
-    until("the members are listed", || listed().filter(|it| *it == expected));
+    let expected: Vec<_> = cluster.stores().take(3).map(|store| (id(store), url(store))).collect();
+    let listed = || {
+        Some(
+            members(&etcd)?
+                .into_iter()
+                .map(|member| (member.id, member.client_ur_ls))
+                .collect::<Vec<_>>(),
+        )
+    };
+    until("the members are listed", || listed().filter(|actual| *actual == expected));
     cluster.scheduler(0).kill();
 
     // These are too large for the shared stream, and for the first two reservations.

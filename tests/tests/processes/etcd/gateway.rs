@@ -1,4 +1,4 @@
-//! etcd's JSON gateway, and through it the watches, locks and elections of the port.
+//! Tests etcd's JSON gateway, and uses it to test watches, locks and elections.
 
 use std::net::SocketAddr;
 
@@ -139,7 +139,7 @@ fn line(stream: &mut HttpConnection) -> Value {
     let chunk = in_time(stream.receive_chunk());
     chunk
         .strip_suffix(b"\n")
-        .map_or(Value::Null, |it| serde_json::from_slice(it).expect("one value"))
+        .map_or(Value::Null, |line| serde_json::from_slice(line).expect("one value"))
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Responses that are much larger than a store's memory for them, by every way through a cluster.
+//! Tests responses that far exceed a store's response memory budget, on every request path through a cluster.
 
 use bytes::Bytes;
 use serde_json::Value;

@@ -39,7 +39,8 @@ fn a_certificate_reaches_only_its_tenant_on_any_store_and_port() {
     {
         authority.issue(file, &CertSubject::client(name, 1)).unwrap();
     }
-    let dialer = |it| Dialer::with_files(folder.ca(), folder.cert(it), folder.key(it)).unwrap();
+    let dialer =
+        |name| Dialer::with_files(folder.ca(), folder.cert(name), folder.key(name)).unwrap();
     // So one of the two stores forwards.
     let config = "scheduler.max-replicas = 1\nscheduler.region-schedule-limit = 0\n\
                   security.limited-clients = [{ name = 'limited', start = 'a' }]";
@@ -72,8 +73,9 @@ fn a_certificate_reaches_only_its_tenant_on_any_store_and_port() {
             ("metrics", ["PermissionDenied"; 2]),
         ] {
             let got = ["default", "shop"].map(|name| at(holder).tenant(name).get("owner"));
-            let got = got
-                .map(|it| it.map_or_else(|status| format!("{:?}", status.code()), Option::unwrap));
+            let got = got.map(|result| {
+                result.map_or_else(|status| format!("{:?}", status.code()), Option::unwrap)
+            });
             assert_eq!(got, expected, "{holder} at {port}");
         }
         let posing = with_header(all_keys_request(), "skerry-etcd-tenant", b"2");
@@ -103,7 +105,7 @@ fn check_main_port(store: SocketAddr, dialer: impl Fn(&'static str) -> Dialer) {
                 .err(),
         ];
         assert_eq!(
-            errors.map(|it| Some(it?.code())),
+            errors.map(|error| Some(error?.code())),
             [executes, forwards, forwards, forwards],
             "{holder}"
         );
@@ -118,7 +120,8 @@ fn refusals_have_etcds_words_or_name_the_way() {
     let others = process.addresses();
     let etcd = EtcdTestClient::new(address);
     let put = |bytes| {
-        etcd.put("a", &"x".repeat(bytes)).map_err(|it| (it.code(), it.message().to_string()))
+        etcd.put("a", &"x".repeat(bytes))
+            .map_err(|status| (status.code(), status.message().to_string()))
     };
     assert_eq!(put(1_500 << 10), Ok(2));
     assert_eq!(
@@ -187,7 +190,7 @@ fn a_tenant_that_does_not_read_or_opens_many_streams_takes_only_its_share() {
     let noisy = EtcdTestClient::new(process.etcd_address());
     let quiet = noisy.tenant("quiet");
     let large = "x".repeat(1 << 20);
-    assert_eq!([&noisy, &quiet].map(|it| it.put("a", &large).unwrap()), [2, 2]);
+    assert_eq!([&noisy, &quiet].map(|tenant| tenant.put("a", &large).unwrap()), [2, 2]);
 
     let streams: Vec<_> = (0..1_000).map_while(|_| noisy.watch("a").ok()).collect();
     assert_eq!(noisy.watch("a").unwrap_err().message(), "etcdserver: too many requests");

@@ -13,8 +13,8 @@ fn no_request_of_tikvs_api_reaches_a_tenant() {
     let cluster = Cluster::builder().separate_processes(1, 1).start();
     let etcd = EtcdTestClient::new(cluster.store(0).etcd_address());
     etcd.put("key", "value").unwrap();
-    let mut regions = cluster.regions().unwrap().into_iter().filter_map(|it| it.region);
-    let region = regions.find(|it| TenantId::from_region(it).is_some()).unwrap();
+    let mut regions = cluster.regions().unwrap().into_iter().filter_map(|route| route.region);
+    let region = regions.find(|region| TenantId::from_region(region).is_some()).unwrap();
     let client = block_on(RawClient::for_key(cluster.address(), &region.start_key)).unwrap();
     macro_rules! send {
         ($method:ident, $request:ident { $($field:ident: $value:expr),* }) => {{

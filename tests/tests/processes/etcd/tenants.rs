@@ -1,4 +1,4 @@
-//! `skerry ctl etcd`: the life of tenants, their certificates, and schedulers that have lost their records.
+//! Tests `skerry ctl etcd`: the lifecycle of tenants, their certificates, and schedulers that have lost their records.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -25,7 +25,8 @@ pub(super) fn json(scheduler: SocketAddr, words: &str) -> Value {
 
 /// Returns each tenant as `name:id`.
 pub(super) fn listed(scheduler: SocketAddr) -> Vec<String> {
-    let shown = |it: &Value| format!("{}:{}", it["name"].as_str().expect("a name"), it["id"]);
+    let shown =
+        |tenant: &Value| format!("{}:{}", tenant["name"].as_str().expect("a name"), tenant["id"]);
     json(scheduler, "etcd list").as_array().expect("a list").iter().map(shown).collect()
 }
 
@@ -46,8 +47,7 @@ fn a_tenant_is_created_filled_enlarged_and_deleted() {
         let port = url.as_str().unwrap().strip_prefix("http://shop.localhost:").unwrap();
         EtcdTestClient::new(format!("127.0.0.1:{port}")).tenant("shop")
     });
-    let put_at_each =
-        || ports.clone().map(|it| it.put("a", "1").unwrap()).into_iter().collect::<Vec<_>>();
+    let put_at_each = || ports.clone().map(|port| port.put("a", "1").unwrap()).collect::<Vec<_>>();
     assert_eq!(put_at_each(), [2, 3, 4]);
     until_shown(at, "region", "(etcd shop)");
 
@@ -133,13 +133,15 @@ fn a_certificate_is_issued_revoked_alone_and_ends_with_its_tenant() {
     let at = cluster.addresses().scheduler;
     let admin = |words: &str| json(at, &format!("--certs {} {words}", certs.display()));
     let dialer = |issued: &Value| {
-        let [ca, cert, key] = ["cacert", "cert", "key"].map(|it| issued[it].as_str().unwrap());
+        let [ca, cert, key] =
+            ["cacert", "cert", "key"].map(|field| issued[field].as_str().unwrap());
         Dialer::with_files(ca, cert, key).unwrap()
     };
     let issued = [admin("etcd create shop"), admin("etcd cert shop --holder till")];
-    let [first, till] =
-        issued.each_ref().map(|it| EtcdTestClient::with_dialer(cluster.etcd_address(), dialer(it)));
-    assert_eq!([&first, &till].map(|it| it.put("a", "1").unwrap()), [2, 3]);
+    let [first, till] = issued
+        .each_ref()
+        .map(|files| EtcdTestClient::with_dialer(cluster.etcd_address(), dialer(files)));
+    assert_eq!([&first, &till].map(|client| client.put("a", "1").unwrap()), [2, 3]);
     let refused = block_on(SchedulerClient::connect_with(&[at.to_string()], dialer(&issued[0])));
     assert!(refused.err().unwrap().to_string().contains("lacks the role"));
 

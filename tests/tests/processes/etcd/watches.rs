@@ -1,4 +1,5 @@
-//! Watches that are not read, and revisions beyond the memory for watches: by gRPC and JSON, direct and relayed.
+//! Tests watches whose client stops reading, and revisions that exceed the memory budget for watches. Covers gRPC and
+//! JSON, both direct and relayed.
 
 use serde_json::{Value, json};
 use skerry_proto::etcdserverpb::watch_client::WatchClient;

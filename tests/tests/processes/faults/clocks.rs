@@ -1,10 +1,10 @@
-//! One wall clock is wrong, or most are: by a step, or from the start.
+//! The wall clock of one machine, or of most machines, jumps or is wrong from the start.
 
 use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::kvrpcpb::ApiVersion;
 use skerry_proto::types::Ts;
 use skerry_tests::client::RawClient;
-use skerry_tests::cluster::{Cluster, Instance};
+use skerry_tests::cluster::Cluster;
 use skerry_tests::process::Launcher;
 use skerry_tests::wait::{until, until_async};
 
@@ -19,7 +19,10 @@ fn start_with_clocks(stores: usize) -> Option<Cluster> {
 #[track_caller]
 fn assert_about_an_hour(cluster: &Cluster, key: &str) {
     let ttl = cluster.ctl_json(&format!("raw ttl {key}"));
-    assert!(ttl["ttl"].as_u64().is_some_and(|it| (3_300..=3_603).contains(&it)), "{key}: {ttl}");
+    assert!(
+        ttl["ttl"].as_u64().is_some_and(|seconds| (3_300..=3_603).contains(&seconds)),
+        "{key}: {ttl}"
+    );
 }
 
 #[test]
@@ -65,7 +68,9 @@ async fn a_store_that_starts_without_its_scheduler_serves_only_keys_without_expi
     cluster.ctl_ok("raw put lease first --ttl 3600");
     cluster.ctl_ok("raw put lasting 1");
     let client = RawClient::connect(cluster.address(), ApiVersion::V1).await.expect("a leader");
-    cluster.instances().iter().for_each(Instance::kill);
+    for instance in cluster.instances() {
+        instance.kill();
+    }
     clock.set_offset_hours(YEAR);
     cluster.store(0).start();
     until_async("it serves", async || client.get("lasting").await.ok()?).await;
@@ -86,7 +91,9 @@ async fn a_store_that_starts_without_its_scheduler_serves_only_keys_without_expi
 fn a_schedule_outlives_any_clock_and_a_time_that_names_no_moment_is_refused() {
     let Some(cluster) = start_with_clocks(1) else { return };
     let set_clocks = |hours| {
-        cluster.instances().iter().for_each(|instance| instance.clock().set_offset_hours(hours))
+        for instance in cluster.instances() {
+            instance.clock().set_offset_hours(hours);
+        }
     };
     let folder = cluster.env().path("backups").display().to_string();
     let two_more = |cluster: &Cluster| {
@@ -94,8 +101,9 @@ fn a_schedule_outlives_any_clock_and_a_time_that_names_no_moment_is_refused() {
             cluster.ctl_json(&format!("backup list {folder}")).as_array().expect("a list").clone()
         };
         let before = list().len();
-        let after =
-            until("there are more backups", || Some(list()).filter(|it| it.len() > before + 1));
+        let after = until("there are more backups", || {
+            Some(list()).filter(|backups| backups.len() > before + 1)
+        });
         assert_eq!(after[0]["number"], 1, "none is deleted");
         after[before + 1]["time"].as_str().expect("a time").to_string()
     };
@@ -122,9 +130,13 @@ fn a_schedule_outlives_any_clock_and_a_time_that_names_no_moment_is_refused() {
     assert_about_an_hour(&cluster, "copy/session");
     // No node can know that all clocks are ahead from the start.
     let [wrong_time, _] = [8 * 24, 0].map(|hours| {
-        cluster.instances().iter().for_each(Instance::kill);
+        for instance in cluster.instances() {
+            instance.kill();
+        }
         set_clocks(hours);
-        cluster.instances().iter().for_each(Instance::start);
+        for instance in cluster.instances() {
+            instance.start();
+        }
         if hours == 0 {
             until_health(cluster.address(), false, "most clocks are behind");
             cluster.ctl_ok("clock confirm");
@@ -175,7 +187,9 @@ fn a_majority_that_restarts_with_wrong_clocks_is_named_and_does_not_move_the_tim
     let Some(cluster) = start_nodes_with_keys(3) else { return };
     let (wrong, right) = cluster.instances().split_at(2);
     for (hours, way) in [(-YEAR, "behind"), (YEAR, "ahead")] {
-        wrong.iter().for_each(Instance::kill);
+        for node in wrong.iter() {
+            node.kill();
+        }
         for node in wrong.iter() {
             node.clock().set_offset_hours(hours);
         }
@@ -208,7 +222,9 @@ async fn a_cluster_that_starts_behind_refuses_keys_with_a_ttl_until_its_clocks_a
     for (nodes, behind) in [(1, 1), (3, 2)] {
         let Some(cluster) = start_nodes_with_keys(nodes) else { return };
         let wrong = &cluster.instances()[..behind];
-        cluster.instances().iter().for_each(Instance::kill);
+        for instance in cluster.instances() {
+            instance.kill();
+        }
         for node in wrong.iter() {
             node.clock().set_offset_hours(-YEAR);
         }

@@ -1,5 +1,5 @@
-//! The faults of `docs/operate/faults.md` that leave every process running: none may give wrong data while `ctl health`
-//! says that the cluster is healthy. This file has what the scenarios share.
+//! Tests the faults of `docs/operate/faults.md` that leave every process running. None may cause wrong data while `ctl
+//! health` reports a healthy cluster. This file has the shared helpers.
 
 mod clocks;
 mod old_copies;

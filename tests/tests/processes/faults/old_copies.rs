@@ -102,7 +102,9 @@ fn the_only_copy_of_acknowledged_writes_is_kept_and_can_be_recovered() {
     cluster.ctl_ok("raw put key old");
     take_copy(cluster.store(copied));
     cluster.store(lagging).kill();
-    (0..5).for_each(|_| drop(cluster.ctl_ok("raw put key new")));
+    for _ in 0..5 {
+        cluster.ctl_ok("raw put key new");
+    }
     cluster.store(good).stop();
     kill_and_put_back(cluster.store(copied));
     // As if the copy were too recent for the scheduler to notice.

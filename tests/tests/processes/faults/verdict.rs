@@ -1,4 +1,4 @@
-//! The verdict is the same wherever it is shown, and can be had while a scheduler is out of reach.
+//! The health verdict is the same wherever it is shown, and is available while a scheduler is unreachable.
 
 use std::net::TcpListener;
 

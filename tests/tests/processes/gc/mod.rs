@@ -119,7 +119,7 @@ impl ByHand {
             secondaries: others
                 .unwrap_or_default()
                 .iter()
-                .map(|it| it.to_string().into())
+                .map(|key| key.to_string().into())
                 .collect(),
             ..Default::default()
         };

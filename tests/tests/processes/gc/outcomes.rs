@@ -18,7 +18,8 @@ impl ByHand {
 
     /// Returns whether the store has agreed.
     async fn roll_back(&mut self, keys: &[&str], start_version: u64, source: &str) -> bool {
-        let context = self.context().map(|it| Context { request_source: source.into(), ..it });
+        let context =
+            self.context().map(|context| Context { request_source: source.into(), ..context });
         let keys = keys.iter().map(|key| key.to_string().into()).collect();
         let request = BatchRollbackRequest { context, keys, start_version };
         let answer = self.0.store.kv_batch_rollback(request).await.expect("an answer").into_inner();
@@ -104,7 +105,10 @@ async fn cleanup_does_not_roll_back_an_acknowledged_commit() {
     for (primary, start, is_committed) in cluster.dead_clients().await {
         let Cluster { client, left, right, .. } = &mut cluster;
         let alive = right.cleanup(primary, start, now(client).await).await;
-        assert!(alive.error.is_some_and(|it| it.locked.is_some()), "{primary} has not expired");
+        assert!(
+            alive.error.is_some_and(|error| error.locked.is_some()),
+            "{primary} has not expired"
+        );
 
         let answer = right.cleanup(primary, start, 0).await;
         assert!(answer.error.is_none() && answer.region_error.is_none(), "{answer:?}");

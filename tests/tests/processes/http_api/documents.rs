@@ -1,4 +1,4 @@
-//! The server does what its OpenAPI description and the page for curl say.
+//! The server behaves as its OpenAPI description and the guide for curl specify.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! What callers see while nodes fail.
+//! Tests the responses of the HTTP key-value API while nodes fail.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -56,7 +56,7 @@ async fn post(node: SocketAddr, body: Value) -> (u16, Value) {
         return (503, Value::Null);
     };
     let response = http.request("POST /kv/txn?timeout=2", body.to_string().as_bytes()).await;
-    response.map_or((504, Value::Null), |it| (it.status, it.json()))
+    response.map_or((504, Value::Null), |response| (response.status, response.json()))
 }
 
 fn put(key: impl ToString, value: i64) -> Value {
@@ -66,9 +66,10 @@ fn put(key: impl ToString, value: i64) -> Value {
 /// Reads all accounts, and checks their sum.
 async fn audit(node: SocketAddr) -> Option<Vec<i64>> {
     let gets: Vec<_> =
-        (0..ACCOUNTS).map(|it| json!({"op": "get", "key": it.to_string()})).collect();
+        (0..ACCOUNTS).map(|account| json!({"op": "get", "key": account.to_string()})).collect();
     let (_, read) = post(node, json!({"then": gets})).await;
-    let balance = |value: &Value| value.as_str().and_then(|it| it.parse().ok()).expect("a balance");
+    let balance =
+        |value: &Value| value.as_str().and_then(|text| text.parse().ok()).expect("a balance");
     let balances: Vec<_> = read["values"].as_array()?.iter().map(balance).collect();
     assert_eq!(balances.iter().sum::<i64>(), 100 * ACCOUNTS as i64, "{balances:?}");
     Some(balances)
@@ -80,8 +81,8 @@ async fn transfer(node: SocketAddr, rng: &mut Rng, receipt: &str) -> Option<bool
     let from = rng.index(ACCOUNTS);
     let amount = rng.between(1, 20) as i64;
     let to = (from + 1 + rng.index(ACCOUNTS - 1)) % ACCOUNTS;
-    let unchanged =
-        [from, to].map(|it| json!({"key": it.to_string(), "value": balances[it].to_string()}));
+    let unchanged = [from, to]
+        .map(|account| json!({"key": account.to_string(), "value": balances[account].to_string()}));
     let writes =
         [put(from, balances[from] - amount), put(to, balances[to] + amount), put(receipt, amount)];
     let (status, outcome) = post(node, json!({"if": unchanged, "then": writes})).await;
@@ -94,7 +95,8 @@ async fn the_bank_holds_its_sum_while_nodes_are_killed() {
     let cluster = Cluster::builder().start();
     let addresses = [0, 1, 2].map(|node| cluster.scheduler(node).scheduler_address());
     until_async("it splits", async || split_at_keys(addresses[0], &["2", "4"]).await.ok()).await;
-    let opening = json!({"if": [{"key": "0", "exists": false}], "then": Vec::from_iter((0..ACCOUNTS).map(|it| put(it, 100)))});
+    let puts: Vec<_> = (0..ACCOUNTS).map(|account| put(account, 100)).collect();
+    let opening = json!({"if": [{"key": "0", "exists": false}], "then": puts});
     until_async("the bank opens", async || {
         (post(addresses[0], opening.clone()).await.0 == 200).then_some(())
     })
@@ -144,6 +146,6 @@ async fn the_bank_holds_its_sum_while_nodes_are_killed() {
         assert_ne!(*outcome, Some(!receipts.contains(&format!("\"{receipt}\""))), "{receipt}");
     }
     let counts = [Some(true), Some(false), None]
-        .map(|kind| outcomes.iter().filter(|it| it.1 == kind).count());
-    println!("{kills} kills; transfers done, not done and unknown: {counts:?}");
+        .map(|kind| outcomes.iter().filter(|(_, outcome)| *outcome == kind).count());
+    println!("{kills} kills; transfers committed, failed and unknown: {counts:?}");
 }

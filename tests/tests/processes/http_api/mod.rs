@@ -1,4 +1,4 @@
-//! Keys over HTTP. `security/http_api.rs` has roles, quotas and shares.
+//! Tests the HTTP key-value API. `security/http_api.rs` covers its roles, quotas and fair sharing.
 
 mod documents;
 mod failures;
@@ -29,7 +29,7 @@ async fn pages(http: &mut HttpConnection, target: &str) -> Value {
         let page =
             http.expect_status(200, &format!("GET {target}&cursor={cursor}"), "").await.json();
         let items = page["items"].as_array().expect("a list");
-        pages.push(Value::from_iter(items.iter().map(|item| item["key"].clone())));
+        pages.push(items.iter().map(|item| item["key"].clone()).collect::<Value>());
         let Some(next) = page["cursor"].as_str() else { return pages.into() };
         cursor = next.to_string();
     }
@@ -49,12 +49,16 @@ async fn any_bytes_are_keys_and_values_that_other_clients_see() {
         ("?key=a+b%2B", b"a b+"),
         (&percent_encode(&all), &all),
     ];
-    for (mode, (path, key)) in ["raw", "txn"].iter().flat_map(|mode| keys.map(|it| (*mode, it))) {
+    for (mode, (path, key)) in ["raw", "txn"].iter().flat_map(|mode| keys.map(|case| (*mode, case)))
+    {
         let get = format!("GET /kv/{mode}/?key={}", percent_encode(key));
         http.expect_status(204, &format!("PUT /kv/{mode}/{path}"), key).await;
         assert_eq!(http.expect_status(200, &get, "").await.body, key);
         let seen = [client.get(key).await, client.begin().await.unwrap().get(key).await];
-        assert_eq!(seen, ["raw", "txn"].map(|it| Ok((it == mode).then(|| key.to_vec()))));
+        assert_eq!(
+            seen,
+            ["raw", "txn"].map(|read_mode| Ok((read_mode == mode).then(|| key.to_vec())))
+        );
         for _ in 0..2 {
             http.expect_status(204, &format!("DELETE /kv/{mode}/{path}"), "").await;
             http.expect_status(404, &get, "").await;
@@ -190,7 +194,7 @@ async fn one_swap_wins_and_none_overwrites_a_plain_put() {
                 http.request_with_long_timeout(head, value.as_bytes())
             }))
             .await;
-        assert!(responses[..3].iter().filter(|it| it.status != 412).count() <= 1);
+        assert!(responses[..3].iter().filter(|response| response.status != 412).count() <= 1);
         let value = callers[0].expect_status(200, &format!("GET {path}"), "").await.text();
         assert_eq!(value, ["swapped", "put"][round % 2]);
     }
@@ -347,7 +351,7 @@ async fn browsers_run_no_value_and_foreign_sites_reach_none() {
         ask(200, "GET /kv/txn/a.html\nAccept: text/html\nOrigin: http://localhost", "").await;
     assert_eq!(
         ["content-type", "x-content-type-options", "content-security-policy"]
-            .map(|it| value.header(it)),
+            .map(|name| value.header(name)),
         ["application/octet-stream", "nosniff", "default-src 'none'; sandbox"]
     );
     // What Node's `fetch` sends to a service of Kubernetes.

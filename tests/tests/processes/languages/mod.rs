@@ -1,4 +1,4 @@
-//! The programs on the page of each language run, with and without TLS, and print what the page says.
+//! The example programs in each language's guide run with and without TLS, and print the documented output.
 
 mod rust;
 

@@ -1,4 +1,4 @@
-//! Projects outside the workspace, made of the lines that the pages give for `Cargo.toml`.
+//! Tests Rust projects outside the workspace, whose `Cargo.toml` is taken from the guides.
 //!
 //! `make test-all` resolves their dependencies, and compiles the client's programs as documentation tests of
 //! `kv/client`. `make nightly` builds and runs the projects as a user would: without our lock file, settings and

@@ -1,4 +1,4 @@
-//! The section about backups, beside `ctl health` and the metrics.
+//! Compares the backup section of the web UI with `ctl health` and the metrics.
 
 use serde_json::{Value, json};
 use skerry_tests::client::http_with_body;

@@ -1,4 +1,4 @@
-//! The page of a follower in a group of schedulers, its keyboard and clipboard, and other sites in the same browser.
+//! Tests the web UI on a follower scheduler, its keyboard and clipboard support, and its isolation from other sites.
 
 use serde_json::json;
 use skerry_proto::etcdserverpb::AlarmType;
@@ -49,7 +49,9 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
     ctl(page.scheduler, &format!("operator add add-peer {region} {store}")).assert_success();
     page.until_says("#operators .running", &format!("region {region}"));
     page.agrees("read.operators()", "operator list", |running| {
-        each(running).map(|it| json!([it["desc"], region, "it was requested manually"])).collect()
+        each(running)
+            .map(|operator| json!([operator["desc"], region, "it was requested manually"]))
+            .collect()
     });
     ctl(page.scheduler, &format!("operator cancel {region}")).assert_success();
     second.thaw();

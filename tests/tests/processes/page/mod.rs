@@ -1,4 +1,4 @@
-//! The scheduler's page in a real browser, against real clusters, compared with what `skerry ctl` says.
+//! Opens the web UI of real clusters in a real browser, and compares it with the output of `skerry ctl`.
 //!
 //! * `page/tour.rs` follows `docs/start/tour.md`: regions split, leaders move, a store joins and dies.
 //! * `page/group.rs` watches through a follower while schedulers die, and attacks it from another site.
@@ -73,38 +73,49 @@ impl Page {
     fn agrees_with_ctl(&mut self) {
         self.agrees("read.isHealthy()", "health", |health| health["healthy"].clone());
         self.agrees("read.stores()", "store list", |stores| {
-            let row = |it: &Value| {
-                json!([it["id"], it["address"], it["answers"], it["regions"], it["leaders"]])
+            let row = |store: &Value| {
+                json!([
+                    store["id"],
+                    store["address"],
+                    store["answers"],
+                    store["regions"],
+                    store["leaders"]
+                ])
             };
             each(stores).filter(|store| store["state"] != "Tombstone").map(row).collect()
         });
         self.agrees("read.regions()", "region list", |regions| {
-            let row = |it: &Value| {
-                let mut stores: Vec<_> = each(&it["stores"]).map(Value::as_u64).collect();
+            let row = |region: &Value| {
+                let mut stores: Vec<_> = each(&region["stores"]).map(Value::as_u64).collect();
                 stores.sort_unstable();
-                json!([it["id"], it["leader_store"], stores])
+                json!([region["id"], region["leader_store"], stores])
             };
             each(regions).map(row).collect()
         });
         self.agrees("read.operators()", "operator list", |operators| {
-            let row = |it: &Value| json!([it["desc"], it["region_id"], it["why"]]);
+            let row = |operator: &Value| {
+                json!([operator["desc"], operator["region_id"], operator["why"]])
+            };
             each(operators).map(row).collect()
         });
         self.agrees("read.balancers()", "scheduler list", |balancers| {
-            each(balancers).map(|it| json!([it["name"], it["status"]])).collect()
+            each(balancers).map(|balancer| json!([balancer["name"], balancer["status"]])).collect()
         });
         self.agrees("read.members()", "scheduler members", |members| {
-            each(members).map(|it| json!([it["name"], it["role"], it["health"]])).collect()
+            each(members)
+                .map(|member| json!([member["name"], member["role"], member["health"]]))
+                .collect()
         });
         self.agrees("read.collection()", "gc status", |status| {
-            let barriers: Value = each(&status["barriers"]).map(|it| it["name"].clone()).collect();
+            let barriers: Value =
+                each(&status["barriers"]).map(|barrier| barrier["name"].clone()).collect();
             json!([status["phase"], !status["last_round"].is_null(), barriers])
         });
         self.agrees("read.findings()", "top", |top| {
-            each(&top["overview"]["findings"]).map(|it| it["title"].clone()).collect()
+            each(&top["overview"]["findings"]).map(|finding| finding["title"].clone()).collect()
         });
         self.agrees("read.texts('.event p')", "events", |events| {
-            each(events).map(|it| it["text"].clone()).collect()
+            each(events).map(|event| event["text"].clone()).collect()
         });
         self.offers_valid_commands();
         assert_eq!(self.browser.errors, [""; 0]);

@@ -1,4 +1,4 @@
-//! The page with very many regions. A real scheduler gets the heartbeats of ten imaginary stores.
+//! Tests the web UI with very many regions. A real scheduler receives the heartbeats of ten fake stores.
 //!
 //! The test checks that the page can be used. `make bench WHAT=browser` also prints the browser's processor time for an
 //! update and for a step of zoom, which includes parsing, layout and painting.
@@ -90,8 +90,9 @@ async fn populate(address: SocketAddr, count: u64) {
     for id in 1..=STORES {
         let all = (0..count)
             .map(|number| RegionHeartbeatRequest { header: header(), ..report(number, count) });
-        let led: Vec<_> =
-            all.filter(|it| it.leader.is_some_and(|leader| leader.store_id == id)).collect();
+        let led: Vec<_> = all
+            .filter(|region| region.leader.is_some_and(|leader| leader.store_id == id))
+            .collect();
         let answers = client.region_heartbeat(tokio_stream::iter(led)).await.expect("a stream");
         answers.into_inner().all(|_| true).await;
     }

@@ -1,4 +1,4 @@
-//! The two ways in `docs/operate/page.md` to the page of a cluster that requires TLS: `ctl page`, and a `.p12` file.
+//! Tests both ways in `docs/operate/page.md` to open the web UI when TLS is required: `ctl page` and a `.p12` file.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -71,7 +71,7 @@ fn ctl_page_passes_on_only_reads_of_the_page_with_its_token() {
     let launch = ctl_page(&ground, &cluster, "admin");
     let proxy = launch.start();
     let other = launch.start();
-    let [own, others] = [&proxy, &other].map(|it| url(it).split('/').collect::<Vec<_>>());
+    let [own, others] = [&proxy, &other].map(|process| url(process).split('/').collect::<Vec<_>>());
     let address = own[2];
     let token = own[3];
     assert!(address.starts_with("127.0.0.1:") && token.len() == 32, "{own:?}");
@@ -112,7 +112,7 @@ fn ctl_page_passes_on_only_reads_of_the_page_with_its_token() {
 
 #[test]
 fn the_documented_line_makes_a_p12_that_opens_the_page() {
-    if ["openssl", "curl"].iter().any(|it| Command::new(it).arg("--help").output().is_err()) {
+    if ["openssl", "curl"].iter().any(|tool| Command::new(tool).arg("--help").output().is_err()) {
         return report_skipped("the .p12 file", "openssl or curl is not installed");
     }
     let ground = TestEnv::new();

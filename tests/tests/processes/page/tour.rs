@@ -1,4 +1,4 @@
-//! Types `docs/start/tour.md` into a shell, block by block, and checks that the page shows what the text promises.
+//! Runs `docs/start/tour.md` in a shell, block by block, and checks that the web UI shows what the text describes.
 //!
 //! The test differs from a reader in its ports and its [`QUICK`] timeouts. With `PICTURES=1` it takes
 //! the tour's pictures, and the whole page at three widths in light and dark, below the target directory.
@@ -112,7 +112,7 @@ impl Page {
         }
         self.browser.evaluate("document.activeElement.blur()");
         for (width, scheme) in
-            [390, 800, 1_280].into_iter().flat_map(|it| [(it, "light"), (it, "dark")])
+            [390, 800, 1_280].into_iter().flat_map(|width| [(width, "light"), (width, "dark")])
         {
             self.browser.resize(width, 1.0, scheme);
             let file = target_directory().join(format!("pictures/{name}-{width}-{scheme}.png"));
@@ -233,7 +233,7 @@ fn kill(reader: &mut Reader<'_>, page: &mut Page) {
     let script = r"read.texts('#region .explanation li').map((it) => it.replace(/\d/g, ''))";
     page.agrees(script, &format!("operator explain {region}"), |explained| {
         let lines = each(&explained["lines"]).filter_map(Value::as_str);
-        lines.map(|line| line.replace(|it: char| it.is_ascii_digit(), "")).collect()
+        lines.map(|line| line.replace(|character: char| character.is_ascii_digit(), "")).collect()
     });
     page.offers_valid_commands();
     page.picture("failure", "body", "#key-space");

@@ -1,4 +1,4 @@
-//! Certificates, the authority and the mode change under load, and no call fails.
+//! Certificates, the certificate authority and the TLS mode change under load, and no call fails.
 
 use skerry_net::authority::CertSubject;
 use skerry_tests::cluster::{Cluster, Instance};
@@ -21,9 +21,10 @@ async fn until_whole(dialer: &Dialer, scheduler: SocketAddr) {
         };
         let members = page("health").await?;
         let regions = page("regions").await?;
-        let is_voter = |it: &&serde_json::Value| it["health"] == true && it["role"] != "learner";
-        let is_whole = |it: &serde_json::Value| {
-            let peers = it["peers"].as_array().into_iter().flatten();
+        let is_voter =
+            |member: &&serde_json::Value| member["health"] == true && member["role"] != "learner";
+        let is_whole = |region: &serde_json::Value| {
+            let peers = region["peers"].as_array().into_iter().flatten();
             peers.filter(|peer| peer["role_name"] == "Voter").count() == 3
         };
         let has_members = members.as_array()?.iter().filter(is_voter).count() == 3;
@@ -72,7 +73,7 @@ async fn tls_is_turned_on_and_off_again_by_rolling_restarts() {
 /// Replaces a file at once.
 fn install(path: std::path::PathBuf, sources: &[std::path::PathBuf]) {
     let text: String =
-        sources.iter().map(|it| std::fs::read_to_string(it).expect("it is there")).collect();
+        sources.iter().map(|path| std::fs::read_to_string(path).expect("it is there")).collect();
     let unfinished = path.with_extension("new");
     std::fs::write(&unfinished, text)
         .and_then(|()| std::fs::rename(unfinished, path))
@@ -91,7 +92,7 @@ async fn fifty_rotations_and_a_new_authority_fail_no_call() {
         let ports = cluster
             .stores()
             .map(Instance::addresses)
-            .flat_map(|it| [it.scheduler, it.store, it.status]);
+            .flat_map(|addresses| [addresses.scheduler, addresses.store, addresses.status]);
         let watcher = certs.dialer("metrics");
         let least = CertSubject::client("", days_min - 1).valid_s.end;
         for port in ports {

@@ -1,4 +1,4 @@
-//! Unmodified clients through TLS, with the lines that the program prints for them.
+//! Unmodified clients connect over TLS, using the code snippets that `skerry` prints for them.
 
 use std::process::Command;
 
@@ -20,7 +20,8 @@ fn playground(ground: &TestEnv) -> (Process, CertDirectory) {
 #[track_caller]
 fn output(command: &mut Command) -> String {
     let ran = command.env("no_proxy", "*").output().expect("it can be executed");
-    let [out, err] = [ran.stdout, ran.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+    let [out, err] =
+        [ran.stdout, ran.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     assert!(ran.status.success(), "{command:?}: {out}\n{err}");
     out
 }

@@ -1,4 +1,4 @@
-//! `skerry ctl diagnose`: what its archive has, also of a broken cluster, and what it must not have.
+//! Checks what the archive of `skerry ctl diagnose` must and must not contain, even if the cluster is broken.
 
 use std::process::Command;
 

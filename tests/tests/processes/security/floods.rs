@@ -67,7 +67,7 @@ async fn idle_connections_and_half_handshakes_are_bounded_and_harm_no_other_clie
     honest.write_all(b"GET / HTTP/1.0\r\n\r\n").await.expect("it is still open");
     assert_eq!(honest.read_u8().await.expect("it is told to use TLS"), b'H');
     let displaced = refusals(&node, status, "too-many").await;
-    report("with half handshakes");
+    report("with unfinished handshakes");
 
     let mut idle = Vec::new();
     for _ in 0..limit + limit / 10 {

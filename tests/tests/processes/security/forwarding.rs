@@ -32,12 +32,12 @@ impl Cluster {
         let scheduler = certs.secure(ground.scheduler(), config).start();
         let at = scheduler.addresses().scheduler;
         let [target, proxy] =
-            ["a", "b"].map(|it| certs.secure(ground.named_server(at, it), config).start());
+            ["a", "b"].map(|name| certs.secure(ground.named_server(at, name), config).start());
         let client = SchedulerClient::connect_with(&[at.to_string()], certs.dialer("admin")).await;
         let client = client.expect("a scheduler");
         let context = until_async("the first region is split", async || {
             let found = client.region(b"").await.ok()?;
-            let region = found.region.filter(|it| !it.end_key.is_empty())?;
+            let region = found.region.filter(|region| !region.end_key.is_empty())?;
             let region_id = region.id;
             let region_epoch = region.region_epoch;
             let peer = Some(found.leader?);
@@ -141,7 +141,8 @@ async fn a_forwarded_call_has_the_rights_of_its_client_until_that_is_revoked() {
     let destroy = || cluster.forwarded(UnsafeDestroyRangeRequest::default());
     assert_fails(shop.unsafe_destroy_range(destroy()).await, Code::PermissionDenied, "role admin");
     cluster.client("admin").unsafe_destroy_range(destroy()).await.expect("a response");
-    let is_audit = |line: &str| ["audit", "skerry-admin", "via"].iter().all(|it| line.contains(it));
+    let is_audit =
+        |line: &str| ["audit", "skerry-admin", "via"].iter().all(|word| line.contains(word));
     until_async("it is audited", async || {
         cluster.target.stderr().lines().any(is_audit).then_some(())
     })

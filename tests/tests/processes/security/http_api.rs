@@ -1,4 +1,4 @@
-//! Keys over HTTP are no way round roles, ranges, quotas and shares.
+//! The HTTP key-value API cannot bypass roles, key range limits, quotas or fair sharing.
 
 use std::time::Duration;
 

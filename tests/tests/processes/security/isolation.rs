@@ -1,5 +1,5 @@
-//! The limited client `a` names the timestamps of `b`'s transactions, in a region that they share. It must not change,
-//! hold up or see them, also not by misleading a client of all keys.
+//! The limited client `a` uses the timestamps of client `b`'s transactions, in a region that they share. It must not be
+//! able to change, block or see those transactions, not even by misleading an unrestricted client.
 
 use skerry_proto::backuppb::{ExportRequest, Space};
 use skerry_proto::kvrpcpb::*;
@@ -153,7 +153,8 @@ async fn a_limited_client_has_the_store_decide_only_its_own_async_commits() {
     }
     let txn_infos = vec![TxnInfo { txn: start_version, status: 0 }];
     assert_eq!(send!(a, kv_resolve_lock, ResolveLockRequest { txn_infos }).error, None);
-    assert_eq!(Vec::from_iter(cluster.locks().await.into_iter().map(|lock| lock.key)), ["b/1"]);
+    let locked_keys: Vec<_> = cluster.locks().await.into_iter().map(|lock| lock.key).collect();
+    assert_eq!(locked_keys, ["b/1"]);
     let key = "a/1".into();
     let version = cluster.now().await;
     assert_eq!(send!(unlimited, kv_get, GetRequest { key, version }).value, "new");

@@ -1,4 +1,4 @@
-//! TLS, roles and limits on real processes. This file has what the scenarios share.
+//! Tests TLS, roles and limits on real processes. This file has the shared helpers.
 
 mod changes;
 mod clients;

@@ -1,4 +1,4 @@
-//! Certificates that OpenSSL has made, as a company's own authority would.
+//! Tests certificates issued with OpenSSL, as a company's own certificate authority would issue them.
 
 use std::path::PathBuf;
 use std::process::Command;

@@ -38,7 +38,7 @@ async fn until_stores(scheduler: SocketAddr, scope: &str, kib: u64) {
     until_async("it is measured", async || {
         let all: Vec<serde_json::Value> =
             serde_json::from_str(&ctl(scheduler, "--json quota list").stdout).ok()?;
-        let stored = all.iter().find(|it| it["tenant"] == scope)?["stored_bytes"].as_u64()?;
+        let stored = all.iter().find(|quota| quota["tenant"] == scope)?["stored_bytes"].as_u64()?;
         (stored.abs_diff(kib * KIB) < 100 * KIB).then_some(())
     })
     .await;

@@ -145,7 +145,7 @@ async fn twelve_bad_peers_are_refused_and_counted_at_eight_ports() {
         }
         load.wait_for_writes(1);
     }
-    println!("{cases} cases were refused, beside {} good rounds", load.finish());
+    println!("{cases} cases were rejected, while valid clients completed {} rounds", load.finish());
     assert_eq!(cases, 96);
     for process in processes {
         let ended = process.stop();

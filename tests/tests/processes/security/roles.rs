@@ -133,7 +133,7 @@ async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
             after_ts: 0,
         };
         assert_eq!(
-            gc.list_range_deletions(list).await.map_or_else(|it| it.code(), |_| Code::Ok),
+            gc.list_range_deletions(list).await.map_or_else(|status| status.code(), |_| Code::Ok),
             code
         );
     }
@@ -193,7 +193,8 @@ async fn a_limited_client_ends_no_transaction_at_a_foreign_primary_key() {
     limited.kv_batch_rollback(rollback).await.expect("the key is its own");
     let scan = ScanLockRequest { context, max_version: 9, ..Default::default() };
     let locks = store.kv_scan_lock(scan).await.expect("a scan").into_inner().locks;
-    assert_eq!(Vec::from_iter(locks.into_iter().map(|lock| lock.key)), ["bank/a"]);
+    let locked_keys: Vec<_> = locks.into_iter().map(|lock| lock.key).collect();
+    assert_eq!(locked_keys, ["bank/a"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

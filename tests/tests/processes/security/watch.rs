@@ -1,4 +1,4 @@
-//! A watch is no way round roles, ranges, revocations and shares.
+//! A watch cannot bypass roles, key range limits, revocations or fair sharing.
 
 use skerry_client::{Error, WatchOptions};
 use skerry_tests::http::HttpConnection;

@@ -1,4 +1,4 @@
-//! A new directory is not served to a network without TLS by accident.
+//! A new data directory cannot be exposed to the network without TLS by accident.
 
 use super::*;
 
@@ -67,7 +67,7 @@ fn a_foreign_site_is_refused_at_both_http_ports_even_with_a_certificate() {
             ("Host: evil.example", "403"),
         ];
         for ((header, status), version) in
-            cases.iter().flat_map(|it| [(it, "--http1.1"), (it, "--http2")])
+            cases.iter().flat_map(|case| [(case, "--http1.1"), (case, "--http2")])
         {
             let mut curl = std::process::Command::new("curl");
             curl.current_dir(certs.folder.path()).args([

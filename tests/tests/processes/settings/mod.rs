@@ -1,4 +1,4 @@
-//! Settings and addresses, by each of the names and in each of the forms that people try.
+//! Tests the names and formats in which users may specify settings and addresses.
 
 mod online;
 
@@ -60,7 +60,8 @@ fn a_setting_that_was_changed_wins_over_the_file_says_so_and_goes_back() {
 
 /// Runs `skerry` with `SKERRY_SCHEDULER_ADDR`.
 fn in_environment(addresses: &str, words: &[&str]) -> ProcessOutput {
-    let launch = words[1..].iter().fold(Launcher::new(words[0]), |it, &word| it.arg(word));
+    let launch =
+        words[1..].iter().fold(Launcher::new(words[0]), |launcher, &word| launcher.arg(word));
     launch.environment([("SKERRY_SCHEDULER_ADDR", addresses)]).run_to_end()
 }
 

@@ -68,7 +68,10 @@ fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
     );
     assert!(told(at, "config unset block-cache-size").contains("1416MiB on store 1"));
     let shown = told(at, "config show");
-    assert!(shown.lines().any(|it| it.contains(" 64MiB") && it.ends_with("648MiB")), "{shown}");
+    assert!(
+        shown.lines().any(|line| line.contains(" 64MiB") && line.ends_with("648MiB")),
+        "{shown}"
+    );
 
     for (words, reason) in [
         ("split-size 120MiB", &format!("on store {id}, raftstore.region-size-max is 100MiB")[..]),
@@ -103,7 +106,7 @@ fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
         let page = http(second.addresses().status, "GET", "/config").1;
         [r#""region-split-size":"500MiB""#, r#""block-cache-size":"64MiB""#]
             .iter()
-            .all(|it| page.contains(it))
+            .all(|text| page.contains(text))
             .then_some(())
     });
 }
@@ -165,7 +168,7 @@ async fn the_log_and_the_wait_for_locks_change() {
     let mut leader = RegionLeader::for_key(at, b"k", ApiVersion::V1).await.expect("a leader");
     for _ in 0..2 {
         let now =
-            told(at, "tso").lines().next().and_then(|it| it.parse().ok()).expect("a timestamp");
+            told(at, "tso").lines().next().and_then(|line| line.parse().ok()).expect("a timestamp");
         let lock = PessimisticLockRequest {
             context: Some(leader.context.clone()),
             mutations: vec![Mutation {
@@ -204,8 +207,10 @@ async fn the_engine_and_the_regions_take_new_sizes() {
         set(&process, words);
         let files =
             std::fs::read_dir(ground.path("data/store-1/data")).expect("the engine").flatten();
-        let newest =
-            files.map(|it| it.path()).filter(|it| it.to_string_lossy().contains("OPTIONS-")).max();
+        let newest = files
+            .map(|entry| entry.path())
+            .filter(|path| path.to_string_lossy().contains("OPTIONS-"))
+            .max();
         let written = std::fs::read_to_string(newest.expect("RocksDB writes one")).expect("text");
         assert!(written.lines().filter(|line| line.trim() == option).count() >= 3, "{option}");
     }
@@ -244,7 +249,9 @@ fn background_work_starts_and_changes_its_pace() {
         scheduler = { gc-life-time = '1s', gc-interval = '500ms' }";
     let process = configured(&ground, ground.playground(), file).start();
     let at = process.addresses().scheduler;
-    (0..2).for_each(|_| drop(told(at, &format!("txn put {} v", "k".repeat(4_000)))));
+    for _ in 0..2 {
+        told(at, &format!("txn put {} v", "k".repeat(4_000)));
+    }
     until_metric(&process, "skerry_raft_sleeping_replicas", |count| count == 2);
     set(&process, "hibernate-after 0s");
     until_metric(&process, "skerry_raft_sleeping_replicas", |count| count == 0);
@@ -261,7 +268,9 @@ fn background_work_starts_and_changes_its_pace() {
     until("a timestamp is resolved", resolved);
 
     let keys = || api(&process, "regions")["regions"][0]["approximate_keys"].as_u64();
-    (0..9).for_each(|_| drop(told(at, "raw put k v")));
+    for _ in 0..9 {
+        told(at, "raw put k v");
+    }
     until("each write counts", || keys().filter(|keys| *keys >= 9));
     set(&process, "measure-bytes-per-second 1MiB");
     until("the region is measured", || keys().filter(|keys| *keys < 9));
@@ -294,7 +303,7 @@ async fn a_disk_counts_as_full_by_the_new_limit_and_http_says_507() {
     let mut http = HttpConnection::open_plaintext(process.addresses().scheduler).await;
     for (size, state, status) in [("20MiB", 2, 507), ("1MiB", 0, 204)] {
         set(&process, &format!("disk-free-min {size}"));
-        until_metric(&process, "skerry_disk_space_state", |it| it == state);
+        until_metric(&process, "skerry_disk_space_state", |value| value == state);
         for mode in ["raw", "txn"] {
             let put = format!("PUT /kv/{mode}/k?timeout=1");
             until_async(&put, async || {

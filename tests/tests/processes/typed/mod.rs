@@ -1,4 +1,4 @@
-//! Everything that we tell people to type works.
+//! Checks that every documented command works.
 //!
 //! 1. `typed/told.rs` collects it: from the documents, the program's own messages and `make help`.
 //! 2. A command of the program runs, in a shell, in an empty directory, against a cluster of this test: its address
@@ -28,7 +28,7 @@ use skerry_tests::{client, python, report_skipped};
 use told::{Grammar, Kind, Told};
 
 /// Seconds that a command may take: many times what the slowest needs.
-const PATIENCE: &str = "60";
+const TIMEOUT: &str = "60";
 /// Flags that shorten a benchmark, since only its command line is under test.
 const SHORT: &str = " --operations 100 --keys 1000";
 
@@ -117,7 +117,7 @@ impl<'a> Stage<'a> {
     fn shell(&self, script: &str) -> Result<String, String> {
         let script = format!("PATH=\"$PWD/target/debug:$PATH\"\n{script}");
         let ran = Command::new("timeout")
-            .args([PATIENCE, "sh", "-euc", &script])
+            .args([TIMEOUT, "sh", "-euc", &script])
             .current_dir(self.ground.path(""))
             .envs(self.values())
             .env_remove("MAKEFLAGS")
@@ -420,21 +420,26 @@ fn everything_that_we_tell_people_to_type_works() {
     let mut seen = BTreeSet::new();
     let mut broken = Vec::new();
     let mut tally: BTreeMap<String, usize> = BTreeMap::new();
-    for it in &told {
-        if !seen.insert((it.kind, &it.text)) {
+    for command in &told {
+        if !seen.insert((command.kind, &command.text)) {
             continue;
         }
         let watch = Stopwatch::start();
-        let done = match stage.do_what_is_told(it) {
+        let done = match stage.do_what_is_told(command) {
             Ok(Done::Ran) => "ran".to_string(),
-            Ok(Done::Understood(reason)) => format!("not run, but understood: {reason}"),
-            Ok(Done::Left(reason)) => format!("left out: {reason}"),
+            Ok(Done::Understood(reason)) => format!("parsed but not run: {reason}"),
+            Ok(Done::Left(reason)) => format!("skipped: {reason}"),
             Err(reason) => {
-                broken.push(format!("{}: `{}`: {}", it.place, it.text.trim(), reason.trim()));
+                broken.push(format!(
+                    "{}: `{}`: {}",
+                    command.place,
+                    command.text.trim(),
+                    reason.trim()
+                ));
                 "does not work".to_string()
             }
         };
-        println!("{:.1?} {}: {}: {done}", watch.elapsed(), it.place, it.text.trim());
+        println!("{:.1?} {}: {}: {done}", watch.elapsed(), command.place, command.text.trim());
         *tally.entry(done).or_default() += 1;
     }
     stage.stop_servers();
@@ -445,14 +450,15 @@ fn everything_that_we_tell_people_to_type_works() {
     }
 
     for (entry, _) in listed::LISTED {
-        if !told.iter().any(|it| care(&it.text).is_some_and(|(found, _)| found == *entry)) {
+        if !told.iter().any(|command| care(&command.text).is_some_and(|(found, _)| found == *entry))
+        {
             broken.push(format!(
                 "no text mentions `{entry}`: take it out of tests/tests/processes/typed/listed.rs"
             ));
         }
     }
     for (copy, _) in rust_lines() {
-        if !told.iter().any(|it| squeezed(&it.text) == squeezed(copy)) {
+        if !told.iter().any(|command| squeezed(&command.text) == squeezed(copy)) {
             broken.push(format!(
                 "no document has these lines; take them out of tests/tests/processes/typed/mod.rs: {copy}"
             ));

@@ -70,7 +70,9 @@ impl Grammar {
             }
             grammar.help.push((name.clone(), help.join("\n")));
             let inner = command.get_subcommands();
-            open.extend(inner.map(|it| (format!("{name} {}", it.get_name()), it.clone())));
+            open.extend(inner.map(|subcommand| {
+                (format!("{name} {}", subcommand.get_name()), subcommand.clone())
+            }));
             grammar.commands.insert(name);
         }
         grammar.flags.extend(["--help", "--version"].map(String::from));

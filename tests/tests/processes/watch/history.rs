@@ -1,10 +1,10 @@
-//! Whatever happens to regions, logs and old versions, a mirror stays right or its watch fails.
+//! Whatever happens to regions, logs and old versions, a mirror stays correct or its watch fails.
 
 use skerry_proto::kvrpcpb::{
     ApiVersion, DeleteRangeRequest, RawDeleteRangeRequest, UnsafeDestroyRangeRequest,
 };
 use skerry_tests::client::{RegionLeader, split_at_keys};
-use skerry_tests::cluster::{Cluster, Instance, Placement, get_pd_json};
+use skerry_tests::cluster::{Cluster, Placement, get_pd_json};
 use skerry_tests::http::HttpConnection;
 use skerry_tests::wait::until;
 
@@ -20,7 +20,9 @@ fn splits_leader_moves_merges_and_restarts_lose_and_repeat_nothing() {
     let client = connect(cluster.address());
     let [mut txn, mut raw] = Mirror::both(&client, Start::Now);
     let mut away = Mirror::both(&client, Start::Now);
-    away.iter_mut().for_each(Mirror::close);
+    for mirror in &mut away {
+        mirror.close();
+    }
     let mut commits = Vec::new();
     let mut check = |step: &str| {
         put(&client, "j k1 k9 l", step);
@@ -44,7 +46,7 @@ fn splits_leader_moves_merges_and_restarts_lose_and_repeat_nothing() {
 
     cluster.wait_until_replicated(3);
     let old = regions();
-    let follower = *old[0].peers.values().find(|it| Some(**it) != old[0].leader).unwrap();
+    let follower = *old[0].peers.values().find(|store| Some(**store) != old[0].leader).unwrap();
     operate(format!("transfer-leader {} {follower}", old[0].id), &|| {
         regions()[0].leader == Some(follower)
     });
@@ -57,10 +59,14 @@ fn splits_leader_moves_merges_and_restarts_lose_and_repeat_nothing() {
     cluster.store(leader).kill();
     check("killed");
 
-    cluster.stores().for_each(Instance::kill);
+    for store in cluster.stores() {
+        store.kill();
+    }
     cluster.scheduler(0).kill();
     cluster.scheduler(0).start();
-    cluster.stores().for_each(Instance::start);
+    for store in cluster.stores() {
+        store.start();
+    }
     check("restarted");
     assert_eq!(away.each_mut().map(Mirror::catch_up)[0], commits.join("; "));
     cluster.assert_alive();
@@ -108,9 +114,12 @@ fn range_deletions_and_a_restore_reach_open_watches_and_resumed_ones() {
         put(&client, "k2", "new");
         let seen = check();
         assert_eq!(seen[0].1, 2, "{seen:?}");
-        assert!(is_unsafe || seen.iter().all(|it| it.0 == "delete k..k5; k2=new"), "{seen:?}");
+        assert!(
+            is_unsafe || seen.iter().all(|(changes, _)| changes == "delete k..k5; k2=new"),
+            "{seen:?}"
+        );
         run(at, &format!("backup restore {backups} --overwrite"));
-        assert_eq!(check().map(|it| it.1), [3, 3]);
+        assert_eq!(check().map(|(_, key_count)| key_count), [3, 3]);
     }
 }
 
@@ -171,7 +180,7 @@ fn a_start_becomes_too_old_unless_a_name_keeps_it() {
     until("the others lag", || {
         running.next_timeout(WAIT_TIMEOUT).unwrap();
         let listed = parsed(&run(at, "--json watches"));
-        assert_eq!([0, 1, 2].map(|it| listed[it]["name"].clone()), ["ctl", "http", "rust"]);
+        assert_eq!([0, 1, 2].map(|index| listed[index]["name"].clone()), ["ctl", "http", "rust"]);
         (listed[0]["lag_seconds"].as_u64()? >= listed[2]["lag_seconds"].as_u64()? + 4).then_some(())
     });
     drop(running);

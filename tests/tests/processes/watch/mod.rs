@@ -1,4 +1,4 @@
-//! Watches of real clusters. This file has what the scenarios share; `security/watch.rs` has roles and shares.
+//! Tests watches on real clusters. This file has the shared helpers; `security/watch.rs` covers roles and fair sharing.
 
 mod history;
 mod http;
@@ -68,7 +68,7 @@ impl Mirror {
     /// Keeps only the token.
     fn close(&mut self) {
         self.options.from = Start::Token(
-            self.watch.take().and_then(|it| it.token()).expect("it is at a checkpoint"),
+            self.watch.take().and_then(|watch| watch.token()).expect("it is at a checkpoint"),
         );
     }
 
@@ -80,11 +80,11 @@ impl Mirror {
         let txn = client.begin().expect("a timestamp");
         let time = Stopwatch::start();
         let mut seen = Vec::new();
-        let shown = |it: &Change| {
+        let shown = |change: &Change| {
             format!(
                 "{}={}",
-                it.key.escape_ascii(),
-                it.value.as_deref().unwrap_or(b"-").escape_ascii()
+                change.key.escape_ascii(),
+                change.value.as_deref().unwrap_or(b"-").escape_ascii()
             )
         };
         loop {

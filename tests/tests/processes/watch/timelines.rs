@@ -1,4 +1,5 @@
-//! A watch reloads on another history, and only there. [`Mirror::catch_up`] compares each copy with a scan.
+//! A watch reloads its data if and only if the cluster's history has diverged from the one that it followed.
+//! [`Mirror::catch_up`] compares each mirror with a scan.
 
 use skerry_proto::types::Ts;
 use skerry_tests::client::split_at_keys;
@@ -90,7 +91,9 @@ fn restarts_reload_neither_tokens_nor_open_watches() {
         for mirror in open.iter_mut().chain(&mut closed) {
             assert_eq!(mirror.catch_up(), format!("k={round}"));
         }
-        closed.iter_mut().for_each(Mirror::close);
+        for mirror in &mut closed {
+            mirror.close();
+        }
     }
 
     for mut mirror in open {

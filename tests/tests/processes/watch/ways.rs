@@ -1,4 +1,4 @@
-//! Watches through the library and through `ctl`, and the commands of their page.
+//! Tests watches through the library and through `ctl`, and runs the commands of the watch guide.
 
 use std::process::Command;
 use std::time::Duration;
@@ -19,7 +19,7 @@ fn watches_work(db: &Db) {
     put(db, "k1 k2 k22 other", "a");
     assert_eq!(mirrors.each_mut().map(Mirror::catch_up), ["k1=a,k2=a,k22=a"; 2]);
     let mut commits =
-        stream.filter(|it| std::future::ready(!matches!(it, Ok(Event::Checkpoint(_)))));
+        stream.filter(|event| std::future::ready(!matches!(event, Ok(Event::Checkpoint(_)))));
     let first = block_on(commits.next());
     assert!(
         matches!(&first, Some(Ok(Event::Commit { changes, .. })) if changes.len() == 1),
@@ -74,8 +74,8 @@ fn the_commands_print_what_the_page_says() {
         .concat()
         .replace(DOCUMENTED_SCHEDULER_ADDRESS, &at.to_string());
     let (commands, expected): (Vec<_>, Vec<_>) =
-        session.lines().partition(|it| it.starts_with("$ "));
-    let script: String = commands.iter().map(|it| format!("{}\n", &it[2..])).collect();
+        session.lines().partition(|line| line.starts_with("$ "));
+    let script: String = commands.iter().map(|line| format!("{}\n", &line[2..])).collect();
     let mut shell = Command::new("sh");
     shell.args([
         "-ec",
@@ -83,6 +83,8 @@ fn the_commands_print_what_the_page_says() {
             .replace("skerry ctl", &format!("'{}' ctl --scheduler-addr {at}", binary().display())),
     ]);
     // Timestamps differ.
-    let plain = |text: &str| text.replace(|it: char| it.is_ascii_digit() || it.is_whitespace(), "");
+    let plain = |text: &str| {
+        text.replace(|character: char| character.is_ascii_digit() || character.is_whitespace(), "")
+    };
     assert_eq!(plain(&checked_output(shell.env("no_proxy", "*"))), plain(&expected.concat()));
 }

@@ -1,7 +1,7 @@
-//! The wire beyond single requests about pairs, on real processes: streams of many commands, and calls about regions
-//! and stores.
+//! Tests the gRPC protocol beyond single key-value requests, on real processes: batched command streams, and calls
+//! about regions and stores.
 //!
-//! Real clients are tested in `clients.rs`, and malformed requests in `bad_input.rs`.
+//! Real clients are tested in `clients/mod.rs`, and malformed requests in `bad_input.rs`.
 
 use skerry_proto::metapb;
 use skerry_proto::pdpb::{GetRegionByIdRequest, GetStoreRequest, RequestHeader};

@@ -1,4 +1,4 @@
-//! Range deletions beside transactions that also have keys outside the range.
+//! Range deletions run concurrently with transactions that also have keys outside the range.
 
 use skerry_client::Client;
 use skerry_proto::kvrpcpb::*;

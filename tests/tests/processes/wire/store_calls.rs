@@ -264,7 +264,8 @@ async fn a_store_tells_how_it_is_and_what_it_can_promise() {
     let health = health.expect("an answer").into_inner().health_feedback.expect("it is told");
     assert_eq!(health.slow_score, 1);
     let cluster_id = cluster.header().await.expect("always").cluster_id;
-    let store_id = cluster.client.context().and_then(|it| it.peer).expect("a leader").store_id;
+    let store_id =
+        cluster.client.context().and_then(|context| context.peer).expect("a leader").store_id;
     for (cluster_id, store_id) in [(cluster_id + 1, store_id), (cluster_id, store_id + 1)] {
         let check = CheckLeaderRequest { cluster_id, store_id, ..Default::default() };
         let refused = store.check_leader(check).await.expect_err("it confirms in no other's name");

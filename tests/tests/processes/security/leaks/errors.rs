@@ -99,7 +99,7 @@ impl Provoker {
 
         let listed = NOT_PROVOKED.map(|(name, _)| name);
         let known = self.provoked.iter().chain(&of_v2.provoked).chain(&listed).copied();
-        assert_eq!(BTreeSet::from_iter(known), ENUMS.into_iter().flat_map(variants).collect());
+        assert_eq!(known.collect::<BTreeSet<_>>(), ENUMS.into_iter().flat_map(variants).collect());
     }
 
     /// A client of API V1 at a cluster of API V2: where the keyspace should be, its keys have user data.
@@ -110,7 +110,9 @@ impl Provoker {
     }
 
     async fn optimistic(&mut self) {
-        let (x, y, put) = (|| key("x"), || key("y"), || mutations(Op::Put, "x"));
+        let x = || key("x");
+        let y = || key("y");
+        let put = || mutations(Op::Put, "x");
         send!(self.kv_prewrite(PrewriteRequest {
             mutations: put(),
             primary_lock: y(),
@@ -208,14 +210,14 @@ impl Provoker {
         send!(self.split_region(SplitRegionRequest { split_key: outside() }));
         type Mistake = fn(&mut Context);
         let mistakes: [(&str, &str, Mistake); 6] = [
-            ("RegionNotFound", "region_not_found: Some", |it| it.region_id += 99),
-            ("EpochNotMatch", "epoch_not_match: Some", |it| it.region_epoch = None),
-            ("PeerMismatch", "mismatch_peer_id: Some", |it| {
-                it.peer.get_or_insert_default().id += 99
+            ("RegionNotFound", "region_not_found: Some", |context| context.region_id += 99),
+            ("EpochNotMatch", "epoch_not_match: Some", |context| context.region_epoch = None),
+            ("PeerMismatch", "mismatch_peer_id: Some", |context| {
+                context.peer.get_or_insert_default().id += 99
             }),
-            ("StoreMismatch", "store_not_match: Some", |it| it.peer = None),
-            ("StaleCommand", "stale_command: Some", |it| it.term = 1),
-            ("ApiVersionNotMatch", "bootstrapped with", |it| it.api_version = 2),
+            ("StoreMismatch", "store_not_match: Some", |context| context.peer = None),
+            ("StaleCommand", "stale_command: Some", |context| context.term = 1),
+            ("ApiVersionNotMatch", "bootstrapped with", |context| context.api_version = 2),
         ];
         for (error, words, mistake) in mistakes {
             let mut context = self.context.clone();
@@ -250,7 +252,7 @@ impl Provoker {
 fn variants((source, head): (&'static str, &str)) -> impl Iterator<Item = &'static str> + use<> {
     let (_, rest) = source.split_once(head).expect("the enum is there");
     let lines =
-        rest.lines().take_while(|line| *line != "}").filter_map(|it| it.strip_prefix("    "));
+        rest.lines().take_while(|line| *line != "}").filter_map(|line| line.strip_prefix("    "));
     let lines = lines.filter(|line| line.starts_with(|first: char| first.is_ascii_uppercase()));
     lines.filter_map(|line| line.split([' ', '(', ',']).next())
 }

@@ -1,4 +1,4 @@
-//! Floods of HTTP/2 frames end their connections at every port, and honest extremes do not.
+//! Every port closes a connection that floods it with HTTP/2 frames, but tolerates extreme legitimate traffic.
 
 use skerry_proto::health::HealthCheckRequest;
 use skerry_proto::health::health_client::HealthClient;

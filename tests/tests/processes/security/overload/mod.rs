@@ -240,7 +240,10 @@ async fn a_client_that_needs_more_than_its_share_at_once_is_served_bit_by_bit() 
         let client = site.friend.clone();
         tasks.spawn(async move {
             client.put(format!("k{number}"), vec![number; 2 * MIB]).await.expect("a put");
-            assert_eq!(client.get("big").await.expect("a get").map(|it| it.len()), Some(4 * MIB));
+            assert_eq!(
+                client.get("big").await.expect("a get").map(|value| value.len()),
+                Some(4 * MIB)
+            );
         });
     }
     tasks.join_all().await;
@@ -327,7 +330,9 @@ async fn a_client_cannot_split_or_scatter_without_end() {
     // With keys as long as the first, a store may have 300 replicas.
     let keys = |count| {
         (0..count)
-            .map(|it| Bytes::from(if it == 0 { "k".repeat(51_000) } else { format!("k{it}") }))
+            .map(|index| {
+                Bytes::from(if index == 0 { "k".repeat(51_000) } else { format!("k{index}") })
+            })
             .collect::<Vec<_>>()
     };
     let split =
@@ -369,10 +374,12 @@ fn worst_requests(
     let (length_max, decoded_max) =
         if is_store { (63 * MIB, 127 * MIB) } else { (4 * MIB - 999, 63 * MIB) };
     let (lists, singles): (Vec<_>, Vec<_>) =
-        message.field.iter().partition(|it| it.label() == Label::Repeated);
+        message.field.iter().partition(|descriptor| descriptor.label() == Label::Repeated);
     let mut short = Vec::new();
-    for (tag, it) in singles.iter().map(|it| (it.number() as u32, it)) {
-        match (it.name(), it.r#type()) {
+    for (tag, descriptor) in
+        singles.iter().map(|descriptor| (descriptor.number() as u32, descriptor))
+    {
+        match (descriptor.name(), descriptor.r#type()) {
             ("context" | "header", _) => field::encode(tag, &first.to_vec(), &mut short),
             ("key" | "primary_lock" | "primary_key", Type::Bytes) => {
                 field::encode(tag, &b"big".to_vec(), &mut short)
@@ -388,8 +395,10 @@ fn worst_requests(
             _ => {}
         }
     }
-    let value =
-        singles.iter().rfind(|it| it.r#type() == Type::Bytes).map_or(999, |it| it.number() as u32);
+    let value = singles
+        .iter()
+        .rfind(|descriptor| descriptor.r#type() == Type::Bytes)
+        .map_or(999, |descriptor| descriptor.number() as u32);
     let mut all = vec![short.clone(), short.clone()];
     field::encode(value, &vec![b'z'; length_max], &mut all[1]);
     for (list, is_distinct) in lists.iter().flat_map(|list| [(list, true), (list, false)]) {
@@ -431,16 +440,20 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
     let files =
         FileDescriptorSet::decode(skerry_proto::FILE_DESCRIPTOR_SET).expect("it is ours").file;
     let messages = files.iter().flat_map(|file| {
-        file.message_type.iter().map(|it| (format!(".{}.{}", file.package(), it.name()), it))
+        file.message_type
+            .iter()
+            .map(|message| (format!(".{}.{}", file.package(), message.name()), message))
     });
-    let messages = std::collections::BTreeMap::from_iter(messages);
+    let messages: std::collections::BTreeMap<_, _> = messages.collect();
     let services = files.iter().flat_map(|file| {
-        file.service.iter().map(|it| (format!("/{}.{}", file.package(), it.name()), it))
+        file.service
+            .iter()
+            .map(|service| (format!("/{}.{}", file.package(), service.name()), service))
     });
     let methods = services.flat_map(|(name, service)| {
-        service.method.iter().map(move |it| (format!("{name}/{}", it.name()), it))
+        service.method.iter().map(move |method| (format!("{name}/{}", method.name()), method))
     });
-    let patience = Duration::from_millis(
+    let timeout = Duration::from_millis(
         skerry_tests::number_from_environment("OVERLOAD_MS").unwrap_or(4_000),
     );
     let only = skerry_tests::text_from_environment("CALL").unwrap_or_default();
@@ -474,7 +487,7 @@ async fn the_worst_requests_of_every_call_take_bounded_memory() {
             };
             tokio::select! {
                 () = all => {}
-                () = sleep_for_async(patience) => {}
+                () = sleep_for_async(timeout) => {}
             }
             site.friend
                 .put("friend", "served")
