@@ -348,10 +348,32 @@ impl WorkloadRun {
     }
 }
 
-/// Returns a key that sorts just after `key`.
+/// Returns a key that sorts next to `key`. It still ends in a hex digit, so that cleanup recognises and removes it.
 fn adjacent_key(key: &[u8]) -> Vec<u8> {
     let mut other_key = key.to_vec();
     let last = other_key.last_mut().expect("benchmark keys are not empty");
-    *last = last.saturating_add(1);
+    *last = match *last {
+        b'9' => b'a',
+        b'f' => b'e',
+        digit => digit + 1,
+    };
     other_key
+}
+
+#[cfg(test)]
+mod tests {
+    use super::adjacent_key;
+    use crate::bench::keys::{is_bench_key, key_bytes};
+
+    #[test]
+    fn cleanup_recognises_every_adjacent_key() {
+        for digit in *b"0123456789abcdef" {
+            let mut key = key_bytes(1, 21);
+            key.push(digit);
+
+            let other_key = adjacent_key(&key);
+            assert_ne!(other_key, key);
+            assert!(is_bench_key(&other_key), "{}", other_key.escape_ascii());
+        }
+    }
 }
