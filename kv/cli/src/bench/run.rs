@@ -58,6 +58,9 @@ impl WorkloadRun {
     ) -> Arc<WorkloadRun> {
         let interval_for_rate =
             |rate: u64| Duration::from_secs_f64(params.clients as f64 / rate as f64);
+        // The limit applies only once the warm-up is over.
+        let initial_limit = if params.warm_up.is_zero() { params.operations } else { None };
+
         Arc::new(WorkloadRun {
             workload,
             target: target.clone(),
@@ -72,7 +75,7 @@ impl WorkloadRun {
             windows: (0..params.clients).map(|_| ClientWindow::new(LatencyWindow::new())).collect(),
             params: params.clone(),
             operation_interval: params.rate.map(interval_for_rate),
-            remaining_operations: AtomicU64::new(params.operations.unwrap_or(u64::MAX)),
+            remaining_operations: AtomicU64::new(initial_limit.unwrap_or(u64::MAX)),
             is_stopped: AtomicBool::new(false),
         })
     }
@@ -87,10 +90,13 @@ impl WorkloadRun {
             clients.spawn(self.clone().run_client(number));
         }
 
-        // Discard the operations of the warm-up.
+        // The operations of the warm-up are discarded, and do not count towards the limit.
         if !self.params.warm_up.is_zero() {
             tokio::time::sleep(self.params.warm_up).await;
             stats::drain_windows(&self.windows);
+            if let Some(limit) = self.params.operations {
+                self.remaining_operations.store(limit, Ordering::Relaxed);
+            }
         }
 
         let log_bytes_before = raft_log_bytes(&status_addresses).await;
