@@ -102,7 +102,9 @@ impl Servers {
 
     /// Fails if a server has exited unexpectedly.
     pub fn check_running(&mut self) -> Result<()> {
-        self.first_unready()?;
+        for server in &self.servers {
+            self.supervisor.check_running(&server.name)?;
+        }
         Ok(())
     }
 
@@ -175,8 +177,9 @@ impl Servers {
 
     /// Returns the first server that has not printed its ready line. Fails if a server has exited.
     fn first_unready(&mut self) -> Result<Option<String>> {
+        self.check_running()?;
+
         for ServerCommand { name, ready_line, .. } in &self.servers {
-            self.supervisor.check_running(name)?;
             let is_missing = |line| !self.supervisor.output(name, "stdout").contains(line);
             if self.supervisor.process_id(name).is_some() && ready_line.is_some_and(is_missing) {
                 return Ok(Some(name.clone()));
