@@ -238,8 +238,9 @@ impl ReclaimSchedule {
             return None;
         }
 
-        self.steps = self.steps.wrapping_add(1);
-        Some(self.steps - 1)
+        let step = self.steps;
+        self.steps = step.wrapping_add(1);
+        Some(step)
     }
 }
 
@@ -478,6 +479,13 @@ mod tests {
         schedule.on_step_finished(false);
         let rested = (0..2 * IDLE_CHECKS).position(|_| schedule.next_step(true).is_some());
         assert_eq!(rested, Some(IDLE_CHECKS as usize));
+    }
+
+    #[test]
+    fn reclaim_step_numbers_wrap_around() {
+        let mut schedule = ReclaimSchedule { steps: u32::MAX, checks_to_skip: 0 };
+        assert_eq!(schedule.next_step(true), Some(u32::MAX));
+        assert_eq!(schedule.next_step(true), Some(0));
     }
 
     #[test]
