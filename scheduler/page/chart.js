@@ -25,7 +25,7 @@ export function chart({ title, series, format, base = 10 }, { samples, step_seco
     const stretches = unbroken(samples.filter((sample) => sample[field] !== null), stepMs);
     const line = (stretch) => `M${stretch.map((sample) => `${x(sample)} ${y(sample)}`).join("L")}h0`;
     return [
-      h(`path.area.${tone}`, { d: stretches.map((it) => `${line(it)}V${SIDE}H${x(it[0])}Z`).join("") }),
+      h(`path.area.${tone}`, { d: stretches.map((stretch) => `${line(stretch)}V${SIDE}H${x(stretch[0])}Z`).join("") }),
       h(`path.${tone}`, { d: stretches.map(line).join("") }),
     ];
   });

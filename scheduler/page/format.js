@@ -25,7 +25,7 @@ export const cores = (number) => `${Number(number.toFixed(2))} core${number === 
 export const micros = (number) => scaled(number, 1000, ["µs", "ms", "s"]);
 
 export function seconds(number) {
-  const [length, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([it]) => number >= 2 * it) ?? [1, "s"];
+  const [length, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([span]) => number >= 2 * span) ?? [1, "s"];
   return `${Math.max(0, Math.round(number / length))} ${unit}`;
 }
 

@@ -43,7 +43,7 @@ let ctlFlags = null;
 
 export function useCtlFlags(header) {
   // A header arrives as Latin-1.
-  if (header) ctlFlags = `${new TextDecoder().decode(Uint8Array.from(header, (it) => it.charCodeAt(0)))} `;
+  if (header) ctlFlags = `${new TextDecoder().decode(Uint8Array.from(header, (char) => char.charCodeAt(0)))} `;
 }
 
 /** A `ctl` line for this scheduler, with a button that copies it. */

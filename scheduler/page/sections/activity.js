@@ -34,7 +34,7 @@ export const activity = {
   title: "History",
   isWide: true,
   controls: ({ overview: { stores } }) => [
-    select("store", "Charts of", [["", "Whole cluster"], ...stores.map((it) => [it.id, storeName(it)])]),
+    select("store", "Charts of", [["", "Whole cluster"], ...stores.map((store) => [store.id, storeName(store)])]),
     select("span", "Time span", [["", "Last hour"], ["day", "Last 24 hours"]]),
   ],
   render({ history, overview }) {
@@ -43,8 +43,9 @@ export const activity = {
       return note(`The first point takes ${seconds(history.step_seconds)}. The history begins when a scheduler starts to lead.`);
     }
     const charts = "replicas" in history.samples[0] ? [...CHARTS, ...STORE_CHARTS] : CHARTS;
-    const isResponding = !overview.stores.some((it) => String(it.id) === chosen.store && it.silent_seconds !== null);
-    return h("div.cards", charts.map((it) => chart(it, history, overview.now_ms, isResponding)));
+    const isResponding =
+      !overview.stores.some((store) => String(store.id) === chosen.store && store.silent_seconds !== null);
+    return h("div.cards", charts.map((definition) => chart(definition, history, overview.now_ms, isResponding)));
   },
 };
 

@@ -11,10 +11,11 @@ export const balancers = {
     overview.balancers.length === 0 ? note("No balancers are enabled.") : h("ul.rows", overview.balancers.map(row)),
 };
 
-const row = (it) =>
-  h("li", { "data-key": it.name },
-    h("div.bar", h("h3", it.name), it.paused_seconds !== null && pill("warning", `paused for ${seconds(it.paused_seconds)}`)),
-    h("p.quiet.small", capitalised(it.summary || "has not decided anything yet")),
-    details(it.reasons.length > 0 ? "Reasons and commands" : "Commands",
-      it.reasons.length > 0 && h("ul.explanation", it.reasons.map((reason) => h("li", h("code", reason)))),
-      command(it.command)));
+const row = (balancer) =>
+  h("li", { "data-key": balancer.name },
+    h("div.bar", h("h3", balancer.name),
+      balancer.paused_seconds !== null && pill("warning", `paused for ${seconds(balancer.paused_seconds)}`)),
+    h("p.quiet.small", capitalised(balancer.summary || "has not decided anything yet")),
+    details(balancer.reasons.length > 0 ? "Reasons and commands" : "Commands",
+      balancer.reasons.length > 0 && h("ul.explanation", balancer.reasons.map((reason) => h("li", h("code", reason)))),
+      command(balancer.command)));

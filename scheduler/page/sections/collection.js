@@ -7,22 +7,23 @@ import { command, details, facts, note } from "../parts.js";
 export const collection = {
   id: "collection",
   title: "Garbage collection",
-  render({ overview: { collection: it, now_ms } }) {
-    if (!it) return note("There is nothing to collect yet.");
+  render({ overview: { collection: gc, now_ms } }) {
+    if (!gc) return note("There is nothing to collect yet.");
     const when = (ms) => ms === null ? "none yet" : ago(ms, now_ms);
-    const watches = it.watches ?? [];
-    const barriers = it.barriers.filter(({ name }) => !watches.some((watch) => name === `watch:${watch.name}`));
+    const watches = gc.watches ?? [];
+    const barriers = gc.barriers.filter(({ name }) => !watches.some((watch) => name === `watch:${watch.name}`));
     return h("div.stack",
       facts({
-        Phase: capitalised(it.phase),
-        "Last round": when(it.last_round_ms),
-        "Safe point": when(it.safe_point_ms),
-        "Old versions kept": it.life_time_seconds > 0 ? `for ${seconds(it.life_time_seconds)}` : "until a client collects",
+        Phase: capitalised(gc.phase),
+        "Last round": when(gc.last_round_ms),
+        "Safe point": when(gc.safe_point_ms),
+        "Old versions kept":
+          gc.life_time_seconds > 0 ? `for ${seconds(gc.life_time_seconds)}` : "until a client collects",
       }),
-      it.held_back_by && h("p", `Held back: ${it.held_back_by}.`),
+      gc.held_back_by && h("p", `Held back: ${gc.held_back_by}.`),
       watches.map(({ name, lag_seconds, seconds_left }) => h("p", "Watch ", h("b", name),
         ` is ${seconds(lag_seconds)} behind. Its versions are kept for another ${seconds(seconds_left)}.`)),
       barriers.map(({ name, at_ms }) => h("p", "Barrier ", h("b", name), ` keeps versions since ${when(at_ms)}.`)),
-      details("Commands", command(it.command)));
+      details("Commands", command(gc.command)));
   },
 };

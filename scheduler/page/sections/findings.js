@@ -23,7 +23,7 @@ export function totals(data, failure) {
   const { stores, region_count, members } = data.overview;
   const used = stores.reduce((sum, store) => sum + store.used, 0);
   const counts = [[stores.length, "store"], [region_count, "region"], [members.length, "scheduler"]];
-  return [...counts.map((it) => plural(...it)), `${bytes(used)} stored`].join(" · ");
+  return [...counts.map((countAndNoun) => plural(...countAndNoun)), `${bytes(used)} stored`].join(" · ");
 }
 
 export const findings = ({ overview }) => overview.findings.map((finding) =>

@@ -12,8 +12,8 @@ export const hotKeys = {
   title: "Hot keys",
   render: ({ activity: { hot_keys } }) => hot_keys.length === 0
     ? note("No hot keys.")
-    : table("Hot keys", ["Region", "Store", "Reads", "Writes", "Key"], hot_keys.slice(0, ROWS_MAX).map((it) =>
-      [regionLink(it.region), it.store, rate(it.reads), rate(it.writes), key(it)])),
+    : table("Hot keys", ["Region", "Store", "Reads", "Writes", "Key"], hot_keys.slice(0, ROWS_MAX).map((hotKey) =>
+      [regionLink(hotKey.region), hotKey.store, rate(hotKey.reads), rate(hotKey.writes), key(hotKey)])),
 };
 
 export const slowRequests = {
@@ -21,16 +21,18 @@ export const slowRequests = {
   title: "Slow requests",
   render: ({ activity: { slow }, overview }) => slow.length === 0
     ? note("No slow requests.")
-    : table("Slow requests", ["When", "Request", "Duration", "Slowest stage", "Region", "Key"], slow.slice(0, ROWS_MAX).map((it) =>
-      [ago(it.at_ms, overview.now_ms), it.method, micros(it.total_us), longest(it), regionLink(it.region), key(it)])),
+    : table("Slow requests", ["When", "Request", "Duration", "Slowest stage", "Region", "Key"],
+      slow.slice(0, ROWS_MAX).map((request) =>
+        [ago(request.at_ms, overview.now_ms), request.method, micros(request.total_us), longest(request),
+          regionLink(request.region), key(request)])),
 };
 
-const key = (it) => it.key === null ? h("span.quiet", "hidden") : h("code.key", it.key);
+const key = (entry) => entry.key === null ? h("span.quiet", "hidden") : h("code.key", entry.key);
 
 /** Names the stage that took longest; its tooltip lists them all. */
 function longest(request) {
   const time = (stage) => request[`${stage}_us`];
   const stage = STAGES.reduce((one, other) => time(other) > time(one) ? other : one);
-  const title = [`store ${request.store}`, ...STAGES.map((it) => `${it} ${micros(time(it))}`)].join(", ");
+  const title = [`store ${request.store}`, ...STAGES.map((stage) => `${stage} ${micros(time(stage))}`)].join(", ");
   return h("span", { title }, time(stage) > 0 ? stage : "–");
 }

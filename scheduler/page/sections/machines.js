@@ -12,16 +12,16 @@ export const machines = {
     table("Machines", ["Host", "Runs", "Version", "Uptime", "CPU", "Memory"], overview.machines.map(row))),
 };
 
-function row({ host, runs, is_responding, usage: it }) {
+function row({ host, runs, is_responding, usage }) {
   const names = [[h("b", host), !is_responding && h("p", pill("fault", "Not responding"))], runs.join(", ")];
-  if (!it) return [...names, "–", "–", "–", "–"];
+  if (!usage) return [...names, "–", "–", "–", "–"];
   // Without /proc, a process knows neither its memory nor its CPU time.
-  const share = (text, used, all) => it.resident_bytes > 0 ? [text, meter("busy", used / all)] : "–";
+  const share = (text, used, all) => usage.resident_bytes > 0 ? [text, meter("busy", used / all)] : "–";
   return [
     ...names,
-    it.version,
-    seconds(it.uptime_seconds),
-    share(`${it.used_cores.toFixed(2)} of ${plural(it.cores, "core")}`, it.used_cores, it.cores),
-    share(`${bytes(it.resident_bytes)} of ${bytes(it.memory_bytes)}`, it.resident_bytes, it.memory_bytes),
+    usage.version,
+    seconds(usage.uptime_seconds),
+    share(`${usage.used_cores.toFixed(2)} of ${plural(usage.cores, "core")}`, usage.used_cores, usage.cores),
+    share(`${bytes(usage.resident_bytes)} of ${bytes(usage.memory_bytes)}`, usage.resident_bytes, usage.memory_bytes),
   ];
 }

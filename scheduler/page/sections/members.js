@@ -10,10 +10,10 @@ export const members = {
   render: ({ overview }) => h("ul.rows", overview.members.map(row)),
 };
 
-const row = (it) =>
-  h("li", { "data-key": it.name },
+const row = (member) =>
+  h("li", { "data-key": member.name },
     h("div.bar",
-      h("div", h("h3", it.name), h("p.quiet.small", it.url)),
-      !it.is_healthy && pill("fault", "Not responding or lagging"),
-      pill(it.role === "leader" ? "busy" : "neutral", capitalised(it.role))),
-    it.command && details("Commands", command(it.command)));
+      h("div", h("h3", member.name), h("p.quiet.small", member.url)),
+      !member.is_healthy && pill("fault", "Not responding or lagging"),
+      pill(member.role === "leader" ? "busy" : "neutral", capitalised(member.role))),
+    member.command && details("Commands", command(member.command)));

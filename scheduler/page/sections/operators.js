@@ -11,23 +11,24 @@ export const operators = {
     return h("div.stack",
       total === 0 && note("No operators are running."),
       total > running.length && note(`${running.length} of ${count(total)} operators are shown.`),
-      h("ul.rows", running.map(underWay), ended.map((it) => finished(it, now_ms))));
+      h("ul.rows", running.map(underWay), ended.map((operator) => finished(operator, now_ms))));
   },
 };
 
 const heading = ({ desc, region_id }, status) =>
   h("div.bar", h("span", h("b", desc), " of ", regionLink(region_id)), status);
 
-const underWay = (it) =>
-  h("li.running", { "data-key": it.region_id },
-    heading(it, pill("busy", `for ${seconds(it.running_seconds)}`)),
-    h("p.quiet.small", `Because ${it.why}. Step ${it.done + 1} of ${it.steps.length}: ${it.steps[it.done]}.`),
-    meter("busy", it.done / it.steps.length));
+const underWay = (operator) =>
+  h("li.running", { "data-key": operator.region_id },
+    heading(operator, pill("busy", `for ${seconds(operator.running_seconds)}`)),
+    h("p.quiet.small",
+      `Because ${operator.why}. Step ${operator.done + 1} of ${operator.steps.length}: ${operator.steps[operator.done]}.`),
+    meter("busy", operator.done / operator.steps.length));
 
 // `ending` is the code "done", or else a description for people: see `FinishedOperatorInfo`.
 const isDone = (operator) => operator.ending === "done";
 
-const finished = (it, nowMs) =>
-  h("li", { "data-key": `${it.region_id} ${it.ended_ms}` },
-    heading(it, h("span.quiet.small", `${isDone(it) ? "done" : "ended"} ${ago(it.ended_ms, nowMs)}`)),
-    h("p.quiet.small", `Because ${it.why}${isDone(it) ? "" : `; ${it.ending}`}.`));
+const finished = (operator, nowMs) =>
+  h("li", { "data-key": `${operator.region_id} ${operator.ended_ms}` },
+    heading(operator, h("span.quiet.small", `${isDone(operator) ? "done" : "ended"} ${ago(operator.ended_ms, nowMs)}`)),
+    h("p.quiet.small", `Because ${operator.why}${isDone(operator) ? "" : `; ${operator.ending}`}.`));

@@ -21,7 +21,7 @@ export const region = (found, { overview }) =>
           "Recently written": byteRate(found.written_bytes),
           Range: range(found),
         }),
-        h("ul.replicas", { "aria-label": "Replicas" }, found.replicas.map((it) => replica(it, overview.stores))),
+        h("ul.replicas", { "aria-label": "Replicas" }, found.replicas.map((peer) => replica(peer, overview.stores))),
         details("Commands", found.commands.map(command))),
       h("div",
         h("p.quiet.small", "The scheduler’s explanation"),
@@ -38,6 +38,6 @@ const replica = ({ id, store, role, trouble }, stores) =>
   h("li", { "data-key": store },
     h("div",
       dot(hueOf(stores, store)),
-      h("b", storeName(stores.find((it) => it.id === store) ?? { id: store })),
+      h("b", storeName(stores.find((candidate) => candidate.id === store) ?? { id: store })),
       trouble && [" ", pill("warning", trouble)]),
     h("div.quiet.small", `${role}, peer ${id}`));

@@ -20,7 +20,7 @@ export const COLOURINGS = {
   leader(regions, stores) {
     const tones = new Map(stores.map(({ id }) => [id, hueOf(stores, id)]));
     return {
-      legend: stores.slice(0, LEGEND_STORES_MAX).map((it) => h("li", dot(tones.get(it.id)), storeName(it))),
+      legend: stores.slice(0, LEGEND_STORES_MAX).map((store) => h("li", dot(tones.get(store.id)), storeName(store))),
       bands: (start, end) => [...tally(regions.leader, start, end)]
         .sort(([one], [other]) => one - other)
         .map(([id, led]) => ({ tone: tones.get(id) ?? "state-unreported", share: led / (end - start) })),

@@ -39,8 +39,8 @@ export function paint(canvas, { regions, stores, view, colouring, position }) {
   brush.text("Regions", "quiet", 0, MARKS + STRIP / 2);
   lanes.forEach(({ id }, index) => brush.text(`Store ${id}`, "quiet", 0, laneTop(index) + 7, "left", LABELS - 4));
   for (let cell = 0; cell < cells; cell++) {
-    const [start, end] = [cell, cell + 1].map((it) => view.first + Math.floor(it * view.length / cells));
-    const [x, right] = [cell, cell + 1].map((it) => LABELS + Math.round(it * width / cells));
+    const [start, end] = [cell, cell + 1].map((edge) => view.first + Math.floor(edge * view.length / cells));
+    const [x, right] = [cell, cell + 1].map((edge) => LABELS + Math.round(edge * width / cells));
     const breadth = right - x - gap;
 
     const condition = worst(regions, start, end);
@@ -91,7 +91,7 @@ class Brush {
 
   constructor(canvas, height) {
     canvas.style.height = `${height}px`;
-    [canvas.width, canvas.height] = [canvas.clientWidth, height].map((it) => Math.round(it * devicePixelRatio));
+    [canvas.width, canvas.height] = [canvas.clientWidth, height].map((length) => Math.round(length * devicePixelRatio));
     this.style = getComputedStyle(canvas);
     this.context = canvas.getContext("2d");
     this.context.scale(devicePixelRatio, devicePixelRatio);

@@ -2,10 +2,10 @@
 
 window.read = (() => {
   const all = (selector, within = document) => [...within.querySelectorAll(selector)];
-  const texts = (selector, within) => all(selector, within).map((it) => it.textContent);
+  const texts = (selector, within) => all(selector, within).map((element) => element.textContent);
   const text = (selector, within) => texts(selector, within).join("\n");
   const number = (words) => Number(words.replaceAll(",", "").match(/\d+/));
-  const fact = (within, name) => all("dt", within).find((it) => it.textContent === name).nextSibling.textContent;
+  const fact = (within, name) => all("dt", within).find((term) => term.textContent === name).nextSibling.textContent;
   const strip = document.querySelector("#strip");
   const press = (key) => strip.dispatchEvent(new KeyboardEvent("keydown", { key }));
 
@@ -18,7 +18,8 @@ window.read = (() => {
     });
     press("Escape");
     const { data, width } = strip.getContext("2d").getImageData(0, 0, strip.width, strip.height);
-    const legend = all("#legend li:not(:has(.mark))").map((it) => [number(it.textContent), getComputedStyle(it.firstChild).backgroundColor]);
+    const legend = all("#legend li:not(:has(.mark))")
+      .map((item) => [number(item.textContent), getComputedStyle(item.firstChild).backgroundColor]);
     return ids.map((id, index) => {
       // The lengths are those of scheduler/page/strip/paint.js.
       const x = Math.floor(62 + (index + 0.5) * (width - 64) / count);
@@ -52,22 +53,22 @@ window.read = (() => {
     regions,
     isHealthy: () => !document.querySelector("#verdict.fault"),
     findings: () => texts(".finding h2"),
-    stores: () => all(".store").map((it) => [
-      number(text("h3", it)),
-      texts("p", it)[0].split(" ")[0],
-      !it.querySelector(".pill.fault"),
-      number(fact(it, "Replicas")),
-      number(fact(it, "Leaders")),
+    stores: () => all(".store").map((card) => [
+      number(text("h3", card)),
+      texts("p", card)[0].split(" ")[0],
+      !card.querySelector(".pill.fault"),
+      number(fact(card, "Replicas")),
+      number(fact(card, "Leaders")),
     ]),
-    operators: () => all("#operators .running").map((it) =>
-      [text("b", it), number(text(".link", it)), text("p", it).match(/Because (.*?)\./)[1]]),
-    balancers: () => all("#balancers .rows > li").map((it) =>
-      [`${text("h3", it)}-scheduler`, text(".pill", it).startsWith("paused") ? "paused" : "running"]),
-    members: () => all("#members li").map((it) =>
-      [text("h3", it), texts(".pill", it).at(-1).toLowerCase(), !it.querySelector(".fault")]),
+    operators: () => all("#operators .running").map((row) =>
+      [text("b", row), number(text(".link", row)), text("p", row).match(/Because (.*?)\./)[1]]),
+    balancers: () => all("#balancers .rows > li").map((row) =>
+      [`${text("h3", row)}-scheduler`, text(".pill", row).startsWith("paused") ? "paused" : "running"]),
+    members: () => all("#members li").map((row) =>
+      [text("h3", row), texts(".pill", row).at(-1).toLowerCase(), !row.querySelector(".fault")]),
     collection() {
-      const it = document.querySelector("#collection");
-      return [fact(it, "Phase").toLowerCase(), fact(it, "Last round") !== "none yet", texts("p b", it)];
+      const section = document.querySelector("#collection");
+      return [fact(section, "Phase").toLowerCase(), fact(section, "Last round") !== "none yet", texts("p b", section)];
     },
   };
 })();
