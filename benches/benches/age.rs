@@ -1,5 +1,5 @@
-//! A cluster that grows old: data of several times its memory, under constant change and many rounds of garbage
-//! collection. The reference is the same run: its last sixth is compared with its second.
+//! Measures how a cluster ages. It holds several times as much data as memory, under constant change and many rounds of
+//! garbage collection. The last sixth of the run is compared with the second sixth.
 //!
 //! Each busy client repeats one cycle, so the mix and the amount of live data stay the same:
 //!
@@ -38,12 +38,12 @@ const SAMPLES: usize = 60;
 const MIB: f64 = (1 << 20) as f64;
 /// The name of each figure's picture, and its heading.
 const FIGURES: [(&str, &str); 6] = [
-    ("rate", "cycles a second"),
+    ("rate", "cycles/s"),
     ("p99", "quiet p99, ms"),
     ("memory", "memory of a store, MiB"),
     ("disk", "disk of a store, MiB"),
-    ("processor", "processor, ms a cycle"),
-    ("written", "written, KiB a cycle"),
+    ("processor", "CPU time, ms per cycle"),
+    ("written", "written, KiB per cycle"),
 ];
 
 #[derive(Clone, Parser)]
@@ -94,7 +94,10 @@ fn row(number: u64) -> String {
 impl Run {
     async fn write_rows(&self, rows: Vec<u64>, seed: u64) -> Result<()> {
         let mut txn = self.client.begin().await?;
-        txn.put_many(rows.iter().map(|it| (row(*it), value(it ^ seed, self.arguments.row_bytes))))?;
+        txn.put_many(
+            rows.iter()
+                .map(|number| (row(*number), value(number ^ seed, self.arguments.row_bytes))),
+        )?;
         txn.commit().await
     }
 
@@ -158,13 +161,14 @@ impl Run {
                 done.map(|()| due.elapsed()).expect("a quiet operation")
             });
             self.done.lock().quiet.extend(
-                std::iter::from_fn(|| running.try_join_next()).map(|it| it.expect("it is done")),
+                std::iter::from_fn(|| running.try_join_next())
+                    .map(|result| result.expect("the task does not panic")),
             );
         }
     }
 
     /// Watches the stores for the time of one sample, and returns its [`FIGURES`].
-    async fn sample(&self, stores: &[Process], ground: &TestEnv) -> [f64; 6] {
+    async fn sample(&self, stores: &[Process], env: &TestEnv) -> [f64; 6] {
         let ids = || stores.iter().map(Process::id);
         let used = || {
             (
@@ -187,7 +191,7 @@ impl Run {
             cycles as f64 / watch.elapsed().as_secs_f64(),
             p99.as_secs_f64() * 1e3,
             memory as f64 / MIB,
-            size_of_files(&ground.path("store-0")) as f64 / MIB,
+            size_of_files(&env.path("store-0")) as f64 / MIB,
             (after.0 - before.0) * 1e3 / cycles.max(1) as f64,
             (after.1 - before.1) as f64 / 1_024.0 / cycles.max(1) as f64,
         ]
@@ -202,21 +206,21 @@ fn size_of_files(path: &Path) -> u64 {
 }
 
 /// Returns the scheduler and the stores.
-fn start(arguments: &Arguments, ground: &TestEnv) -> (Process, Vec<Process>) {
+fn start(arguments: &Arguments, env: &TestEnv) -> (Process, Vec<Process>) {
     let memory = arguments.memory_mib;
     let life = arguments.life_seconds * 1_000;
     let replicas = arguments.stores.min(3);
     let blobs = if arguments.blob_files { "[rocksdb]\nenable-blob-files = true\n" } else { "" };
-    let config = ground.write_file("age.toml", &format!(
+    let config = env.write_file("age.toml", &format!(
         "[storage]\nmemory-usage-limit = '{memory}MiB'\ndisk-reserve-size = '0B'\n[gc]\npoll-interval-ms = 1000\n\
          [scheduler]\ngc-life-time-ms = {life}\ngc-interval-ms = {life}\nreplicas-max = {replicas}\n{blobs}"
     ));
     let program = arguments.program.clone().unwrap_or_else(process::binary);
     let start =
         |launch: process::Launcher| launch.program(&program).flag("--config", &config).start();
-    let scheduler = start(ground.scheduler());
+    let scheduler = start(env.scheduler());
     let store = |number| {
-        start(ground.named_server(scheduler.addresses().scheduler, &format!("store-{number}")))
+        start(env.named_server(scheduler.addresses().scheduler, &format!("store-{number}")))
     };
     let stores = (0..arguments.stores).map(store).collect();
     (scheduler, stores)
@@ -229,8 +233,10 @@ fn report(samples: &[[f64; 6]], minutes: u64) {
     println!("\n| mean | second sixth | last sixth | ratio |\n| --- | --- | --- | --- |");
     for (at, (name, figure)) in FIGURES.into_iter().enumerate() {
         let values: Vec<_> = samples.iter().map(|sample| sample[at]).collect();
-        let sixths: Vec<_> =
-            values.chunks(SAMPLES / 6).map(|it| it.iter().sum::<f64>() / it.len() as f64).collect();
+        let sixths: Vec<_> = values
+            .chunks(SAMPLES / 6)
+            .map(|sixth| sixth.iter().sum::<f64>() / sixth.len() as f64)
+            .collect();
         println!(
             "| {figure} | {:.1} | {:.1} | {:.2} |",
             sixths[1],
@@ -245,14 +251,14 @@ fn report(samples: &[[f64; 6]], minutes: u64) {
         )
         .expect("a file");
     }
-    println!("\nThe pictures are in {}.", folder.display());
+    println!("\nThe charts are in {}.", folder.display());
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     let arguments = Arguments::parse();
-    let ground = TestEnv::new();
-    let (scheduler, stores) = start(&arguments, &ground);
+    let env = TestEnv::new();
+    let (scheduler, stores) = start(&arguments, &env);
     let address = scheduler.addresses().scheduler;
     let connect = async || {
         let client = Client::connect(&address.to_string()).await.expect("it is ready");
@@ -271,10 +277,14 @@ async fn main() {
     }
     let mut clients: JoinSet<()> = (0..CLIENTS).map(|own| run.clone().busy(own)).collect();
     clients.spawn(run.clone().quiet(connect().await));
-    println!("| {} |\n|{}", FIGURES.map(|it| it.1).join(" | "), " --- |".repeat(FIGURES.len()));
+    println!(
+        "| {} |\n|{}",
+        FIGURES.map(|(_, title)| title).join(" | "),
+        " --- |".repeat(FIGURES.len())
+    );
     let mut samples = Vec::new();
     for _ in 0..SAMPLES {
-        let sample = run.sample(&stores, &ground).await;
+        let sample = run.sample(&stores, &env).await;
         println!("| {} |", sample.map(|figure| format!("{figure:.1}")).join(" | "));
         assert!(clients.try_join_next().is_none(), "a client has failed");
         samples.push(sample);
@@ -286,7 +296,7 @@ async fn main() {
         process::ctl(address, "health").stdout
     );
     assert!(
-        samples.iter().all(|it| it[2] <= arguments.memory_mib as f64),
+        samples.iter().all(|sample| sample[2] <= arguments.memory_mib as f64),
         "a store has exceeded its memory limit"
     );
 }

@@ -1,5 +1,5 @@
-//! Puts by gRPC and by HTTP in turns, on three stores: the servers' processor time for each put, and the latency of
-//! timestamps meanwhile. `SKERRY_PROGRAM` names another build of the servers.
+//! Compares puts over gRPC and over HTTP on three stores. It measures the servers' CPU time per put, and the latency of
+//! concurrent timestamp requests. `SKERRY_PROGRAM` selects another build of the servers.
 //!
 //! The load has its own thread with the lowest priority, as a stand-in for another machine.
 
@@ -65,7 +65,7 @@ async fn load(
 fn processor_s(status: SocketAddr) -> f64 {
     let (_, page) = client::http(status, "GET", "/metrics");
     let value =
-        page.lines().find_map(|it| it.strip_prefix("process_cpu_seconds_total ")?.parse().ok());
+        page.lines().find_map(|line| line.strip_prefix("process_cpu_seconds_total ")?.parse().ok());
     value.expect("the process reports its time")
 }
 
@@ -87,7 +87,7 @@ async fn compare(Addresses { scheduler, status, .. }: Addresses, other: &Runtime
     let client = Client::connect(&scheduler.to_string()).await.expect("it is ready");
     println!("timestamps without load, p50 and p99: {:.2?} ms\n", timestamps(&client).await);
     println!(
-        "| callers | by | puts/s | processor, µs a put | times the first | timestamp p50, ms | p99 |"
+        "| callers | protocol | puts/s | CPU µs per put | ratio to first | timestamp p50, ms | p99 |"
     );
     println!("| --- | --- | --- | --- | --- | --- | --- |");
     for callers in [1, 64] {
@@ -124,8 +124,8 @@ async fn compare(Addresses { scheduler, status, .. }: Addresses, other: &Runtime
 }
 
 fn main() {
-    let ground = TestEnv::new();
-    let mut launch = ground.replicated_playground();
+    let env = TestEnv::new();
+    let mut launch = env.replicated_playground();
     if let Some(program) = text_from_environment("SKERRY_PROGRAM") {
         launch = launch.program(program.as_ref());
     }

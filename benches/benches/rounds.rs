@@ -64,7 +64,9 @@ impl Cluster {
         };
         while cluster.leaders.len() < regions.len() {
             cluster.clock.advance_ms(RaftConfig::default().tick_ms);
-            cluster.stores.values_mut().for_each(Store::tick);
+            for store in cluster.stores.values_mut() {
+                store.tick();
+            }
             cluster.settle();
         }
         cluster
@@ -104,7 +106,7 @@ impl Cluster {
         let number = splitmix64(self.next);
         let region = &self.regions[(number % self.regions.len() as u64) as usize];
         let reply = self.replies.reply(|outcome| {
-            assert!(matches!(outcome, Outcome::Done(_)), "a put was not done");
+            assert!(matches!(outcome, Outcome::Done(_)), "a put failed");
         });
         let leader =
             self.stores.get_mut(&self.leaders[&region.id]).expect("a store of the cluster");
@@ -177,7 +179,7 @@ fn main() {
     let number = |text: &String| text.parse::<u64>().expect("a number");
     let clients = number(&choice("clients", "256")[0]);
     let rounds = number(&choice("rounds", "400")[0]) as usize;
-    println!("| engines | regions | clients | CPU us a put | of one region |");
+    println!("| engines | regions | clients | CPU us per put | ratio to one region |");
     println!("| --- | --- | --- | --- | --- |");
     for engines in choice("engines", "real,memory") {
         let mut first = None;

@@ -198,12 +198,12 @@ fn measure_regions(regions: u64) {
     let rate = |took: Duration| regions as f64 / took.as_secs_f64();
     println!("| {regions} regions, one thread | figure |\n| --- | --- |");
     println!("| memory | {:.0} MiB |", memory as f64 / f64::from(1 << 20));
-    println!("| first reports a second | {:.0} |", rate(first));
-    println!("| repeated reports a second | {:.0} |", rate(again));
+    println!("| first heartbeats per second | {:.0} |", rate(first));
+    println!("| repeated heartbeats per second | {:.0} |", rate(again));
     println!("| longest tick | {:.1} ms |", quiet_tick.as_secs_f64() * 1e3);
-    println!("| reports a second while a store is filled | {:.0} |", rate(moving));
-    println!("| leaders told something then | {} |", pure.told - told);
-    println!("| longest tick then | {:.1} ms |", pure.ticking.as_secs_f64() * 1e3);
+    println!("| heartbeats per second while a store is filled | {:.0} |", rate(moving));
+    println!("| instructions to leaders while filling | {} |", pure.told - told);
+    println!("| longest tick while filling | {:.1} ms |", pure.ticking.as_secs_f64() * 1e3);
 }
 
 /// The number of timestamps issued, with the wall and CPU time taken.
@@ -271,7 +271,8 @@ async fn measure_timestamps(size: u32, seconds: u64) -> Stamped {
 
 /// The number after `name=` on the command line.
 fn number(name: &str) -> Option<u64> {
-    let argument = std::env::args().find_map(|it| Some(it.strip_prefix(name)?.to_string()))?;
+    let argument =
+        std::env::args().find_map(|argument| Some(argument.strip_prefix(name)?.to_string()))?;
     Some(argument.parse().expect("a number"))
 }
 
@@ -283,7 +284,7 @@ fn main() {
     let is_quick = std::env::args().any(|argument| argument == "--quick" || argument == "--test");
     measure_regions(number("regions=").unwrap_or(if is_quick { 2_000 } else { 100_000 }));
     let seconds = number("seconds=").unwrap_or(if is_quick { 1 } else { 5 });
-    println!("\n| timestamps in a request | a second | processor time each |\n| --- | --- | --- |");
+    println!("\n| timestamps per request | per second | CPU time each |\n| --- | --- | --- |");
     let runtime = tokio::runtime::Runtime::new().expect("threads");
     for size in [1, 16, 256] {
         let Stamped { count, took, cpu } = runtime.block_on(measure_timestamps(size, seconds));

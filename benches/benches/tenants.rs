@@ -1,4 +1,4 @@
-//! A quiet client beside each of five noisy ones. The reference is the same client alone, just before.
+//! Measures a quiet client's latency beside each of five noisy clients, compared with its latency alone just before.
 //!
 //! The quiet one makes 200 small operations a second: puts, gets, short scans and timestamps. Each is timed from
 //! when it was due. The noisy one has its own thread with the lowest priority, as a stand-in for another machine.
@@ -77,7 +77,9 @@ async fn quiet(scheduler: SocketAddr) -> (Duration, usize) {
     }
     let mut outcomes = operations.join_all().await;
     outcomes.sort();
-    (outcomes[outcomes.len() * 99 / 100].0, outcomes.iter().filter(|it| !it.1).count())
+    let (p99, _) = outcomes[outcomes.len() * 99 / 100];
+    let failures = outcomes.iter().filter(|(_, succeeded)| !succeeded).count();
+    (p99, failures)
 }
 
 fn scan(raw: &RawClient, limit: u32) -> RawScanRequest {
@@ -142,28 +144,30 @@ fn main() {
     let own = Builder::new_current_thread().enable_all().build().expect("a runtime");
     println!("| beside | p99 alone | p99 | times | failures |\n| --- | --- | --- | --- | --- |");
     for noise in [UnboundedScans, ValuesOf4MiB, TenThousandStreams, NeverReads, TimestampsInBulk] {
-        let ground = TestEnv::new();
+        let env = TestEnv::new();
         // These clients do not follow splits.
-        let config = ground.write_file(
+        let config = env.write_file(
             "whole.toml",
             "[raftstore]\nregion-size-max = '64GiB'\nsplit-size = '32GiB'",
         );
-        let process = ground.playground().flag("--config", config).start();
+        let process = env.playground().flag("--config", config).start();
         let addresses = process.addresses();
         let other = load_runtime();
         own.block_on(async {
             let raw = connect(addresses.scheduler).await;
             for first in (0..PAIRS).step_by(1_000) {
-                raw.batch_put((first..first + 1_000).map(|it| (key(it), value(it, 100).into())))
-                    .await
-                    .expect("puts");
+                raw.batch_put(
+                    (first..first + 1_000).map(|number| (key(number), value(number, 100).into())),
+                )
+                .await
+                .expect("puts");
             }
             raw.put(key(PAIRS), Bytes::from(vec![7; 4 << 20])).await.expect("a put");
             let (alone, _) = quiet(addresses.scheduler).await;
             let mut tasks = other.spawn(start(noise, addresses)).await.expect("it starts");
             sleep(Duration::from_secs(2)).await;
             let (beside, failures) = quiet(addresses.scheduler).await;
-            assert!(tasks.try_join_next().is_none(), "the noise has ended");
+            assert!(tasks.try_join_next().is_none(), "the noisy client stopped early");
             let times = beside.div_duration_f64(alone);
             println!("| {noise:?} | {alone:.1?} | {beside:.1?} | {times:.1} | {failures} |");
         });

@@ -1,9 +1,9 @@
-//! What a watch costs, and how far it is behind, on three stores in one process.
+//! Measures the cost and the lag of watches, on three stores in one process.
 //!
 //! `make bench WHAT=watch ARGS="rows=latency,lag,writes,idle,pause regions=1000 idle=10000 seconds=10 rounds=7"`.
 //! `SKERRY_PROGRAM` names another build of the servers, and `SKERRY_BEFORE` one without watches, for the writes.
 //!
-//! Loads have a fixed rate, so that batches are alike in all turns, and a thread with the lowest priority.
+//! Loads run at a fixed rate, so that batch sizes are comparable between runs, on a thread with the lowest priority.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,7 +26,8 @@ const CALLERS: u32 = 32;
 const SECOND: Duration = Duration::from_secs(1);
 
 fn argument(name: &str) -> Option<String> {
-    std::env::args().find_map(|it| Some(it.strip_prefix(name)?.strip_prefix('=')?.to_string()))
+    std::env::args()
+        .find_map(|argument| Some(argument.strip_prefix(name)?.strip_prefix('=')?.to_string()))
 }
 
 fn number(name: &str, usual: u32) -> u32 {
@@ -80,9 +81,9 @@ struct Servers {
 
 impl Servers {
     /// `variable` names the program.
-    async fn start(ground: &TestEnv, variable: &str, regions: u32) -> Servers {
+    async fn start(env: &TestEnv, variable: &str, regions: u32) -> Servers {
         let data = tempfile::tempdir().expect("a directory");
-        let mut launch = ground.replicated_playground().flag("--data-dir", data.path());
+        let mut launch = env.replicated_playground().flag("--data-dir", data.path());
         if let Some(program) = text_from_environment(variable) {
             launch = launch.program(program.as_ref());
         }
@@ -150,8 +151,8 @@ impl Servers {
         let of_store = |store| {
             let (_, page) =
                 client::http(SocketAddr::new(first.ip(), first.port() + store), "GET", "/metrics");
-            let line = page.lines().find(|it| it.starts_with("skerry_raft_sleeping_replicas"));
-            line.and_then(|it| it.rsplit(' ').next()?.parse::<usize>().ok())
+            let line = page.lines().find(|line| line.starts_with("skerry_raft_sleeping_replicas"));
+            line.and_then(|line| line.rsplit(' ').next()?.parse::<usize>().ok())
                 .expect("a store reports it")
         };
         (0..3).map(of_store).sum()
@@ -173,8 +174,8 @@ fn move_leader(at: SocketAddr, region: usize, replica: usize) {
 }
 
 /// From the return of a commit to its event, with one writer that pauses for 0 to 50 ms.
-async fn latency(ground: &TestEnv) {
-    let servers = Servers::start(ground, "SKERRY_PROGRAM", 10).await;
+async fn latency(env: &TestEnv) {
+    let servers = Servers::start(env, "SKERRY_PROGRAM", 10).await;
     let mut watch = servers.watch().await;
     let mut puts = Vec::new();
     let mut events = Vec::new();
@@ -196,7 +197,7 @@ async fn latency(ground: &TestEnv) {
         events.push(event - put);
     }
     let put = percentile(&mut puts, 50);
-    let [p50, p99] = [50, 99].map(|it| percentile(&mut events, it));
+    let [p50, p99] = [50, 99].map(|percent| percentile(&mut events, percent));
     println!(
         "| from commit to event, p50 | {p50:.2} ms (p99 {p99:.1}), {:.1} times a put's {put:.2} ms | 5; 15 times |",
         p50 / put
@@ -204,9 +205,9 @@ async fn latency(ground: &TestEnv) {
 }
 
 /// Samples how far the timestamp of the last event is behind a new one.
-async fn lag(ground: &TestEnv, runtime: &Runtime) {
+async fn lag(env: &TestEnv, runtime: &Runtime) {
     let regions = number("regions", 1_000);
-    let servers = Servers::start(ground, "SKERRY_PROGRAM", regions).await;
+    let servers = Servers::start(env, "SKERRY_PROGRAM", regions).await;
     let mut watch = servers.watch().await;
     let (_load, count) = servers.load(runtime, number("rate", 1_000) / 3, 2).await;
     let reached_ms = AtomicU64::new(0);
@@ -231,14 +232,14 @@ async fn lag(ground: &TestEnv, runtime: &Runtime) {
         () = sampling => {}
     }
     let rate = count.load(Relaxed) / (2 * turn().as_secs());
-    let [p50, p99] = [50, 99].map(|it| percentile(&mut lags, it));
+    let [p50, p99] = [50, 99].map(|percent| percentile(&mut lags, percent));
     println!(
         "| lag, {regions} regions, {rate} commits/s of two keys, p99 | {p99} ms (p50 {p50}) | 200 ms; 1 s |"
     );
 }
 
 /// Three clusters take turns, because a store that was watched goes on for a while as if it still were.
-async fn writes(ground: &TestEnv, runtime: &Runtime) {
+async fn writes(env: &TestEnv, runtime: &Runtime) {
     let mut all = Vec::new();
     let before =
         text_from_environment("SKERRY_BEFORE").map(|_| ("SKERRY_BEFORE", "before watches", false));
@@ -247,7 +248,7 @@ async fn writes(ground: &TestEnv, runtime: &Runtime) {
         .chain([("SKERRY_PROGRAM", "no watch", false), ("SKERRY_PROGRAM", "watched", true)])
     {
         all.push((
-            Servers::start(ground, variable, 10).await,
+            Servers::start(env, variable, 10).await,
             name,
             is_watched,
             Vec::new(),
@@ -270,7 +271,7 @@ async fn writes(ground: &TestEnv, runtime: &Runtime) {
     }
     let first = percentile(&mut all[0].3, 50);
     for (_, name, is_watched, costs, rates) in &mut all {
-        let [low, cost, high] = [0, 50, 100].map(|it| percentile(costs, it));
+        let [low, cost, high] = [0, 50, 100].map(|percent| percentile(costs, percent));
         let rate = percentile(rates, 50);
         let more = (cost / first - 1.0) * 100.0;
         let goal = if *is_watched { "+20; +35 %" } else { "+1; +3 %" };
@@ -281,9 +282,9 @@ async fn writes(ground: &TestEnv, runtime: &Runtime) {
     }
 }
 
-async fn idle(ground: &TestEnv) {
+async fn idle(env: &TestEnv) {
     let regions = number("idle", 10_000);
-    let servers = Servers::start(ground, "SKERRY_PROGRAM", regions).await;
+    let servers = Servers::start(env, "SKERRY_PROGRAM", regions).await;
     let replicas = 3 * Placement::fetch(servers.at).regions.len();
     let all_sleep = || {
         sleep_for(SECOND);
@@ -320,8 +321,8 @@ async fn idle(ground: &TestEnv) {
 }
 
 /// The longest time between two commit events around each change. It includes the pause of the writes themselves.
-async fn pause(ground: &TestEnv, runtime: &Runtime) {
-    let servers = Servers::start(ground, "SKERRY_PROGRAM", 1).await;
+async fn pause(env: &TestEnv, runtime: &Runtime) {
+    let servers = Servers::start(env, "SKERRY_PROGRAM", 1).await;
     let mut watch = servers.watch().await;
     let _load = servers.load(runtime, number("rate", 1_000) / 3, 1).await;
     consume(Some(&mut watch), SECOND).await;
@@ -350,7 +351,7 @@ async fn pause(ground: &TestEnv, runtime: &Runtime) {
             change.await.expect("it was made");
             pauses.push(longest);
         }
-        let [p50, most] = [50, 100].map(|it| percentile(&mut pauses, it));
+        let [p50, most] = [50, 100].map(|percent| percentile(&mut pauses, percent));
         let scans = watch.scanned_pages() - scans;
         println!(
             "| pause at a {name}, p50 | {p50:.0} ms (at most {most:.0}), {scans} scans | 100, no scan; 300 ms |"
@@ -359,17 +360,17 @@ async fn pause(ground: &TestEnv, runtime: &Runtime) {
 }
 
 fn main() {
-    let ground = &TestEnv::new();
+    let env = &TestEnv::new();
     let runtime = &load_runtime();
     let own = Builder::new_current_thread().enable_all().build().expect("a runtime");
     println!("| | measured | goal; floor |\n| --- | --- | --- |");
     for row in argument("rows").unwrap_or("latency,lag,writes,idle,pause".into()).split(',') {
         match row {
-            "latency" => own.block_on(latency(ground)),
-            "lag" => own.block_on(lag(ground, runtime)),
-            "writes" => own.block_on(writes(ground, runtime)),
-            "idle" => own.block_on(idle(ground)),
-            "pause" => own.block_on(pause(ground, runtime)),
+            "latency" => own.block_on(latency(env)),
+            "lag" => own.block_on(lag(env, runtime)),
+            "writes" => own.block_on(writes(env, runtime)),
+            "idle" => own.block_on(idle(env)),
+            "pause" => own.block_on(pause(env, runtime)),
             _ => panic!("there is no row {row}"),
         }
     }

@@ -36,7 +36,7 @@ use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
 /// Delay between attempts.
-const PAUSE: Duration = Duration::from_millis(2);
+const RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// The fields that are used. `proto/` lacks this message, because Skerry has no such call.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -126,7 +126,7 @@ impl OtherSystem for Etcd {
         Ok(Box::new(Client {
             channels: addresses.map(|address| channel(address)).collect::<Result<_>>()?,
             next: AtomicUsize::new(0),
-            patience: options.timeout,
+            timeout: options.timeout,
             attempt_timeout: self.attempt_timeout,
             repeated: AtomicU64::new(0),
         }))
@@ -137,7 +137,7 @@ struct Client {
     /// Interleaved by member, so a retry goes to a different one.
     channels: Vec<Channel>,
     next: AtomicUsize,
-    patience: Duration,
+    timeout: Duration,
     attempt_timeout: Duration,
     repeated: AtomicU64,
 }
@@ -155,19 +155,19 @@ impl Client {
             let turn = self.next.fetch_add(1, Ordering::Relaxed);
             let channel = self.channels[turn % self.channels.len()].clone();
             let left =
-                self.patience.saturating_sub(clock.monotonic() - began).min(self.attempt_timeout);
+                self.timeout.saturating_sub(clock.monotonic() - began).min(self.attempt_timeout);
             let status =
                 match tokio::time::timeout(left, call(channel, path, request.clone())).await {
-                    Ok(Ok(answer)) => return Ok(answer),
+                    Ok(Ok(response)) => return Ok(response),
                     Ok(Err(status)) => status,
-                    Err(_) => Status::deadline_exceeded("no answer in time"),
+                    Err(_) => Status::deadline_exceeded("no response in time"),
                 };
             let is_final = matches!(status.code(), Code::InvalidArgument | Code::ResourceExhausted);
-            if is_final || clock.monotonic() - began >= self.patience {
+            if is_final || clock.monotonic() - began >= self.timeout {
                 return Err(Error(format!("etcd: {}", status.message())));
             }
             self.repeated.fetch_add(1, Ordering::Relaxed);
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
@@ -187,8 +187,8 @@ impl OtherClient for Client {
     async fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         let key = Bytes::copy_from_slice(key);
         let request = RangeRequest { key, ..RangeRequest::default() };
-        let answer: RangeResponse = self.with_retries(RANGE, request).await?;
-        Ok(answer.kvs.into_iter().next().map(|pair| pair.value))
+        let response: RangeResponse = self.with_retries(RANGE, request).await?;
+        Ok(response.kvs.into_iter().next().map(|pair| pair.value))
     }
 
     /// A linearizable read of up to `limit` pairs, starting at `key`.
@@ -196,8 +196,8 @@ impl OtherClient for Client {
         let key = Bytes::copy_from_slice(key);
         let range_end = Bytes::from_static(&[0]);
         let request = RangeRequest { key, range_end, limit: limit.into(), ..Default::default() };
-        let answer: RangeResponse = self.with_retries(RANGE, request).await?;
-        Ok(answer.kvs.len())
+        let response: RangeResponse = self.with_retries(RANGE, request).await?;
+        Ok(response.kvs.len())
     }
 
     /// Writes many pairs with one transaction.
@@ -218,11 +218,12 @@ impl OtherClient for Client {
         let ranges =
             keys.into_iter().map(|key| RequestOp { request: Some(RequestRange(range(key))) });
         let request = TxnRequest { success: ranges.collect(), ..Default::default() };
-        let answer: TxnResponse = self.with_retries(TRANSACTION, request).await?;
-        let found = answer.responses.into_iter().filter_map(|it| match it.response {
-            Some(ResponseRange(range)) => Some(range),
-            _ => None,
-        });
+        let response: TxnResponse = self.with_retries(TRANSACTION, request).await?;
+        let found =
+            response.responses.into_iter().filter_map(|operation| match operation.response {
+                Some(ResponseRange(range)) => Some(range),
+                _ => None,
+            });
         Ok(found.map(|found| found.kvs.len()).sum())
     }
 }
@@ -246,21 +247,22 @@ where
     let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
     grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
     let codec = ProstCodec::<Q, A>::default();
-    let answer = grpc.unary(Request::new(request), PathAndQuery::from_static(path), codec).await?;
-    Ok(answer.into_inner())
+    let response =
+        grpc.unary(Request::new(request), PathAndQuery::from_static(path), codec).await?;
+    Ok(response.into_inner())
 }
 
 async fn agreed_leader(members: &[String]) -> Result<usize> {
     let mut ids = Vec::new();
     let mut named = Vec::new();
     for member in members {
-        let answer: std::result::Result<StatusResponse, Status> =
+        let response: std::result::Result<StatusResponse, Status> =
             call(channel(member)?, STATUS, ()).await;
-        let answer = answer.map_err(|status| {
+        let response = response.map_err(|status| {
             Error(format!("etcd at {member} is not responding: {}", status.message()))
         })?;
-        ids.push(answer.header.unwrap_or_default().member_id);
-        named.push(answer.leader);
+        ids.push(response.header.unwrap_or_default().member_id);
+        named.push(response.leader);
     }
     let is_agreed = named.iter().all(|leader| *leader == named[0]);
     let place = ids.iter().position(|id| *id == named[0]);

@@ -30,7 +30,7 @@ struct CommandLine {
 enum Command {
     /// Compare Skerry with etcd, then write docs/results/compare.md
     Compare(CompareArguments),
-    /// Write that page from the newest results
+    /// Write docs/results/compare.md from the newest results
     Page,
     /// Run the load generator of `skerry bench`, against Skerry or etcd
     Load {
@@ -126,7 +126,9 @@ fn measure(arguments: CompareArguments, default_program: PathBuf) -> Result<()> 
     let usual = root.join("docs/results").join(format!("compare-{day}.json"));
     let is_usual = arguments.results.is_none() && arguments.only.is_empty();
     if arguments.results.is_none() && !arguments.only.is_empty() {
-        return Err("--only is no whole run: say with --results where its results go".to_string());
+        return Err(
+            "--only gives partial results: choose a file for them with --results".to_string()
+        );
     }
     let options = Options {
         skerry,
@@ -149,7 +151,7 @@ fn measure(arguments: CompareArguments, default_program: PathBuf) -> Result<()> 
 /// Returns a flag that is set by the first SIGINT or SIGTERM. A second signal ends the process and its children at
 /// once.
 fn interrupts() -> Result<Arc<AtomicBool>> {
-    let failed = |error: std::io::Error| format!("signals cannot be caught: {error}");
+    let failed = |error: std::io::Error| format!("cannot install signal handlers: {error}");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(failed)?;
     // Install the handlers now, not whenever the thread gets to run.
@@ -168,7 +170,7 @@ fn interrupts() -> Result<Arc<AtomicBool>> {
                 }
                 raised.store(true, Ordering::Relaxed);
                 if is_second {
-                    eprintln!("skerry-benches: asked twice, ending at once");
+                    eprintln!("skerry-benches: interrupted again, exiting immediately");
                     std::process::exit(1);
                 }
                 eprintln!("skerry-benches: interrupted, stopping what was started");

@@ -126,7 +126,7 @@ impl ManualStore {
         self.next += 1;
         let region = &self.regions[(self.next % self.regions.len() as u64) as usize];
         let reply = self.replies.reply(|outcome| {
-            assert!(matches!(outcome, Outcome::Done(_)), "a put was not done");
+            assert!(matches!(outcome, Outcome::Done(_)), "a put failed");
         });
         self.store.send_command(put_into(region, self.next, VALUE_BYTES, reply));
     }

@@ -11,7 +11,7 @@ use skerry_tests::wait::sleep_for;
 use super::Result;
 
 /// The length of one CPU load sample.
-const WATCHED: Duration = Duration::from_secs(3);
+const SAMPLE_DURATION: Duration = Duration::from_secs(3);
 /// Samples before the machine counts as busy: a recent build may still be flushing to disk.
 pub const SAMPLES_MAX: u32 = 10;
 /// The share of all cores that other processes may use.
@@ -26,7 +26,7 @@ pub struct Machine {
     pub commit: String,
     /// Cores that may be used.
     pub cores: usize,
-    /// MiB.
+    /// The total memory in MiB.
     pub memory: u64,
     pub processor: String,
     pub kernel: String,
@@ -57,7 +57,7 @@ pub fn describe(skerry: &Path) -> Result<Machine> {
         .map(|(name, version)| (name.to_string(), version.unwrap_or_else(absent)))
         .collect();
     let commit = Command::new("git").args(["describe", "--always", "--dirty"]).output();
-    let commit = commit.ok().filter(|it| it.status.success()).map(|it| it.stdout);
+    let commit = commit.ok().filter(|output| output.status.success()).map(|output| output.stdout);
     let commit = commit.map(|text| String::from_utf8_lossy(&text).trim().to_string());
     let number = |text: &str| text.split_whitespace().next()?.parse::<u64>().ok();
     let memory = field("/proc/meminfo", "MemTotal:").and_then(|text| number(&text));
@@ -110,7 +110,7 @@ pub fn wait_until_quiet(scratch: &Path, samples_max: u32) -> Result<()> {
     let mut busy = 1.0;
     for _ in 0..samples_max {
         let before = processors(&std::fs::read_to_string("/proc/stat").unwrap_or_default());
-        sleep_for(WATCHED);
+        sleep_for(SAMPLE_DURATION);
         let after = processors(&std::fs::read_to_string("/proc/stat").unwrap_or_default());
         busy = match (before, after) {
             (Some(before), Some(after)) => share(before, after),
@@ -121,7 +121,7 @@ pub fn wait_until_quiet(scratch: &Path, samples_max: u32) -> Result<()> {
             return Ok(());
         }
     }
-    Err(format!("the machine is busy: others use {:.0}% of its processors", busy * 100.0))
+    Err(format!("the machine is busy: others use {:.0}% of its CPUs", busy * 100.0))
 }
 
 /// The file system that a path is on.

@@ -27,7 +27,7 @@ use skerry_tests::wait::sleep_for;
 
 use self::plan::Job;
 use self::references::References;
-use self::results::{Measurement, Results, Round, Sample, Scenario, Sweep};
+use self::results::{Results, Round, Sample, Scenario, Sweep};
 
 pub mod machine;
 pub mod plan;
@@ -38,7 +38,7 @@ pub mod results;
 pub type Result<T> = std::result::Result<T, String>;
 
 /// Polling interval while waiting for a subprocess.
-const PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long an interrupted subprocess may take to stop its servers before it is killed, along with them.
 const STOP_TIME_MAX: Duration = Duration::from_secs(20);
 
@@ -48,7 +48,7 @@ pub struct Options {
     pub skerry: PathBuf,
     /// The binary `skerry-benches`, which generates the load for all systems.
     pub driver: PathBuf,
-    /// An earlier build, to measure beside it.
+    /// An earlier build of `skerry` to compare with.
     pub before: Option<PathBuf>,
     /// Where servers and references keep their data.
     pub scratch: PathBuf,
@@ -56,7 +56,7 @@ pub struct Options {
     pub results: PathBuf,
     /// How often each job is run.
     pub rounds: usize,
-    /// Seconds of each workload.
+    /// The duration of each workload.
     pub seconds: u32,
     /// Measures even on a busy machine, and marks the results.
     pub is_forced: bool,
@@ -95,7 +95,7 @@ pub fn run(options: &Options) -> Result<Results> {
     let samples_max = if options.is_forced { 1 } else { machine::SAMPLES_MAX };
     if let Err(reason) = machine::wait_until_quiet(&options.scratch, samples_max) {
         if !options.is_forced {
-            return Err(format!("{reason}; --force measures all the same and marks the results"));
+            return Err(format!("{reason}; --force measures anyway and marks the results"));
         }
         results.doubts.push(reason);
     }
@@ -104,7 +104,7 @@ pub fn run(options: &Options) -> Result<Results> {
     results.is_complete = ended.is_ok();
     let partial = options.partial();
     results.save(&partial)?;
-    ended.map_err(|reason| format!("{reason}; what was found is in {}", partial.display()))?;
+    ended.map_err(|reason| format!("{reason}; partial results are in {}", partial.display()))?;
     std::fs::rename(&partial, &options.results)
         .map_err(|error| format!("{}: {error}", options.results.display()))?;
     Ok(results)
@@ -185,7 +185,9 @@ fn check_steady(results: &mut Results, options: &Options) -> Result<()> {
     }
     results.doubts.push(reason);
     // With so few steady rounds, count the others too.
-    results.measurements.iter_mut().for_each(Measurement::count_all);
+    for measurement in &mut results.measurements {
+        measurement.count_all();
+    }
     Ok(())
 }
 
@@ -274,11 +276,11 @@ fn run_bench(options: &Options, job: &Job, words: &[&str]) -> Result<Value> {
         .stderr(stderr.try_clone().map_err(failed)?)
         .spawn()
         .map_err(failed)?;
-    let status = end_of(&mut child, options).map_err(failed)?;
+    let status = wait_for_exit(&mut child, options).map_err(failed)?;
     if !status.success() {
         let heard = read_output(&mut stderr).map_err(failed)?;
         let complaint = heard.lines().rev().find_map(|line| line.strip_prefix("skerry-benches: "));
-        let last = heard.lines().last().unwrap_or("it said nothing");
+        let last = heard.lines().last().unwrap_or("no output");
         return Err(complaint.unwrap_or(last).to_string());
     }
     let found = read_output(&mut stdout).map_err(failed)?;
@@ -293,7 +295,7 @@ fn read_output(file: &mut File) -> std::io::Result<String> {
 }
 
 /// Waits for the child to exit. Forwards an interrupt, because a signal sent to our pid does not reach the child.
-fn end_of(child: &mut Child, options: &Options) -> std::io::Result<ExitStatus> {
+fn wait_for_exit(child: &mut Child, options: &Options) -> std::io::Result<ExitStatus> {
     let clock = SystemClock;
     let mut asked = None;
     loop {
@@ -309,7 +311,7 @@ fn end_of(child: &mut Child, options: &Options) -> std::io::Result<ExitStatus> {
             Some(asked) if clock.monotonic() - asked > STOP_TIME_MAX => child.kill()?,
             _ => {}
         }
-        sleep_for(PAUSE);
+        sleep_for(POLL_INTERVAL);
     }
 }
 

@@ -23,7 +23,7 @@ pub const BEFORE: &str = "before";
 
 /// The load of etcd's own benchmark (`etcdctl check perf`).
 pub const LARGE: &str = "puts of 1 KiB, 500 clients";
-/// The same over batch streams, the default of TiKV's client libraries. etcd has no equivalent.
+/// The load of [`LARGE`] over batch streams, the default of TiKV's client libraries. etcd has no equivalent.
 pub const LARGE_STREAMS: &str = "puts of 1 KiB, 500 clients, streams of batches";
 pub const ALONE: &str = "one client";
 pub const READS: &str = "reads, 64 clients";

@@ -162,14 +162,14 @@ impl Round {
 impl Measurement {
     /// Returns the spread of one metric over the counted rounds.
     pub fn spread(&self, of: impl Fn(&Sample) -> Option<f64>) -> Option<Spread> {
-        let counted = self.samples.iter().filter(|it| it.is_counted);
-        Spread::of(counted.filter_map(|it| of(&it.sample)).collect())
+        let counted = self.samples.iter().filter(|entry| entry.is_counted);
+        Spread::of(counted.filter_map(|entry| of(&entry.sample)).collect())
     }
 
     /// Counts all rounds, steady or not.
     pub(super) fn count_all(&mut self) {
-        for it in self.samples.iter_mut() {
-            it.is_counted = true;
+        for entry in &mut self.samples {
+            entry.is_counted = true;
         }
     }
 }
@@ -182,8 +182,11 @@ impl Results {
     /// Adds a job's sample to the current round.
     pub fn add(&mut self, job: &str, system: &str, sample: Sample, is_counted: bool) {
         let workload = sample.workload.clone();
-        let same =
-            |it: &&mut Measurement| it.job == job && it.system == system && it.workload == workload;
+        let same = |measurement: &&mut Measurement| {
+            measurement.job == job
+                && measurement.system == system
+                && measurement.workload == workload
+        };
         let counted = Counted { round: self.rounds.len(), is_counted, sample };
         match self.measurements.iter_mut().find(same) {
             Some(measurement) => measurement.samples.push(counted),

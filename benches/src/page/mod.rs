@@ -16,9 +16,9 @@ pub const PAGE: &str = "docs/results/compare.md";
 /// The directory of results and charts.
 const RESULTS: &str = "docs/results";
 
-/// The share of all cores from which a rate counts as limited by processor time.
+/// A rate counts as CPU-bound if at least this share of all cores is busy.
 const BUSY_FROM: f64 = 0.75;
-/// The share of that time from which the client counts as the limit.
+/// The client counts as the bottleneck if it uses at least this share of the CPU time.
 const CLIENT_FROM: f64 = 1.0 / 3.0;
 
 /// The placeholder used until a run is recorded.
@@ -55,7 +55,8 @@ type Sections = Vec<(&'static str, String)>;
 
 fn sections(results: Option<&Results>, pictures: &[Picture]) -> Sections {
     let made = |make: fn(&Results) -> String| results.map_or_else(|| NOTHING.to_string(), make);
-    let shown = pictures.iter().map(|it| format!("![{}]({}.svg)\n", it.title, it.name));
+    let shown =
+        pictures.iter().map(|picture| format!("![{}]({}.svg)\n", picture.title, picture.name));
     let shown = shown.collect::<Vec<_>>().join("\n");
     vec![
         ("run", made(run)),
@@ -171,7 +172,7 @@ fn figures(results: &Results) -> String {
         let median = |of: fn(&Sample) -> Option<f64>| {
             found.spread(of).map_or("-".to_string(), |found| rounded(found.median))
         };
-        let failed: u64 = found.samples.iter().map(|it| it.sample.failed).sum();
+        let failed: u64 = found.samples.iter().map(|entry| entry.sample.failed).sum();
         vec![
             found.job.clone(),
             found.system.clone(),

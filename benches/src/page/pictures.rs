@@ -5,7 +5,7 @@ use plotters::prelude::*;
 use crate::compare::Result;
 use crate::compare::results::{Results, Sample};
 
-/// Pixels.
+/// The width and height of a chart, in pixels.
 const SIZE: (u32, u32) = (760, 380);
 /// One per curve, distinguishable in greyscale too.
 const COLOURS: [RGBColor; 4] =
@@ -40,9 +40,12 @@ pub(super) fn all(results: &Results) -> Result<Vec<Picture>> {
         };
         sweeps.map(curve).collect::<Vec<Curve>>()
     };
+    let failovers = results
+        .scenarios
+        .iter()
+        .filter(|report| report.scenario == "failover" && report.regions == 1);
     let failovers =
-        results.scenarios.iter().filter(|it| it.scenario == "failover" && it.regions == 1);
-    let failovers = failovers.map(|it| Curve { name: it.target.clone(), points: it.rates.clone() });
+        failovers.map(|report| Curve { name: report.target.clone(), points: report.rates.clone() });
     let times = [
         sweep("rate", |sample| sample.p50_ms, ", p50"),
         sweep("rate", |sample| sample.p99_ms, ", p99"),

@@ -5,7 +5,7 @@ use crate::compare::machine::Machine;
 use crate::compare::plan;
 use crate::compare::results::{Scenario, Sweep};
 
-/// Puts at this processor time of the servers, which keep one core busy.
+/// Returns a sample of puts that each cost the servers this much CPU time, and keep one core busy.
 fn puts(servers_cpu_us_per_operation: f64) -> Sample {
     let per_second = 1e6 / servers_cpu_us_per_operation;
     Sample { workload: "put".into(), per_second, servers_cpu_us_per_operation, ..Sample::default() }

@@ -76,16 +76,21 @@ pub(super) struct History {
 impl History {
     /// Returns the highest latency among operations that overlap `from..to`.
     pub(super) fn worst_ms(&self, from: Duration, to: Duration) -> f64 {
-        let inside = self.seen.iter().filter(|it| it.began < to && it.began + it.took > from);
-        let longest = inside.map(|it| it.took).max().unwrap_or_default();
+        let inside = self
+            .seen
+            .iter()
+            .filter(|sample| sample.began < to && sample.began + sample.took > from);
+        let longest = inside.map(|sample| sample.took).max().unwrap_or_default();
         longest.as_secs_f64() * 1e3
     }
 
     /// Takes each key's highest latency among operations that overlap one of the intervals, and returns the 99th
     /// percentile over the keys.
     pub(super) fn worst_of_keys_ms(&self, intervals: &[(Duration, Duration)]) -> f64 {
-        let is_inside = |it: &&Sample| {
-            intervals.iter().any(|(from, to)| it.began < *to && it.began + it.took > *from)
+        let is_inside = |sample: &&Sample| {
+            intervals
+                .iter()
+                .any(|(from, to)| sample.began < *to && sample.began + sample.took > *from)
         };
         let mut longest: BTreeMap<u64, Duration> = BTreeMap::new();
         for seen in self.seen.iter().filter(is_inside) {
@@ -100,12 +105,17 @@ impl History {
 
     /// Operations that failed.
     pub(super) fn failed(&self) -> usize {
-        self.seen.iter().filter(|it| !it.is_done).count()
+        self.seen.iter().filter(|sample| !sample.is_done).count()
     }
 
     /// Operations per second over time, with seconds counted from `zero`.
     pub(super) fn rates(&self, zero: Duration) -> Vec<(f64, f64)> {
-        let ends = || self.seen.iter().filter(|it| it.is_done).map(|it| it.began + it.took);
+        let ends = || {
+            self.seen
+                .iter()
+                .filter(|sample| sample.is_done)
+                .map(|sample| sample.began + sample.took)
+        };
         let (Some(first), Some(last)) = (ends().min(), ends().max()) else { return Vec::new() };
         let place = |at: Duration| ((at - first).as_nanos() / BUCKET.as_nanos()) as usize;
         // Drop the last, partial bucket.

@@ -61,7 +61,8 @@ async fn leading(scene: &Scene<'_>) -> Result<String> {
         return Ok(scene.servers.stores().swap_remove(place));
     }
     let address = leading_store(&addresses, scene.target.as_skerry()?).await?.1;
-    let here = |name: &String| scene.servers.address(name).is_ok_and(|it| it == address);
+    let here =
+        |name: &String| scene.servers.address(name).is_ok_and(|candidate| candidate == address);
     let found = scene.servers.stores().into_iter().find(here);
     found.ok_or_else(|| Error(format!("the store at {address} was not started here")))
 }

@@ -14,7 +14,7 @@ use skerry_cli::load_client::RpcMode;
 use crate::etcd;
 
 /// How long an operation is retried: longer than any event may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 const KEY_BYTES: usize = 21;
 
 #[derive(Debug, Args)]
@@ -195,7 +195,7 @@ pub(super) async fn connect(arguments: &Arguments, servers: &Servers) -> Result<
     let options = ClientOptions {
         api: RpcMode::Unary,
         connections: 4,
-        timeout: PATIENCE,
+        timeout: OPERATION_TIMEOUT,
         replica_read: false,
     };
     let target = Target::connect(arguments.system(), &servers.addresses(), options).await?;

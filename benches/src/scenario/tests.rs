@@ -7,7 +7,7 @@ fn of_several_trials_the_middle_and_the_largest_are_told() {
     let mut report = Report::default();
     report.add_trials("time", vec![3.0, 1.0, 2.0], "s");
     report.add_trials("nothing", vec![], "s");
-    let figures = report.figures.iter().map(|it| (it.what.as_str(), it.value));
+    let figures = report.figures.iter().map(|figure| (figure.what.as_str(), figure.value));
     assert_eq!(figures.collect::<Vec<_>>(), [("time, median of 3", 2.0), ("time, most", 3.0)]);
 }
 

@@ -30,17 +30,17 @@ struct Ended {
 
 impl Run {
     /// The jobs whose name contains `only`, with one short round, on a machine that may be busy.
-    fn start(ground: &TestEnv, only: &str) -> Run {
-        std::fs::create_dir(ground.path("scratch")).expect("a directory");
-        Run::call(ground, |command| {
+    fn start(env: &TestEnv, only: &str) -> Run {
+        std::fs::create_dir(env.path("scratch")).expect("a directory");
+        Run::call(env, |command| {
             command.args(["--force", "--rounds", "1", "--seconds", "1", "--only", only]);
-            command.arg("--results").arg(ground.path("compare-test.json"));
-            command.arg("--scratch").arg(ground.path("scratch"));
+            command.arg("--results").arg(env.path("compare-test.json"));
+            command.arg("--scratch").arg(env.path("scratch"));
         })
     }
 
-    fn call(ground: &TestEnv, with: impl Fn(&mut Command)) -> Run {
-        let home = ground.path("");
+    fn call(env: &TestEnv, with: impl Fn(&mut Command)) -> Run {
+        let home = env.path("");
         let file = |name: &str| File::create(home.join(name)).expect("a file");
         let mut command = Command::new(super::DRIVER);
         with(command.arg("compare"));
@@ -56,10 +56,10 @@ impl Run {
 
     /// Waits until its stderr contains `words`.
     fn until(mut self, words: &str) -> Run {
-        wait::until("it says what is waited for", || {
+        wait::until("the driver logs the expected text", || {
             let heard = self.said("stderr");
             let is_over = self.child.try_wait().expect("a child can be asked").is_some();
-            assert!(!is_over || heard.contains(words), "it ended and said: {heard}");
+            assert!(!is_over || heard.contains(words), "the driver exited; stderr: {heard}");
             heard.contains(words).then_some(())
         });
         self
@@ -94,31 +94,31 @@ fn read(path: &Path) -> Value {
 /// Systems and workloads that were measured.
 fn measured(results: &Value) -> Vec<(&str, &str)> {
     let all = results["measurements"].as_array().expect("a list").iter();
-    let named = all.map(|it| (it["system"].as_str(), it["workload"].as_str()));
+    let named = all.map(|entry| (entry["system"].as_str(), entry["workload"].as_str()));
     named.map(|(system, workload)| (system.expect("one"), workload.expect("one"))).collect()
 }
 
 /// Command lines of processes that use this test's scratch directory.
-fn left_running(ground: &TestEnv) -> Vec<String> {
-    let scratch = ground.path("scratch");
+fn left_running(env: &TestEnv) -> Vec<String> {
+    let scratch = env.path("scratch");
     let place = scratch.to_str().expect("text").as_bytes();
     let processes = std::fs::read_dir("/proc").expect("there are processes").flatten();
-    let lines = processes.filter_map(|it| std::fs::read(it.path().join("cmdline")).ok());
+    let lines = processes.filter_map(|process| std::fs::read(process.path().join("cmdline")).ok());
     let here = lines.filter(|line| line.windows(place.len()).any(|part| part == place));
     here.map(|line| String::from_utf8_lossy(&line).replace('\0', " ")).collect()
 }
 
 #[test]
 fn a_complete_run_measures_both_builds_and_saves_the_results() {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     // It notes that it was started, and then is this build.
     let skerry = binary_named("skerry");
-    let note = ground.path("started");
+    let note = env.path("started");
     let script =
         format!("#!/bin/sh\necho $1 >>'{}'\nexec '{}' \"$@\"\n", note.display(), skerry.display());
-    let before = ground.write_file("before", &script);
+    let before = env.write_file("before", &script);
     std::fs::set_permissions(&before, Permissions::from_mode(0o755)).expect("it is ours");
-    let run = Run::call(&ground, |command| {
+    let run = Run::call(&env, |command| {
         command.args([
             "--force",
             "--rounds",
@@ -128,14 +128,14 @@ fn a_complete_run_measures_both_builds_and_saves_the_results() {
             "--only",
             "streams of batches",
         ]);
-        command.arg("--results").arg(ground.path("compare-test.json")).arg("--before").arg(&before);
+        command.arg("--results").arg(env.path("compare-test.json")).arg("--before").arg(&before);
     });
     let ended = run.end();
     assert_eq!(ended.code, Some(0), "{ended:#?}");
     assert!(ended.stdout.contains("streams of batches | skerry | put |"), "{ended:#?}");
-    assert!(!ground.path("compare-test.json.partial").exists());
+    assert!(!env.path("compare-test.json.partial").exists());
 
-    let found = read(&ground.path("compare-test.json"));
+    let found = read(&env.path("compare-test.json"));
     assert_eq!(found["is_complete"], true);
     assert_eq!(measured(&found), [("skerry", "put"), ("before", "put")], "{ended:#?}");
     let started = std::fs::read_to_string(note).expect("it was started");
@@ -144,25 +144,25 @@ fn a_complete_run_measures_both_builds_and_saves_the_results() {
 
 #[test]
 fn an_interrupt_in_the_middle_keeps_what_was_found_and_ends_what_was_started() {
-    let ground = TestEnv::new();
-    let run = Run::start(&ground, "in batches, 256 in flight");
+    let env = TestEnv::new();
+    let run = Run::start(&env, "in batches, 256 in flight");
     // The first job is done, the second has begun.
     let run = run.until("gets in batches, 256 in flight on skerry");
     run.interrupt();
     let ended = run.end();
     assert_eq!(ended.code, Some(1), "{ended:#?}");
     let last = ended.stderr.lines().last().expect("it says something");
-    let partial = ground.path("compare-test.json.partial");
-    assert!(last.starts_with("skerry-benches: interrupted; what was found is in "), "{ended:#?}");
+    let partial = env.path("compare-test.json.partial");
+    assert!(last.starts_with("skerry-benches: interrupted; partial results are in "), "{ended:#?}");
     assert!(last.ends_with(partial.to_str().expect("text")), "{last}");
     let found = read(&partial);
     assert_eq!(found["is_complete"], false);
     assert_eq!(measured(&found), [("skerry", "put")], "the first job, and not half of the second");
     assert_eq!(found["failures"], Value::Array(Vec::new()), "an interrupt is no failure");
     assert_eq!(found["rounds"].as_array().map(Vec::len), Some(1), "its references are there");
-    assert!(!ground.path("compare-test.json").exists(), "it is not whole");
-    assert_eq!(left_running(&ground), [""; 0]);
-    let left = std::fs::read_dir(ground.path("scratch")).expect("it is there").count();
+    assert!(!env.path("compare-test.json").exists(), "it is not whole");
+    assert_eq!(left_running(&env), [""; 0]);
+    let left = std::fs::read_dir(env.path("scratch")).expect("it is there").count();
     assert_eq!(left, 0, "data is left in the scratch directory");
 }
 
@@ -173,13 +173,13 @@ fn a_place_where_a_sync_costs_nothing_is_refused() {
     if !mounts.lines().any(|line| line.contains(" /dev/shm tmpfs ")) {
         return skerry_tests::report_skipped("a disk in memory", "/dev/shm is no tmpfs");
     }
-    let ground = TestEnv::new();
-    let ended = Run::call(&ground, |command| {
+    let env = TestEnv::new();
+    let ended = Run::call(&env, |command| {
         command.args(["--only", "one client"]).arg("--scratch").arg(memory);
-        command.arg("--results").arg(ground.path("compare-test.json"));
+        command.arg("--results").arg(env.path("compare-test.json"));
     })
     .end();
     assert_eq!(ended.code, Some(1), "{ended:#?}");
     assert!(ended.stderr.contains("is in memory, not on a disk; --force"), "{ended:#?}");
-    assert!(!ground.path("compare-test.json").exists(), "nothing was measured");
+    assert!(!env.path("compare-test.json").exists(), "nothing was measured");
 }

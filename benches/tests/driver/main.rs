@@ -13,11 +13,11 @@ const DRIVER: &str = env!("CARGO_BIN_EXE_skerry-benches");
 
 /// Runs a subcommand to its end and returns its JSON output.
 fn run(subcommand: &str, arguments: &str) -> Value {
-    let ground = TestEnv::new();
+    let env = TestEnv::new();
     let ended = Launcher::new(subcommand)
         .program(Path::new(DRIVER))
         .args(arguments)
-        .flag("--scratch", ground.path(""))
+        .flag("--scratch", env.path(""))
         .arg("--json")
         .run_to_end();
     ended.assert_success();
