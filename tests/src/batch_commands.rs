@@ -1,7 +1,7 @@
 //! A client of BatchCommands: many commands through one stream, as the Go client sends them.
 //!
-//! It numbers commands, sends them in the frames that it is given, and returns answers as they come. It neither retries
-//! nor checks: tests want to see each answer.
+//! It assigns request ids, sends commands in the frames that the test chooses, and returns responses as they arrive. It
+//! neither retries nor checks them, so that tests see every response.
 
 use skerry_proto::tikvpb::batch_commands_request::Request;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd as Command;
@@ -21,7 +21,7 @@ pub struct CommandStream {
     next_id: u64,
 }
 
-/// Answers that came in one frame, with the numbers of their commands.
+/// The responses of one frame, with their request ids.
 pub type CommandResponses = Vec<(u64, Option<Answer>)>;
 
 impl CommandStream {
@@ -49,16 +49,16 @@ impl CommandStream {
         let _ = self.frames.send(frame).await;
     }
 
-    /// The answers of the next frame; none at the end of the stream.
+    /// Returns the responses of the next frame, or `None` at the end of the stream.
     pub async fn next(&mut self) -> Result<Option<CommandResponses>, Status> {
         let Some(frame) = self.responses.message().await? else { return Ok(None) };
         let BatchCommandsResponse { responses, request_ids, .. } = frame;
-        assert_eq!(responses.len(), request_ids.len(), "a number for each answer");
+        assert_eq!(responses.len(), request_ids.len(), "every response has a request id");
         let answers = responses.into_iter().map(|response| response.cmd);
         Ok(Some(request_ids.into_iter().zip(answers).collect()))
     }
 
-    /// Takes answers until there are `count`.
+    /// Reads frames until at least `count` responses have arrived.
     pub async fn take(&mut self, count: usize) -> Result<CommandResponses, Status> {
         let mut taken = Vec::new();
         while taken.len() < count {

@@ -18,7 +18,7 @@ use crate::process::{TestEnv, install_lock, target_directory};
 use crate::wait::{WAIT_TIMEOUT, poll};
 
 const AXE: &str = "axe-core@4.14.1";
-/// Messages that wait for the test; beyond that, Chromium waits.
+/// The most unread messages that are queued before Chromium is blocked.
 const MESSAGES_MAX: usize = 1_024;
 
 const FLAGS: [&str; 11] = [
@@ -43,13 +43,13 @@ pub struct Browser {
     calls: u64,
     /// Uncaught exceptions and violations of the content policy.
     pub errors: Vec<String>,
-    /// Shown if a wait is in vain. Some tests expect them.
+    /// Printed if a wait times out. They are not errors, because some tests expect them.
     failed_requests: Vec<String>,
 }
 
 impl Browser {
-    /// Starts Chromium with its profile in `ground`. Fails if it is not installed.
-    pub fn start(ground: &TestEnv) -> Result<Browser, String> {
+    /// Starts Chromium with its profile in `env`. Fails if it is not installed.
+    pub fn start(env: &TestEnv) -> Result<Browser, String> {
         let is_installed = |name: &&str| Command::new(name).arg("--version").output().is_ok();
         let program =
             ["chromium", "chromium-browser", "google-chrome"].into_iter().find(is_installed);
@@ -59,7 +59,7 @@ impl Browser {
             .args(FLAGS)
             // Chromium refuses to run as root with its sandbox.
             .args(geteuid().is_root().then_some("--no-sandbox"))
-            .arg(format!("--user-data-dir={}", ground.path("browser").display()))
+            .arg(format!("--user-data-dir={}", env.path("browser").display()))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .process_group(0)
@@ -117,7 +117,7 @@ impl Browser {
         self.wait_until("document.readyState === 'complete'");
     }
 
-    /// Evaluates JavaScript in the page, and returns the value; that of a promise, once it has one.
+    /// Evaluates JavaScript in the page, and returns the value. A promise is awaited.
     #[track_caller]
     pub fn evaluate(&mut self, script: &str) -> Value {
         let call = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
@@ -136,7 +136,7 @@ impl Browser {
             let errors = &self.errors;
             let failed = self.failed_requests.join("\n");
             panic!(
-                "waited in vain until {condition}; the page says:\n{text}\n{errors:?}\n{failed}"
+                "timed out waiting until {condition}; the page says:\n{text}\n{errors:?}\n{failed}"
             );
         }
     }
@@ -183,7 +183,7 @@ impl Browser {
         let [_, y, _, height] = self.bounds(to, false);
         let top = (top - 12.0).max(0.0);
         let clip = json!({ "x": 0, "y": top, "width": width, "height": y + height + 12.0 - top, "scale": 1 });
-        let format = file.extension().and_then(|it| it.to_str());
+        let format = file.extension().and_then(|extension| extension.to_str());
         let wanted =
             json!({ "format": format, "quality": 82, "clip": clip, "captureBeyondViewport": true });
         let picture = self.call("Page.captureScreenshot", wanted)["data"].take();
@@ -202,7 +202,7 @@ impl Browser {
         }
         let found = self.evaluate(
             "axe.run({ preload: false, resultTypes: ['violations'] }).then(({ violations }) => violations.flatMap(
-                (rule) => rule.nodes.map((it) => `${rule.impact}, ${rule.id}: ${it.html}: ${it.failureSummary}`)))",
+                (rule) => rule.nodes.map((node) => `${rule.impact}, ${rule.id}: ${node.html}: ${node.failureSummary}`)))",
         );
         Ok(serde_json::from_value(found).expect("sentences"))
     }
@@ -211,9 +211,9 @@ impl Browser {
     #[track_caller]
     fn bounds(&mut self, selector: &str, reveals: bool) -> [f64; 4] {
         let bounds = self.evaluate(&format!(
-            "{{ const it = document.querySelector({selector:?});
-                if ({reveals}) it.scrollIntoView({{ block: 'center' }});
-                const {{ x, y, width, height }} = it.getBoundingClientRect();
+            "{{ const element = document.querySelector({selector:?});
+                if ({reveals}) element.scrollIntoView({{ block: 'center' }});
+                const {{ x, y, width, height }} = element.getBoundingClientRect();
                 [x, y, width, height] }}"
         ));
         serde_json::from_value(bounds).expect("four numbers")

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 pub enum Corruption {
     /// One bit is flipped in the middle of the written data.
     BitInTheMiddle,
-    /// The same in the last bytes that were written.
+    /// One bit is flipped in the last bytes that were written.
     BitAtTheEnd,
     /// The last bytes are missing.
     Truncated,
@@ -75,7 +75,7 @@ pub fn files_with_extension(directory: &Path, ending: &str) -> Vec<PathBuf> {
     found
 }
 
-/// The largest of them: it holds most of the data.
+/// Returns the directory's largest file with this extension, which holds most of the data.
 pub fn largest_file(directory: &Path, ending: &str) -> PathBuf {
     let size = |path: &PathBuf| fs::metadata(path).map_or(0, |metadata| metadata.len());
     let largest = files_with_extension(directory, ending).into_iter().max_by_key(size);
@@ -89,9 +89,9 @@ pub fn copy_directory(from: &Path, to: &Path) {
         let path = entry.expect("an entry").path();
         let target = to.join(path.file_name().expect("an entry has a name"));
         if path.is_dir() {
-            copy_directory(&path, &target)
+            copy_directory(&path, &target);
         } else {
-            drop(fs::copy(&path, &target).expect("a copy"))
+            fs::copy(&path, &target).expect("the file can be copied");
         }
     }
 }

@@ -1,6 +1,7 @@
 //! A small client of etcd's API for tests. It blocks, never retries and hides nothing.
 //!
-//! For a call that has no method here, make a generated client from [`EtcdTestClient::channel`], and wait with [`block_on`].
+//! For a call that has no method here, make a generated client from [`EtcdTestClient::channel`], and wait with
+//! [`block_on`].
 
 use std::fmt::Display;
 
@@ -58,7 +59,7 @@ impl EtcdTestClient {
         KvClient::new(self.channel()).max_decoding_message_size(usize::MAX)
     }
 
-    /// Returns the new revision.
+    /// Sets a key, and returns the new revision.
     pub fn put(&self, key: &str, value: &str) -> Result<i64> {
         let request = PutRequest { key: bytes(key), value: bytes(value), ..Default::default() };
         Ok(block_on(self.kv().put(request))?.into_inner().header.unwrap_or_default().revision)

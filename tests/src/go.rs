@@ -12,7 +12,7 @@ pub fn build_client() -> Result<PathBuf, String> {
     build(Path::new("."), &program).map(|()| program)
 }
 
-/// The error of [`build`] that is the machine's, and not the code's.
+/// The error that [`build`] returns if Go is missing, as opposed to a compile error.
 pub const NOT_INSTALLED: &str = "Go is not installed";
 
 /// Compiles a package or a file with the dependencies of `tests/clients/go`.

@@ -20,7 +20,7 @@ pub struct Response {
     pub body: Vec<u8>,
 }
 
-/// Returns bytes for a path or a parameter.
+/// Percent-encodes bytes for a path or a query parameter.
 pub fn percent_encode(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("%{byte:02x}")).collect()
 }
@@ -36,7 +36,8 @@ impl HttpConnection {
         HttpConnection::open(&Dialer::default(), address).await.expect("it serves")
     }
 
-    /// `head` is a method and a target, and then a line for each header. `Host` and the length are added if missing.
+    /// Sends a request. `head` has the method and the target, then one line per header. `Host` and the content length
+    /// are added if missing.
     pub async fn send(&mut self, head: &str, body: &[u8]) -> io::Result<()> {
         let mut lines: Vec<_> = head.lines().map(String::from).collect();
         lines[0].push_str(" HTTP/1.1");
@@ -58,7 +59,8 @@ impl HttpConnection {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
         }
-        let status = head.split(' ').nth(1).and_then(|it| it.parse().ok()).expect("a status line");
+        let status =
+            head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status line");
         Ok(Response { status, head, body: Vec::new() })
     }
 
@@ -67,7 +69,7 @@ impl HttpConnection {
         self.0.flush().await
     }
 
-    /// Returns the next piece of a chunked body. The last is empty.
+    /// Returns the next chunk of a chunked body. The last chunk is empty.
     pub async fn receive_chunk(&mut self) -> io::Result<Vec<u8>> {
         let mut line = String::new();
         self.0.read_line(&mut line).await?;
@@ -91,14 +93,15 @@ impl HttpConnection {
         id
     }
 
-    /// Returns the id and the data of the next event that is no checkpoint, or `None` at the end of the stream.
+    /// Returns the id and the data of the next event that is not a checkpoint, or `None` at the end of the stream.
     pub async fn receive_event(&mut self) -> Option<(Option<String>, Value)> {
         let next = async {
             loop {
-                let chunk = self.receive_chunk().await.ok().filter(|it| !it.is_empty())?;
+                let chunk = self.receive_chunk().await.ok().filter(|chunk| !chunk.is_empty())?;
                 let text = String::from_utf8(chunk).expect("events are text");
                 let field = |name| text.lines().find_map(|line| line.strip_prefix(name));
-                let data = field("data: ").map(|it| serde_json::from_str::<Value>(it).expect(it));
+                let data =
+                    field("data: ").map(|json| serde_json::from_str::<Value>(json).expect(json));
                 if let Some(data) = data.filter(|data| data["type"] != "checkpoint") {
                     return Some((field("id: ").map(String::from), data));
                 }
@@ -143,9 +146,9 @@ impl HttpConnection {
 }
 
 impl Response {
-    /// Returns the empty string for a missing header.
+    /// Returns the value of a header, or the empty string if it is missing.
     pub fn header(&self, name: &str) -> &str {
-        self.head.lines().find_map(|it| it.strip_prefix(name)?.strip_prefix(": ")).unwrap_or("")
+        self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).unwrap_or("")
     }
 
     pub fn text(&self) -> String {

@@ -20,7 +20,7 @@
 //! | malformed requests do no harm | a process test | `tests/processes/bad_input.rs` |
 //! | no request ends a process or reaches foreign keys | nothing: they are generated | `tests/fuzz/main.rs` |
 //! | the demo draws and cleans up after itself | a process test in a terminal | `tests/processes/demo.rs` |
-//! | the page shows what `ctl` says | a process test in a [`browser`] | `tests/processes/page/mod.rs` |
+//! | the web UI shows what `ctl` says | a process test in a [`browser`] | `tests/processes/page/mod.rs` |
 //! | a cluster survives parts that stay down, hang or fill up | a drill | `tests/drills.rs` |
 //! | features work together, under all faults | a load or a fault | `tests/everything/main.rs` |
 //! | an alert fires, and the dashboard's queries find data | a drill under [`prometheus`] | `tests/drills/alerts.rs` |
@@ -36,10 +36,10 @@
 //! [`skerry_sim`] is a cluster in virtual time, with the labs' driver and the checkers of histories.
 //!
 //! The modules here serve process tests. Start with [`cluster`], which runs a cluster of processes, and [`workload`],
-//! which writes to it and checks that nothing is lost. [`process`] starts a single process, [`client`] and [`batch_commands`]
-//! talk to it without retries, [`power_loss`] cuts its power, [`corruption`] corrupts its files, [`terminal`] is a
-//! pseudo-terminal, [`python`] installs the Python client, and [`wait`] is the only clock. A process test costs a
-//! second and is sensitive to machine load, so write one only where nothing cheaper will do.
+//! which writes to it and checks that nothing is lost. [`process`] starts a single process, [`client`] and
+//! [`batch_commands`] talk to it without retries, [`power_loss`] cuts its power, [`corruption`] corrupts its files,
+//! [`terminal`] is a pseudo-terminal, [`python`] installs the Python client, and [`wait`] is the only clock. A process
+//! test costs a second and is sensitive to machine load, so write one only where nothing cheaper will do.
 
 pub mod batch_commands;
 pub mod browser;

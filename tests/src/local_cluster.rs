@@ -35,7 +35,7 @@ use skerry_raftstore::store::{Store, StoreOptions};
 use skerry_storage::storage::etcd::REGION_POLICIES;
 use slog::{Discard, Logger, o};
 
-/// Ids that splits take begin here.
+/// The first id that is allocated for splits.
 const FIRST_NEW_ID: u64 = 1_000_000;
 
 /// How a cluster is built.
@@ -117,14 +117,16 @@ impl LocalCluster {
         self.world.stores.read()[&store_id].0.clone()
     }
 
-    /// Makes replies.
+    /// Returns the tracker that creates the replies for requests.
     pub fn replies(&self) -> &Arc<ReplyTracker> {
         &self.world.replies
     }
 
     /// Stops every store and closes its engines.
     pub fn stop(self) {
-        self.running.into_iter().for_each(RunningStore::stop);
+        for store in self.running {
+            store.stop();
+        }
         // Break the reference cycle between the stores and the world.
         self.world.stores.write().clear();
     }

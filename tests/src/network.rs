@@ -1,14 +1,14 @@
-//! Stores as if on machines of their own: each in a network namespace, all at one bridge.
+//! Gives each process its own network namespace, connected by one bridge, as if it ran on a separate machine.
 //!
 //! 1. [`Network::new`] creates the bridge, if the machine allows it. The test reaches the members through it.
-//! 2. [`Network::add_store`] creates a namespace with an address. A process started in it has no other network.
-//! 3. [`Network::partition`] blackholes the route from one member to another: all packets in this direction are silently
+//! 2. [`Network::add_member`] creates a namespace with an address. A process started in it has no other network.
+//! 3. [`Network::block_link`] blackholes the route from one member to another: packets in this direction are silently
 //!    dropped. Clients still reach every member.
-//! 4. [`Network::restore_quality`] restores all routes. TCP retransmits lost packets in its own time.
+//! 4. [`Network::heal_partitions`] restores all routes. TCP retransmits lost packets in its own time.
 //!
 //! Unlike the proxies of `proxy.rs`, this can lose acknowledgements and leave connections half open.
 //!
-//! A test has at most one, in [namespaces of its own](crate::root). It ends with them.
+//! A test has at most one network, which lives and ends with the test's [own namespaces](crate::root).
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
@@ -23,7 +23,7 @@ const BRIDGE_HOST: u8 = 254;
 
 pub struct Network {
     members: Mutex<u8>,
-    /// Directions that are cut.
+    /// The blocked directions, as (sender, receiver).
     blocked_links: Mutex<Vec<(usize, usize)>>,
 }
 

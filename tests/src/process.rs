@@ -1,18 +1,18 @@
-//! The real binary, started, killed and started again.
+//! Starts, kills and restarts the real `skerry` binary.
 //!
 //! 1. [`TestEnv::new`] creates a temporary directory.
 //! 2. [`TestEnv::playground`], [`TestEnv::scheduler`] and [`TestEnv::server`] prepare a [`Launcher`]: arguments, a data
 //!    directory and three free ports. Starting a launch again is a restart, with the same ports and directory.
-//! 3. [`Launcher::start`] runs the binary until it prints `Ready:` and returns a [`Process`]. [`Launcher::run_to_end`] is
-//!    for commands that must exit: it waits and returns [`ProcessOutput`].
+//! 3. [`Launcher::start`] runs the binary until it prints `Ready:` and returns a [`Process`]. [`Launcher::run_to_end`]
+//!    is for commands that must exit: it waits and returns [`ProcessOutput`].
 //! 4. A process ends by [`Process::stop`] (SIGTERM), [`Process::kill`] (SIGKILL) or, when a test fails first, by being
 //!    dropped, which prints its stderr.
 //!
 //! **Invariants.** No process outlives its [`Process`]. Ports are below the ephemeral range, so a client of the last
 //! run cannot hold a port of the next.
 //!
-//! What this does not do: it speaks no protocol (`client.rs` does), and it never uses a timer to guess that a process
-//! is ready.
+//! What this does not do: it speaks no protocol ([`crate::client`] does), and it never uses a timer to guess that a
+//! process is ready.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -77,7 +77,7 @@ pub fn free_port() -> u16 {
     free_ports(1)
 }
 
-/// Returns the first of `count` consecutive such ports.
+/// Like [`free_port`], but reserves `count` consecutive ports and returns the first.
 pub fn free_ports(count: u16) -> u16 {
     /// The listeners on this process's blocks, and the unused ports of the newest.
     static RESERVED: Mutex<(VecDeque<TcpListener>, Range<u16>)> =
@@ -104,7 +104,7 @@ pub fn free_ports(count: u16) -> u16 {
     }
 }
 
-/// Waits while another process holds the lock of this name. For what tests install below the target directory.
+/// Takes the named lock across processes. It guards the tools that tests install below the target directory.
 pub fn install_lock(name: &str) -> File {
     let file = File::create(target_directory().join(format!("{name}.lock")));
     file.and_then(|file| file.lock().map(|()| file)).expect("the target directory is ours")
@@ -113,7 +113,7 @@ pub fn install_lock(name: &str) -> File {
 /// A temporary directory for the processes of a test.
 pub struct TestEnv {
     directory: TempDir,
-    /// What its schedulers and stores run, if not the binary under test.
+    /// The program that schedulers and stores run, if not the binary under test.
     pub program: Option<PathBuf>,
 }
 
@@ -123,7 +123,7 @@ impl Drop for TestEnv {
         if std::thread::panicking() && crate::text_from_environment("SKERRY_KEEP_FAILED").is_some()
         {
             self.directory.disable_cleanup(true);
-            eprintln!("its directory is kept: {}", self.directory.path().display());
+            eprintln!("keeping the test's directory: {}", self.directory.path().display());
         }
     }
 }
@@ -136,7 +136,7 @@ impl TestEnv {
         TestEnv { directory, program: None }
     }
 
-    /// A path below the directory; nothing is made.
+    /// Returns a path below the directory, without creating it.
     pub fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
@@ -181,7 +181,7 @@ impl TestEnv {
             .with_addresses(ports)
     }
 
-    /// [`Launcher::new`] with its program.
+    /// Like [`Launcher::new`], but runs this environment's program.
     pub fn launch(&self, verb: &str) -> Launcher {
         Launcher { program: self.program.clone(), ..Launcher::new(verb) }
     }
@@ -231,12 +231,12 @@ impl Addresses {
     }
 }
 
-/// How to start the binary. Starting does not use it up: a second start is a restart.
+/// A reusable command line for the binary. Starting it a second time is a restart.
 #[derive(Clone, Debug)]
 pub struct Launcher {
     /// The network namespace that it runs in, if not that of the test.
     namespace: Option<String>,
-    /// What it runs, if not the binary under test.
+    /// The program to run, if not the binary under test.
     program: Option<PathBuf>,
     arguments: Vec<OsString>,
     environment: Vec<(OsString, OsString)>,
@@ -281,7 +281,11 @@ impl Launcher {
         for (name, value) in variables {
             let name = name.into();
             let value = value.into();
-            match self.environment.iter_mut().find(|it| it.0 == name && name == "LD_PRELOAD") {
+            match self
+                .environment
+                .iter_mut()
+                .find(|(existing, _)| *existing == name && name == "LD_PRELOAD")
+            {
                 Some((_, libraries)) => libraries.extend([OsString::from(":"), value]),
                 None => self.environment.push((name, value)),
             }
@@ -313,7 +317,8 @@ impl Launcher {
     /// Runs the binary and waits for its line `Ready:`.
     #[track_caller]
     pub fn start(&self) -> Process {
-        self.try_start().unwrap_or_else(|ended| panic!("the process ended instead: {ended:#?}"))
+        self.try_start()
+            .unwrap_or_else(|ended| panic!("the process exited before it was ready: {ended:#?}"))
     }
 
     /// Like [`Launcher::start`], for a process that may die before it is ready.
@@ -328,12 +333,12 @@ impl Launcher {
         Ok(process)
     }
 
-    /// Runs the binary and waits until its stderr contains `args`, ready or not.
+    /// Runs the binary and waits until its stderr contains `words`, ready or not.
     #[track_caller]
     pub fn start_until_logged(&self, words: &str) -> Process {
         let mut process = Process::spawn(self);
-        wait::until("it says what is waited for", || {
-            assert!(process.is_running(), "it ended and said: {}", process.stderr());
+        wait::until("the process logs the expected text", || {
+            assert!(process.is_running(), "the process exited; stderr: {}", process.stderr());
             process.stderr().contains(words).then_some(())
         });
         process
@@ -408,12 +413,12 @@ impl Process {
         }
     }
 
-    /// Where it listens.
+    /// Returns the addresses that the process listens on.
     pub fn addresses(&self) -> Addresses {
         self.addresses
     }
 
-    /// Waits for the `Ready:` line of a process that was [spawned](Launch::spawn).
+    /// Waits for the `Ready:` line of a process that was [spawned](Launcher::spawn).
     #[track_caller]
     pub fn wait_until_ready(&mut self) {
         if self.ready_line.is_empty() {
@@ -422,15 +427,17 @@ impl Process {
         }
     }
 
-    /// Its `Ready:` line.
+    /// Returns the `Ready:` line that the process printed.
     pub fn ready_line(&self) -> &str {
         &self.ready_line
     }
 
-    /// The address of etcd's API in that line.
+    /// Returns the address of etcd's API, from the `Ready:` line.
     pub fn etcd_address(&self) -> SocketAddr {
         let address = self.ready_line.split(", ").find_map(|part| part.strip_prefix("etcd "));
-        address.and_then(|it| it.parse().ok()).expect("it serves etcd's API at an IP address")
+        address
+            .and_then(|address| address.parse().ok())
+            .expect("the ready line has an etcd address")
     }
 
     /// The time from starting the binary to its line `Ready:`.
@@ -443,13 +450,14 @@ impl Process {
         self.child.id()
     }
 
-    /// The next line on stdout; panics when the process ends or is silent instead.
+    /// Returns the next line of stdout. Panics if the process exits, or on a timeout.
     #[track_caller]
     pub fn next_line(&mut self) -> String {
-        self.try_next_line().unwrap_or_else(|| panic!("it ended and said: {}", self.stderr()))
+        self.try_next_line()
+            .unwrap_or_else(|| panic!("the process exited; stderr: {}", self.stderr()))
     }
 
-    /// The next line on stdout, or nothing when the process has ended; panics when it is silent instead.
+    /// Returns the next line of stdout, or `None` if the process has exited. Panics on a timeout.
     #[track_caller]
     pub fn try_next_line(&mut self) -> Option<String> {
         match self.stdout.recv_timeout(WAIT_TIMEOUT) {
@@ -459,12 +467,12 @@ impl Process {
         }
     }
 
-    /// Its stderr so far.
+    /// Returns everything that the process has written to stderr so far.
     pub fn stderr(&self) -> String {
         self.stderr.lock().clone()
     }
 
-    /// Whether it has not ended by itself.
+    /// Whether the process has not exited yet.
     pub fn is_running(&mut self) -> bool {
         self.child.try_wait().expect("a child can be asked").is_none()
     }
@@ -493,7 +501,7 @@ impl Process {
         self.wait_for_exit()
     }
 
-    /// Waits until it ends by itself.
+    /// Waits until the process exits by itself.
     #[track_caller]
     pub fn wait_for_exit(mut self) -> ProcessOutput {
         wait::until("the process ends", || (!self.is_running()).then_some(()));
@@ -522,7 +530,7 @@ impl Drop for Process {
         let _ = self.child.kill();
         let ended = self.reap();
         if std::thread::panicking() {
-            eprintln!("the process ended with {} and had said:\n{}", ended.status, ended.stderr);
+            eprintln!("the process exited with {}; stderr:\n{}", ended.status, ended.stderr);
         }
     }
 }
@@ -570,22 +578,25 @@ impl ProcessOutput {
         self.stderr.lines().filter(|line| line.starts_with("skerry: ")).collect()
     }
 
-    /// Checks that it refused to start: exit code 1, one error line containing all `args`, no panic, no `Ready:`.
+    /// Checks that it refused to start: exit code 1, one error line containing all `words`, no panic, no `Ready:`.
     #[track_caller]
     pub fn assert_refused(&self, words: &[&str]) {
         self.assert_failed(words);
-        assert!(!self.stdout.contains("Ready:"), "refused and ready: {self:#?}");
+        assert!(
+            !self.stdout.contains("Ready:"),
+            "the process became ready before it failed: {self:#?}"
+        );
     }
 
     /// Like [`ProcessOutput::assert_refused`], for a process that had been ready before.
     #[track_caller]
     pub fn assert_failed(&self, words: &[&str]) {
         assert_eq!(self.status.code(), Some(1), "{self:#?}");
-        assert!(!self.stderr.contains("panicked"), "a panic is no message: {self:#?}");
-        let complaints = self.error_messages();
-        assert_eq!(complaints.len(), 1, "one clear line was wanted: {self:#?}");
+        assert!(!self.stderr.contains("panicked"), "the process panicked: {self:#?}");
+        let messages = self.error_messages();
+        assert_eq!(messages.len(), 1, "expected exactly one error message: {self:#?}");
         for word in words {
-            assert!(complaints[0].contains(word), "no {word:?} in {:?}", complaints[0]);
+            assert!(messages[0].contains(word), "no {word:?} in {:?}", messages[0]);
         }
     }
 

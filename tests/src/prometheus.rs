@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use crate::process::{Launcher, free_port};
 use crate::wait::{self, Stopwatch, WAIT_TIMEOUT};
 
-/// Longer than any rule waits or remembers.
+/// The timeout with real timing. It exceeds the pending period and the time window of every alert rule.
 const REAL_TIMING_TIMEOUT: Duration = Duration::from_secs(25 * 60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -40,7 +40,7 @@ impl AlertTiming {
     }
 }
 
-/// Dropping it ends the process.
+/// A running Prometheus server. Dropping it ends the process.
 pub struct Prometheus {
     process: Child,
     port: u16,
@@ -49,8 +49,8 @@ pub struct Prometheus {
 }
 
 impl Prometheus {
-    /// Returns once it has found and scraped the schedulers and their stores. Prints the reason and returns `None` if
-    /// there is no Prometheus here.
+    /// Starts Prometheus, and waits until it has scraped the schedulers and their stores. Prints the reason and returns
+    /// `None` if it is not installed.
     pub fn start(
         schedulers: &[SocketAddr],
         stores: usize,
@@ -95,12 +95,12 @@ impl Prometheus {
         answer["data"]["result"].as_array().cloned().unwrap_or_default()
     }
 
-    /// Waits until `query` finds something, or nothing, and returns what it finds.
+    /// Waits until `query` matches some series, or none if `finds` is false. Returns the series.
     #[track_caller]
     pub fn wait_for_query(&self, query: &str, finds: bool) -> Vec<Value> {
-        let patience =
+        let timeout =
             if self.timing == AlertTiming::Real { REAL_TIMING_TIMEOUT } else { 2 * WAIT_TIMEOUT };
-        let found = wait::poll(patience, || {
+        let found = wait::poll(timeout, || {
             wait::sleep_for(POLL_INTERVAL);
             Some(self.query(query)).filter(|series| series.is_empty() != finds)
         });

@@ -28,7 +28,7 @@ pub type LinkEnd = Option<usize>;
 
 /// The proxies of a cluster. Dropping it closes all connections.
 pub struct ProxySet {
-    /// A thread of its own: a test blocks its threads while processes start.
+    /// A separate runtime, because a test blocks its own threads while processes start.
     runtime: Option<Runtime>,
     /// Directions in which nothing gets through.
     blocked_links: watch::Sender<BTreeSet<(LinkEnd, LinkEnd)>>,
@@ -87,7 +87,7 @@ impl ProxySet {
         self.blocked_links.send_modify(|cuts| cuts.extend([(from, to)]));
     }
 
-    /// Heals all cuts.
+    /// Unblocks all links.
     pub fn heal_partitions(&self) {
         self.blocked_links.send_modify(BTreeSet::clear);
     }
@@ -95,8 +95,10 @@ impl ProxySet {
 
 impl Drop for ProxySet {
     fn drop(&mut self) {
-        // Without waiting: this may be called from inside another runtime.
-        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+        // Do not wait for the shutdown, because this may run inside another runtime.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
     }
 }
 
@@ -156,7 +158,8 @@ fn socket_owner(from: SocketAddr, to: SocketAddr, directories: &[PathBuf]) -> Li
         let place = |word: &[u8]| directories.iter().position(|known| is_path(known, word));
         let Some(number) = words.find_map(place) else { continue };
         let Ok(files) = fs::read_dir(process.path().join("fd")) else { continue };
-        if files.flatten().any(|file| fs::read_link(file.path()).is_ok_and(|it| it == link)) {
+        if files.flatten().any(|file| fs::read_link(file.path()).is_ok_and(|target| target == link))
+        {
             return Some(number);
         }
     }
@@ -194,7 +197,7 @@ mod tests {
         let table = fs::read_to_string("/proc/net/tcp").expect("Linux");
         let inode = socket_inode(&table, from, to).expect("the connection is listed");
         let mine = fs::read_dir("/proc/self/fd").expect("open files").flatten();
-        let links: Vec<PathBuf> = mine.filter_map(|it| fs::read_link(it.path()).ok()).collect();
+        let links: Vec<PathBuf> = mine.filter_map(|file| fs::read_link(file.path()).ok()).collect();
         assert!(links.contains(&PathBuf::from(format!("socket:[{inode}]"))));
         // No process was started with this directory.
         assert_eq!(socket_owner(from, to, &[PathBuf::from("/no/such/directory")]), None);

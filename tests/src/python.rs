@@ -33,7 +33,7 @@ pub fn install_schemathesis() -> Result<PathBuf, String> {
     ensure_virtualenv("schemathesis", include_str!("../python/schemathesis.txt"))
 }
 
-/// `packages` has one on each line.
+/// Creates the named virtual environment if necessary, and returns its interpreter. `packages` has one per line.
 fn ensure_virtualenv(name: &str, packages: &str) -> Result<PathBuf, String> {
     let _alone = install_lock(name);
     let home = target_directory().join(name);
@@ -51,7 +51,7 @@ fn ensure_virtualenv(name: &str, packages: &str) -> Result<PathBuf, String> {
         output.status.success().then_some(()).ok_or_else(said)
     };
     run(Command::new(system).args(["-m", "venv", "--clear"]).arg(&home))
-        .map_err(|error| format!("no virtual environment can be made: {error}"))?;
+        .map_err(|error| format!("cannot create a virtual environment: {error}"))?;
     run(Command::new(&interpreter)
         .args(["-m", "pip", "install", "--quiet"])
         .args(["--only-binary=:all:", "--no-deps"])

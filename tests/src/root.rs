@@ -1,11 +1,11 @@
-//! A test that mounts disks or makes networks runs again as root, in namespaces of its own.
+//! Reruns a test that mounts disks or creates networks as root, in its own Linux namespaces.
 //!
 //! So an ordinary user can run it, it leaves nothing behind, and no other test notices it. Chromium, for one, aborts
 //! its requests whenever an address of its machine comes or goes.
 
 use std::process::Command;
 
-/// Set in the namespaces.
+/// The environment variable that marks the rerun inside the namespaces.
 const IN_NAMESPACES_VARIABLE: &str = "SKERRY_IN_NAMESPACES";
 
 /// Returns a command that runs its arguments in new namespaces for mounts and the network, and in those of `flags`.
@@ -43,6 +43,9 @@ pub fn enter_root_namespaces() -> bool {
     println!("{stdout}");
     // Past libtest's capture, which would hide what the test has skipped.
     std::io::Write::write_all(&mut std::io::stderr(), stderr.as_bytes()).expect("stderr is open");
-    assert!(ran.status.success() && stdout.contains("1 passed"), "it fails in its namespaces");
+    assert!(
+        ran.status.success() && stdout.contains("1 passed"),
+        "the test failed in its namespaces"
+    );
     false
 }

@@ -24,7 +24,7 @@ const DELAY: Duration = Duration::from_millis(150);
 /// How long a new object is missing from lists.
 const LIST_LAG: Duration = Duration::from_secs(20);
 
-/// Dropping it closes its port.
+/// A running S3 server. Dropping it closes its port.
 pub struct FakeS3 {
     address: SocketAddr,
     shared: Arc<Shared>,
@@ -38,7 +38,7 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    /// Each with the time since it was written.
+    /// The content and the age of each object, by key.
     objects: BTreeMap<String, (Vec<u8>, Stopwatch)>,
     requests: u64,
     ignores_conditions: bool,
@@ -136,8 +136,9 @@ impl State {
         &mut self,
         Request { method, path, query, headers, body }: Request,
     ) -> (u16, Vec<u8>) {
-        let is_signed =
-            headers.get("authorization").is_some_and(|it| it.starts_with("AWS4-HMAC-SHA256"));
+        let is_signed = headers
+            .get("authorization")
+            .is_some_and(|header| header.starts_with("AWS4-HMAC-SHA256"));
         // A client that takes this server for a proxy sends a whole URL.
         let Some((_, key)) = path.split_once(&format!("/{BUCKET}")).filter(|_| is_signed) else {
             return (403, b"<Error><Code>AccessDenied</Code></Error>".to_vec());
@@ -163,7 +164,10 @@ impl State {
     }
 
     fn list(&self, query: &str) -> String {
-        let prefix = query.split('&').find_map(|it| it.strip_prefix("prefix=")).unwrap_or_default();
+        let prefix = query
+            .split('&')
+            .find_map(|parameter| parameter.strip_prefix("prefix="))
+            .unwrap_or_default();
         let mut list = String::from("<ListBucketResult>");
         let prefix = prefix.replace("%2F", "/");
         let mut folders = BTreeSet::new();
@@ -211,7 +215,10 @@ impl Request {
         let headers: BTreeMap<String, String> =
             headers.map(|(name, value)| (name.to_lowercase(), value.to_string())).collect();
         let mut body =
-            vec![0; headers.get("content-length").and_then(|it| it.parse().ok()).unwrap_or(0)];
+            vec![
+                0;
+                headers.get("content-length").and_then(|length| length.parse().ok()).unwrap_or(0)
+            ];
         input.read_exact(&mut body)?;
         Ok(Request { method: method.into(), path: path.into(), query: query.into(), headers, body })
     }

@@ -1,12 +1,12 @@
 //! A proxy for the scheduler that lets a test decide which stores hold replicas.
 //!
-//! It forwards everything between the stores and a real scheduler, with one exception: after [`SchedulerProxy::place_replicas`],
-//! leaders get only the director's orders. From each region heartbeat it derives the next step, as an operator would by
-//! hand: add a learner, promote it, transfer leadership, remove a replica. Orders are counted, so that a test can check
-//! that each kind was given.
+//! It forwards everything between the stores and a real scheduler, with one exception: after
+//! [`SchedulerProxy::place_replicas`], leaders get only the proxy's instructions. From each region heartbeat it derives
+//! the next step: add a learner, promote it, transfer leadership, or remove a replica. Instructions are counted, so
+//! that a test can check that each kind was sent.
 //!
-//! What it does not do: it keeps no state per region. An order that was lost or refused is given again with the next
-//! heartbeat, if it is still due.
+//! What it does not do: it keeps no state per region. An instruction that was lost or rejected is sent again with the
+//! next heartbeat, if it is still needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -32,12 +32,12 @@ use crate::process::free_port;
 /// Messages that may wait on a stream of heartbeats.
 const QUEUED_MESSAGES_MAX: usize = 1_024;
 
-/// Counts of orders, by kind.
+/// The number of instructions sent, by kind.
 type InstructionCounts = Arc<Mutex<BTreeMap<&'static str, usize>>>;
 
-/// Dropping it closes its port.
+/// A running proxy. Dropping it closes its port.
 pub struct SchedulerProxy {
-    /// A thread of its own: a test blocks its threads while processes start.
+    /// A separate runtime, because a test blocks its own threads while processes start.
     runtime: Option<Runtime>,
     address: SocketAddr,
     target_stores: watch::Sender<Option<BTreeSet<u64>>>,
@@ -45,7 +45,7 @@ pub struct SchedulerProxy {
 }
 
 impl SchedulerProxy {
-    /// Takes the place of the scheduler at `upstream`.
+    /// Starts a proxy for the scheduler at `upstream`.
     pub fn start(upstream: SocketAddr) -> SchedulerProxy {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.expect("a thread can be started");
@@ -71,7 +71,7 @@ impl SchedulerProxy {
         SchedulerProxy { runtime: Some(runtime), address, target_stores, instruction_counts }
     }
 
-    /// Where stores find it.
+    /// Returns the address that stores must use as their scheduler's.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -81,7 +81,7 @@ impl SchedulerProxy {
         self.target_stores.send_replace(Some(stores.into_iter().collect()));
     }
 
-    /// How often each order was given.
+    /// Returns how often each kind of instruction was sent.
     pub fn instruction_counts(&self) -> BTreeMap<&'static str, usize> {
         self.instruction_counts.lock().clone()
     }
@@ -89,8 +89,10 @@ impl SchedulerProxy {
 
 impl Drop for SchedulerProxy {
     fn drop(&mut self) {
-        // Without waiting: this may be called from inside another runtime.
-        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+        // Do not wait for the shutdown, because this may run inside another runtime.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
     }
 }
 
@@ -142,7 +144,7 @@ service! {
 }
 
 impl Service {
-    /// Answers the heartbeats of one store from now on.
+    /// Starts serving the heartbeat stream of one store.
     fn open(
         &self,
         incoming: Streaming<RegionHeartbeatRequest>,
@@ -187,7 +189,7 @@ impl Service {
         }
     }
 
-    /// Returns the next step that moves a region to the `target_stores` stores.
+    /// Returns the next step that moves a region to the target stores.
     async fn next_instruction(
         &self,
         beat: &RegionHeartbeatRequest,

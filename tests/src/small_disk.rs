@@ -7,7 +7,7 @@ use std::process::Command;
 
 use skerry_raftstore::engine::disk::DiskStats;
 
-/// Written at a time by [`SmallDisk::fill`].
+/// The size of each write of [`SmallDisk::fill`].
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// A mounted file system, unmounted when dropped.

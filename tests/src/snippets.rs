@@ -1,4 +1,4 @@
-//! Runs the programs on the page of a language, as they are written there.
+//! Runs the example programs in a language's documentation page, exactly as they are written.
 //!
 //! Each fenced block of the language is a whole program, and the `text` block after it is what it prints. A program
 //! that names a file in `certs/` gets a cluster that requires TLS. Only the scheduler's address is replaced.
@@ -8,7 +8,7 @@ use std::process::Command;
 
 use crate::process::TestEnv;
 
-/// Where documents say that the scheduler is.
+/// The scheduler address that the documentation uses.
 pub const DOCUMENTED_SCHEDULER_ADDRESS: &str = "127.0.0.1:2379";
 
 /// Returns the text of a file of the repository.
@@ -20,7 +20,7 @@ pub fn read_repository_file(file: &str) -> String {
 /// Returns the tag and the text of each fenced block of a page, such as `docs/use/go.md`.
 fn fenced_blocks(page: &str) -> Vec<(String, String)> {
     let text = read_repository_file(page);
-    let blocks = text.split("\n```").skip(1).step_by(2).filter_map(|it| it.split_once('\n'));
+    let blocks = text.split("\n```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
     blocks.map(|(tag, text)| (tag.to_string(), format!("{text}\n"))).collect()
 }
 
@@ -34,8 +34,8 @@ pub fn blocks(page: &str, tag: &str) -> Vec<String> {
 pub fn run(page: &str, tag: &str, file_name: &str, command: impl Fn(&Path) -> Command) {
     let blocks = fenced_blocks(page);
     for has_tls in [false, true] {
-        let ground = TestEnv::new();
-        let launch = ground.replicated_playground();
+        let env = TestEnv::new();
+        let launch = env.replicated_playground();
         let cluster = if has_tls { launch.arg("--tls") } else { launch }.start();
         let scheduler = cluster.addresses().scheduler.to_string();
         let mut has_run = false;
@@ -46,12 +46,11 @@ pub fn run(page: &str, tag: &str, file_name: &str, command: impl Fn(&Path) -> Co
             let Some((_, expected)) = blocks.get(index + 1).filter(|next| next.0 == "text") else {
                 panic!("{page}: no `text` block says what this prints:\n{code}");
             };
-            let file = ground
-                .write_file(file_name, &code.replace(DOCUMENTED_SCHEDULER_ADDRESS, &scheduler));
+            let file =
+                env.write_file(file_name, &code.replace(DOCUMENTED_SCHEDULER_ADDRESS, &scheduler));
             // A playground keeps `certs` in its data directory.
-            let printed = checked_output(
-                command(&file).env("no_proxy", "*").current_dir(ground.path("data")),
-            );
+            let printed =
+                checked_output(command(&file).env("no_proxy", "*").current_dir(env.path("data")));
             assert_eq!(&printed, expected, "{page}:\n{code}");
             has_run = true;
         }
@@ -64,7 +63,8 @@ pub fn run(page: &str, tag: &str, file_name: &str, command: impl Fn(&Path) -> Co
 #[track_caller]
 pub fn checked_output(command: &mut Command) -> String {
     let ran = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    let [out, err] = [ran.stdout, ran.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+    let [out, err] =
+        [ran.stdout, ran.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     assert!(ran.status.success(), "{command:?}: {}\n{out}\n{err}", ran.status);
     out
 }

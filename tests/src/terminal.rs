@@ -21,10 +21,10 @@ use crate::wait;
 
 /// The sequence that enters the alternate screen.
 pub const ENTER_ALTERNATE_SCREEN: &str = "\x1b[?1049h";
-/// The sequence that leaves it.
+/// The sequence that leaves the alternate screen.
 pub const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[?1049l";
 
-/// Dropping it kills the process.
+/// A process that runs in a pseudo-terminal. Dropping it kills the process.
 pub struct Terminal {
     child: Child,
     keyboard: File,
@@ -83,7 +83,7 @@ impl Terminal {
     pub fn wait_for_output(&mut self, words: &str) {
         wait::until(words, || {
             let ended = self.child.try_wait().expect("a child can be asked");
-            assert!(ended.is_none(), "it ended: {ended:?}: {}", self.output());
+            assert!(ended.is_none(), "the process exited: {ended:?}: {}", self.output());
             self.output().contains(words).then_some(())
         });
     }

@@ -1,8 +1,7 @@
 //! The only place in the tests that reads a real clock or sleeps: polling with a deadline.
 //!
-//! Only tests that start processes, or stores with threads, come here. Everything else turns a `ManualClock` by
-//! hand. A wait names what it waits for, and its limit is many times what a slow machine needs: reaching it is a
-//! failure of the thing waited for, never of the machine's speed.
+//! Only tests that start processes, or stores with threads, use this module. All others advance a `ManualClock`. Each
+//! wait names its condition. Timeouts are many times what a slow machine needs, so reaching one is a real failure.
 
 use std::time::Duration;
 
@@ -38,7 +37,7 @@ pub fn until<T>(what: &str, probe: impl FnMut() -> Option<T>) -> T {
 /// Like [`until`], for steps that move much data.
 #[track_caller]
 pub fn until_within<T>(limit: Duration, what: &str, probe: impl FnMut() -> Option<T>) -> T {
-    poll(limit, probe).unwrap_or_else(|| panic!("waited {limit:?} in vain until {what}"))
+    poll(limit, probe).unwrap_or_else(|| panic!("timed out after {limit:?} waiting until {what}"))
 }
 
 /// Repeats `attempt` until it succeeds. Panics with its last error after [`WAIT_TIMEOUT`].
@@ -50,7 +49,9 @@ pub fn until_ok<T, E: std::fmt::Display>(
     let mut last_error = String::new();
     let result =
         poll(WAIT_TIMEOUT, || attempt().map_err(|error| last_error = error.to_string()).ok());
-    result.unwrap_or_else(|| panic!("waited {WAIT_TIMEOUT:?} in vain until {what}: {last_error}"))
+    result.unwrap_or_else(|| {
+        panic!("timed out after {WAIT_TIMEOUT:?} waiting until {what}: {last_error}")
+    })
 }
 
 /// Like [`until`], for async probes.
@@ -62,7 +63,7 @@ pub async fn until_async<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    panic!("waited {WAIT_TIMEOUT:?} in vain until {what}")
+    panic!("timed out after {WAIT_TIMEOUT:?} waiting until {what}")
 }
 
 /// Sleeps. For behaviour that only real time can show, such as a pair expiring.
@@ -71,7 +72,7 @@ pub fn sleep_for(time: Duration) {
     std::thread::sleep(time);
 }
 
-/// The same without holding a thread, for tests that let processes work meanwhile.
+/// Like [`sleep_for`], but does not block the thread.
 pub async fn sleep_for_async(time: Duration) {
     tokio::time::sleep(time).await;
 }

@@ -8,7 +8,7 @@ use skerry_client::{Dialer, Options};
 use skerry_tests::{is_full_size, wait};
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let arguments: Vec<_> = std::env::args().into_iter().collect();
+    let arguments: Vec<_> = std::env::args().collect();
     let mut client = Client::connect_with(&arguments[1], Dialer::with_folder(&arguments[2])?)?;
     if !is_full_size() {
         client = client.with_options(Options::default().with_timeout(wait::WAIT_TIMEOUT));

@@ -42,7 +42,7 @@ fn main() {
     let durability = match arguments.get(3).map(String::as_str) {
         Some("--without-sync") => Durability::Buffered,
         None => Durability::Synced,
-        Some(other) => panic!("{other} is no option"),
+        Some(other) => panic!("unknown option {other}"),
     };
     println!("opening");
     let data = || DataRecords::open(directory, rocks_config(durability));
@@ -58,7 +58,7 @@ fn main() {
         "rocks-log" => write_records(&log(|_| LogEngineKind::Rocksdb), writes, durability),
         "moving-log" => write_records(&log(other_log_kind), writes, durability),
         "files" => change_files(directory),
-        other => panic!("{other} is no engine"),
+        other => panic!("unknown engine {other}"),
     }
 }
 
@@ -81,7 +81,7 @@ fn rocks_config(durability: Durability) -> RocksConfig {
     }
 }
 
-/// The same for raft-engine.
+/// Configures the file size of raft-engine, for the same reasons as [`rocks_config`].
 fn raft_engine_config(durability: Durability) -> RaftEngineConfig {
     match durability {
         Durability::Synced => RaftEngineConfig {

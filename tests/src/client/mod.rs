@@ -2,11 +2,11 @@
 //!
 //! [`RawClient`] does what a TiKV client does first: it asks the scheduler which region holds the keys and
 //! which store leads it, then sends that region's epoch with every request. It never retries and it hides
-//! nothing: tests want to see each answer. Requests that it has no method for are made from its
+//! nothing: tests want to see each response. Requests that it has no method for are made from its
 //! [`RawClient::context`] and sent through its [`RawClient::store`]. A [`Router`] chooses the client for a key where
 //! regions split and leaders move. A test that wants retries uses `skerry-client`, or a loop of its own.
 //!
-//! [`call_with_body`] sends a gRPC body byte by byte, and [`send_raw`] sends bytes that are no HTTP at all.
+//! [`call_with_body`] sends a handmade gRPC body, and [`send_raw`] sends bytes that need not be HTTP.
 
 mod router;
 
@@ -43,12 +43,11 @@ pub const DEFAULT_KEYSPACE: &[u8] = b"r\0\0\0";
 /// Why a request failed.
 #[derive(Debug)]
 pub enum RequestError {
-    /// gRPC itself: no connection, a time-out, a refusal to look at the request. The outcome of a write
-    /// is unknown.
+    /// A gRPC error, such as a failed connection or a timeout. The outcome of a write is unknown.
     Status(Status),
-    /// The region is elsewhere or has changed. Certainly nothing was done.
+    /// The region has moved or changed. The request was not executed.
     Region(Box<errorpb::Error>),
-    /// The store returned an error message. Certainly nothing was done.
+    /// The store returned an error message. The request was not executed.
     Refused(String),
 }
 
@@ -97,12 +96,12 @@ pub fn channel(address: impl fmt::Display) -> Channel {
         .connect_lazy()
 }
 
-/// The scheduler's service at `address`.
+/// Returns a gRPC client for the scheduler at `address`.
 pub fn scheduler(address: SocketAddr) -> PdClient {
     PdClient::new(channel(address)).max_decoding_message_size(usize::MAX)
 }
 
-/// The store's service at `address`.
+/// Returns a gRPC client for the store at `address`.
 pub fn store(address: impl fmt::Display) -> TikvClient {
     TikvClient::new(channel(address)).max_decoding_message_size(usize::MAX)
 }
@@ -116,7 +115,7 @@ pub async fn cluster_id(scheduler: &mut PdClient) -> RequestResult<u64> {
 /// The store that leads a key's region, and the context for requests to that region.
 #[derive(Clone, Debug)]
 pub struct RegionLeader {
-    /// Its bare service.
+    /// A gRPC client for the leader's store.
     pub store: TikvClient,
     /// The region as the scheduler knows it.
     pub context: kvrpcpb::Context,
@@ -166,10 +165,10 @@ pub async fn split_at_keys(address: SocketAddr, keys: &[&str]) -> RequestResult<
     let split_keys = keys.iter().map(encoded).collect();
     let request = SplitRegionsRequest { header, split_keys, retry_limit: 10 };
     let done = scheduler.split_regions(request).await?.into_inner();
-    if done.finished_percentage == 100 { Ok(()) } else { Err(refused("not all is cut")) }
+    if done.finished_percentage == 100 { Ok(()) } else { Err(refused("the split is incomplete")) }
 }
 
-/// Raw pairs of one region: every key in use of an API V1 cluster, or the keyspace DEFAULT of a V2 one.
+/// A client for the raw keys of one region, in an API V1 cluster or in the keyspace DEFAULT of an API V2 cluster.
 #[derive(Clone, Debug)]
 pub struct RawClient {
     store: TikvClient,
@@ -188,7 +187,7 @@ impl RawClient {
         Ok(RawClient { store, context, prefix, for_cas: false })
     }
 
-    /// The same for API V1, once the first region is split and has a leader. A `skerry server` is ready before that.
+    /// Connects with API V1, once the first region is split and has a leader. A `skerry server` is ready before that.
     pub async fn connect_when_ready(address: SocketAddr) -> RawClient {
         let connect = async || {
             let client = RawClient::connect(address, ApiVersion::V1).await.ok()?;
@@ -197,7 +196,7 @@ impl RawClient {
         crate::wait::until_async("the first region has a leader", connect).await
     }
 
-    /// The same for the region of one key, in an API V1 cluster that has been split.
+    /// Connects to the region that contains `key`, in an API V1 cluster that has been split.
     pub async fn for_key(address: SocketAddr, key: &Bytes) -> RequestResult<RawClient> {
         let RegionLeader { store, context } =
             RegionLeader::for_region_key(address, key.clone(), ApiVersion::V1).await?;
@@ -244,7 +243,7 @@ impl RawClient {
         Some(self.context.clone())
     }
 
-    /// The bare service, for requests made by hand.
+    /// Returns the underlying gRPC client, for handmade requests.
     pub fn store(&self) -> TikvClient {
         self.store.clone()
     }
@@ -334,7 +333,7 @@ impl RawClient {
         check_errors(answer.region_error, answer.error)
     }
 
-    /// The pairs of those keys that are there, in the order asked for.
+    /// Returns the pairs of the keys that exist, in request order.
     pub async fn batch_get(
         &self,
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
@@ -347,7 +346,7 @@ impl RawClient {
         self.pairs(answer.pairs)
     }
 
-    /// At most `limit` pairs from `start` up to but without `end`, ascending; an empty `end` means all.
+    /// Returns at most `limit` pairs in `start..end`, in ascending order. An empty `end` is unbounded.
     pub async fn scan(
         &self,
         start: impl AsRef<[u8]>,
@@ -372,7 +371,7 @@ impl RawClient {
         self.pairs(answer.kvs)
     }
 
-    /// Pairs without the keyspace. Scans and batches report a refusal in the first pair.
+    /// Strips the keyspace prefix from pairs. Scans and batches report an error in the first pair.
     fn pairs(&self, found: Vec<kvrpcpb::KvPair>) -> RequestResult<Vec<(Bytes, Bytes)>> {
         let plain = |pair: kvrpcpb::KvPair| match pair.error {
             Some(error) => Err(refused(&format!("{error:?}"))),
@@ -452,12 +451,12 @@ pub fn send_raw(address: SocketAddr, bytes: &[u8]) -> Option<Vec<u8>> {
     read_to_close(&mut stream)
 }
 
-/// One request by bare HTTP/1.1: the status code and the body.
+/// Sends one plain HTTP/1.1 request, and returns the status code and the response body.
 pub fn http(address: SocketAddr, method: &str, path: &str) -> (u16, String) {
     http_with_body(address, method, path, "")
 }
 
-/// The same with a body.
+/// Sends one plain HTTP/1.1 request with a body, and returns the status code and the response body.
 pub fn http_with_body(address: SocketAddr, method: &str, path: &str, body: &str) -> (u16, String) {
     let mut stream = connect(address);
     let length = body.len();
@@ -470,7 +469,7 @@ pub fn http_with_body(address: SocketAddr, method: &str, path: &str, body: &str)
     let heard = String::from_utf8_lossy(&heard).into_owned();
     let (head, body) = heard.split_once("\r\n\r\n").unwrap_or((&heard, ""));
     let code = head.split_whitespace().nth(1).and_then(|code| code.parse().ok());
-    (code.unwrap_or_else(|| panic!("no HTTP answer: {head:?}")), body.to_string())
+    (code.unwrap_or_else(|| panic!("invalid HTTP response: {head:?}")), body.to_string())
 }
 
 fn connect(address: SocketAddr) -> TcpStream {

@@ -23,7 +23,7 @@ pub struct Router {
     scheduler: PdClient,
     timeout: Duration,
     stores: BTreeMap<u64, TikvClient>,
-    /// The newest comes first, and hides older ones that it overlaps.
+    /// Cached routes, newest first. A route hides older ones that it overlaps.
     routes: Vec<Route>,
 }
 

@@ -46,7 +46,7 @@ enum LinkKind {
     Namespaces,
 }
 
-/// Options for stores also apply to nodes, and to stores that are added later.
+/// Configures a [`Cluster`]. Options for stores also apply to nodes, and to stores that are added later.
 #[derive(Default)]
 #[must_use]
 pub struct ClusterBuilder {
@@ -118,8 +118,8 @@ impl ClusterBuilder {
         Self { links: LinkKind::Proxies, ..self }
     }
 
-    /// Gives each instance a [network namespace](crate::network), so that [`Cluster::block_link`] drops packets. The test must
-    /// run [as root](crate::root). Implies TLS, which servers require on other addresses than the loopback.
+    /// Gives each instance a [network namespace](crate::network), so that [`Cluster::block_link`] drops packets. The
+    /// test must run [as root](crate::root). Implies TLS, which servers require on other addresses than the loopback.
     pub fn namespaces(self) -> Self {
         Self { links: LinkKind::Namespaces, ..self.tls() }
     }

@@ -20,7 +20,7 @@ pub(super) enum Role {
     Store,
 }
 
-/// Starting an instance that runs does nothing, and so does killing or stopping one that does not.
+/// One process of a cluster. Starting it while it runs does nothing, and neither does stopping or killing it twice.
 pub struct Instance {
     pub(super) role: Role,
     /// Its position among all instances.
@@ -102,7 +102,7 @@ impl Instance {
     #[track_caller]
     pub fn start(&self) {
         if let Err(ended) = self.try_start() {
-            panic!("{} does not start: {ended:#?}", self.name);
+            panic!("{} failed to start: {ended:#?}", self.name);
         }
     }
 

@@ -5,7 +5,7 @@
 //! let workload = Workload::builder(cluster.address()).start();
 //! cluster.isolate(cluster.leader());
 //! workload.wait_for_writes(100);
-//! cluster.repair();
+//! cluster.heal_partitions();
 //! workload.finish();
 //! ```
 //!
@@ -53,7 +53,7 @@ enum Links {
     Namespaces(Network),
 }
 
-/// Dropping it kills all processes, and prints their logs if the test has failed.
+/// A cluster of processes. Dropping it kills them all, and prints their logs if the test has failed.
 pub struct Cluster {
     instances: Vec<Instance>,
     links: Links,
@@ -73,13 +73,19 @@ impl Cluster {
     /// Starts all instances. Waits until every region has three replicas, or one on each store if there are fewer.
     pub fn start(&self) {
         // No member of a group is ready before the others run.
-        self.schedulers().for_each(Instance::spawn);
-        self.schedulers().for_each(Instance::wait_until_ready);
+        for scheduler in self.schedulers() {
+            scheduler.spawn();
+        }
+        for scheduler in self.schedulers() {
+            scheduler.wait_until_ready();
+        }
         if self.schedulers().count() > 1 {
             self.wait_until_schedulers_healthy();
         }
 
-        self.stores().for_each(Instance::start);
+        for store in self.stores() {
+            store.start();
+        }
         let stores = self.stores().count();
         if stores > 0 {
             self.wait_until_replicated(stores.min(3));
@@ -88,7 +94,9 @@ impl Cluster {
 
     /// Stops all instances with SIGTERM, separate schedulers last. Each must exit cleanly.
     pub fn stop(&self) {
-        self.stores().chain(self.schedulers()).for_each(Instance::stop);
+        for instance in self.stores().chain(self.schedulers()) {
+            instance.stop();
+        }
     }
 
     /// Adds a `skerry server`, which the caller then starts.

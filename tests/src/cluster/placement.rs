@@ -16,7 +16,7 @@ pub struct RegionPlacement {
     pub id: u64,
     /// How often its replicas have changed.
     pub conf_ver: u64,
-    /// Stores of all replicas, by peer.
+    /// The store id of each replica, by peer id.
     pub peers: BTreeMap<u64, u64>,
     /// The number of voters in the outgoing and the incoming configuration.
     pub voters: (usize, usize),
@@ -29,11 +29,11 @@ pub struct RegionPlacement {
 /// All regions at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Placement {
-    /// By key.
+    /// The regions in key order.
     pub regions: Vec<RegionPlacement>,
 }
 
-/// The JSON under `/pd/api/v1`.
+/// Fetches JSON from a path under `/pd/api/v1`.
 #[track_caller]
 pub fn get_pd_json(address: SocketAddr, path: &str) -> Value {
     let (status, body) = client::http(address, "GET", &format!("/pd/api/v1{path}"));
@@ -55,12 +55,12 @@ pub fn split_evenly(address: SocketAddr, parts: usize) {
         let (status, answer) = client::http_with_body(address, "POST", path, &body);
         let done: Value = serde_json::from_str(&answer).unwrap_or(Value::Null);
         let is_done = status == 200 && done["processed-percentage"] == 100;
-        assert!(is_done, "the keys were not cut: {status} {answer}");
+        assert!(is_done, "the split failed: {status} {answer}");
     }
 }
 
 impl Placement {
-    /// Asks the scheduler.
+    /// Fetches the current placement from the scheduler.
     #[track_caller]
     pub fn fetch(address: SocketAddr) -> Placement {
         let found = get_pd_json(address, "/regions");

@@ -36,13 +36,14 @@ pub struct Machines {
 }
 
 impl Machines {
-    /// Needs root. Prints the reason and returns `None` if something else is missing here.
+    /// Boots one machine per name, which needs root. Prints the reason and returns `None` if another requirement is
+    /// missing.
     pub fn boot(names: &[&'static str]) -> Option<Machines> {
-        let ground = TestEnv::new();
+        let env = TestEnv::new();
         let shell = |script: &str| {
             let mut bash = Command::new("bash");
             bash.env("PROGRAM", binary()).env("TESTS", env!("CARGO_MANIFEST_DIR"));
-            output(bash.current_dir(ground.path("")).args(["-ec", script]))
+            output(bash.current_dir(env.path("")).args(["-ec", script]))
         };
         let network =
             shell(&format!("PATH=$PATH:/usr/sbin; hash {TOOLS}")).and_then(|_| Network::new());
@@ -50,7 +51,7 @@ impl Machines {
             network.inspect_err(|why| crate::report_skipped("the installed package", why)).ok()?;
         shell(PREPARE_SCRIPT).unwrap_or_else(|error| panic!("{error}"));
 
-        let mut machines = Machines { running: BTreeMap::new(), network, env: ground };
+        let mut machines = Machines { running: BTreeMap::new(), network, env };
         let places: Vec<_> =
             names.iter().map(|_| machines.network.add_member().expect("a namespace")).collect();
         let hosts: String =
@@ -122,12 +123,15 @@ impl Drop for Machines {
             eprintln!("{name}: {}", logs.unwrap_or_default());
         }
         // Waiting closes stdin, which ends the machine.
-        self.running.values_mut().for_each(|child| _ = child.wait());
+        for child in self.running.values_mut() {
+            let _ = child.wait();
+        }
     }
 }
 
 fn output(command: &mut Command) -> Result<String, String> {
     let ran = command.output().map_err(|error| error.to_string())?;
-    let [out, err] = [ran.stdout, ran.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+    let [out, err] =
+        [ran.stdout, ran.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     if ran.status.success() { Ok(out) } else { Err(format!("{out}{err}{}", ran.status)) }
 }

@@ -12,7 +12,7 @@ const PAGE: usize = 4096;
 /// The unit in which a disk writes.
 const SECTOR: usize = 512;
 
-/// One possible content after the cut.
+/// Returns one content that the file may have after a power cut.
 pub(super) fn after_power_loss(live: &[u8], durable: &[u8], rng: &mut Rng) -> Vec<u8> {
     match rng.below(4) {
         0 => durable.to_vec(),
@@ -38,7 +38,7 @@ fn torn(live: &[u8], durable: &[u8], rng: &mut Rng) -> Vec<u8> {
     after
 }
 
-/// Each page is the new or the old one. Where there was none, it is zeros.
+/// Chooses the new or the old content for each page. A page without old content falls back to zeros.
 fn any_pages(live: &[u8], durable: &[u8], rng: &mut Rng) -> Vec<u8> {
     let mut after = durable.to_vec();
     after.resize(live.len().max(durable.len()), 0);

@@ -15,7 +15,7 @@
 //! 5. the process is started again and must have everything that it acknowledged.
 //!
 //! ```text
-//! let cut = PowerCut::over(&data_directory).expect("Linux with a C compiler");
+//! let cut = PowerCut::record(&data_directory).expect("Linux with a C compiler");
 //! let mut child = Command::new(binary).envs(cut.environment()).spawn()?;
 //! // ... let it acknowledge something ...
 //! child.kill()?;
@@ -101,8 +101,8 @@ impl PowerCut {
         ]
     }
 
-    /// The same for a process that kills itself at the operation with this number: a write, a sync, or a
-    /// change of a name.
+    /// Like [`PowerCut::environment`], but the process kills itself at the file operation with this number. Writes,
+    /// syncs and name changes are counted.
     pub fn environment_crashing_at(
         &self,
         operation: u64,

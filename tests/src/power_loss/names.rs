@@ -12,14 +12,14 @@ use std::path::{Path, PathBuf};
 
 pub(super) type Inode = u64;
 
-/// What a name stands for.
+/// The target of a directory entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Node {
     File(Inode),
     Directory(Inode),
 }
 
-/// Every name, by the directory it is in.
+/// All directory entries, by their parent directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct DirectoryTree {
     nodes: BTreeMap<(Inode, String), Node>,
@@ -133,7 +133,7 @@ impl Journal {
         let whole = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
         let text = std::str::from_utf8(&bytes[..whole]).expect("names are UTF-8");
         for line in text.lines() {
-            journal.read_line(line).unwrap_or_else(|| panic!("not a line of a journal: {line:?}"));
+            journal.read_line(line).unwrap_or_else(|| panic!("invalid journal line: {line:?}"));
         }
         journal
     }

@@ -13,17 +13,17 @@ pub struct SkewedClock {
 }
 
 impl SkewedClock {
-    /// Returns a clock that is still right. Prints the reason and returns `None` if unsupported here.
-    pub fn new(ground: &TestEnv) -> Option<SkewedClock> {
-        SkewedClock::named(ground, "clock")
+    /// Creates a clock with no skew yet. Prints the reason and returns `None` if unsupported here.
+    pub fn new(env: &TestEnv) -> Option<SkewedClock> {
+        SkewedClock::named(env, "clock")
     }
 
-    /// The same for one of several clocks.
-    pub fn named(ground: &TestEnv, name: &str) -> Option<SkewedClock> {
+    /// Like [`SkewedClock::new`], with a name that distinguishes several clocks of one test.
+    pub fn named(env: &TestEnv, name: &str) -> Option<SkewedClock> {
         let library = preload::compile("wrong-clock", include_str!("shim.c"));
         let library =
             library.inspect_err(|reason| crate::report_skipped("wrong clocks", reason)).ok()?;
-        Some(SkewedClock { library, offset_file: ground.write_file(name, &"\0".repeat(8)) })
+        Some(SkewedClock { library, offset_file: env.write_file(name, &"\0".repeat(8)) })
     }
 
     pub fn apply_to(&self, launch: Launcher) -> Launcher {

@@ -60,7 +60,8 @@ impl SlowDisk {
 
     /// Returns how many reads have begun to hang.
     pub fn hanging_reads(&self) -> u64 {
-        std::fs::metadata(format!("{}.reads", self.control_file.display())).map_or(0, |it| it.len())
+        std::fs::metadata(format!("{}.reads", self.control_file.display()))
+            .map_or(0, |metadata| metadata.len())
     }
 
     fn write_control_file(&self, word: &str) {

@@ -14,7 +14,7 @@ use skerry_sim::checker::{Action, CheckStats, History, OperationResult};
 use crate::client::Router;
 use crate::wait::{Stopwatch, sleep_for};
 
-/// Few enough that clients contend on each.
+/// The number of keys. It is small, so that clients contend on each.
 const KEYS: u64 = 24;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The backoff after a failed attempt.
@@ -43,7 +43,7 @@ pub struct HistoryReport {
 }
 
 impl HistoryLoad {
-    /// Lets `clients` work, each on one key at a time.
+    /// Starts `clients` clients, each of which works on one key at a time.
     pub fn start(scheduler: SocketAddr, clients: usize, seed: u64) -> HistoryLoad {
         let shared = Arc::new(Shared {
             stopwatch: Stopwatch::start(),

@@ -23,7 +23,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Keys are read back in batches of about this size, so that responses stay within the servers' limits.
 const BATCH_BYTES: usize = 512 << 10;
 
-/// Clones share the record.
+/// A record of attempted and acknowledged writes. Clones share it.
 #[derive(Clone, Default)]
 pub struct Ledger(Arc<Mutex<LedgerState>>);
 
@@ -36,7 +36,7 @@ struct LedgerState {
     unacknowledged: BTreeMap<u64, Vec<Bytes>>,
 }
 
-/// The default is the state of a key before its first write.
+/// One state that a key may be in. The default is its state before the first write.
 #[derive(Default)]
 struct Version {
     sequence: u64,
@@ -60,7 +60,7 @@ enum Violation {
 }
 
 impl AttemptedWrite {
-    /// Sends it once, as one request. Its keys must be in one region.
+    /// Sends the write once, as one request. Its keys must be in one region.
     pub fn send(&self, router: &mut Router) -> RequestResult<()> {
         router.call(&self.keys[0], async |client| match (&self.keys[..], &self.value) {
             (keys, None) => client.delete(&keys[0]).await,

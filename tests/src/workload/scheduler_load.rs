@@ -40,7 +40,8 @@ impl SchedulerLoad {
         }
     }
 
-    /// Waits until all three make progress. Returns the longest pause of timestamps since the last call.
+    /// Waits until timestamps, ids and commits all make progress. Returns the longest pause between timestamps since
+    /// the last call.
     pub fn wait_for_progress(&self) -> Duration {
         self.commits.wait_for_writes(1);
         self.ids.wait_for_progress();

@@ -70,7 +70,8 @@ impl WatchedBank {
         })
         .await;
         let client = Client::connect(&scheduler.to_string()).await.expect("a cluster");
-        let accounts = || (0..ACCOUNTS).map(|it| (account_key(it), INITIAL_BALANCE.to_string()));
+        let accounts =
+            || (0..ACCOUNTS).map(|account| (account_key(account), INITIAL_BALANCE.to_string()));
         client.transaction(async |txn| txn.put_many(accounts())).await.expect("a commit");
         let tellers =
             [CommitMode::TwoPhase, CommitMode::OnePhase, CommitMode::Async].map(|commit| {
@@ -133,7 +134,8 @@ impl BankMirror {
 
     /// Returns once the bank is closed. A consumer prints up to `life_max` lines; `reached` gets each new timestamp.
     pub fn follow(ctl: Launcher, seed: u64, life_max: u64, reached: impl Fn(u64)) -> BankMirror {
-        let (mut mirror, mut rng) = (BankMirror::default(), Rng::for_purpose(seed, "mirror"));
+        let mut mirror = BankMirror::default();
+        let mut rng = Rng::for_purpose(seed, "mirror");
         let mut launch = ctl.args("watch the-bank/ --prefix --json --from snapshot");
         while !mirror.pairs.contains_key(CLOSED_KEY) {
             let mut consumer = launch.spawn();
@@ -173,7 +175,7 @@ impl BankMirror {
                 .as_array()
                 .into_iter()
                 .flatten()
-                .map(|it| (text(&it["key"]), parse_number(text(&it["value"]).as_bytes())))
+                .map(|pair| (text(&pair["key"]), parse_number(text(&pair["value"]).as_bytes())))
         };
         let ts = text(&event["ts"]).parse().expect("a timestamp");
         match event["type"].as_str() {
@@ -187,7 +189,7 @@ impl BankMirror {
             let old = self.pairs.insert(key.clone(), value).unwrap_or(0);
             assert!(!key.contains("teller") || value == old + 1, "{event} after transfer {old}");
         }
-        let total: i64 = (0..ACCOUNTS).map(|it| self.pairs[&account_key(it)]).sum();
+        let total: i64 = (0..ACCOUNTS).map(|account| self.pairs[&account_key(account)]).sum();
         assert_eq!(total, ACCOUNTS as i64 * INITIAL_BALANCE, "at {event}");
     }
 }

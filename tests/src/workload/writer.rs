@@ -16,7 +16,7 @@ use crate::wait::{Stopwatch, sleep_for};
 /// The pause after a failed write.
 const BACKOFF: Duration = Duration::from_millis(20);
 
-/// The client for each kind of [`Requests`](super::Requests).
+/// The client for each [`RequestMode`](super::RequestMode).
 pub(super) enum Connection {
     Raw(Client),
     Transactions(Client),
@@ -24,7 +24,7 @@ pub(super) enum Connection {
     WithoutRetries(Router),
 }
 
-/// Keeps the keys of several workloads on one cluster apart.
+/// Returns a new number on each call, which keeps the keys of several workloads on one cluster apart.
 fn unique_number() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     NEXT.fetch_add(1, Ordering::Relaxed)
