@@ -1,4 +1,4 @@
-//! What a restore or an import decodes: manifests, data files and plain pairs.
+//! Fuzzers for the inputs of a restore or an import: manifests, data files and plain pairs.
 
 use std::fs;
 

@@ -1,9 +1,9 @@
-//! Coverage-guided fuzzers for the decoders of bytes from outside. The script `run` links them with libFuzzer.
+//! Coverage-guided fuzzers for the decoders of untrusted input. The script `run` links them with libFuzzer.
 //!
 //! Each has a valid sample to begin with, and a function that decodes an input. That function computes checksums
 //! itself, as a forger would: a fuzzer cannot guess them. Files go to the current directory.
 //!
-//! **Invariant.** No input panics, hangs or takes a gibibyte.
+//! **Invariant.** No input causes a panic, a hang, or the use of 1 GiB of memory.
 //!
 //! What it does not do: the formats of RocksDB, raft-engine and age, which are read by their own libraries.
 

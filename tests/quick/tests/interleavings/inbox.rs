@@ -42,7 +42,7 @@ fn a_message_that_can_wait_does_not_wait_for_what_has_come_already() {
             // The first may stay behind as a deferred result, but never keeps the others waiting.
             while taken < 2 {
                 let batch = inbox.take(&mut None, 9).expect("it is open");
-                taken += batch.iter().filter(|it| **it != "entries are written").count();
+                taken += batch.iter().filter(|message| **message != "entries are written").count();
             }
         });
     });

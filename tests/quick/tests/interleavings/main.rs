@@ -82,7 +82,7 @@ mod time {
     }
 }
 
-/// The same.
+/// Production files, rewritten to use the primitives of `shuttle`.
 #[allow(dead_code, unreachable_pub, reason = "production uses and shows more of them")]
 mod kv {
     pub use skerry_storage::*;

@@ -325,9 +325,12 @@ fn test_raftstore_err_to_pb_error() {
     let leader = Some(Peer { id: 9, store_id: 2, ..Peer::default() });
     let region_id = RegionId::new(7);
     let told = wire(Refusal::NotLeader { region_id, leader });
-    assert_eq!(told.not_leader.map(|it| (it.region_id, it.leader)), Some((7, leader)));
+    assert_eq!(
+        told.not_leader.map(|details| (details.region_id, details.leader)),
+        Some((7, leader))
+    );
     let told = wire(Refusal::RegionNotFound(region_id));
-    assert_eq!(told.region_not_found.map(|it| it.region_id), Some(7));
+    assert_eq!(told.region_not_found.map(|details| details.region_id), Some(7));
     let told = wire(Refusal::KeyNotInRegion { key: Bytes::from("z"), region: region.clone() });
     let told = told.key_not_in_region.expect("the key's own field");
     assert_eq!((told.region_id, &told.key[..]), (7, &b"z"[..]));
@@ -339,13 +342,19 @@ fn test_raftstore_err_to_pb_error() {
     let requested = PeerId::new(1);
     let actual = PeerId::new(2);
     let told = wire(Refusal::PeerMismatch { requested, actual }).mismatch_peer_id;
-    assert_eq!(told.map(|it| (it.request_peer_id, it.store_peer_id)), Some((1, 2)));
+    assert_eq!(told.map(|details| (details.request_peer_id, details.store_peer_id)), Some((1, 2)));
     let requested = StoreId::new(3);
     let actual = StoreId::new(4);
     let told = wire(Refusal::StoreMismatch { requested, actual }).store_not_match;
-    assert_eq!(told.map(|it| (it.request_store_id, it.actual_store_id)), Some((3, 4)));
+    assert_eq!(
+        told.map(|details| (details.request_store_id, details.actual_store_id)),
+        Some((3, 4))
+    );
     let told = wire(Refusal::EntryTooLarge { region_id, bytes: 10, bytes_max: 9 });
-    assert_eq!(told.raft_entry_too_large.map(|it| (it.region_id, it.entry_size)), Some((7, 10)));
+    assert_eq!(
+        told.raft_entry_too_large.map(|details| (details.region_id, details.entry_size)),
+        Some((7, 10))
+    );
     // Clients hand `ServerIsBusy` to the application; a region between two leaders is not that.
     let told = wire(Refusal::Busy("the leader is handing over"));
     assert!(told.server_is_busy.is_none() && told.message.contains("handing over"), "{told:?}");

@@ -214,7 +214,8 @@ fn a_store_tells_an_old_leader_of_the_newer_term() {
     let mut member = Member::start(&store_config(1), &voters(3), hard_state(3, 1, 0), &[]);
     member.step(old_append()).expect("an append is heard");
     let answers: Vec<_> = member.take_messages();
-    let answers: Vec<_> = answers.iter().map(|it| (it.msg_type, it.to, it.term)).collect();
+    let answers: Vec<_> =
+        answers.iter().map(|message| (message.msg_type, message.to, message.term)).collect();
     assert_eq!(answers, [(MessageType::MsgAppendResponse, 2, 3)]);
     assert_eq!((member.role(), member.terms()), ((Follower, 3), vec![]));
 }

@@ -146,7 +146,10 @@ fn test_follower_check_message_type_msg_append_2ab() {
         follower.step(append_after(previous, 2, &[], 0)).expect("an append is answered");
 
         let answers = follower.take_messages();
-        let answers: Vec<_> = answers.iter().map(|it| (it.msg_type, it.term, it.reject)).collect();
+        let answers: Vec<_> = answers
+            .iter()
+            .map(|message| (message.msg_type, message.term, message.reject))
+            .collect();
         assert_eq!(answers, [(MessageType::MsgAppendResponse, 2, reject)], "{previous:?}");
     }
 }
@@ -212,7 +215,8 @@ fn test_voter_2ab() {
         voter.step(vote_request(3, last)).expect("a request is answered");
 
         let answers = voter.take_messages();
-        let answers: Vec<_> = answers.iter().map(|it| (it.msg_type, it.reject)).collect();
+        let answers: Vec<_> =
+            answers.iter().map(|message| (message.msg_type, message.reject)).collect();
         assert_eq!(answers, [(MessageType::MsgRequestVoteResponse, reject)], "{case:?}");
     }
 }
@@ -319,7 +323,8 @@ fn test_recv_message_type_msg_request_vote_2ab() {
         voter.step(vote_request(term, (log_term, index))).expect("a request is answered");
 
         let answers = voter.take_messages();
-        let answers: Vec<_> = answers.iter().map(|it| (it.msg_type, it.reject)).collect();
+        let answers: Vec<_> =
+            answers.iter().map(|message| (message.msg_type, message.reject)).collect();
         assert_eq!(answers, [(MessageType::MsgRequestVoteResponse, reject)], "{case:?}");
     }
 }

@@ -1,5 +1,5 @@
-//! Project 2AC: a node and its ready, started afresh and started again; then as our store drives it, with
-//! persisting on another thread.
+//! Project 2AC: a raft node and its `Ready`, after a first start and after a restart. It also covers persisting on
+//! another thread, as our store does.
 
 use raft::StateRole;
 use raft::eraftpb::HardState;
@@ -62,7 +62,8 @@ fn an_entry_is_committed_when_its_write_has_ended() {
     for (number, entry) in numbers.into_iter().zip([&b"one"[..], b"two"]) {
         node.on_persist_ready(number);
         let ready = node.ready();
-        let committed: Vec<_> = ready.committed_entries().iter().map(|it| &it.data[..]).collect();
+        let committed: Vec<_> =
+            ready.committed_entries().iter().map(|entry| &entry.data[..]).collect();
         assert_eq!(committed, [entry]);
         node.advance_append_async(ready);
     }

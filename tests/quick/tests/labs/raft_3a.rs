@@ -1,4 +1,4 @@
-//! Project 3A: members come and go, and leadership is handed over.
+//! Project 3A: membership changes and leader transfers in raft.
 //!
 //! Tests named `test_` run without pre-vote and check-quorum, as the course does. The others enable both, as our stores
 //! do.

@@ -4,7 +4,7 @@
 //!    unstable state to storage, as a store does with a ready.
 //! 2. A [`Network`] steps a member, persists it and collects its messages, in the order of sending, until no messages
 //!    are left.
-//! 3. Faults such as [`Network::partition`] affect the members' messages, never those that a test sends itself.
+//! 3. Faults such as [`Network::cut`] affect the members' messages, never those that a test sends itself.
 //!
 //! No time passes by itself: a test ticks. Nothing here is random but the crate's election timeouts.
 
@@ -29,7 +29,7 @@ pub(crate) fn course_config(id: u64) -> Config {
     Config { election_tick: 10, heartbeat_tick: 1, max_size_per_msg: u64::MAX, ..Config::new(id) }
 }
 
-/// The same, with the two safeguards that a store of ours always has on.
+/// The course's configuration plus pre-vote and check-quorum, which our stores always enable.
 pub(crate) fn store_config(id: u64) -> Config {
     Config { pre_vote: true, check_quorum: true, ..course_config(id) }
 }
@@ -299,7 +299,7 @@ impl Network {
         Network { members, lost: BTreeSet::new(), ignored: Vec::new() }
     }
 
-    /// The same without some of its members, which stay voters.
+    /// Removes the `dead` members from the network. They remain voters.
     pub(crate) fn without(mut self, dead: &[u64]) -> Network {
         self.members.retain(|id, _| !dead.contains(id));
         self

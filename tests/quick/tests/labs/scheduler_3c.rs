@@ -327,7 +327,10 @@ fn test_region_get_stores_3c() {
         for store in stores {
             known.cluster.store(store).expect("the store is registered");
             let peer = record.region.peer_on_store(store).expect("it is listed there");
-            assert_eq!(record.has_leader_on(store), Some(peer.id) == report.leader.map(|it| it.id));
+            assert_eq!(
+                record.has_leader_on(store),
+                Some(peer.id) == report.leader.map(|leader| leader.id)
+            );
         }
     }
 }

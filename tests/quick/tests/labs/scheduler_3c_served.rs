@@ -1,4 +1,4 @@
-//! Project 3C, many reports at once: a real server on a socket, as stores reach it.
+//! Project 3C: many concurrent region heartbeats, sent over a socket to a real scheduler server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use tonic::Streaming;
 use crate::scheduler_3c::{new_store, region, report};
 
 /// A timeout, so that the lab cannot hang.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How many regions report.
 const REGIONS: u64 = 2_000;
@@ -97,7 +97,7 @@ async fn test_concurrent_handle_region_3c() {
     let served = tokio::spawn(scheduler.serve(listener, async {
         let _ = stopped.await;
     }));
-    tokio::time::timeout(PATIENCE, all_report(format!("http://{address}"), cluster_id))
+    tokio::time::timeout(TIMEOUT, all_report(format!("http://{address}"), cluster_id))
         .await
         .expect("two thousand reports take a moment");
     stop.send(()).expect("it serves");
