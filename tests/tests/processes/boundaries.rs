@@ -26,7 +26,7 @@ fn start_with_sessions(ground: &TestEnv) -> Process {
         .flag("--config", ground.write_file("small.toml", SMALL_REGIONS))
         .start();
     let lines = (0..SESSIONS).map(|number| format!("session/{number}\t{number:01000}\n"));
-    let pairs = ground.write_file("pairs", &lines.into_iter().collect::<String>());
+    let pairs = ground.write_file("pairs", &lines.collect::<String>());
     ctl(process.addresses().scheduler, &format!("raw load {}", pairs.display())).assert_success();
     process
 }
