@@ -1,5 +1,5 @@
-//! The clients of a tenant. They are tasks of their store and die with it: with no network in between, each call is as
-//! short as it can be, and so leaves the least room for a wrong order.
+//! The clients of a tenant. They run as tasks of their store and die with it. With no network in between, each call
+//! is as short as possible, which makes the check of real-time order as strict as possible.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::rc::Rc;
@@ -20,12 +20,18 @@ use super::server::{Effect, Service};
 use crate::invariants::InvariantViolation;
 use crate::trace::{MILLISECOND, Moment, SECOND};
 
-/// Most pauses end at a multiple of this, so that requests meet although there are few.
+/// Most pauses end at a multiple of this period, so that requests overlap although there are few of them.
 const ALIGNMENT_PERIOD: Moment = 250 * MILLISECOND;
+/// The memory limit of the few requests that are meant to run out of memory.
+const LOW_MEMORY_BYTES: usize = 500;
+/// The memory limit for each chunk of a RangeStream.
+const CHUNK_MEMORY_BYTES: usize = 1_000;
 
-/// What the world and all clients share.
+/// The state that the world shares with all clients.
 pub(crate) struct SharedState {
+    /// The history of each tenant, in the order of their ids.
     pub(super) histories: [RefCell<History>; 3],
+    /// The true time of the current poll.
     pub(super) now: Cell<Moment>,
     /// Whether clients send requests.
     pub(super) has_active_clients: Cell<bool>,
@@ -37,7 +43,9 @@ impl SharedState {
     }
 }
 
+/// A client of one tenant on one store. It records its calls in the tenant's [`History`].
 pub(super) struct Client {
+    /// The index of the client's store.
     pub(super) node: usize,
     pub(super) tenant: TenantId,
     pub(super) service: Arc<Service>,
@@ -45,6 +53,7 @@ pub(super) struct Client {
     pub(super) rng: Rng,
 }
 
+/// Returns an allowance that permits up to `bytes_max` bytes.
 pub(super) fn allowance(bytes_max: usize) -> MemoryAllowance {
     Arc::new(move |bytes| bytes <= bytes_max)
 }
@@ -54,6 +63,7 @@ impl Client {
         self.shared.history(self.tenant)
     }
 
+    /// Calls `draw` with a generator that sees the tenant's current state.
     pub(super) fn generate<T>(&mut self, draw: impl FnOnce(&mut RequestGenerator) -> T) -> T {
         draw(&mut RequestGenerator {
             rng: &mut self.rng,
@@ -61,40 +71,41 @@ impl Client {
         })
     }
 
-    pub(super) async fn sleep_up_to(&mut self, span_max: Moment) {
-        self.service.host.sleep_for(self.rng.below(span_max)).await;
+    pub(super) async fn sleep_up_to(&mut self, duration_max: Moment) {
+        self.service.host.sleep_for(self.rng.below(duration_max)).await;
     }
 
-    /// Returns `None` if `future` takes longer than `span`.
+    /// Runs `future`. Returns `None` if it takes longer than `timeout`.
     pub(super) async fn with_timeout<T>(
         &self,
-        span: Moment,
+        timeout: Moment,
         future: impl Future<Output = T>,
     ) -> Option<T> {
         let host = &self.service.etcd.host;
-        host.timeout_at(host.runtime.now() + Duration::from_micros(span), future).await
+        host.timeout_at(host.runtime.now() + Duration::from_micros(timeout), future).await
     }
 
+    /// Adds a line to the trace. `event` is only called if the trace is printed.
     pub(super) fn trace(&self, event: impl FnOnce() -> String) {
         if self.service.host.prints_trace {
             self.service.host.push(Effect::Trace(format!("{}: {}", self.tenant, event())));
         }
     }
 
+    /// Sends random requests, one at a time, until the run stops its clients.
     pub(super) async fn send_requests(mut self) -> Result<(), InvariantViolation> {
         while self.shared.has_active_clients.get() {
             if self.rng.percent(3) {
                 self.stream_range().await?;
             } else {
-                let request = self.generate(|draw| draw.request());
+                let request = self.generate(|generator| generator.request());
                 self.call(request).await?;
             }
+
             match self.rng.below(10) {
                 0..4 => {
-                    self.service
-                        .host
-                        .sleep_for(ALIGNMENT_PERIOD - self.shared.now.get() % ALIGNMENT_PERIOD)
-                        .await
+                    let until_aligned = ALIGNMENT_PERIOD - self.shared.now.get() % ALIGNMENT_PERIOD;
+                    self.service.host.sleep_for(until_aligned).await;
                 }
                 4 => self.sleep_up_to(ALIGNMENT_PERIOD).await,
                 _ => {}
@@ -103,33 +114,36 @@ impl Client {
         Ok(())
     }
 
+    /// Sends one request with a random timeout, and checks its result against the history.
     pub(super) async fn call(&mut self, request: Request) -> Result<(), InvariantViolation> {
         let number = self.history().begin_call(request.clone(), self.shared.now.get());
-        self.trace(|| format!("call {number} is {request:?}"));
+        self.trace(|| format!("call {number} sends {request:?}"));
         let is_read = matches!(
             request,
             Request::Range(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_)
         );
-        let patience = match self.rng.below(100) {
+
+        let timeout = match self.rng.below(100) {
             0..2 => self.rng.below(5 * MILLISECOND),
             2..5 => 10 * SECOND,
             _ => SECOND,
         };
         // A request that runs out of memory halfway must change nothing.
-        let is_short = self.rng.percent(3);
-        let allowance = allowance(if is_short { 500 } else { usize::MAX });
-        let executing = self.execute(request, allowance);
-        let result = self.with_timeout(patience, executing).await.unwrap_or(Err(Error::TIMEOUT));
-        self.trace(|| format!("call {number} gives {result:?}"));
+        let is_low_on_memory = self.rng.percent(3);
+        let allowance = allowance(if is_low_on_memory { LOW_MEMORY_BYTES } else { usize::MAX });
+        let execution = self.execute(request, allowance);
+        let result = self.with_timeout(timeout, execution).await.unwrap_or(Err(Error::TIMEOUT));
+        self.trace(|| format!("call {number} returns {result:?}"));
+
         let mut history = self.history();
         if let Ok(Response::Put(_)) = result {
             history.last_put_at.insert(self.node, self.shared.now.get());
         }
         match result {
+            // The write may still take effect, so its call stays open.
             Err(error) if error == Error::TIMEOUT && !is_read => {}
-            Err(error)
-                if error == Error::TIMEOUT || error == Error::RESPONSE_TOO_LARGE && is_short =>
-            {
+            Err(error) if error == Error::TIMEOUT => history.cancel_call(number),
+            Err(error) if error == Error::RESPONSE_TOO_LARGE && is_low_on_memory => {
                 history.cancel_call(number);
             }
             result => history.end_call(number, result)?,
@@ -137,7 +151,8 @@ impl Client {
         Ok(())
     }
 
-    /// Executes a request as the etcd port does, except that it builds a response which the port would relay.
+    /// Executes a request as the etcd port does. Where the port would relay a large response from another store, this
+    /// function fetches the response whole.
     async fn execute(&self, request: Request, memory: MemoryAllowance) -> Result<Response, Error> {
         let etcd = &self.service.etcd;
         let decode: fn(&[u8]) -> _ = match request {
@@ -147,11 +162,12 @@ impl Client {
             _ => return etcd.execute(self.tenant, request, memory).await,
         };
 
-        let kept = allowance(usize::MAX);
-        match etcd.execute_streaming(self.tenant, request.clone(), memory.clone(), kept).await {
+        let unlimited = allowance(usize::MAX);
+        match etcd.execute_streaming(self.tenant, request.clone(), memory.clone(), unlimited).await
+        {
             Ok(Outcome::Buffered(response)) => Ok(response),
             Ok(Outcome::Large(response)) => {
-                self.history().trace_events.extend(["etcd: response in pieces"]);
+                self.history().trace_events.push("etcd: response in pieces");
                 decode(&join_chunks(*response).await?).or(Err(Error::CORRUPT))
             }
             Err(error) if error == Error::NEEDS_RELAY => {
@@ -161,25 +177,29 @@ impl Client {
         }
     }
 
-    /// The chunks of a RangeStream together must be the response of a Range.
+    /// Sends a RangeStream, and checks that its chunks add up to the response of a Range.
     async fn stream_range(&mut self) -> Result<(), InvariantViolation> {
-        let range = self.generate(|draw| draw.plain_range());
+        let range = self.generate(|generator| generator.plain_range());
         let number =
             self.history().begin_call(Request::Range(range.clone()), self.shared.now.get());
+
         let etcd = self.service.etcd.clone();
-        let revision = self.history().last_applied().state.revision;
-        let chunks = etcd.range_stream(self.tenant, range, || allowance(1_000));
-        let joining = chunks.try_fold(RangeResponse::default(), async |before, chunk| {
-            self.history()
-                .trace_events
-                .extend(chunk.header.is_none().then_some("etcd: range in chunks"));
-            Ok(RangeResponse { kvs: [before.kvs, chunk.kvs].concat(), ..chunk })
+        let start_revision = self.history().last_applied().state.revision;
+        let chunks = etcd.range_stream(self.tenant, range, || allowance(CHUNK_MEMORY_BYTES));
+        let response = chunks.try_fold(RangeResponse::default(), async |joined, chunk| {
+            if chunk.header.is_none() {
+                self.history().trace_events.push("etcd: range in chunks");
+            }
+            Ok(RangeResponse { kvs: [joined.kvs, chunk.kvs].concat(), ..chunk })
         });
-        let result = self.with_timeout(SECOND, joining).await.unwrap_or(Err(Error::TIMEOUT));
+        let result = self.with_timeout(SECOND, response).await.unwrap_or(Err(Error::TIMEOUT));
+
         let mut history = self.history();
-        let is_overtaken = history.last_applied().state.compacted > revision;
+        let is_start_compacted = history.last_applied().state.compacted > start_revision;
         match result {
-            Err(error) if error == Error::TIMEOUT || error == Error::COMPACTED && is_overtaken => {
+            Err(error) if error == Error::TIMEOUT => history.cancel_call(number),
+            // Unlike a Range, a stream can be overtaken by a compaction between two chunks.
+            Err(error) if error == Error::COMPACTED && is_start_compacted => {
                 history.cancel_call(number)
             }
             result => history.end_call(number, result.map(Response::Range))?,
@@ -188,13 +208,14 @@ impl Client {
     }
 }
 
+/// Reads all chunks of a large response, and returns the encoded message.
 async fn join_chunks(response: LargeResponse) -> Result<Vec<u8>, Error> {
-    let mut pieces = response.count().await?.measure().await?;
+    let mut reader = response.count().await?.measure().await?;
     let mut message = Vec::new();
-    while pieces.bytes_left() > 0 {
-        let piece;
-        (pieces, piece) = pieces.read_chunk().await?;
-        message.extend(piece);
+    while reader.bytes_left() > 0 {
+        let chunk;
+        (reader, chunk) = reader.read_chunk().await?;
+        message.extend(chunk);
     }
     Ok(message)
 }

@@ -1,4 +1,4 @@
-//! Runs with etcd's tenants: three of them, with clients on every store, under all the faults of other runs.
+//! Simulates three etcd tenants, with clients on every store, under all the faults of the other kinds of run.
 //!
 //! ```text
 //!   clients, watchers ──► Etcd, Watches ──► EtcdReplicas ──► Store
@@ -6,15 +6,17 @@
 //!           └── responses, events ──► history ◄────────────────┘
 //! ```
 //!
-//! 1. Each store has a `server`, with batches so small that many revisions take several. Its views and its blocking
-//!    work come late. This module polls it, and carries its forwarded requests, which may be lost either way.
-//! 2. `clients` and `watchers` send random `requests`. One tenant has a small quota, the others compact by themselves.
-//! 3. `history` checks every batch and every response at once, against a `model` of etcd.
-//! 4. `faults` adds faults that aim at tenants, and checks that in the end nothing is left to do, or left over.
+//! 1. Each store has a `server`, with batches so small that many revisions need several. Its views and its blocking
+//!    work are delayed. This module polls the server and carries its forwarded requests. Both a request and its
+//!    response may be lost.
+//! 2. `clients` and `watchers` send random `requests`. One tenant has a small quota; the others compact automatically.
+//! 3. `history` checks every batch and every response immediately, against a `model` of etcd.
+//! 4. `faults` adds faults that target tenants. It also checks that all work finishes, and that no rows are leaked.
 //!
 //! What it does not do: it has no port, so a store without a replica relays no watch. The tenants' records never
 //! change, and no tenant is loaded or deleted.
 
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -49,62 +51,56 @@ mod watchers;
 const TENANTS: [TenantId; 3] = [TenantId(1), TenantId(2), TenantId(3)];
 /// The percentage of forwarded requests, and of responses, whose connection breaks although the link is good.
 const DISCONNECT_PERCENT: u64 = 1;
-/// How long it may take a store to notice that.
+/// How long a store may take to notice a broken connection.
 const DISCONNECT_DELAY_MAX: Moment = 300 * MILLISECOND;
+/// The size that the network assumes for a forwarded request or its response.
+const FORWARDED_MESSAGE_BYTES: u64 = 200;
 
+/// An entry of the world's event queue that concerns tenants. `node` and `from` are store indexes.
 pub(crate) enum EtcdEvent {
-    Poll {
-        node: usize,
-        incarnation: u64,
-    },
-    /// A timer or a response reaches the task that waits for it, if that still lives.
-    Deliver {
-        node: usize,
-        deliver: Box<dyn FnOnce()>,
-    },
-    ForwardedRequest {
-        from: usize,
-        node: usize,
-        forwarded: Box<ForwardedRequest>,
-    },
-    TransferLeader {
-        region: u64,
-        transferee: Peer,
-    },
+    /// Polls the tasks of a store, unless it has restarted since `incarnation`.
+    Poll { node: usize, incarnation: u64 },
+    /// A timer or a response reaches the task that waits for it, if the task still exists.
+    Deliver { node: usize, deliver: Box<dyn FnOnce()> },
+    /// A request that store `from` has forwarded arrives at store `node`.
+    ForwardedRequest { from: usize, node: usize, forwarded: Box<ForwardedRequest> },
+    /// Moves a tenant's leadership back to the store whose task hangs.
+    TransferLeader { region: u64, transferee: Peer },
     /// A request that changes nothing reaches a sequencer at the end of its hang.
-    Probe {
-        node: usize,
-        tenant: TenantId,
-    },
+    Probe { node: usize, tenant: TenantId },
+    /// Creates the tenants or, once they exist, may inject a fault.
     InjectFault,
 }
 
 impl std::fmt::Debug for EtcdEvent {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("an event of etcd's tenants")
+        formatter.write_str("EtcdEvent")
     }
 }
 
+/// The part of the world that exists only in runs with tenants.
 pub(crate) struct Tenants {
     shared: Rc<SharedState>,
     config: Config,
-    /// As they were created.
+    /// The region of each tenant, as it was when the tenant was created.
     regions: BTreeMap<TenantId, Arc<Region>>,
 }
 
 impl Tenants {
+    /// Derives the settings of the tenants and their servers from `seed`.
     pub(crate) fn new(seed: u64, raft: &RaftConfig) -> Tenants {
         let mut rng = Rng::for_purpose(seed, "tenants");
-        let usual = Tenant {
+        let defaults = Tenant {
             quota_bytes: QUOTA_BYTES_DEFAULT,
             progress_notify_interval_ms: 300,
             ..Tenant::default()
         };
         let records = [
-            Tenant { id: 1, quota_bytes: rng.between(6_000, 16_000), ..usual.clone() },
-            Tenant { id: 2, retention_revisions: rng.between(1, 19), ..usual.clone() },
-            Tenant { id: 3, retention_ms: rng.between(500, 4_000), ..usual },
+            Tenant { id: 1, quota_bytes: rng.between(6_000, 16_000), ..defaults.clone() },
+            Tenant { id: 2, retention_revisions: rng.between(1, 19), ..defaults.clone() },
+            Tenant { id: 3, retention_ms: rng.between(500, 4_000), ..defaults },
         ];
+
         let config = Config {
             batch_bytes: 300 << (seed % 3),
             watch_cache_bytes: 19_200 << (seed % 3),
@@ -114,9 +110,12 @@ impl Tenants {
             removal_delay: Duration::from_millis(rng.below(300)),
             ..Config::new(1 << 20, Duration::from_millis(raft.election_ms()))
         };
-        let histories = records.map(|record| History::new(record.into()).into());
-        let shared =
-            Rc::new(SharedState { histories, now: 0.into(), has_active_clients: true.into() });
+
+        let shared = Rc::new(SharedState {
+            histories: records.map(|record| RefCell::new(History::new(Arc::new(record)))),
+            now: Cell::new(0),
+            has_active_clients: Cell::new(true),
+        });
         Tenants { shared, config, regions: BTreeMap::new() }
     }
 }
@@ -127,21 +126,20 @@ impl World {
     }
 
     fn etcd_server(&self, node: usize) -> &Server {
-        self.nodes[node].etcd.as_ref().expect("the store runs")
+        self.nodes[node].etcd.as_ref().expect("the store is running")
     }
 
     fn etcd_client(&mut self, node: usize, tenant: TenantId) -> Client {
-        let service = self.etcd_server(node).service.clone();
         Client {
             node,
             tenant,
-            service,
+            service: self.etcd_server(node).service.clone(),
             shared: self.etcd_shared(),
             rng: Rng::new(self.rng.next_u64()),
         }
     }
 
-    /// Has a new client send one request, if the store runs.
+    /// Sends one request from a new client. Does nothing if the store is down.
     fn call_etcd(&mut self, node: usize, tenant: TenantId, request: Request) {
         if self.nodes[node].etcd.is_some() {
             let mut client = self.etcd_client(node, tenant);
@@ -150,17 +148,18 @@ impl World {
         }
     }
 
-    pub(crate) fn schedule_etcd_event(&mut self, after: Moment, event: EtcdEvent) {
-        self.queue.schedule(self.now + after, Event::Etcd(Box::new(event)));
+    pub(crate) fn schedule_etcd_event(&mut self, delay: Moment, event: EtcdEvent) {
+        self.queue.schedule(self.now + delay, Event::Etcd(Box::new(event)));
     }
 
-    /// Gives a store that has just started its server and its clients.
+    /// Starts the etcd server and the clients of a store that has just started.
     pub(crate) fn start_etcd(&mut self, node: usize) {
         let Some(Tenants { shared, config, .. }) = &self.tenants else { return };
         let records = TENANTS.map(|tenant| shared.history(tenant).record.clone()).into();
         let rng = Rng::new(self.rng.next_u64());
         self.nodes[node].etcd =
             Some(Server::new(&self.nodes[node], *config, records, rng, &self.settings));
+
         for tenant in TENANTS {
             let caller = self.etcd_client(node, tenant);
             let watcher = self.etcd_client(node, tenant);
@@ -193,92 +192,104 @@ impl World {
     /// Schedules a poll if a task is runnable.
     pub(crate) fn wake_etcd(&mut self, node: usize) {
         let Some(server) = &mut self.nodes[node].etcd else { return };
-        if server.has_runnable_tasks() && !std::mem::replace(&mut server.is_poll_scheduled, true) {
-            let after = self.rng.between(10, 200);
-            let incarnation = self.nodes[node].incarnation;
-            self.schedule_etcd_event(after, EtcdEvent::Poll { node, incarnation });
+        if !server.has_runnable_tasks() || server.is_poll_scheduled {
+            return;
         }
+
+        server.is_poll_scheduled = true;
+        let delay = self.rng.between(10, 200);
+        let incarnation = self.nodes[node].incarnation;
+        self.schedule_etcd_event(delay, EtcdEvent::Poll { node, incarnation });
     }
 
+    /// Polls the runnable tasks of a store, and carries out their effects. A paused store is polled when it resumes.
     fn poll_etcd(&mut self, node: usize, incarnation: u64) -> Result<(), InvariantViolation> {
         if let Some(until) = self.paused_until(node) {
             self.schedule_etcd_event(until - self.now, EtcdEvent::Poll { node, incarnation });
             return Ok(());
         }
+
         let shared = self.etcd_shared();
-        let polled = &mut self.nodes[node];
+        let machine = &mut self.nodes[node];
         let is_full = if self.settings.full_disks {
-            polled.disk_usage >= DiskUsage::Full
+            machine.disk_usage >= DiskUsage::Full
         } else {
-            polled.disk().is_full()
+            machine.disk().is_full()
         };
-        polled.advance_clock(self.now);
+        machine.advance_clock(self.now);
         shared.now.set(self.now);
-        let Some(server) = polled.etcd.as_mut().filter(|_| polled.incarnation == incarnation)
-        else {
+
+        if machine.incarnation != incarnation {
             return Ok(());
-        };
+        }
+        let Some(server) = &mut machine.etcd else { return Ok(()) };
         server.is_poll_scheduled = false;
-        server.disk_space.set_local_usage(if is_full {
-            DiskUsage::Full
-        } else {
-            DiskUsage::Enough
-        });
+
+        // A full disk, here or on another store, justifies a NO_SPACE error for the calls in progress.
+        let disk_usage = if is_full { DiskUsage::Full } else { DiskUsage::Enough };
+        server.disk_space.set_local_usage(disk_usage);
         if is_full || server.disk_space.is_any_other_full() {
-            for history in shared.histories.iter() {
+            for history in &shared.histories {
                 history.borrow_mut().disk_full_at = self.now;
             }
         }
-        let (effects, verdict) = server.poll(self.is_fault_phase);
+
+        // The effects come before a violation is reported, so that the trace includes the failing call.
+        let (effects, check_result) = server.poll(self.is_fault_phase);
         for effect in effects {
-            match effect {
-                Effect::Spawn(task) => self.etcd_server(node).spawn(task.map(Ok)),
-                Effect::Sleep(span, timer) => {
-                    let deliver = Box::new(move || drop(timer));
-                    self.schedule_etcd_event(span, EtcdEvent::Deliver { node, deliver });
-                }
-                Effect::Forward(forwarded) => self.forward_etcd_request(node, forwarded),
-                Effect::Respond(to, reply, result) => match self.forwarding_delay(node, to) {
-                    Some(way) => self.schedule_etcd_reply(to, way, reply, *result),
-                    None => self.break_connection(to, reply),
-                },
-                Effect::Hang(tenant, span) => {
-                    self.move_leader_and_back(tenant, span);
-                    self.schedule_etcd_event(span - MILLISECOND, EtcdEvent::Probe { node, tenant });
-                }
-                Effect::Trace(line) => self.trace.log(self.now, self.nodes[node].id, || line),
-            }
+            self.apply_etcd_effect(node, effect);
         }
-        verdict?;
+        check_result?;
         self.after_store_event(node)
     }
 
-    /// Reads what a store has written for its tenants.
-    pub(crate) fn check_tenants(&mut self, number: usize) -> Result<(), InvariantViolation> {
+    fn apply_etcd_effect(&mut self, node: usize, effect: Effect) {
+        match effect {
+            Effect::Spawn(task) => self.etcd_server(node).spawn(task.map(Ok)),
+            Effect::Sleep { duration, timer } => {
+                let deliver = Box::new(move || drop(timer));
+                self.schedule_etcd_event(duration, EtcdEvent::Deliver { node, deliver });
+            }
+            Effect::Forward(forwarded) => self.forward_etcd_request(node, forwarded),
+            Effect::Respond { to, reply, result } => match self.forwarding_delay(node, to) {
+                Some(delay) => self.schedule_etcd_reply(to, delay, reply, *result),
+                None => self.break_connection(to, reply),
+            },
+            Effect::Hang { tenant, duration } => {
+                self.move_leader_and_back(tenant, duration);
+                self.schedule_etcd_event(duration - MILLISECOND, EtcdEvent::Probe { node, tenant });
+            }
+            Effect::Trace(line) => self.trace.log(self.now, self.nodes[node].id, || line),
+        }
+    }
+
+    /// Adds the batches that a store has applied since the last call to the tenants' histories. Also checks that no
+    /// tenant's region was split or merged.
+    pub(crate) fn check_tenants(&mut self, node_index: usize) -> Result<(), InvariantViolation> {
         let Some(Tenants { shared, regions, .. }) = &mut self.tenants else { return Ok(()) };
-        let node = &mut self.nodes[number];
+        let node = &mut self.nodes[node_index];
         let (_, writes) = node.disk().write_digest();
-        if node
-            .etcd
-            .as_mut()
-            .is_none_or(|it| std::mem::replace(&mut it.observed_writes, writes) == writes)
-        {
+        let Some(server) = &mut node.etcd else { return Ok(()) };
+        if server.observed_writes == writes {
             return Ok(());
         }
+        server.observed_writes = writes;
+
         let view = node.disk().engine().view();
-        for region in self.invariants.statuses(number).map(|status| &status.region) {
-            let has_changed = |first: &Arc<Region>| {
-                first.id == region.id && first.epoch().version < region.epoch().version
+        for region in self.invariants.statuses(node_index).map(|status| &status.region) {
+            let has_changed = |original: &Arc<Region>| {
+                original.id == region.id && original.epoch().version < region.epoch().version
             };
             ensure(!regions.values().any(has_changed), TENANT_STAYS_WHOLE, || region.to_string())?;
+
             let Some(tenant) = TenantId::from_region(region) else { continue };
             regions.entry(tenant).or_insert_with(|| region.clone());
-            let reader = TenantReader::new(view.clone(), tenant).expect("memory is read");
+            let reader = TenantReader::new(view.clone(), tenant).expect("in-memory reads succeed");
             let applied_index = apply_state(&*view, region.id).applied_index;
-            let observed = shared.history(tenant).observe(&reader, applied_index, self.now);
-            observed.map_err(|broken| InvariantViolation {
-                details: format!("{tenant}: {}", broken.details),
-                ..broken
+            let result = shared.history(tenant).observe(&reader, applied_index, self.now);
+            result.map_err(|violation| InvariantViolation {
+                details: format!("{tenant}: {}", violation.details),
+                ..violation
             })?;
         }
         Ok(())
@@ -286,63 +297,74 @@ impl World {
 
     // ---- Forwarding ---------------------------------------------------------------------------------
 
-    /// Sends a request to the leader that the store's replica knows, or else the scheduler.
+    /// Sends a request to the tenant's leader, as known to the store's own replica or else to the scheduler.
     fn forward_etcd_request(&mut self, from: usize, forwarded: Box<ForwardedRequest>) {
         let status = self.etcd_server(from).service.host.status(forwarded.tenant);
-        let reported = || Some(self.scheduler.look_up(&forwarded.tenant.start_key())?.1?.store());
-        let leader =
-            status.and_then(|it| it.leader).or_else(reported).and_then(|it| self.node_of(it.get()));
+        let leader_store = status.and_then(|status| status.leader).or_else(|| {
+            let (_, leader) = self.scheduler.look_up(&forwarded.tenant.start_key())?;
+            Some(leader?.store())
+        });
+        let leader = leader_store.and_then(|store| self.node_of(store.get()));
         let is_connected =
             |node: &usize| self.nodes[*node].store.is_some() && self.network.is_open(from, *node);
         let Some(node) = leader.filter(is_connected) else {
             return self.schedule_etcd_reply(from, 0, forwarded.reply, Err(Error::REFUSED));
         };
+
         self.trace.count(if status.is_some() {
             "etcd: forwarded"
         } else {
             "etcd: forwarded without a replica"
         });
         match self.forwarding_delay(from, node) {
-            Some(way) => {
-                self.schedule_etcd_event(way, EtcdEvent::ForwardedRequest { from, node, forwarded })
-            }
+            Some(delay) => self
+                .schedule_etcd_event(delay, EtcdEvent::ForwardedRequest { from, node, forwarded }),
             None => self.break_connection(from, forwarded.reply),
         }
     }
 
+    /// Executes a forwarded request on store `node`, and sends the response back to store `from`.
     fn serve_forwarded(&mut self, from: usize, node: usize, forwarded: ForwardedRequest) {
         let ForwardedRequest { tenant, request, allowance, reply } = forwarded;
         let Some(server) = &self.nodes[node].etcd else {
             return self.break_connection(from, reply);
         };
+
         let service = server.service.clone();
         server.spawn(async move {
             let result = service.etcd.execute_locally(tenant, request, allowance).await;
-            service.host.push(Effect::Respond(from, reply, result.into()));
+            service.host.push(Effect::Respond { to: from, reply, result: Box::new(result) });
             Ok(())
         });
         self.wake_etcd(node);
     }
 
-    /// Returns how long a message takes, unless it is lost. A connection delivers nothing twice.
+    /// Returns how long a message takes, or `None` if it is lost.
     fn forwarding_delay(&mut self, from: usize, to: usize) -> Option<Moment> {
-        let [way, _] = self.network.send(from, to, 200, self.now);
-        way.filter(|_| !(self.is_fault_phase && self.rng.percent(DISCONNECT_PERCENT)))
+        // A connection delivers nothing twice, so the network's duplicate is ignored.
+        let [delay, _duplicate] = self.network.send(from, to, FORWARDED_MESSAGE_BYTES, self.now);
+        let delay = delay?;
+        let is_disconnected = self.is_fault_phase && self.rng.percent(DISCONNECT_PERCENT);
+        if is_disconnected { None } else { Some(delay) }
     }
 
+    /// Fails a forwarded request with a timeout, once store `node` notices that its connection has broken.
     fn break_connection(&mut self, node: usize, reply: Reply) {
-        let after = self.rng.below(DISCONNECT_DELAY_MAX);
-        self.schedule_etcd_reply(node, after, reply, Err(Error::TIMEOUT));
+        let delay = self.rng.below(DISCONNECT_DELAY_MAX);
+        self.schedule_etcd_reply(node, delay, reply, Err(Error::TIMEOUT));
     }
 
     fn schedule_etcd_reply(
         &mut self,
         node: usize,
-        after: Moment,
+        delay: Moment,
         reply: Reply,
         result: skerry_etcd::Result<Response>,
     ) {
-        let deliver = Box::new(move || drop(reply.send(result)));
-        self.schedule_etcd_event(after, EtcdEvent::Deliver { node, deliver });
+        let deliver = Box::new(move || {
+            // The caller may have timed out or crashed.
+            let _ = reply.send(result);
+        });
+        self.schedule_etcd_event(delay, EtcdEvent::Deliver { node, deliver });
     }
 }

@@ -1,5 +1,5 @@
-//! What etcd's key-value requests mean, in the plainest way: each revision is a full copy of all keys. It follows
-//! etcd, and shares no code with `skerry_etcd`. [`super::history`] compares responses with it.
+//! A reference model of etcd's key-value requests, kept as simple as possible: each revision is a full copy of all
+//! keys. It follows etcd, and shares no code with `skerry_etcd`. [`super::history`] compares responses with it.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -9,18 +9,19 @@ use skerry_etcd::{Error, Request, Response};
 use skerry_proto::etcdserverpb::compare::{CompareResult, TargetUnion};
 use skerry_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use skerry_proto::etcdserverpb::request_op::Request as Op;
-use skerry_proto::etcdserverpb::response_op::Response as Done;
+use skerry_proto::etcdserverpb::response_op::Response as OpResponse;
 use skerry_proto::etcdserverpb::*;
 
+/// All keys of a tenant at one revision.
 #[derive(Clone, Default)]
 pub(super) struct Revision {
     pub(super) keys: BTreeMap<Bytes, KeyValue>,
-    /// What led to it from the revision before. A delete has version 0.
+    /// The changes since the previous revision. A delete has version 0.
     pub(super) changes: Vec<KeyValue>,
 }
 
 impl Revision {
-    /// Returns the pair that `kv` replaces.
+    /// Applies a put or a delete, and returns the pair that it replaces.
     pub(super) fn apply(&mut self, kv: KeyValue) -> Option<KeyValue> {
         self.changes.push(kv.clone());
         match kv.version {
@@ -42,15 +43,16 @@ impl Revision {
         self.keys.values().filter(|kv| kv.lease == lease).map(|kv| kv.key.clone()).collect()
     }
 
+    /// Returns whether `compare` holds for every key in its range.
     fn satisfies(&self, compare: &Compare) -> bool {
-        let target = compare.target_union.as_ref().expect("clients set it");
+        let target = compare.target_union.as_ref().expect("clients always set a target");
         let holds = |kv: &KeyValue| {
             let ordering = match target {
-                TargetUnion::Version(it) => kv.version.cmp(it),
-                TargetUnion::CreateRevision(it) => kv.create_revision.cmp(it),
-                TargetUnion::ModRevision(it) => kv.mod_revision.cmp(it),
-                TargetUnion::Value(it) => kv.value.cmp(it),
-                TargetUnion::Lease(it) => kv.lease.cmp(it),
+                TargetUnion::Version(operand) => kv.version.cmp(operand),
+                TargetUnion::CreateRevision(operand) => kv.create_revision.cmp(operand),
+                TargetUnion::ModRevision(operand) => kv.mod_revision.cmp(operand),
+                TargetUnion::Value(operand) => kv.value.cmp(operand),
+                TargetUnion::Lease(operand) => kv.lease.cmp(operand),
             };
             match compare.result() {
                 CompareResult::Equal => ordering.is_eq(),
@@ -59,13 +61,17 @@ impl Revision {
                 CompareResult::Less => ordering.is_lt(),
             }
         };
+
         match &self.select(&compare.key, &compare.range_end)[..] {
+            // A missing key compares as all zeros, but fails every comparison of values.
             [] => !matches!(target, TargetUnion::Value(_)) && holds(&KeyValue::default()),
-            found => found.iter().all(holds),
+            kvs => kvs.iter().all(holds),
         }
     }
 }
 
+/// Returns whether `key` is in a range in etcd's notation: an empty `end` selects only `start`, and an `end` of one
+/// zero byte means that there is no upper bound.
 pub(super) fn range_contains(start: &[u8], end: &[u8], key: &[u8]) -> bool {
     match end {
         [] => key == start,
@@ -74,16 +80,19 @@ pub(super) fn range_contains(start: &[u8], end: &[u8], key: &[u8]) -> bool {
     }
 }
 
-/// A condition for a request's success. Leases and compactions take no revision, so the caller decides about them.
+/// A condition for a request's success. Lease grants and compactions create no revision, so the model does not see
+/// them, and its caller checks these conditions.
 #[derive(Debug)]
 pub(super) enum Precondition {
+    /// The lease with this id exists.
     LeaseExists(i64),
     /// This revision is not compacted.
     NotCompacted(i64),
+    /// The request fails with this error, regardless of leases and compactions.
     Impossible(Error),
 }
 
-/// The result of a request, if its needs are met. Headers have only a revision.
+/// The result of a request, provided that its preconditions hold. Headers contain only a revision.
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) response: Response,
@@ -96,48 +105,61 @@ pub(super) struct Outcome {
 pub(super) fn evaluate(past: &[Revision], request: &Request) -> Option<Outcome> {
     let before = past.last()?;
     let revision = past.len() as i64 - 1;
-    let mut it =
+    let mut evaluation =
         Evaluation { past, before, revision, after: before.next(), preconditions: Vec::new() };
+
     let response = match request {
-        Request::Range(range) => Response::Range(it.range(range)),
-        Request::Put(put) => Response::Put(it.put(put)),
-        Request::DeleteRange(delete) => Response::DeleteRange(it.delete_range(delete)),
+        Request::Range(range) => Response::Range(evaluation.range(range)),
+        Request::Put(put) => Response::Put(evaluation.put(put)),
+        Request::DeleteRange(delete) => Response::DeleteRange(evaluation.delete_range(delete)),
         Request::Txn(txn) => {
-            let response = it.txn(txn);
-            Response::Txn(TxnResponse { header: it.header(), ..response })
+            let response = evaluation.txn(txn);
+            Response::Txn(TxnResponse { header: evaluation.header(), ..response })
         }
         Request::LeaseRevoke(revoke) => {
-            it.preconditions.push(Precondition::LeaseExists(revoke.id));
+            evaluation.preconditions.push(Precondition::LeaseExists(revoke.id));
             for key in before.keys_with_lease(revoke.id) {
-                it.delete(key);
+                evaluation.delete(key);
             }
-            Response::LeaseRevoke(LeaseRevokeResponse { header: it.header() })
+            Response::LeaseRevoke(LeaseRevokeResponse { header: evaluation.header() })
         }
         Request::Compact(compact) => {
-            it.require_revision(compact.revision);
-            it.preconditions.push(Precondition::NotCompacted(compact.revision - 1));
-            Response::Compact(CompactionResponse { header: it.header() })
+            evaluation.require_revision(compact.revision);
+            // Compacting to the same revision twice is an error too.
+            evaluation.preconditions.push(Precondition::NotCompacted(compact.revision - 1));
+            Response::Compact(CompactionResponse { header: evaluation.header() })
         }
         _ => return None,
     };
-    Some(Outcome { response, changes: it.after.changes, preconditions: it.preconditions })
+
+    Some(Outcome {
+        response,
+        changes: evaluation.after.changes,
+        preconditions: evaluation.preconditions,
+    })
 }
 
+/// A request in the course of being evaluated.
 struct Evaluation<'a> {
+    /// All revisions up to and including `before`, indexed by revision.
     past: &'a [Revision],
+    /// The keys before the request.
     before: &'a Revision,
-    /// That of `before`.
+    /// The revision number of `before`.
     revision: i64,
+    /// The keys with the request's changes so far.
     after: Revision,
     preconditions: Vec<Precondition>,
 }
 
 impl Evaluation<'_> {
+    /// Returns a header with the current revision, which advances at the request's first change.
     fn header(&self) -> Option<ResponseHeader> {
         let revision = self.revision + i64::from(!self.after.changes.is_empty());
         Some(ResponseHeader { revision, ..ResponseHeader::default() })
     }
 
+    /// Adds the precondition that `revision` is neither in the future nor compacted.
     fn require_revision(&mut self, revision: i64) {
         self.preconditions.push(if revision > self.revision {
             Precondition::Impossible(Error::FUTURE_REVISION)
@@ -155,6 +177,8 @@ impl Evaluation<'_> {
             }
         };
         let mut kvs = source.select(&request.key, &request.range_end);
+
+        // As in etcd, the count ignores the revision filters and the limit.
         let count = kvs.len() as i64;
         let within = |revision, min, max| min <= revision && (max == 0 || revision <= max);
         kvs.retain(|kv| {
@@ -163,6 +187,7 @@ impl Evaluation<'_> {
                 && within(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
                 && within(created, request.min_create_revision, request.max_create_revision)
         });
+
         kvs.sort_by(|a, b| match request.sort_order() {
             SortOrder::Descend => compare_by(request.sort_target(), b, a),
             _ => compare_by(request.sort_target(), a, b),
@@ -171,10 +196,13 @@ impl Evaluation<'_> {
         if more {
             kvs.truncate(request.limit as usize);
         }
-        for kv in kvs.iter_mut().filter(|_| request.keys_only) {
-            kv.value.clear();
-            if request.sort_target() != SortTarget::Value {
-                kv.lease = 0;
+
+        if request.keys_only {
+            for kv in &mut kvs {
+                kv.value.clear();
+                if request.sort_target() != SortTarget::Value {
+                    kv.lease = 0;
+                }
             }
         }
         RangeResponse { header: self.header(), kvs, more, count }
@@ -188,6 +216,7 @@ impl Evaluation<'_> {
         if (request.ignore_value || request.ignore_lease) && old.is_none() {
             self.preconditions.push(Precondition::Impossible(Error::KEY_NOT_FOUND));
         }
+
         let revision = self.revision + 1;
         let old = old.unwrap_or(KeyValue { create_revision: revision, ..KeyValue::default() });
         let prev_kv = self.after.apply(KeyValue {
@@ -206,26 +235,29 @@ impl Evaluation<'_> {
     }
 
     fn delete_range(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
-        let found = self.after.select(&request.key, &request.range_end);
-        for kv in found.iter() {
+        let kvs = self.after.select(&request.key, &request.range_end);
+        for kv in &kvs {
             self.delete(kv.key.clone());
         }
-        let deleted = found.len() as i64;
-        let prev_kvs = if request.prev_kv { found } else { Vec::new() };
+
+        let deleted = kvs.len() as i64;
+        let prev_kvs = if request.prev_kv { kvs } else { Vec::new() };
         DeleteRangeResponse { header: self.header(), deleted, prev_kvs }
     }
 
-    /// Even nested compares see the keys as they were before the request.
+    /// Evaluates a transaction. Even nested compares see the keys as they were before the request.
     fn txn(&mut self, request: &TxnRequest) -> TxnResponse {
         let succeeded = request.compare.iter().all(|compare| self.before.satisfies(compare));
         let branch = if succeeded { &request.success } else { &request.failure };
         let responses = branch.iter().flat_map(|op| &op.request).map(|op| match op {
-            Op::RequestRange(range) => Done::ResponseRange(self.range(range)),
-            Op::RequestPut(put) => Done::ResponsePut(self.put(put)),
-            Op::RequestDeleteRange(delete) => Done::ResponseDeleteRange(self.delete_range(delete)),
-            Op::RequestTxn(txn) => Done::ResponseTxn(self.txn(txn)),
+            Op::RequestRange(range) => OpResponse::ResponseRange(self.range(range)),
+            Op::RequestPut(put) => OpResponse::ResponsePut(self.put(put)),
+            Op::RequestDeleteRange(delete) => {
+                OpResponse::ResponseDeleteRange(self.delete_range(delete))
+            }
+            Op::RequestTxn(txn) => OpResponse::ResponseTxn(self.txn(txn)),
         });
-        let responses = responses.map(|done| ResponseOp { response: Some(done) }).collect();
+        let responses = responses.map(|response| ResponseOp { response: Some(response) }).collect();
         TxnResponse { header: Some(ResponseHeader::default()), succeeded, responses }
     }
 }

@@ -34,14 +34,17 @@ use crate::node::Node;
 use crate::trace::{MILLISECOND, Moment};
 use crate::transactions::server::{ColdCacheView, WakeFlag};
 
-/// Fewer than there are tenants, so that a batch sometimes waits for its permit.
+/// The limit on a store's concurrent writes. It is below the number of tenants, so that a batch sometimes waits for
+/// its permit.
 const WRITES_MAX: usize = 2;
 /// At one in this many of a leader's steps, its task hangs while the leadership moves away and back.
 const HANG_ONE_IN: u64 = 120;
 
+/// The channel that returns the result of a forwarded request.
 pub(super) type Reply = oneshot::Sender<Result<Response>>;
 type CheckResult = std::result::Result<(), InvariantViolation>;
 
+/// A request on its way to the tenant's leader.
 pub(crate) struct ForwardedRequest {
     pub(super) tenant: TenantId,
     pub(super) request: Request,
@@ -49,16 +52,23 @@ pub(crate) struct ForwardedRequest {
     pub(super) reply: Reply,
 }
 
+/// An action that a task requests, and that the world carries out after the poll.
 pub(super) enum Effect {
+    /// Starts a task on this store.
     Spawn(BoxFuture<'static, ()>),
-    Sleep(Moment, oneshot::Sender<()>),
+    /// Drops `timer` after `duration`, which wakes the sleeping task.
+    Sleep { duration: Moment, timer: oneshot::Sender<()> },
+    /// Sends a request to the tenant's leader.
     Forward(Box<ForwardedRequest>),
-    /// To the store with this number.
-    Respond(usize, Reply, Box<Result<Response>>),
-    Hang(TenantId, Moment),
+    /// Sends the result of a forwarded request back to the store with index `to`.
+    Respond { to: usize, reply: Reply, result: Box<Result<Response>> },
+    /// Moves the tenant's leadership away and back while a task hangs for `duration`.
+    Hang { tenant: TenantId, duration: Moment },
+    /// Adds a line to the trace.
     Trace(String),
 }
 
+/// The etcd server of one store, with its own tasks and those of its clients.
 pub(crate) struct Server {
     pub(super) service: Arc<Service>,
     pub(super) disk_space: Arc<DiskSpace>,
@@ -69,19 +79,22 @@ pub(crate) struct Server {
     pub(super) observed_writes: u64,
 }
 
+/// The parts of a [`Server`] that its tasks share.
 pub(super) struct Service {
     pub(super) etcd: Arc<Etcd>,
     pub(super) watches: Arc<Watches>,
     pub(super) host: Arc<SimHost>,
 }
 
-/// All three parts of a [`Host`].
+/// The simulated replicas, cluster and runtime of a [`Host`].
 pub(super) struct SimHost {
     replicas: Arc<EtcdReplicas>,
     records: Vec<Arc<Tenant>>,
     clock: Arc<dyn Clock>,
     rng: Mutex<Rng>,
+    /// The effects that the world has yet to carry out.
     effects: Mutex<Vec<Effect>>,
+    /// Set if a task has been woken since the last poll began.
     woken: Arc<WakeFlag>,
     is_fault_phase: AtomicBool,
     /// Whether the next task that gets a leader's view hangs with it.
@@ -90,7 +103,7 @@ pub(super) struct SimHost {
 }
 
 impl Server {
-    /// For a store that has just started.
+    /// Creates the server for a store that has just started.
     pub(super) fn new(
         node: &Node,
         config: Config,
@@ -98,19 +111,15 @@ impl Server {
         rng: Rng,
         settings: &Settings,
     ) -> Server {
-        let store = node.store.as_ref().expect("it has started").handle().clone();
+        let store = node.store.as_ref().expect("the store has started").handle().clone();
         let permits = Permits::new(WRITES_MAX, 1 << 20);
-        // In other runs a full disk only refuses requests, and the replicas do not know of it.
+        // Without `full_disks`, a full disk only makes this server refuse requests. The replicas do not know of it.
         let disk_space =
             if settings.full_disks { store.disk_space().clone() } else { DiskSpace::new(node.id) };
-        let prints_trace = settings.prints_trace;
-        let link = Arc::new(SimHost {
-            replicas: EtcdReplicas::new(ReplicatedStorage::new(
-                node.id,
-                store,
-                permits,
-                disk_space.clone(),
-            )),
+        let storage = ReplicatedStorage::new(node.id, store, permits, disk_space.clone());
+
+        let sim_host = Arc::new(SimHost {
+            replicas: EtcdReplicas::new(storage),
             records,
             clock: node.clock.clone(),
             rng: Mutex::new(rng),
@@ -118,22 +127,23 @@ impl Server {
             woken: Arc::new(WakeFlag(true.into())),
             is_fault_phase: false.into(),
             hangs_on_next_view: false.into(),
-            prints_trace,
+            prints_trace: settings.prints_trace,
         });
         let host = Arc::new(Host {
             store_id: node.id,
             config,
-            replicas: link.clone(),
-            cluster: link.clone(),
-            runtime: link.clone(),
+            replicas: sim_host.clone(),
+            cluster: sim_host.clone(),
+            runtime: sim_host.clone(),
             acknowledged: Default::default(),
         });
         let service = Arc::new(Service {
             etcd: Etcd::new(host.clone()),
             watches: Watches::new(host),
-            host: link,
+            host: sim_host,
         });
         service.host.replicas.set_observer(Arc::<Service>::downgrade(&service));
+
         Server {
             service,
             disk_space,
@@ -152,24 +162,26 @@ impl Server {
         self.service.host.woken.0.load(Relaxed) || !self.service.host.effects.lock().is_empty()
     }
 
-    /// Polls the tasks that were woken.
-    pub(super) fn poll(&mut self, is_dangerous: bool) -> (Vec<Effect>, CheckResult) {
-        let link = &self.service.host;
-        link.is_fault_phase.store(is_dangerous, Relaxed);
-        link.woken.0.store(false, Relaxed);
-        let waker = Waker::from(link.woken.clone());
-        let mut verdict = Ok(());
-        while let Poll::Ready(Some(ended)) =
+    /// Polls the tasks that were woken. Returns their effects, and the first violation that a task ended with.
+    pub(super) fn poll(&mut self, is_fault_phase: bool) -> (Vec<Effect>, CheckResult) {
+        let host = &self.service.host;
+        host.is_fault_phase.store(is_fault_phase, Relaxed);
+        host.woken.0.store(false, Relaxed);
+
+        let waker = Waker::from(host.woken.clone());
+        let mut check_result = Ok(());
+        while let Poll::Ready(Some(task_result)) =
             self.tasks.poll_next_unpin(&mut Context::from_waker(&waker))
         {
-            verdict = verdict.and(ended);
+            check_result = check_result.and(task_result);
         }
-        (std::mem::take(&mut link.effects.lock()), verdict)
+        (std::mem::take(&mut host.effects.lock()), check_result)
     }
 }
 
 impl Drop for Server {
-    /// A task that was not yet started holds the link that holds it, and would keep the store's disk in use.
+    /// Breaks a reference cycle: the host holds the tasks that have not started yet, and they hold the host. The
+    /// cycle would keep the store's disk in use.
     fn drop(&mut self) {
         self.service.host.effects.lock().clear();
     }
@@ -198,19 +210,20 @@ impl SimHost {
         self.effects.lock().push(effect);
     }
 
-    pub(super) fn sleep_for(&self, span: Moment) -> BoxFuture<'static, ()> {
+    pub(super) fn sleep_for(&self, duration: Moment) -> BoxFuture<'static, ()> {
         let (sender, receiver) = oneshot::channel();
-        self.push(Effect::Sleep(span, sender));
+        self.push(Effect::Sleep { duration, timer: sender });
         receiver.map(drop).boxed()
     }
 
+    /// Suspends the calling task while the world moves the tenant's leadership away and back.
     async fn hang(&self, tenant: TenantId) {
-        let span = 50 * MILLISECOND + self.random() % (400 * MILLISECOND);
-        self.push(Effect::Hang(tenant, span));
-        self.sleep_for(span).await;
+        let duration = 50 * MILLISECOND + self.random() % (400 * MILLISECOND);
+        self.push(Effect::Hang { tenant, duration });
+        self.sleep_for(duration).await;
     }
 
-    /// Sometimes holds a task up, as a busy thread would.
+    /// Sometimes delays the calling task, as a busy thread would.
     async fn maybe_delay(&self, tenant: TenantId, may_hang: bool) {
         if may_hang
             && self.is_fault_phase.load(Relaxed)
@@ -234,12 +247,17 @@ impl Replicas for SimHost {
         consistency: Consistency,
     ) -> BoxFuture<'_, Result<RegionView>> {
         Box::pin(async move {
-            self.maybe_delay(tenant, consistency == Consistency::Leader).await;
+            let is_leader_view = consistency == Consistency::Leader;
+            self.maybe_delay(tenant, is_leader_view).await;
             let mut view = self.replicas.view(tenant, consistency).await?;
-            if consistency == Consistency::Leader && self.hangs_on_next_view.swap(false, Relaxed) {
+
+            // A delay at this point lets the view go stale before it is used.
+            if is_leader_view && self.hangs_on_next_view.swap(false, Relaxed) {
                 self.hang(tenant).await;
             }
-            self.maybe_delay(tenant, consistency == Consistency::Leader).await;
+            self.maybe_delay(tenant, is_leader_view).await;
+
+            // Some views miss the cache after a few reads.
             if self.random().is_multiple_of(5) {
                 view.view = Arc::new(ColdCacheView {
                     view: view.view,
@@ -310,6 +328,7 @@ impl HostRuntime for SimHost {
     }
 
     fn spawn_blocking(&self, _: TenantId, _: Lane, work: Box<dyn FnOnce() + Send>) {
-        self.spawn(self.sleep_for(self.random() % (5 * MILLISECOND)).map(|()| work()).boxed());
+        let delay = self.random() % (5 * MILLISECOND);
+        self.spawn(self.sleep_for(delay).map(|()| work()).boxed());
     }
 }
