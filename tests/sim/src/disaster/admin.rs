@@ -1,4 +1,5 @@
-//! A [site](super::site) as `skerry-backup` needs it. The counterpart of `kv/admin/src/cluster.rs`.
+//! Implements the cluster interfaces of `skerry-backup` for a [site](super::site). The production counterpart is
+//! `kv/admin/src/cluster.rs`.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -38,23 +39,28 @@ use super::site::Site;
 use super::store::store_stats;
 use crate::trace::{Moment, SECOND};
 
-/// The longest time for which an admin call is on its way.
+/// The longest time that an admin call takes to reach its site.
 pub(super) const DELAY_MAX: Moment = 2 * SECOND;
 
+/// The server side of an admin call. It runs again if the call is retried.
 type Handler<T> = Rc<dyn Fn(&Site) -> Result<T>>;
 
+/// A connection to one site, whose calls may be delayed, be repeated, or lose their responses.
 pub(super) struct AdminConnection {
     site: Arc<Site>,
     client: Client,
+    /// The id under which this connection writes to a standby, or 0 for an ordinary connection.
     standby_writer: u64,
 }
 
 impl AdminConnection {
     pub(super) fn new(site: &Arc<Site>) -> AdminConnection {
-        let client = Client::new(Arc::new(SiteTransport(site.clone())), site.default_keyspace());
+        let transport = Arc::new(SiteTransport { site: site.clone() });
+        let client = Client::new(transport, site.default_keyspace());
         AdminConnection { site: site.clone(), client, standby_writer: 0 }
     }
 
+    /// Makes a call that may be retried if its response is lost.
     fn call<T: 'static>(
         &self,
         handler: impl Fn(&Site) -> Result<T> + 'static,
@@ -62,35 +68,37 @@ impl AdminConnection {
         Box::pin(self.exchange(Rc::new(handler), true))
     }
 
-    /// A change of tenants or keyspaces. A standby takes it only from its writer, and it is not repeated.
+    /// Makes a call that changes tenants or keyspaces. A standby accepts it only from its current writer, and it is
+    /// never retried.
     fn call_as_writer<T: 'static>(
         &self,
         handler: impl Fn(&Site) -> Result<T> + 'static,
     ) -> CallFuture<'_, T> {
         let writer = self.standby_writer;
-        let guarded = move |site: &Site| {
+        let checked_handler = move |site: &Site| {
             lock(&site.scheduler).cluster.check_standby_writer(writer).map_err(refused)?;
             handler(site)
         };
-        Box::pin(self.exchange(Rc::new(guarded), false))
+        Box::pin(self.exchange(Rc::new(checked_handler), false))
     }
 
-    async fn exchange<T: 'static>(&self, handler: Handler<T>, may_repeat: bool) -> Result<T> {
-        let has_fault = || !self.site.is_reliable && should_inject_fault(10);
+    /// Runs `handler` on the site after a network delay, even if the caller has crashed by then.
+    async fn exchange<T: 'static>(&self, handler: Handler<T>, may_retry: bool) -> Result<T> {
+        let draw_fault = || !self.site.is_reliable && should_inject_fault(10);
         loop {
             let site = self.site.clone();
             let handler = handler.clone();
             let serve = move || {
                 if site.is_running() { handler(&site) } else { Err(cluster_down_error().into()) }
             };
-            let delay = if has_fault() { between(1, DELAY_MAX) } else { latency() };
+            let delay = if draw_fault() { between(1, DELAY_MAX) } else { latency() };
             let response = deliver(delay, Box::new(serve)).await;
-            if !has_fault() {
+            if !draw_fault() {
                 return response;
             }
 
             count_event(&self.site.name, "fault: response to an admin call lost");
-            if !may_repeat || percent(30) {
+            if !may_retry || percent(30) {
                 return Err(skerry_client::Error::Unknown("the response was lost".into()).into());
             }
         }
@@ -122,13 +130,13 @@ impl Cluster for AdminConnection {
         })
     }
 
-    fn set_barrier(&self, name: String, ts: u64, time: Duration) -> CallFuture<'_, bool> {
-        let seconds = time.as_secs() as i64;
+    fn set_barrier(&self, name: String, ts: u64, ttl: Duration) -> CallFuture<'_, bool> {
+        let ttl_seconds = ttl.as_secs() as i64;
         self.call(move |site| {
-            let lowest = lock(&site.scheduler).decide(|cluster| {
-                cluster.update_service_safe_point(None, &name, seconds, ts, current_moment())
+            let min_safe_point = lock(&site.scheduler).decide(|cluster| {
+                cluster.update_service_safe_point(None, &name, ttl_seconds, ts, current_moment())
             });
-            Ok(lowest.map_err(refused)?.ts <= ts)
+            Ok(min_safe_point.map_err(refused)?.ts <= ts)
         })
     }
 
@@ -137,8 +145,9 @@ impl Cluster for AdminConnection {
         range: KeyBounds<'a>,
         ts: u64,
     ) -> CallFuture<'a, Vec<RangeDeletion>> {
-        let after = RangeDeletion::new(range, ts);
-        self.call(move |site| Ok(site.range_deletions(after.bounds(), ts)))
+        // The handler may outlive `range`, so it needs its own copy of the bounds.
+        let query = RangeDeletion::new(range, ts);
+        self.call(move |site| Ok(site.range_deletions(query.bounds(), ts)))
     }
 
     fn metadata(&self) -> CallFuture<'_, ClusterMetadata> {
@@ -155,10 +164,8 @@ impl Cluster for AdminConnection {
 
     fn export_etcd(&self, request: ExportRequest) -> LocalBoxStream<'_, Result<ExportResponse>> {
         let export = self.call(move |site| {
-            Ok(lock(&site.tenants)
-                .by_id(request.tenant_id)
-                .map(|tenant| tenant.export())
-                .unwrap_or_default())
+            let mut tenants = lock(&site.tenants);
+            Ok(tenants.by_id(request.tenant_id).map(|tenant| tenant.export()).unwrap_or_default())
         });
         Box::pin(
             stream::once(export).map_ok(|responses| stream::iter(responses).map(Ok)).try_flatten(),
@@ -205,7 +212,7 @@ impl Admin for AdminConnection {
         Box::pin(async { Ok(StoreWorkers::default()) })
     }
 
-    /// The regions of a site never change.
+    /// Does nothing, because the regions of a site never change.
     fn split_and_scatter(&self, _: Vec<Bytes>) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {})
     }
@@ -231,7 +238,7 @@ impl Admin for AdminConnection {
     fn change_keyspace<'a>(&'a self, name: &'a str, change: KeyspaceChange) -> CallFuture<'a, ()> {
         let name = name.to_string();
         self.call_as_writer(move |site| {
-            let changed = lock(&site.scheduler).decide(|cluster| match change.clone() {
+            let result = lock(&site.scheduler).decide(|cluster| match change.clone() {
                 KeyspaceChange::Create(config) => {
                     cluster.create_keyspace(&name, config, KeyspaceSource::Backup, current_moment())
                 }
@@ -241,25 +248,27 @@ impl Admin for AdminConnection {
                 KeyspaceChange::Rename(new_name) => cluster.rename_keyspace(&name, &new_name),
                 KeyspaceChange::SetState(state) => {
                     let state =
-                        KeyspaceState::from_str_name(state).expect("backups know the states");
+                        KeyspaceState::from_str_name(state).expect("backups use only valid states");
                     cluster.set_keyspace_state(&name, state, current_moment())
                 }
             });
-            changed.map(drop).map_err(refused)
+            result.map_err(refused)?;
+            Ok(())
         })
     }
 
-    fn create_tenant(&self, new: NewEtcdTenant) -> CallFuture<'_, EtcdTenantInfo> {
-        self.call_as_writer(move |site| Ok(lock(&site.tenants).create(&new).info(&new.name)))
+    fn create_tenant(&self, request: NewEtcdTenant) -> CallFuture<'_, EtcdTenantInfo> {
+        self.call_as_writer(move |site| {
+            Ok(lock(&site.tenants).create(&request).info(&request.name))
+        })
     }
 
     fn configure_tenant<'a>(&'a self, name: &'a str, settings: EtcdSettings) -> CallFuture<'a, ()> {
         let name = name.to_string();
         self.call_as_writer(move |site| {
-            lock(&site.tenants)
-                .by_name
-                .entry(name.clone())
-                .and_modify(|tenant| tenant.settings = settings);
+            if let Some(tenant) = lock(&site.tenants).by_name.get_mut(&name) {
+                tenant.settings = settings;
+            }
             Ok(())
         })
     }
@@ -285,26 +294,27 @@ impl Admin for AdminConnection {
     }
 }
 
+/// Returns the metadata that a backup records about a site: its clock lead, online settings and keyspaces.
 pub(super) fn cluster_info(site: &Site) -> ClusterMetadata {
     let clock_lead_ms = site.timestamp().physical_ms().saturating_sub(current_moment().wall_ms);
     let cluster = &lock(&site.scheduler).cluster;
-    let mut about = ClusterMetadata {
+    let mut metadata = ClusterMetadata {
         clock_lead_ms,
         online_settings: cluster.online_settings(),
         ..ClusterMetadata::default()
     };
     if site.default_keyspace().is_none() {
-        return about;
+        return metadata;
     }
 
     for keyspace in cluster.keyspaces(0, 100).expect("the cluster is bootstrapped") {
         let state = keyspace.state().as_str_name().to_string();
-        about.keyspaces.insert(keyspace.name.clone(), keyspace.id.unwrap_or_default());
-        about
+        metadata.keyspaces.insert(keyspace.name.clone(), keyspace.id.unwrap_or_default());
+        metadata
             .keyspace_settings
             .insert(keyspace.name, KeyspaceSettings { state, config: keyspace.config });
     }
-    about
+    metadata
 }
 
 fn refused(error: skerry_scheduler::Error) -> Error {

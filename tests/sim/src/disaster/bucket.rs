@@ -1,4 +1,4 @@
-//! A simulated object store. It knows the cluster that has written each object, and checks that none extends the
+//! A simulated object store. It records which cluster wrote each object, and checks that no cluster extends the
 //! history of another.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,13 +28,20 @@ use crate::clocks::true_ms;
 use crate::invariants::LOCATION_HAS_ONE_HISTORY;
 use crate::trace::{MILLISECOND, Moment, SECOND};
 
+/// The longest outage of a location during the fault phase.
 pub(super) const OUTAGE_MAX: Moment = 25 * SECOND;
-/// One copy of a cluster may add a manifest while another adds a segment. Outages prolong that race.
+/// One copy of a cluster may add a manifest while another adds a segment. This is how long that race is tolerated,
+/// given that outages prolong it.
 const RACE_MAX: Moment = 2 * OUTAGE_MAX;
+/// Damage hits one of this many objects at the end of a directory.
+const DAMAGE_CANDIDATES: usize = 4;
 
+/// The ways in which a location can be unavailable.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Outage {
+    /// Every request fails with a server error.
     Fails,
+    /// Every request waits until the outage ends.
     Hangs,
     /// Like a gateway without its backend: reads find nothing, and writes fail.
     NotFound,
@@ -44,16 +51,19 @@ pub(super) enum Outage {
 struct Object {
     content: Bytes,
     written_at: Moment,
+    /// A unique number, which serves as the ETag.
     version: u64,
-    /// `None` if a fault or a command has written it.
+    /// The branch of the cluster that wrote the object, or `None` if a fault or an operator's command did.
     writer: Option<u64>,
 }
 
+/// The objects and the faults of a location, shared by all connections to it.
 #[derive(Default)]
 pub(super) struct BucketState {
     objects: BTreeMap<Path, Object>,
-    /// With its end.
+    /// The most recent outage, and the time at which it ends.
     pub(super) outage: Option<(Outage, Moment)>,
+    /// Whether a create-only put overwrites an existing object instead of failing.
     pub(super) ignores_conditions: bool,
     /// When an object was last lost or overwritten.
     pub(super) damaged_at: Option<Moment>,
@@ -66,7 +76,7 @@ pub(super) struct Bucket {
     pub(super) state: Arc<Mutex<BucketState>>,
     /// The cluster whose schedule uses this connection.
     writer: Option<Lineage>,
-    /// Whether it responds at once, and without faults.
+    /// Whether this connection has no request latency and no outages.
     is_reliable: bool,
 }
 
@@ -75,43 +85,47 @@ impl Bucket {
         Bucket { url, ..Bucket::default() }
     }
 
+    /// Opens the location as a repository. With a `writer`, each write is checked against that cluster's lineage.
     pub(super) fn open(&self, writer: Option<Lineage>) -> Repository {
         Repository::with_store(Arc::new(Bucket { writer, ..self.clone() }), &self.url)
     }
 
-    /// Returns a copy of the present objects that has no faults.
+    /// Returns a snapshot of the current objects, which can be read without delays or faults.
     pub(super) fn reliable_copy(&self) -> Repository {
         let state =
             BucketState { objects: lock(&self.state).objects.clone(), ..BucketState::default() };
         Bucket { state: Arc::new(Mutex::new(state)), is_reliable: true, ..self.clone() }.open(None)
     }
 
-    /// Loses or overwrites one of the newest objects of some kind.
+    /// Picks a random kind of object, and deletes one of the newest or overwrites it with zeros.
     pub(super) fn damage(&self) {
         let prefix = pick(&["log", "log", "log", "data", "data", "backups", "owner"]);
         let mut state = lock(&self.state);
         let paths = state.objects.keys().filter(|path| path.as_ref().starts_with(prefix));
-        let newest: Vec<Path> = paths.rev().take(4).cloned().collect();
-        // A log without any segment counts as unmounted, and waits for an operator.
-        if newest.len() <= usize::from(prefix == "log") {
+        let newest: Vec<Path> = paths.rev().take(DAMAGE_CANDIDATES).cloned().collect();
+        // Never damage the only segment: an empty log counts as unmounted, and waits for an operator.
+        let spared_count = if prefix == "log" { 1 } else { 0 };
+        if newest.len() <= spared_count {
             return;
         }
 
         let path = pick(&newest);
-        let old = state.objects.remove(&path).expect("it was listed");
+        let original = state.objects.remove(&path).expect("the object was just listed");
         state.damaged_at = Some(now());
         if percent(50) {
-            return count_event(path.as_ref(), "fault: object lost");
+            count_event(path.as_ref(), "fault: object lost");
+        } else {
+            count_event(path.as_ref(), "fault: object overwritten");
+            state.objects.insert(path, Object::new(vec![0; original.content.len()].into(), None));
         }
-        count_event(path.as_ref(), "fault: object overwritten");
-        state.objects.insert(path, Object::new(vec![0; old.content.len()].into(), None));
     }
 
-    /// Waits for a request to arrive. Returns whether it can see the objects.
+    /// Applies the latency and the faults of one request. Returns false if the request must find no objects.
     async fn simulate_request(&self) -> Result<bool> {
         if self.is_reliable {
             return Ok(true);
         }
+
         sleep(latency()).await;
         let outage = lock(&self.state).outage.filter(|(_, end)| now() < *end);
         match outage {
@@ -130,6 +144,7 @@ impl Bucket {
         Ok(true)
     }
 
+    /// Executes a put that has reached the object store.
     fn write(&self, path: Path, content: Bytes, mode: &PutMode) -> Result<()> {
         let is_refused = {
             let state = lock(&self.state);
@@ -150,7 +165,9 @@ impl Bucket {
         Ok(())
     }
 
-    /// Compares timestamps with the true lineage, and so does not rely on the stamps that it tests.
+    /// Checks that a cluster only adds a segment or a manifest if the newest existing ones are part of its own
+    /// history. It compares their timestamps with the true lineage, and so does not rely on the ownership stamps
+    /// under test.
     fn check_extends_own_history(&self, path: &Path, lineage: &Lineage) {
         const SERIES: [&str; 2] = ["log", "backups"];
         if !SERIES.iter().any(|series| path.as_ref().starts_with(series)) {
@@ -166,10 +183,12 @@ impl Bucket {
             let Some(writer) = object.writer.filter(|writer| *writer != lineage.branch) else {
                 continue;
             };
-            if !path.as_ref().starts_with(series) && now() < object.written_at + RACE_MAX {
+            let is_other_series = !path.as_ref().starts_with(series);
+            if is_other_series && now() < object.written_at + RACE_MAX {
                 continue;
             }
 
+            // Another branch wrote the newest object. It must have done so before this cluster forked from it.
             let copy = self.reliable_copy();
             let read_ts = async {
                 if series == "log" {
@@ -177,8 +196,10 @@ impl Bucket {
                 }
                 copy.require_manifest(None).await.map(|manifest| manifest.ts)
             };
-            let ts =
-                read_ts.now_or_never().expect("the copy never waits").expect("the object is whole");
+            let ts = read_ts
+                .now_or_never()
+                .expect("the copy never waits")
+                .expect("the object is intact");
             check(lineage.contains(writer, ts), LOCATION_HAS_ONE_HISTORY, || {
                 format!("{lineage:?} adds {path} to {} of branch {writer} at {ts}", newest.location)
             });
@@ -186,24 +207,25 @@ impl Bucket {
         }
     }
 
-    fn list_objects(&self, folder: &Path) -> Vec<ObjectMeta> {
+    fn list_objects(&self, directory: &Path) -> Vec<ObjectMeta> {
         let state = lock(&self.state);
-        let inside = state
+        let objects = state
             .objects
-            .range(folder..)
-            .take_while(|(path, _)| path.as_ref().starts_with(folder.as_ref()));
-        inside.map(|(path, object)| object.meta(path)).collect()
+            .range(directory..)
+            .take_while(|(path, _)| path.as_ref().starts_with(directory.as_ref()));
+        objects.map(|(path, object)| object.meta(path)).collect()
     }
 
-    async fn request_listing(self, folder: Option<Path>) -> Result<Vec<ObjectMeta>> {
+    async fn request_listing(self, directory: Option<Path>) -> Result<Vec<ObjectMeta>> {
         let is_visible = self.simulate_request().await?;
-        Ok(if is_visible { self.list_objects(&folder.unwrap_or_default()) } else { Vec::new() })
+        Ok(if is_visible { self.list_objects(&directory.unwrap_or_default()) } else { Vec::new() })
     }
 
     async fn request_deletion(self, path: Path) -> Result<Path> {
         if !self.simulate_request().await? {
             return Err(not_found(&path));
         }
+
         if lock(&self.state).objects.remove(&path).is_some() {
             trace_event(&self.url, format_args!("{path} is deleted"));
             if path.as_ref().starts_with("backups") {
@@ -243,11 +265,12 @@ impl ObjectStore for Bucket {
         if !self.simulate_request().await? {
             return Err(not_found(path));
         }
+
         let bucket = self.clone();
         let path = path.clone();
-        let written =
+        let delivery =
             deliver(latency(), Box::new(move || bucket.write(path, payload.into(), &options.mode)));
-        written.await?;
+        delivery.await?;
 
         if should_inject_fault(10) {
             count_event(&self.url, "fault: response to a put lost");
@@ -277,14 +300,14 @@ impl ObjectStore for Bucket {
         paths.and_then(move |path| bucket.clone().request_deletion(path)).boxed()
     }
 
-    fn list(&self, folder: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let listing = stream::once(self.clone().request_listing(folder.cloned()));
+    fn list(&self, directory: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        let listing = stream::once(self.clone().request_listing(directory.cloned()));
         listing.map_ok(|objects| stream::iter(objects).map(Ok)).try_flatten().boxed()
     }
 
-    async fn list_with_delimiter(&self, folder: Option<&Path>) -> Result<ListResult> {
-        // Only the log is listed in this way, and all its objects are one folder down.
-        let objects = self.clone().request_listing(folder.cloned()).await?;
+    async fn list_with_delimiter(&self, directory: Option<&Path>) -> Result<ListResult> {
+        // Only the log is listed in this way, and all its objects are exactly one directory deeper.
+        let objects = self.clone().request_listing(directory.cloned()).await?;
         let parents = objects.iter().filter_map(|object| object.location.as_ref().rsplit_once('/'));
         let parents: BTreeSet<&str> = parents.map(|(parent, _)| parent).collect();
         let common_prefixes = parents.into_iter().map(Path::from).collect();
@@ -316,8 +339,10 @@ impl fmt::Debug for Bucket {
     }
 }
 
+/// Returns the random latency of a request. A few requests are very slow.
 fn latency() -> Moment {
-    between(MILLISECOND, if should_inject_fault(5) { 2 * SECOND } else { 30 * MILLISECOND })
+    let latency_max = if should_inject_fault(5) { 2 * SECOND } else { 30 * MILLISECOND };
+    between(MILLISECOND, latency_max)
 }
 
 fn unavailable_error() -> Error {

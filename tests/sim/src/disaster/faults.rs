@@ -1,5 +1,5 @@
-//! The faults of whole clusters and locations. Each seed has only some kinds, so that damage and forks do not excuse
-//! every failure.
+//! Faults that affect whole clusters and backup locations. Damage and forks make some failures legitimate, so each
+//! seed enables only some kinds of fault.
 
 use std::sync::Arc;
 
@@ -11,26 +11,37 @@ use crate::trace::{MILLISECOND, SECOND};
 
 #[derive(Clone, Copy)]
 enum Fault {
+    /// The primary stops and starts again.
     Restart,
+    /// The primary's scheduler gets a new leader, while the old leader's backup service keeps running for a while.
     Failover,
+    /// The standby stops and starts again.
     StandbyRestart,
+    /// The backup location is unavailable for a while.
     Outage,
+    /// An object in the backup location is lost or overwritten.
     Damage,
+    /// The primary is replaced by an earlier snapshot of its disks.
     Rollback,
+    /// A copy of the primary's disks runs beside the primary.
     Clone,
+    /// A new cluster is configured to back up to the primary's location.
     UnrelatedCluster,
 }
 
+/// Injects one fault after another until the fault phase is over, and then ends all outages.
 pub(super) async fn inject(world: &World, standby: &Arc<Site>) {
+    // A fault that is listed twice is picked twice as often.
     let mut faults =
         vec![Fault::Restart, Fault::Failover, Fault::StandbyRestart, Fault::Outage, Fault::Outage];
-    for (fault, chance) in [
+    let optional_faults = [
         (Fault::Damage, 35),
         (Fault::Damage, 35),
         (Fault::Rollback, 30),
         (Fault::Clone, 40),
         (Fault::UnrelatedCluster, 25),
-    ] {
+    ];
+    for (fault, chance) in optional_faults {
         if percent(chance) {
             faults.push(fault);
         }
@@ -49,7 +60,7 @@ pub(super) async fn inject(world: &World, standby: &Arc<Site>) {
             Fault::Failover => {
                 count_event(&primary.name, "fault: two scheduler leaders overlap");
                 primary.reload_scheduler();
-                let _deposed = world.start_service(&primary);
+                let _old_service = world.start_service(&primary);
                 random_delay().await;
             }
             Fault::StandbyRestart => {
@@ -76,7 +87,7 @@ pub(super) async fn inject(world: &World, standby: &Arc<Site>) {
     }
 }
 
-/// Often shorter than the time between two segments.
+/// Sleeps for a random time, which is often shorter than the interval between two log segments.
 async fn random_delay() {
     sleep(between(MILLISECOND, pick(&[SECOND, 10 * SECOND]))).await;
 }
@@ -89,10 +100,12 @@ fn begin_outage(world: &World) {
     ]);
     let bucket = world.location();
     count_event(&bucket.url, event);
-    lock(&bucket.state).outage =
-        Some((outage, now() + between(MILLISECOND, pick(&[SECOND, OUTAGE_MAX]))));
+
+    let duration = between(MILLISECOND, pick(&[SECOND, OUTAGE_MAX]));
+    lock(&bucket.state).outage = Some((outage, now() + duration));
 }
 
+/// Takes a snapshot of the primary, lets the primary run on, and then replaces it with the snapshot.
 async fn roll_back(world: &World) {
     let primary = world.primary();
     let snapshot = Arc::new(primary.copy("rollback"));
@@ -105,6 +118,7 @@ async fn roll_back(world: &World) {
     world.primary.replace(snapshot);
 }
 
+/// Starts a copy of the primary. Only a copy at the same deploy path may legitimately take over the location.
 async fn start_clone(world: &World) {
     let primary = world.primary();
     let mut clone = primary.copy("clone");
@@ -129,7 +143,7 @@ async fn start_clone(world: &World) {
     }
 }
 
-/// Only one runs at a time, to save CPU time.
+/// Starts a cluster that competes with the primary for its location. To save CPU time, the previous rival is stopped.
 fn start_rival(world: &World, rival: &Arc<Site>) {
     world.stop_rivals();
     world.start_source(rival);

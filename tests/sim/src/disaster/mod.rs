@@ -1,4 +1,4 @@
-//! Runs of several clusters around their backup locations: `make sim KIND=disaster SEED=7`.
+//! Simulates disaster recovery with several clusters and their backup locations: `make sim KIND=disaster SEED=7`.
 //!
 //! The schedule, the restore, the standby and its promotion are the shipped code, and so are each cluster's scheduler
 //! state, store and client.
@@ -53,29 +53,37 @@ mod store;
 mod tenants;
 mod workload;
 
+/// How long a cluster may take to detect damage in its backup location.
 const DETECTED_WITHIN: Moment = DETECTION_TIME.as_secs() * SECOND;
-/// Outlasts the pause after a failed backup, and two inspections.
+/// How long backups may take to become healthy. It covers the pause after a failed backup, and two inspections.
 const HEALED_WITHIN: Moment = 150 * SECOND;
+/// How long a check waits for the locks of open transactions to be resolved.
 const LOCKS_END_WITHIN: Moment = 30 * SECOND;
 
+/// The source clusters and the backup locations of a run. A *source* is a cluster that serves the workload, and a
+/// *rival* is any source other than the primary.
 struct World {
     api_version: ApiVersion,
+    /// When the fault phase ends.
     faults_end: Moment,
-    /// The cluster that the operator takes for the original.
+    /// The cluster that the operator regards as the original.
     primary: RefCell<Arc<Site>>,
     /// All clusters that have served the workload, by name.
     sources: RefCell<BTreeMap<String, Arc<Site>>>,
-    /// The backup service of each source that runs.
+    /// The backup service of each running source, by the name of the source.
     services: RefCell<BTreeMap<String, Process>>,
+    /// All backup locations, by URL.
     buckets: Rc<RefCell<BTreeMap<String, Bucket>>>,
-    /// Whether a copy of the primary may rightly have taken its location.
+    /// Whether a copy of the primary may legitimately have taken over its location.
     has_forked: Cell<bool>,
 }
 
+/// Runs one disaster seed.
 pub(super) fn run(settings: &Settings) -> Result<Summary, Failure> {
     runtime::run(settings, Box::pin(scenario(settings.fault_duration)))
 }
 
+/// The main task of a run: setup, faults, healing and promotion.
 async fn scenario(faults_end: Moment) {
     let api_version = pick(&[ApiVersion::V1, ApiVersion::V2]);
     let world = Rc::new(World {
@@ -90,6 +98,7 @@ async fn scenario(faults_end: Moment) {
     world.start_source(&world.primary());
     sleep(5 * SECOND).await;
 
+    // Sometimes try an unsafe location first. The bucket checks that no backup is written to it.
     if percent(15) {
         let bucket = world.new_bucket();
         lock(&bucket.state).ignores_conditions = true;
@@ -110,6 +119,7 @@ async fn scenario(faults_end: Moment) {
     set_faults_enabled(false);
 
     Box::pin(world.heal()).await;
+    // The follower keeps running during the promotion.
     let _follower = Box::pin(standby.catch_up()).await;
     Box::pin(promotion::promote_and_check(&world, &standby.site)).await;
 }
@@ -135,20 +145,21 @@ impl World {
 
     /// Returns the location of the primary's schedule.
     fn location(&self) -> Bucket {
-        self.bucket(
-            &self.primary().backup_state().schedule.expect("it is set before the faults").url,
-        )
+        let schedule = self.primary().backup_state().schedule;
+        self.bucket(&schedule.expect("the schedule is set before the fault phase").url)
     }
 
+    /// Starts a site together with its workload and its backup service.
     fn start_source(&self, site: &Arc<Site>) {
         site.start();
         let workload = Box::pin(workload::run(site.clone(), self.faults_end));
-        lock(&site.running).as_ref().expect("it has started").process.spawn(workload);
+        lock(&site.running).as_ref().expect("the site has started").process.spawn(workload);
         self.sources.borrow_mut().insert(site.name.clone(), site.clone());
         self.start_service(site);
     }
 
-    /// Returns the service of the previous leader.
+    /// Starts a site's backup service, as a new scheduler leader does. Returns the service of the previous leader,
+    /// which runs until it is dropped.
     fn start_service(&self, site: &Arc<Site>) -> Option<Process> {
         let connection = AdminConnection::new(site);
         let lineage = lock(&site.history).lineage.clone();
@@ -172,43 +183,48 @@ impl World {
         }
     }
 
-    /// Step 3 for the primary. The operator stops its rivals, and gives it a new location if it has lost its own.
+    /// Checks that the primary's backups become healthy after the faults. Like an operator, it stops the rivals, and
+    /// gives the primary a new location if a fork has taken over the old one.
     async fn heal(&self) {
         let primary = self.primary();
         self.stop_rivals();
 
-        // By then `health` has no excuse for a recovery point that does not restore.
+        // The primary may report itself healthy until it has detected the last damage. After `detected_at`, its
+        // recovery point must be restorable.
         let damaged_at = lock(&self.location().state).damaged_at;
         let detected_at = damaged_at.map_or(0, |at| at + DETECTED_WITHIN);
-        let ts = primary.timestamp().get();
+        let start_ts = primary.timestamp().get();
         let is_healthy = || {
             primary.health_faults().is_empty()
-                && primary.backup_state().recovery_point().is_some_and(|point| point.ts > ts)
+                && primary.backup_state().recovery_point().is_some_and(|point| point.ts > start_ts)
         };
         let has_lost_location = || self.has_forked.get() && primary.location_refusal().is_some();
 
-        wait_until(HEALED_WITHIN, &|| is_healthy() && now() > detected_at || has_lost_location())
-            .await;
+        let is_decided = || (is_healthy() && now() > detected_at) || has_lost_location();
+        wait_until(HEALED_WITHIN, &is_decided).await;
         if has_lost_location() {
             count_event(&primary.name, "owner: new location");
             set_schedule(&primary, &self.new_bucket()).await;
             wait_until(HEALED_WITHIN, &is_healthy).await;
         }
+
         check(is_healthy(), BACKUPS_HEAL, || format!("{:?}", primary.backup_state()));
         restores::audit(self, &primary).await;
     }
 
     /// Checks that a restored or promoted cluster holds a state of one source.
-    async fn check_copy(&self, copy: &Arc<Site>, promise: RestoreGuarantee) {
+    async fn check_copy(&self, copy: &Arc<Site>, guarantee: RestoreGuarantee) {
         let name = &copy.name;
-        let read = Box::pin(workload::read_all(copy)).await;
-        check(read.is_ok(), COPY_HAS_ONE_HISTORY, || format!("{name} serves no clients: {read:?}"));
-        let Ok(found) = read else { return };
+        let result = Box::pin(workload::read_all(copy)).await;
+        check(result.is_ok(), COPY_HAS_ONE_HISTORY, || format!("cannot read {name}: {result:?}"));
+        let Ok(contents) = result else { return };
 
-        let accounts = ACCOUNTS.iter().filter_map(|account| found.transactional.get(*account));
+        let accounts = ACCOUNTS.iter().filter_map(|account| contents.transactional.get(*account));
         let sum: i64 = accounts.map(|value| workload::balance(value)).sum();
-        check(sum == 0, COPY_HAS_ONE_HISTORY, || format!("{name} has half a transfer: {found:?}"));
-        check(copy.timestamp().get() > promise.ts, COPY_HAS_ONE_HISTORY, || {
+        check(sum == 0, COPY_HAS_ONE_HISTORY, || {
+            format!("{name} contains a partial transfer: {contents:?}")
+        });
+        check(copy.timestamp().get() > guarantee.ts, COPY_HAS_ONE_HISTORY, || {
             format!("{name} issues old timestamps again")
         });
 
@@ -216,28 +232,31 @@ impl World {
             let difference = lock(&source.history).find_mismatch(
                 &*source.engine.view(),
                 &source.txn_keys(),
-                &found,
-                promise,
+                &contents,
+                guarantee,
             )?;
-            Some(format!("\n  not of {}: {difference}", source.name))
+            Some(format!("\n  differs from {}: {difference}", source.name))
         };
 
-        // A transaction that is still open must commit after that moment. Only its outcome shows whether it does.
+        // A transaction that is still open on the source must commit after the restored timestamp. Only its outcome
+        // shows whether it does, so if no source matches yet, wait for the locks to be resolved.
         let is_settled = |source: &Arc<Site>| {
-            !has_lock_at(&*source.engine.view(), &source.txn_keys(), promise.ts)
+            !has_lock_at(&*source.engine.view(), &source.txn_keys(), guarantee.ts)
         };
         if self.sources.borrow().values().all(|source| difference_to(source).is_some()) {
             wait_until(LOCKS_END_WITHIN, &|| self.running_sources().iter().all(is_settled)).await;
         }
 
+        // This is `None` as soon as one source matches.
         let differences: Option<String> =
             self.sources.borrow().values().map(difference_to).collect();
         check(differences.is_none(), COPY_HAS_ONE_HISTORY, || {
-            format!("{name} has {found:?} for {promise:?}{}", differences.unwrap_or_default())
+            format!("{name} has {contents:?} for {guarantee:?}{}", differences.unwrap_or_default())
         });
     }
 }
 
+/// Sets a random schedule of continuous backups to `bucket`. A failure is only traced.
 async fn set_schedule(site: &Arc<Site>, bucket: &Bucket) {
     // With the longest interval, only an inspection can notice damage.
     let interval_seconds = pick(&[15, 40, 3_600]);
@@ -253,15 +272,16 @@ async fn set_schedule(site: &Arc<Site>, bucket: &Bucket) {
     trace_event(&site.name, format_args!("backup every: {result:?}"));
 }
 
-/// Returns whether the condition came true in time.
-async fn wait_until(time: Moment, condition: &dyn Fn() -> bool) -> bool {
-    let end = now() + time;
-    while !condition() && now() < end {
+/// Waits until `condition` holds or `timeout` has passed, and returns whether it holds.
+async fn wait_until(timeout: Moment, condition: &dyn Fn() -> bool) -> bool {
+    let deadline = now() + timeout;
+    while !condition() && now() < deadline {
         sleep(SECOND / 2).await;
     }
     condition()
 }
 
+/// Locks a mutex. A run has only one thread, so contention would be a deadlock, and panics instead.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.try_lock().expect("a run has one thread, and holds no lock while it waits")
 }

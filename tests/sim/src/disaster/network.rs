@@ -19,23 +19,29 @@ use super::runtime::{VirtualClock, between, should_inject_fault, sleep, spawn, u
 use super::site::Site;
 use crate::trace::{MILLISECOND, Moment};
 
-pub(super) struct SiteTransport(pub(super) Arc<Site>);
+/// The transport and the runtime of a client of one site.
+pub(super) struct SiteTransport {
+    pub(super) site: Arc<Site>,
+}
 
 impl SiteTransport {
+    /// Waits for the network latency, and returns the site if it is running.
     async fn connect(&self) -> Result<&Site> {
         sleep(latency()).await;
-        if self.0.is_running() { Ok(&self.0) } else { Err(cluster_down_error()) }
+        if self.site.is_running() { Ok(&self.site) } else { Err(cluster_down_error()) }
     }
 
-    /// The request is a task of the site, so it outlives its client.
+    /// Starts serving a request. It runs as a task of the site, so it continues if its client crashes.
     fn submit(&self, request: Request) -> Result<oneshot::Receiver<Result<Response>>> {
-        let running = lock(&self.0.running);
+        let running = lock(&self.site.running);
         let running = running.as_ref().ok_or_else(cluster_down_error)?;
         let store = running.store.clone();
+
         let (sender, receiver) = oneshot::channel();
         running.process.spawn(Box::pin(async move {
             sleep(latency()).await;
-            let _ = sender.send(store.drive(Box::pin(request.serve(&store.service))).await);
+            let response = store.drive(Box::pin(request.serve(&store.service))).await;
+            let _ = sender.send(response);
         }));
         Ok(receiver)
     }
@@ -45,7 +51,8 @@ impl Transport for SiteTransport {
     fn send(&self, _: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
         Box::pin(async move {
             match self.submit(request)?.await {
-                Ok(response) if self.0.is_reliable || !should_inject_fault(5) => response,
+                Ok(response) if self.site.is_reliable || !should_inject_fault(5) => response,
+                // The site has stopped, or the response is lost.
                 _ => Err(Error::Unknown("the connection broke".into())),
             }
         })
@@ -53,8 +60,8 @@ impl Transport for SiteTransport {
 
     fn region<'a>(&'a self, boundary: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
         Box::pin(async move {
-            let region =
-                self.connect().await?.regions.iter().find(|region| region.contains_key(boundary));
+            let site = self.connect().await?;
+            let region = site.regions.iter().find(|region| region.contains_key(boundary));
             let region = region.expect("the regions cover all keys");
             Ok((region.clone(), Some(region.peers[0])))
         })
@@ -70,9 +77,9 @@ impl Transport for SiteTransport {
         ts: Ts,
     ) -> BoxFuture<'_, Result<Option<CheckTimelineResponse>>> {
         Box::pin(async move {
-            let point = CheckTimelineRequest { header: None, timeline, ts: ts.get() };
+            let request = CheckTimelineRequest { header: None, timeline, ts: ts.get() };
             let mut scheduler = lock(&self.connect().await?.scheduler);
-            let decision = scheduler.cluster.check_timeline(&point, unique_number());
+            let decision = scheduler.cluster.check_timeline(&request, unique_number());
             scheduler.save(decision.changes);
             Ok(Some(decision.response))
         })
@@ -88,8 +95,8 @@ impl Runtime for SiteTransport {
         VirtualClock.monotonic()
     }
 
-    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(sleep(time.as_micros() as Moment))
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(sleep(duration.as_micros() as Moment))
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
@@ -97,6 +104,7 @@ impl Runtime for SiteTransport {
     }
 }
 
+/// Returns the random time that a request takes to reach a site.
 pub(super) fn latency() -> Moment {
     between(MILLISECOND / 10, 10 * MILLISECOND)
 }

@@ -1,4 +1,5 @@
-//! The end of a disaster seed: the standby is promoted while its follower runs, and the primary is lost or alive.
+//! The last phase of a disaster seed: the standby is promoted while its follower is still running. The primary may be
+//! lost or still alive.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,20 +19,26 @@ use super::{World, lock, wait_until};
 use crate::invariants::{ONE_PRIMARY, STANDBY_STAYS_WHOLE};
 use crate::trace::{Moment, SECOND};
 
-/// The attempts that meet faults, and about as many polls as one needs.
+/// How many attempts at a promotion run with faults and crashes.
 const FAULTY_ATTEMPTS: usize = 3;
+/// An attempt crashes after at most this many polls, which is about as many as a promotion needs.
 const POLLS_MAX: u64 = 120;
-/// The next segment notices a promotion.
+/// How long the old primary may take to notice the promotion, which it does when it writes its next segment.
 const REPLACED_WITHIN: Moment = 15 * SECOND;
 
 #[derive(Clone, Copy, PartialEq)]
 enum PromotionCase {
+    /// The primary is down, and comes back after the promotion.
     PrimaryLost,
+    /// The primary and its location are both gone, so the standby is promoted with the data that it has.
     LocationLostToo,
+    /// The primary is alive, and must stop accepting writes.
     Forced,
+    /// The primary is alive, and must continue as an independent cluster.
     Detached,
 }
 
+/// Promotes the standby in a random [`PromotionCase`], and checks its data and the state of the old primary.
 pub(super) async fn promote_and_check(world: &World, standby: &Arc<Site>) {
     sleep(between(1, 4 * SECOND)).await;
     let primary = world.primary();
@@ -50,26 +57,28 @@ pub(super) async fn promote_and_check(world: &World, standby: &Arc<Site>) {
     };
 
     if options.force || options.detach {
-        let plain = try_promote(world, standby, &PromoteOptions::default(), u64::MAX).await;
-        check(plain.is_err(), ONE_PRIMARY, || {
-            "a standby is promoted beside a live primary".to_string()
+        // While the primary is alive, a promotion without one of these options must be refused.
+        let result = try_promote(world, standby, &PromoteOptions::default(), u64::MAX).await;
+        check(result.is_err(), ONE_PRIMARY, || {
+            "the standby was promoted while the primary was alive".to_string()
         });
     } else {
         world.stop_source(&primary);
     }
 
-    let mut promised = primary.backup_state().log;
+    // The promotion must reach the end of the primary's log or, without the location, the standby's own position.
+    let mut expected_log = primary.backup_state().log;
     if options.as_is {
         let outage = pick(&[Outage::Fails, Outage::Hangs, Outage::NotFound]);
         lock(&world.location().state).outage = Some((outage, now() + 3_600 * SECOND));
-        promised = standby.backup_state().standby.map(|standby| standby.log);
+        expected_log = standby.backup_state().standby.map(|standby| standby.log);
     }
-    if let Some(promoted) = promote_with_retries(world, standby, &options).await {
-        let promised_ts = promised.map(|log| log.ts);
-        check(promoted.checkpoint >= promised_ts, STANDBY_STAYS_WHOLE, || {
-            format!("the log had reached {promised_ts:?}: {promoted:?}")
+    if let Some(report) = promote_with_retries(world, standby, &options).await {
+        let expected_ts = expected_log.map(|log| log.ts);
+        check(report.checkpoint >= expected_ts, STANDBY_STAYS_WHOLE, || {
+            format!("the log had reached {expected_ts:?}: {report:?}")
         });
-        check_promoted(world, standby, &promoted).await;
+        check_promoted(world, standby, &report).await;
     }
 
     if case == PromotionCase::PrimaryLost {
@@ -80,7 +89,8 @@ pub(super) async fn promote_and_check(world: &World, standby: &Arc<Site>) {
     }
 }
 
-/// Returns `None` if the command has opened the cluster, but has died before its report.
+/// Repeats the promotion until it succeeds, at first with faults and finally without. Returns `None` if an attempt
+/// opened the cluster but died before its report, or if the run has failed.
 async fn promote_with_retries(
     world: &World,
     standby: &Arc<Site>,
@@ -90,6 +100,8 @@ async fn promote_with_retries(
         set_faults_enabled(true);
         let result = try_promote(world, standby, options, between(1, POLLS_MAX)).await;
         set_faults_enabled(false);
+
+        // A call of the crashed command may still be in flight, and may complete the promotion.
         sleep(DELAY_MAX).await;
         if result.is_ok() || standby.backup_state().standby.is_none() {
             return result.ok();
@@ -101,6 +113,7 @@ async fn promote_with_retries(
     result.ok()
 }
 
+/// Runs the promote command once, and crashes it after `polls` polls.
 async fn try_promote(
     world: &World,
     standby: &Arc<Site>,
@@ -113,6 +126,7 @@ async fn try_promote(
         promote(&AdminConnection::new(standby), &open, options, &ProgressMeter::silent()),
     )
     .await;
+
     trace_event(&standby.name, format_args!("promote: {result:?}"));
     result.unwrap_or_else(|| {
         count_event(&standby.name, "fault: promotion crashes");
@@ -120,32 +134,28 @@ async fn try_promote(
     })
 }
 
+/// Checks that the old primary is marked as replaced, and rejects writes, exactly if `must_be_replaced` is set.
 async fn check_old_primary(primary: &Arc<Site>, must_be_replaced: bool) {
     let is_replaced =
         wait_until(REPLACED_WITHIN, &|| primary.backup_state().replaced.is_some()).await;
 
-    // The store hears of it with its next heartbeat.
+    // The store learns of the replacement with its next heartbeat.
     sleep(2 * SECOND).await;
-    let written = AdminConnection::new(primary).client().put("late", "write").await;
-    check(
-        is_replaced == must_be_replaced && written.is_err() == must_be_replaced,
-        ONE_PRIMARY,
-        || {
-            format!(
-                "the old primary is marked as replaced: {is_replaced}; a write returns {written:?}"
-            )
-        },
-    );
+    let put_result = AdminConnection::new(primary).client().put("late", "write").await;
+    let is_as_expected = is_replaced == must_be_replaced && put_result.is_err() == must_be_replaced;
+    check(is_as_expected, ONE_PRIMARY, || {
+        format!(
+            "the old primary is marked as replaced: {is_replaced}; a put returns {put_result:?}"
+        )
+    });
 }
 
-pub(super) async fn check_promoted(world: &World, site: &Arc<Site>, promoted: &PromoteReport) {
-    trace_event(&site.name, format_args!("{promoted:?}"));
-    check(promoted.checkpoint.is_some(), STANDBY_STAYS_WHOLE, || format!("{promoted:?}"));
-    let checkpoint = promoted.checkpoint.unwrap_or(0);
-    world
-        .check_copy(
-            site,
-            RestoreGuarantee { ts: promoted.ts, raw_ts: checkpoint, etcd_ts: checkpoint },
-        )
-        .await;
+/// Checks that a promoted cluster contains the data that its report promises.
+pub(super) async fn check_promoted(world: &World, site: &Arc<Site>, report: &PromoteReport) {
+    trace_event(&site.name, format_args!("{report:?}"));
+    check(report.checkpoint.is_some(), STANDBY_STAYS_WHOLE, || format!("{report:?}"));
+
+    let checkpoint = report.checkpoint.unwrap_or(0);
+    let guarantee = RestoreGuarantee { ts: report.ts, raw_ts: checkpoint, etcd_ts: checkpoint };
+    world.check_copy(site, guarantee).await;
 }

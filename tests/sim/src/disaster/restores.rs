@@ -1,4 +1,5 @@
-//! Restores into new clusters: those of an operator, which meet all faults, and audits of the reported recovery point.
+//! Restores into new clusters. An operator's restores are exposed to all faults. *Audits* run without faults, and
+//! check that the recovery point which a cluster reports can really be restored.
 
 use std::sync::Arc;
 
@@ -16,10 +17,12 @@ use crate::clocks::true_ms;
 use crate::invariants::{COPY_HAS_ONE_HISTORY, OWNER_STAYS, RECOVERY_POINT_RESTORES};
 use crate::trace::SECOND;
 
+/// How often the operator tries one restore before giving up.
 const ATTEMPTS_MAX: usize = 4;
-/// About as many as a restore needs.
+/// A restore crashes after at most this many polls, which is about as many as it needs.
 const POLLS_MAX: u64 = 400;
 
+/// Restores into one new cluster after another until the fault phase ends.
 pub(super) async fn restore_repeatedly(world: &World) {
     while now() < world.faults_end {
         sleep(between(SECOND, 20 * SECOND)).await;
@@ -30,6 +33,8 @@ pub(super) async fn restore_repeatedly(world: &World) {
     }
 }
 
+/// Restores into `target`, sometimes to a past point in time, and resumes after crashes and errors. The restore may
+/// fail, but if it succeeds, its data must be correct.
 async fn restore_with_crashes(world: &World, target: &Arc<Site>) {
     let bucket = world.location();
     let at_ts = percent(40).then(|| Ts::compose(true_ms(between(now() / 2, now())), 0).get());
@@ -49,18 +54,19 @@ async fn restore_with_crashes(world: &World, target: &Arc<Site>) {
         match crash_after(between(1, POLLS_MAX), command).await {
             None => count_event(&target.name, "fault: restore crashes"),
             Some(Err(error)) => trace_event(&target.name, format_args!("restore: {error}")),
-            Some(Ok(restored)) => {
+            Some(Ok(report)) => {
                 let event = if request.destination.resume {
                     "restore: resumed"
                 } else {
                     "restore: uninterrupted"
                 };
                 count_event(&target.name, event);
-                return check_restored(world, target, &bucket.reliable_copy(), at_ts, &restored)
-                    .await;
+                check_restored(world, target, &bucket.reliable_copy(), at_ts, &report).await;
+                return;
             }
         }
 
+        // Sometimes restart the target too. Then wait for the calls that are still in flight.
         if percent(30) {
             target.start();
         }
@@ -68,6 +74,8 @@ async fn restore_with_crashes(world: &World, target: &Arc<Site>) {
     }
 }
 
+/// Audits all running sources until the fault phase ends. Also checks that only a fork can cost the primary its
+/// location.
 pub(super) async fn audit_repeatedly(world: &World) {
     while now() < world.faults_end {
         sleep(between(SECOND, 30 * SECOND)).await;
@@ -79,69 +87,69 @@ pub(super) async fn audit_repeatedly(world: &World) {
     }
 }
 
-/// If the cluster is healthy, restores its recovery point from the objects that exist in this moment.
+/// If the cluster reports itself healthy, restores its recovery point from a snapshot of its location, and checks the
+/// data.
 pub(super) async fn audit(world: &World, site: &Site) {
     let Some(window) = site.backup_state().window else { return };
-    let Some(point) = window.recovery_point.filter(|_| site.health_faults().is_empty()) else {
+    let Some(point) = window.recovery_point else { return };
+    if !site.health_faults().is_empty() {
         return;
-    };
+    }
+
     let bucket = world.bucket(&window.url);
     let damaged_at = lock(&bucket.state).damaged_at;
-    let is_excused = damaged_at.is_some_and(|at| now() < at + DETECTED_WITHIN);
+    let may_have_undetected_damage = damaged_at.is_some_and(|at| now() < at + DETECTED_WITHIN);
 
     let target = Arc::new(Site { is_reliable: true, ..Site::new("audit", world.api_version) });
     target.start();
     let request =
         RestoreRequest { at: Some(RestorePoint::Timestamp(point.ts)), ..RestoreRequest::default() };
     let objects = bucket.reliable_copy();
-    match restore(
-        &AdminConnection::new(&target),
-        &objects,
-        &StoreWorkers::default(),
-        &request,
-        &ProgressMeter::silent(),
-    )
-    .await
-    {
-        Ok(restored) => {
+    let workers = StoreWorkers::default();
+    let meter = ProgressMeter::silent();
+
+    match restore(&AdminConnection::new(&target), &objects, &workers, &request, &meter).await {
+        Ok(report) => {
             count_event(&site.name, "restore: recovery point");
-            check_restored(world, &target, &objects, Some(point.ts), &restored).await;
+            check_restored(world, &target, &objects, Some(point.ts), &report).await;
         }
-        Err(error) => check(is_excused, RECOVERY_POINT_RESTORES, || {
+        Err(error) => check(may_have_undetected_damage, RECOVERY_POINT_RESTORES, || {
             format!("{} reports {point:?}: {error}", site.name)
         }),
     }
     target.stop();
 }
 
+/// Checks that `target` contains the data that `report` promises. `objects` is a reliable copy of the location, and
+/// `at_ts` is the requested point in time, if any.
 async fn check_restored(
     world: &World,
     target: &Arc<Site>,
     objects: &Repository,
     at_ts: Option<u64>,
-    restored: &RestoreReport,
+    report: &RestoreReport,
 ) {
-    trace_event(&target.name, format_args!("{restored:?}"));
-    check(at_ts.is_none_or(|ts| ts == restored.ts), COPY_HAS_ONE_HISTORY, || {
-        format!("{at_ts:?} was asked for: {restored:?}")
+    trace_event(&target.name, format_args!("{report:?}"));
+    check(at_ts.is_none_or(|ts| ts == report.ts), COPY_HAS_ONE_HISTORY, || {
+        format!("requested timestamp {at_ts:?}, but restored {report:?}")
     });
 
-    // Between two backups, raw keys and tenants are those of the earlier one.
-    let backup_ts = if restored.raw_backup == restored.backup { restored.backup_ts } else { 0 };
-    let mut promise = RestoreGuarantee {
-        ts: restored.ts,
-        raw_ts: restored.raw_ts.unwrap_or(backup_ts),
+    // At a point between two backups, raw keys and tenants come from the earlier backup.
+    let backup_ts = if report.raw_backup == report.backup { report.backup_ts } else { 0 };
+    let mut guarantee = RestoreGuarantee {
+        ts: report.ts,
+        raw_ts: report.raw_ts.unwrap_or(backup_ts),
         etcd_ts: backup_ts,
     };
 
-    // The log has its own checkpoint of tenants. A restore that meets faults may not see the last segments.
-    if restored.changes.is_some() {
-        let [last, _] = objects
-            .search_log(|head| head.closed_ts > restored.ts)
+    // The log has a separate checkpoint for tenants. A restore that is exposed to faults may miss the last segments.
+    if report.changes.is_some() {
+        let [last_segment, _] = objects
+            .search_log(|header| header.closed_ts > report.ts)
             .await
             .expect("the copy has no faults");
-        let log_ts = last.map_or(0, |head| head.etcd_ts);
-        promise.etcd_ts = if target.is_reliable { log_ts } else { log_ts.min(backup_ts) };
+        let log_ts = last_segment.map_or(0, |header| header.etcd_ts);
+        guarantee.etcd_ts = if target.is_reliable { log_ts } else { log_ts.min(backup_ts) };
     }
-    world.check_copy(target, promise).await;
+    world.check_copy(target, guarantee).await;
 }

@@ -1,4 +1,5 @@
-//! One cluster of a disaster seed: its disks, and its store while that runs. A copy of the disks is another site.
+//! A *site* is one cluster of a disaster seed. It consists of its disks and, while it runs, its store. A copy of the
+//! disks is another site.
 
 use std::sync::Arc;
 
@@ -27,14 +28,17 @@ use super::scheduler::{Scheduler, current_moment};
 use super::store::{RunningStore, STORE_ID};
 use super::tenants::Tenants;
 
+/// A cluster with one scheduler and one store.
 pub(super) struct Site {
+    /// A unique name for the trace.
     pub(super) name: String,
     pub(super) cluster_id: u64,
     pub(super) api_version: ApiVersion,
+    /// The path that the store reports to the scheduler. A clone may run at a different one.
     pub(super) deploy_path: String,
-    /// Whether the requests to it meet no faults.
+    /// Whether requests to this site are exempt from faults.
     pub(super) is_reliable: bool,
-    /// They never change.
+    /// The site's two regions, which never change.
     pub(super) regions: Vec<Region>,
     pub(super) engine: Arc<MemoryEngine>,
     pub(super) log: Arc<MemoryLog>,
@@ -44,13 +48,15 @@ pub(super) struct Site {
     pub(super) running: Mutex<Option<RunningSite>>,
 }
 
+/// The parts of a site that are lost when it stops.
 pub(super) struct RunningSite {
-    /// Has all tasks that end with the site.
+    /// Owns all tasks that end when the site stops.
     pub(super) process: Process,
     pub(super) store: Arc<RunningStore>,
 }
 
 impl Site {
+    /// Bootstraps an empty cluster, but does not start it. `role` becomes part of its name.
     pub(super) fn new(role: &str, api_version: ApiVersion) -> Site {
         let cluster_id = unique_number();
         let mut history = History::default();
@@ -70,36 +76,38 @@ impl Site {
             running: Mutex::default(),
         };
 
-        // The bank spans two regions, so that some transfers leave locks.
-        let middle = Bytes::from(encode_bytes(&site.txn_keys().to_wire(ACCOUNTS[2].as_bytes())));
+        // The accounts span two regions, so that some transfers leave locks.
+        let split_key = Bytes::from(encode_bytes(&site.txn_keys().to_wire(ACCOUNTS[2].as_bytes())));
         site.regions =
-            vec![region(2, Bytes::new(), middle.clone()), region(4, middle, Bytes::new())];
+            vec![region(2, Bytes::new(), split_key.clone()), region(4, split_key, Bytes::new())];
         for region in &site.regions {
-            bootstrap(&*site.engine, &*site.log, region).expect("memory takes everything");
+            bootstrap(&*site.engine, &*site.log, region).expect("in-memory writes succeed");
         }
 
-        let first = region(2, Bytes::new(), Bytes::new());
+        let first_region = region(2, Bytes::new(), Bytes::new());
         lock(&site.scheduler)
             .decide(|cluster| {
-                cluster.bootstrap(Some(site.store_record()), Some(first), current_moment())
+                cluster.bootstrap(Some(site.store_record()), Some(first_region), current_moment())
             })
             .expect("the cluster is new");
         site
     }
 
-    /// Takes a snapshot of all disks at once.
+    /// Takes an atomic snapshot of all disks. Returns it as a stopped site with the same cluster id, on a new branch
+    /// of history.
     pub(super) fn copy(&self, role: &str) -> Site {
         let mut history = lock(&self.history).clone();
         history.lineage.ancestors.insert(history.lineage.branch, self.timestamp().get());
         history.lineage.branch = unique_number();
-        let rows = Arc::new(lock(&self.scheduler).engine.reopen());
+
+        let scheduler_engine = Arc::new(lock(&self.scheduler).engine.reopen());
         Site {
             name: format!("{role} {}", history.lineage.branch),
             deploy_path: self.deploy_path.clone(),
             regions: self.regions.clone(),
             engine: Arc::new(self.engine.reopen()),
             log: Arc::new(copy_log(&self.log).expect("memory does not fail")),
-            scheduler: Mutex::new(Scheduler::load(self.cluster_id, rows)),
+            scheduler: Mutex::new(Scheduler::load(self.cluster_id, scheduler_engine)),
             tenants: Mutex::new(lock(&self.tenants).clone()),
             history: Mutex::new(history),
             running: Mutex::default(),
@@ -107,19 +115,22 @@ impl Site {
         }
     }
 
+    /// Starts the site from its disks. A running site is restarted.
     pub(super) fn start(self: &Arc<Site>) {
         self.stop();
         self.reload_scheduler();
         lock(&self.scheduler)
             .decide(|cluster| cluster.put_store(Some(self.store_record()), current_moment()))
-            .expect("the store is of this cluster");
+            .expect("the store belongs to this cluster");
 
         let store = Arc::new(RunningStore::open(self));
         let process = Process::start(Box::pin(store.clone().run_background_tasks(self.clone())));
         *lock(&self.running) = Some(RunningSite { process, store });
     }
 
+    /// Kills the store and all tasks of the site.
     pub(super) fn stop(&self) {
+        // The lock is released before the destructors of the tasks run.
         let running = lock(&self.running).take();
         drop(running);
     }
@@ -128,7 +139,7 @@ impl Site {
         lock(&self.running).is_some()
     }
 
-    /// Forgets all that the scheduler has not persisted.
+    /// Restarts the scheduler, which loses all state that it has not persisted.
     pub(super) fn reload_scheduler(&self) {
         let mut scheduler = lock(&self.scheduler);
         *scheduler = Scheduler::load(self.cluster_id, scheduler.engine.clone());
@@ -156,6 +167,7 @@ impl Site {
         self.backup_state().window?.refusal
     }
 
+    /// Records a range deletion in the scheduler, and returns its timestamp. It deletes no keys.
     pub(super) fn record_range_deletion(&self, range: KeyBounds<'_>) -> Ts {
         let ts = self.timestamp();
         lock(&self.scheduler)
@@ -166,6 +178,7 @@ impl Site {
         ts
     }
 
+    /// Returns the recorded deletions in `range` after `ts`.
     pub(super) fn range_deletions(&self, range: KeyBounds<'_>, ts: u64) -> Vec<RangeDeletion> {
         lock(&self.scheduler)
             .cluster
@@ -177,10 +190,12 @@ impl Site {
         (self.api_version == ApiVersion::V2).then_some(KeyspaceId::DEFAULT)
     }
 
+    /// Returns the codec for transactional keys in the default keyspace.
     pub(super) fn txn_keys(&self) -> KeyCodec {
         KeyCodec::new(KeyMode::Transactional, self.default_keyspace())
     }
 
+    /// Returns the record with which the store registers at the scheduler.
     fn store_record(&self) -> metapb::Store {
         let version = if self.api_version == ApiVersion::V2 { "2" } else { "1" };
         metapb::Store {
@@ -195,6 +210,7 @@ impl Site {
     }
 }
 
+/// Returns a region with a single peer, whose id is `id + 1`.
 fn region(id: u64, start_key: Bytes, end_key: Bytes) -> Region {
     let peers = vec![Peer { id: id + 1, store_id: STORE_ID, ..Peer::default() }];
     Region {
@@ -206,6 +222,7 @@ fn region(id: u64, start_key: Bytes, end_key: Bytes) -> Region {
     }
 }
 
+/// Copies the raft entries and the raft state of every region into a new log.
 fn copy_log(log: &MemoryLog) -> skerry_raftstore::Result<MemoryLog> {
     let mut batch = Vec::new();
     for region in log.regions()? {
@@ -213,8 +230,11 @@ fn copy_log(log: &MemoryLog) -> skerry_raftstore::Result<MemoryLog> {
             let entries = log.entries(region, bounds.first, bounds.last + 1, usize::MAX)?;
             batch.push(LogOperation::Append(region, entries));
         }
-        batch.extend(log.state(region)?.map(|state| LogOperation::State(region, state)));
+        if let Some(state) = log.state(region)? {
+            batch.push(LogOperation::State(region, state));
+        }
     }
+
     let copy = MemoryLog::new();
     copy.write(batch, Durability::Synced)?;
     Ok(copy)

@@ -31,28 +31,34 @@ use crate::disk::snapshot_directory;
 use crate::trace::{MILLISECOND, Moment, SECOND};
 
 pub(super) const STORE_ID: u64 = 1;
-/// A single replica holds no elections, and ticks would take most of a run's CPU time.
+/// The raft tick interval. It is long because a single replica holds no elections, and frequent ticks would take most
+/// of a run's CPU time.
 const TICK_MS: u64 = 1_000;
-/// Longer timers are the deadlines of requests, which depend on the real clock. The client has its own.
+/// Timers longer than this never fire. They are request deadlines, which depend on the real clock, and the client has
+/// its own timeouts.
 const TIMER_MAX: Duration = Duration::from_secs(2);
-/// Only reported, so that a standby's journal has several chunks.
+/// The limit on raft entries that the store reports, but does not enforce. It is small, so that a standby's journal
+/// has several chunks.
 const ENTRY_BYTES_MAX: u64 = 512;
 
+/// A store without threads: the tasks that use it also run its actors.
 pub(super) struct RunningStore {
     pub(super) service: KvService,
     raft: Mutex<Store>,
     txn: Arc<TxnStore>,
     reads: Arc<ReadPool>,
+    /// Restricts requests while the cluster is a standby, or has been replaced.
     fence: Arc<Fence>,
     _snapshots: tempfile::TempDir,
 }
 
 impl RunningStore {
+    /// Opens the store on the site's disks.
     pub(super) fn open(site: &Arc<Site>) -> RunningStore {
         let store_id = StoreId::new(STORE_ID);
         let clock = Arc::new(VirtualClock);
         let snapshots = snapshot_directory();
-        let parts = StoreOptions {
+        let options = StoreOptions {
             store_id,
             engine: site.engine.clone(),
             log: site.log.clone(),
@@ -68,7 +74,7 @@ impl RunningStore {
             seed: unique_number(),
             logger: slog::Logger::root(slog::Discard, slog::o!()),
         };
-        let raft = Store::open(parts).expect("the disk is whole");
+        let raft = Store::open(options).expect("the disk is intact");
 
         let permits = Permits::new(64, 1 << 20);
         let storage = ReplicatedStorage::new(
@@ -81,17 +87,22 @@ impl RunningStore {
         let raw = RawStore::new(storage.clone(), site.api_version, clock, limits);
         let reads = raw.read_pool().clone();
 
-        let link = Arc::new(SchedulerLink(Arc::downgrade(site)));
+        let scheduler = Arc::new(SchedulerLink(Arc::downgrade(site)));
         let limits = TxnLimits {
             key_bytes_max: 100,
             response_bytes_max: 1 << 20,
             lock_wait_timeout: TIMER_MAX,
         };
-        let txn =
-            TxnStore::new(storage.clone(), site.api_version, limits, link.clone(), reads.clone())
-                .with_safe_points(SafePoints::disabled())
-                .with_resolved_ts(store_id, raft.handle().stored_replicas())
-                .with_deletion_log(link);
+        let txn = TxnStore::new(
+            storage.clone(),
+            site.api_version,
+            limits,
+            scheduler.clone(),
+            reads.clone(),
+        )
+        .with_safe_points(SafePoints::disabled())
+        .with_resolved_ts(store_id, raft.handle().stored_replicas())
+        .with_deletion_log(scheduler);
         let txn = Arc::new(txn);
 
         let context = StoreContext {
@@ -103,7 +114,7 @@ impl RunningStore {
         RunningStore { service, raft: Mutex::new(raft), txn, reads, fence, _snapshots: snapshots }
     }
 
-    /// Runs a request, and the store's actors whenever it waits for them.
+    /// Runs a request to completion. After each poll, runs the store's actors, for which the request may be waiting.
     pub(super) async fn drive<T>(&self, mut request: LocalBoxFuture<'_, T>) -> T {
         poll_fn(|context| {
             let poll = request.as_mut().poll(context);
@@ -113,10 +124,12 @@ impl RunningStore {
         .await
     }
 
+    /// Ticks raft, sends heartbeats and advances the resolved timestamp until the site stops.
     pub(super) async fn run_background_tasks(self: Arc<Self>, site: Arc<Site>) {
         join3(self.tick(), self.send_heartbeats(&site), self.resolve_timestamps(&site)).await;
     }
 
+    /// Runs the raftstore's actors and the read pool until none of them has work left.
     fn run_actors(&self) {
         let mut raft = lock(&self.raft);
         loop {
@@ -143,17 +156,21 @@ impl RunningStore {
         }
     }
 
+    /// Reports to the scheduler, and updates the fence from the scheduler's state.
     fn send_heartbeat(&self, site: &Site) {
         let cluster = &mut lock(&site.scheduler).cluster;
         cluster.store_heartbeat(store_stats(), current_moment()).expect("the store has registered");
         self.fence.set(cluster.standby_writer(), cluster.is_replaced());
     }
 
+    /// Advances the resolved timestamp about once a second, or sooner on demand.
     async fn resolve_timestamps(&self, site: &Site) {
-        let resolved = self.txn.resolved_ts().expect("it was made with them");
+        let resolver = self.txn.resolved_ts().expect("resolved timestamps are enabled");
         loop {
-            resolved.finish_round(resolved.begin_round(site.timestamp()).expect("memory is read"));
-            timeout(SECOND, Box::pin(resolved.wait_for_demand())).await;
+            let round = resolver.begin_round(site.timestamp()).expect("in-memory reads succeed");
+            resolver.finish_round(round);
+
+            timeout(SECOND, Box::pin(resolver.wait_for_demand())).await;
             sleep(between(MILLISECOND, 500 * MILLISECOND)).await;
         }
     }
@@ -176,11 +193,11 @@ impl Runtime for ServiceRuntime {
         VirtualClock.monotonic()
     }
 
-    fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
-        if time > TIMER_MAX {
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        if duration > TIMER_MAX {
             return Box::pin(pending());
         }
-        Box::pin(sleep(time.as_micros() as Moment))
+        Box::pin(sleep(duration.as_micros() as Moment))
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
@@ -212,6 +229,7 @@ impl DeletionLog for SchedulerLink {
         Box::pin(async move {
             let site = self.site();
             let ts = site.record_range_deletion(range);
+            // Keep a view of the versions that are about to be deleted, to check restores to earlier timestamps.
             lock(&site.history).deletions.push((ts.get(), site.engine.view()));
             Ok(ts)
         })

@@ -12,6 +12,7 @@ use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
 
 use super::history::escape_bytes;
 
+/// The etcd tenants of one site.
 #[derive(Clone, Default)]
 pub(super) struct Tenants {
     pub(super) by_name: BTreeMap<String, Tenant>,
@@ -22,6 +23,7 @@ pub(super) struct Tenants {
 pub(super) struct Tenant {
     id: u32,
     pub(super) settings: EtcdSettings,
+    /// Whether a restore is still loading the tenant. Clients cannot read it until the load ends.
     pub(super) is_loading: bool,
     pub(super) keys: BTreeMap<Bytes, KeyValue>,
     revision: i64,
@@ -31,20 +33,20 @@ pub(super) struct Tenant {
 
 impl Tenants {
     pub(super) fn list(&self) -> Vec<EtcdTenantInfo> {
-        let mut shapes: Vec<_> =
+        let mut infos: Vec<_> =
             self.by_name.iter().map(|(name, tenant)| tenant.info(name)).collect();
-        shapes.sort_by_key(|shape| shape.id);
-        shapes
+        infos.sort_by_key(|info| info.id);
+        infos
     }
 
-    /// Returns the tenant of that name if there is one.
-    pub(super) fn create(&mut self, new: &NewEtcdTenant) -> &mut Tenant {
-        self.by_name.entry(new.name.clone()).or_insert_with(|| {
-            self.last_id = new.preferred_id.max(self.last_id + 1);
+    /// Creates a tenant, or returns the existing one with the same name.
+    pub(super) fn create(&mut self, request: &NewEtcdTenant) -> &mut Tenant {
+        self.by_name.entry(request.name.clone()).or_insert_with(|| {
+            self.last_id = request.preferred_id.max(self.last_id + 1);
             Tenant {
                 id: self.last_id,
-                settings: new.settings,
-                is_loading: new.needs_load,
+                settings: request.settings,
+                is_loading: request.needs_load,
                 revision: 1,
                 ..Tenant::default()
             }
@@ -52,8 +54,8 @@ impl Tenants {
     }
 
     pub(super) fn by_id(&mut self, id: u32) -> Result<&mut Tenant> {
-        let found = self.by_name.values_mut().find(|tenant| tenant.id == id);
-        found.ok_or_else(|| Error::Refused(format!("there is no etcd tenant {id}")))
+        let tenant = self.by_name.values_mut().find(|tenant| tenant.id == id);
+        tenant.ok_or_else(|| Error::Refused(format!("there is no etcd tenant {id}")))
     }
 }
 
@@ -73,15 +75,20 @@ impl Tenant {
         }
     }
 
-    /// Returns all that a client can read, or `None` if the tenant is closed.
+    /// Returns all keys and values as one string, or `None` while the tenant is loading.
     pub(super) fn contents(&self) -> Option<String> {
+        if self.is_loading {
+            return None;
+        }
+
         let pairs = self
             .keys
             .values()
             .map(|pair| format!("{}={} ", escape_bytes(&pair.key), escape_bytes(&pair.value)));
-        (!self.is_loading).then(|| pairs.collect())
+        Some(pairs.collect())
     }
 
+    /// Puts a key in a new revision, or deletes it if `value` is `None`.
     pub(super) fn write(&mut self, key: &'static str, value: Option<String>) {
         self.revision += 1;
         let change = KeyValue {
@@ -99,17 +106,21 @@ impl Tenant {
         self.log.clear();
     }
 
+    /// Returns the changes after the requested revision. If that revision is compacted or in the future, the response
+    /// demands a full export instead.
     pub(super) fn changes(&self, request: ChangesRequest) -> ChangesResponse {
         let compacted = self.revision - self.log.len() as i64;
         if !(compacted..=self.revision).contains(&request.revision) {
             return ChangesResponse { needs_export: true, ..ChangesResponse::default() };
         }
+
         let changes = self.log[(request.revision - compacted) as usize..].to_vec();
         let load = Some(Load { changes, ..Load::default() });
         ChangesResponse { load, revision: self.revision, ..ChangesResponse::default() }
     }
 
-    /// Each key is a part. Values are unique, and so serve as digests.
+    /// Exports each key as a separate part, followed by a trailer with the revision. Values are unique, and so serve
+    /// as digests.
     pub(super) fn export(&self) -> Vec<ExportResponse> {
         let parts = self.keys.values().map(|pair| ExportResponse {
             part: Load { kvs: vec![pair.clone()], ..Load::default() }.encode_to_vec().into(),
@@ -117,26 +128,28 @@ impl Tenant {
             keys: 1,
             revision: 0,
         });
-        let digest = format!("{} {:?}", self.revision, self.contents()).into();
-        parts
-            .chain([ExportResponse {
-                digest,
-                revision: self.revision,
-                ..ExportResponse::default()
-            }])
-            .collect()
+        let trailer = ExportResponse {
+            digest: format!("{} {:?}", self.revision, self.contents()).into(),
+            revision: self.revision,
+            ..ExportResponse::default()
+        };
+        parts.chain([trailer]).collect()
     }
 
+    /// Applies one request of a load. The last request has a revision, and opens the tenant. An open tenant refuses
+    /// all others.
     pub(super) fn load(&mut self, load: &Load) -> Result<()> {
         if !self.is_loading && load.revision == 0 {
-            return Err(Error::Refused(format!("etcd tenant {} is open", self.id)));
+            return Err(Error::Refused(format!("etcd tenant {} is not loading", self.id)));
         }
+
         if load.clear {
             self.keys.clear();
         }
         for change in load.kvs.iter().chain(&load.changes) {
             self.apply(change);
         }
+
         if self.is_loading && load.revision > 0 {
             self.revision = load.revision;
             self.is_loading = false;
@@ -144,6 +157,7 @@ impl Tenant {
         Ok(())
     }
 
+    /// Applies a put, or a delete if the version is 0.
     fn apply(&mut self, change: &KeyValue) {
         if change.version == 0 {
             self.keys.remove(&change.key);

@@ -17,47 +17,57 @@ use super::site::Site;
 use crate::trace::{MILLISECOND, Moment, SECOND};
 
 const RAW_KEYS: [&str; 5] = ["raw1", "raw2", "raw3", "raw4", "raw5"];
-/// More than a cluster ever has.
+/// The limit of a scan. It exceeds the number of keys that a cluster ever has.
 const PAIRS_MAX: usize = 1_000;
 
+/// Makes random writes until the site stops, at a lower rate after `busy_until`.
 pub(super) async fn run(site: Arc<Site>, busy_until: Moment) {
     let connection = AdminConnection::new(&site);
     let client = connection.client();
     loop {
         let pause_max = if now() < busy_until { SECOND } else { 4 * SECOND };
         sleep(between(MILLISECOND, pause_max)).await;
+
         // A write may fail. The history then allows both outcomes.
         match between(0, 99) {
-            0..20 => drop(transfer(client).await),
-            20..30 => drop(write_document(client).await),
+            0..20 => {
+                let _ = transfer(client).await;
+            }
+            20..30 => {
+                let _ = write_document(client).await;
+            }
             30..32 => delete_documents(&site).await,
-            32..55 => drop(write_raw(&site, client).await),
-            55 => drop(
-                connection.change_keyspace("shop", KeyspaceChange::Create(BTreeMap::new())).await,
-            ),
+            32..55 => {
+                let _ = write_raw(&site, client).await;
+            }
+            55 => {
+                let change = KeyspaceChange::Create(BTreeMap::new());
+                let _ = connection.change_keyspace("shop", change).await;
+            }
             _ => write_tenant(&site),
         }
     }
 }
 
-/// An account begins at 0, and may be overdrawn.
+/// Moves a random amount between two accounts. Accounts begin at 0 and may be overdrawn, so their sum is always 0.
 async fn transfer(client: &Client) -> Result<()> {
     let amount = between(1, 100) as i64;
     let mut txn = client.begin().await?;
     for change in [-amount, amount] {
         let account = pick(&ACCOUNTS);
-        let old = txn.get(account).await?.map_or(0, |value| balance(&escape_bytes(&value)));
-        txn.put(account, format!("{} {}", old + change, unique_number()))?;
+        let old_balance = txn.get(account).await?.map_or(0, |value| balance(&escape_bytes(&value)));
+        txn.put(account, format!("{} {}", old_balance + change, unique_number()))?;
     }
     txn.commit().await
 }
 
+/// Parses the balance from an account's value, which has the form `<balance> <unique number>`.
 pub(super) fn balance(value: &str) -> i64 {
     value
         .split(' ')
         .next()
         .and_then(|number| number.parse().ok())
-        .expect("a transfer has written it")
+        .expect("an account's value starts with its balance")
 }
 
 async fn write_document(client: &Client) -> Result<()> {
@@ -69,7 +79,8 @@ async fn write_document(client: &Client) -> Result<()> {
     txn.commit().await
 }
 
-/// The shipped client has no such request.
+/// Deletes a range of documents. It calls the store directly, because the client library has no request to delete a
+/// transactional range.
 async fn delete_documents(site: &Site) {
     let region = site.regions.last().expect("a site has regions");
     let api_version =
@@ -96,6 +107,7 @@ async fn delete_documents(site: &Site) {
     }
 }
 
+/// Puts or deletes a raw key, or deletes a range of raw keys, in a random keyspace.
 async fn write_raw(site: &Site, client: &Client) -> Result<()> {
     let (keyspace, client) = pick(&clients_by_keyspace(site, client));
     let value = value_or_delete();
@@ -109,7 +121,9 @@ async fn write_raw(site: &Site, client: &Client) -> Result<()> {
     }
     match value {
         Some(value) => client.put(keys[0], value).await?,
-        None if is_range => drop(client.delete_range(keys[0], "raw9").await?),
+        None if is_range => {
+            client.delete_range(keys[0], "raw9").await?;
+        }
         None => client.delete_many(keys).await?,
     }
 
@@ -120,11 +134,12 @@ async fn write_raw(site: &Site, client: &Client) -> Result<()> {
     Ok(())
 }
 
+/// Writes a key of a random tenant, creating the tenant if needed. Sometimes deletes the tenant first, or instead.
 fn write_tenant(site: &Site) {
     let name = pick(&["tenant1", "tenant2"]);
     let mut tenants = lock(&site.tenants);
 
-    // Often another tenant takes the name at once, so that a backup and the log after it see different ones.
+    // Often a new tenant reuses the name at once, so that a backup and the log after it see different tenants.
     let is_deleted = percent(15);
     if is_deleted {
         tenants.by_name.remove(name);
@@ -133,6 +148,7 @@ fn write_tenant(site: &Site) {
     if !is_deleted || percent(70) {
         let tenant =
             tenants.create(&NewEtcdTenant { name: name.to_string(), ..NewEtcdTenant::default() });
+        // A new tenant is empty at first, and a copy may contain that state too.
         lock(&site.history).begin_write(name, tenant.contents());
         tenant.write(pick(&["a", "b", "c", "d", "e"]), value_or_delete());
         if percent(10) {
@@ -147,13 +163,15 @@ fn write_tenant(site: &Site) {
     history.acknowledge(name, site.timestamp().get());
 }
 
+/// Returns a unique value to put, or sometimes `None` for a delete.
 fn value_or_delete() -> Option<String> {
     percent(80).then(|| unique_number().to_string())
 }
 
+/// Returns the name of each keyspace of the site, and a client for it.
 fn clients_by_keyspace(site: &Site, client: &Client) -> Vec<(String, Client)> {
-    let about = cluster_info(site);
-    let keyspaces = about.all_keyspaces().into_iter();
+    let metadata = cluster_info(site);
+    let keyspaces = metadata.all_keyspaces().into_iter();
     keyspaces
         .map(|(id, name)| (name.unwrap_or_default().to_string(), client.in_keyspace(id)))
         .collect()
@@ -168,13 +186,15 @@ pub(super) async fn read_all(site: &Arc<Site>) -> Result<ClusterContents> {
             contents.transactional.insert(escape_bytes(&key), escape_bytes(&value));
         }
         for (key, value) in client.scan("", "", PAIRS_MAX).await? {
-            contents
-                .registers
-                .insert(format!("{keyspace}/{}", escape_bytes(&key)), escape_bytes(&value));
+            let register = format!("{keyspace}/{}", escape_bytes(&key));
+            contents.registers.insert(register, escape_bytes(&value));
         }
     }
+
     for (name, tenant) in &lock(&site.tenants).by_name {
-        contents.registers.extend(tenant.contents().map(|pairs| (name.clone(), pairs)));
+        if let Some(pairs) = tenant.contents() {
+            contents.registers.insert(name.clone(), pairs);
+        }
     }
     Ok(contents)
 }
