@@ -34,19 +34,19 @@ impl Lab {
         value_in(&*self.engine(store), family, key.as_bytes())
     }
 
-    /// Fails unless a store has a value soon.
+    /// Waits until a store has `value` under `key`. Panics after [`WAIT_TIMEOUT`].
     pub async fn must_have(&self, store: usize, key: &str, value: &str) {
-        let what = format!("store {store} has {key}={value}");
-        self.wait_until(&what, WAIT_TIMEOUT, |lab| {
+        let description = format!("store {store} has {key}={value}");
+        self.wait_until(&description, WAIT_TIMEOUT, |lab| {
             lab.value_on(store, key).as_deref() == Some(value.as_bytes())
         })
         .await;
     }
 
-    /// Fails unless a store soon has nothing under a key.
+    /// Waits until a store has no value under `key`. Panics after [`WAIT_TIMEOUT`].
     pub async fn must_not_have(&self, store: usize, key: &str) {
-        let what = format!("store {store} has no {key}");
-        self.wait_until(&what, WAIT_TIMEOUT, |lab| lab.value_on(store, key).is_none()).await;
+        let description = format!("store {store} has no {key}");
+        self.wait_until(&description, WAIT_TIMEOUT, |lab| lab.value_on(store, key).is_none()).await;
     }
 
     /// Returns the status of a store's replica of a region.
@@ -54,10 +54,11 @@ impl Lab {
         self.world().statuses(store - 1).find(|status| status.region.id == region_id).cloned()
     }
 
-    /// The replica that leads a region in the newest term, and its store.
+    /// Returns the store and the status of the replica that leads a region in the newest term.
     pub fn leader_of(&self, region_id: u64) -> Option<(usize, PeerStatus)> {
-        let all = self.stores().filter_map(|store| Some((store, self.status(store, region_id)?)));
-        all.filter(|(_, status)| status.is_leader).max_by_key(|(_, status)| status.term)
+        let replicas =
+            self.stores().filter_map(|store| Some((store, self.status(store, region_id)?)));
+        replicas.filter(|(_, status)| status.is_leader).max_by_key(|(_, status)| status.term)
     }
 
     /// Returns the regions as their leaders see them, in key order. A region with a stale leader may appear twice.
@@ -65,47 +66,53 @@ impl Lab {
         self.world().regions()
     }
 
-    /// The region of a key as its leader in the newest term shows it, once there is one.
+    /// Waits until the region of a key has a leader, and returns the region as the newest leader sees it.
     pub async fn region_of(&self, key: &[u8]) -> Arc<Region> {
-        let mut found = None;
-        self.wait_until("a region is led", WAIT_TIMEOUT, |lab| {
-            found = lab.led_region(key);
-            found.is_some()
+        let mut region = None;
+        self.wait_until("the key's region has a leader", WAIT_TIMEOUT, |lab| {
+            region = lab.led_region(key);
+            region.is_some()
         })
         .await;
-        found.expect("it was found")
+        region.expect("the wait ends only with a region")
     }
 
     fn led_region(&self, key: &[u8]) -> Option<Arc<Region>> {
-        let of_key = self.regions().into_iter().filter(|region| region.contains_key(key));
-        let newest = of_key.max_by_key(|region| region.epoch().version)?;
-        Some(self.leader_of(newest.id)?.1.region)
+        let candidates = self.regions().into_iter().filter(|region| region.contains_key(key));
+        let newest = candidates.max_by_key(|region| region.epoch().version)?;
+        let (_, status) = self.leader_of(newest.id)?;
+        Some(status.region)
     }
 
     /// Returns the applied and the truncated index from a store's engine.
     pub fn applied_and_truncated(&self, store: usize, region_id: u64) -> Option<(u64, u64)> {
         let engine = self.engine(store);
-        let bytes =
-            engine.get(ColumnFamily::Raft, &apply_state(region_id)).expect("memory is read");
-        let state = RaftApplyState::decode(bytes?).expect("a store wrote it");
+        let bytes = engine
+            .get(ColumnFamily::Raft, &apply_state(region_id))
+            .expect("in-memory reads do not fail");
+        let state = RaftApplyState::decode(bytes?).expect("stores write valid apply states");
         Some((state.applied_index, state.truncated_state.unwrap_or_default().index))
     }
 
-    /// First and last entry that a store's log has of a region, if it has any.
+    /// Returns the bounds of a region's raft log on a store, or `None` if the log is empty.
     pub fn log_bounds(&self, store: usize, region_id: u64) -> Option<LogBounds> {
-        self.world().raft_log(store - 1).bounds(region_id).expect("memory is read")
+        self.world().raft_log(store - 1).bounds(region_id).expect("in-memory reads do not fail")
     }
 
-    /// How many applied entries the longest log of any store has.
+    /// Returns the largest number of applied entries that any replica has not truncated yet.
     pub fn longest_log(&self) -> u64 {
-        let shown = |store: usize| self.world().statuses(store - 1).cloned().collect::<Vec<_>>();
-        let length = |(store, status): (usize, PeerStatus)| {
-            let (applied, truncated) = self.applied_and_truncated(store, status.region.id)?;
-            Some(applied - truncated)
-        };
-        let all =
-            self.stores().flat_map(|store| shown(store).into_iter().map(move |it| (store, it)));
-        all.filter_map(length).max().unwrap_or(0)
+        let world = self.world();
+        let mut longest = 0;
+        for store in self.stores() {
+            for status in world.statuses(store - 1) {
+                if let Some((applied, truncated)) =
+                    self.applied_and_truncated(store, status.region.id)
+                {
+                    longest = u64::max(longest, applied - truncated);
+                }
+            }
+        }
+        longest
     }
 
     /// Describes every replica, one per line, for a failure message.

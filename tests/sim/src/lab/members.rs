@@ -1,8 +1,8 @@
 //! The scheduler's actions on regions: adding and removing peers, transferring leadership, splitting and merging.
-//! Each is retried until it has taken effect.
+//! The methods named `must_*` retry until the action has taken effect, and panic on a timeout.
 //!
-//! A replica joins as a learner and is promoted when it has caught up; a leader hands over before it is removed. The
-//! course does neither, but our stores require both.
+//! A replica joins as a learner and is promoted when it has caught up, and a leader transfers its leadership before it
+//! is removed. The TinyKV course does neither, but Skerry's stores require both.
 
 use bytes::Bytes;
 use skerry_proto::eraftpb::ConfChangeType;
@@ -16,20 +16,27 @@ use super::Lab;
 use super::inspect::WAIT_TIMEOUT;
 use crate::scheduler::{freeze_command, single_peer_change};
 use crate::script::{ScriptCommand, ScriptRequest, ScriptResponse};
-use crate::trace::{MILLISECOND, SECOND};
+use crate::trace::{MILLISECOND, Moment, SECOND};
+
+/// The timeout for membership changes, and for the elections that they wait for.
+const MEMBERSHIP_TIMEOUT: Moment = 3 * WAIT_TIMEOUT;
 
 impl Lab {
     /// Makes a store lead a region.
     pub async fn must_transfer_leader(&self, region_id: u64, store: usize) {
-        let end = self.now() + WAIT_TIMEOUT;
+        let deadline = self.now() + WAIT_TIMEOUT;
         while self.leader_of(region_id).is_none_or(|(leader, _)| leader != store) {
-            assert!(self.now() < end, "store {store} does not lead\n{}", self.describe_cluster());
+            assert!(
+                self.now() < deadline,
+                "store {store} does not lead\n{}",
+                self.describe_cluster()
+            );
             self.transfer_leader(region_id, store).await;
             self.sleep(200 * MILLISECOND).await;
         }
     }
 
-    /// Asks the leader once to hand over to a store.
+    /// Sends one request to transfer a region's leadership to a store.
     pub async fn transfer_leader(&self, region_id: u64, store: usize) -> Option<ScriptResponse> {
         let (_, status) = self.leader_of(region_id)?;
         let peer = status.region.peer_on_store(self.store_id(store)).copied();
@@ -40,8 +47,7 @@ impl Lab {
     /// Adds a voter on a store and returns it.
     pub async fn must_add_peer(&self, region_id: u64, store: usize) -> Peer {
         let learner = self.new_learner(store);
-        let patience = 3 * WAIT_TIMEOUT;
-        let end = self.now() + patience;
+        let deadline = self.now() + MEMBERSHIP_TIMEOUT;
         loop {
             let role = self.role_of(region_id, learner);
             let kind = match role {
@@ -49,7 +55,12 @@ impl Lab {
                 Some(_) => ConfChangeType::AddNode,
                 None => ConfChangeType::AddLearnerNode,
             };
-            assert!(self.now() < end, "{learner} does not vote\n{}", self.describe_cluster());
+
+            assert!(
+                self.now() < deadline,
+                "{learner} did not become a voter\n{}",
+                self.describe_cluster()
+            );
             self.change_peer(region_id, kind, learner).await;
             self.sleep(50 * MILLISECOND).await;
         }
@@ -63,9 +74,9 @@ impl Lab {
 
     /// Removes a store's replica, transferring its leadership first if necessary.
     pub async fn must_remove_peer(&self, region_id: u64, store: usize) {
-        let end = self.now() + 3 * WAIT_TIMEOUT;
+        let deadline = self.now() + MEMBERSHIP_TIMEOUT;
         while let Some(peer) = self.peer_on(region_id, store).await {
-            assert!(self.now() < end, "{peer} stays\n{}", self.describe_cluster());
+            assert!(self.now() < deadline, "{peer} was not removed\n{}", self.describe_cluster());
             match self.leader_of(region_id) {
                 Some((leader, status)) if leader == store => {
                     self.transfer_leader_away(&status).await
@@ -78,24 +89,26 @@ impl Lab {
         }
     }
 
-    /// A leader hands over to any other voter.
+    /// Sends one request to transfer the leadership to a random other voter.
     pub async fn transfer_leader_away(&self, leader: &PeerStatus) {
-        let is_heir = |peer: &&Peer| peer.id != leader.peer.id && !peer.is_learner();
-        let heirs: Vec<Peer> = leader.region.peers.iter().filter(is_heir).copied().collect();
-        if let Some(heir) = self.pick(&heirs) {
-            self.transfer_leader(leader.region.id, self.store_number(heir.store_id)).await;
+        let is_candidate = |peer: &&Peer| peer.id != leader.peer.id && !peer.is_learner();
+        let candidates: Vec<Peer> =
+            leader.region.peers.iter().filter(is_candidate).copied().collect();
+        if let Some(transferee) = self.pick(&candidates) {
+            self.transfer_leader(leader.region.id, self.store_number(transferee.store_id)).await;
         }
     }
 
     /// Splits the region that contains `key` at that key.
     pub async fn must_split(&self, key: &'static str) {
-        let end = self.now() + WAIT_TIMEOUT;
+        let deadline = self.now() + WAIT_TIMEOUT;
         loop {
             let region = self.region_of(key.as_bytes()).await;
             if region.start_key == key.as_bytes() {
                 return;
             }
-            assert!(self.now() < end, "no cut at {key}\n{}", self.describe_cluster());
+
+            assert!(self.now() < deadline, "no split at {key}\n{}", self.describe_cluster());
             let command = self.world.borrow_mut().split_command(&region, Bytes::from(key));
             if let Some(command) = command {
                 self.send_admin_command(region.id, command).await;
@@ -106,14 +119,15 @@ impl Lab {
 
     /// Merges the region that contains `source` into its neighbour, which contains `target`.
     pub async fn must_merge(&self, source: &str, target: &str) {
-        let end = self.now() + WAIT_TIMEOUT;
+        let deadline = self.now() + WAIT_TIMEOUT;
         loop {
             let source = self.region_of(source.as_bytes()).await;
             let target = self.region_of(target.as_bytes()).await;
             if source.id == target.id {
                 return;
             }
-            assert!(self.now() < end, "{source} stays\n{}", self.describe_cluster());
+
+            assert!(self.now() < deadline, "{source} was not merged\n{}", self.describe_cluster());
             self.send_admin_command(source.id, freeze_command((*target).clone())).await;
             self.sleep(100 * MILLISECOND).await;
         }
@@ -122,25 +136,36 @@ impl Lab {
     /// Promotes all remaining learners.
     pub async fn promote_learners(&self) {
         // The learners of a region without a leader would be missed.
-        self.wait_until("all keys are led", 3 * WAIT_TIMEOUT, Lab::all_keys_have_leader).await;
-        let end = self.now() + 3 * WAIT_TIMEOUT;
+        self.wait_until("all keys have a leader", MEMBERSHIP_TIMEOUT, Lab::all_keys_have_leader)
+            .await;
+
+        let deadline = self.now() + MEMBERSHIP_TIMEOUT;
         while let Some((region_id, learner)) = self.any_learner() {
-            assert!(self.now() < end, "{learner} stays a learner\n{}", self.describe_cluster());
+            assert!(
+                self.now() < deadline,
+                "{learner} stays a learner\n{}",
+                self.describe_cluster()
+            );
             self.change_peer(region_id, ConfChangeType::AddNode, learner).await;
             self.sleep(50 * MILLISECOND).await;
         }
     }
 
+    /// Whether the regions that have leaders cover the whole key space.
     fn all_keys_have_leader(&self) -> bool {
-        let mut reached = Some(Bytes::new());
+        let mut covered_until = Bytes::new();
         for region in self.regions() {
-            if reached.as_ref() == Some(&region.start_key) {
-                reached = Some(region.end_key.clone()).filter(|end| !end.is_empty());
+            if region.start_key == covered_until {
+                if region.end_key.is_empty() {
+                    return true;
+                }
+                covered_until = region.end_key.clone();
             }
         }
-        reached.is_none()
+        false
     }
 
+    /// Returns some learner with the id of its region.
     fn any_learner(&self) -> Option<(u64, Peer)> {
         self.regions().iter().find_map(|region| {
             let learner = region.peers.iter().find(|peer| peer.is_learner());
@@ -148,7 +173,7 @@ impl Lab {
         })
     }
 
-    /// Asks the leader once to change one peer.
+    /// Sends one request to add, promote or remove a peer.
     pub async fn change_peer(
         &self,
         region_id: u64,
@@ -159,7 +184,8 @@ impl Lab {
             .await
     }
 
-    /// Asks the leader of a region once, with the epoch that it shows.
+    /// Sends an admin command once to a region's leader, with the leader's own epoch. Returns `None` if there is no
+    /// leader or the request times out.
     pub async fn send_admin_command(
         &self,
         region_id: u64,
@@ -169,6 +195,7 @@ impl Lab {
             self.sleep(SECOND / 10).await;
             return None;
         };
+
         let context = RequestContext {
             region_id: status.region.region_id(),
             epoch: status.region.epoch(),
@@ -178,16 +205,17 @@ impl Lab {
         self.request(ScriptRequest { store, context, command: ScriptCommand::Admin(command) }).await
     }
 
-    /// The replica that a region has on a store, once the region is led.
+    /// Waits until a region has a leader, and returns its peer on a store.
     pub async fn peer_on(&self, region_id: u64, store: usize) -> Option<Peer> {
-        self.wait_until("a region is led", 3 * WAIT_TIMEOUT, |lab| {
+        self.wait_until("the region has a leader", MEMBERSHIP_TIMEOUT, |lab| {
             lab.leader_of(region_id).is_some()
         })
         .await;
-        let (_, status) = self.leader_of(region_id).expect("looked at just now");
+        let (_, status) = self.leader_of(region_id).expect("the wait ends only with a leader");
         status.region.peer_on_store(self.store_id(store)).copied()
     }
 
+    /// Returns a peer's role according to the region's leader.
     fn role_of(&self, region_id: u64, peer: Peer) -> Option<PeerRole> {
         let (_, status) = self.leader_of(region_id)?;
         status.region.peer_by_id(peer.peer_id()).map(Peer::role)

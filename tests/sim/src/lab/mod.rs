@@ -1,10 +1,10 @@
 //! A laboratory: a cluster in the simulator that a test drives, as the TinyKV course drives its cluster, but in
 //! virtual time and from one seed.
 //!
-//! # How
+//! # How it works
 //!
 //! 1. [`run`] starts stores, each with a replica of the first region, and calls the test's script with a [`Lab`].
-//! 2. A script is an `async` function. Simulated time advances only while it awaits (an answer, a pause, a condition).
+//! 2. A script is an `async` function. Simulated time advances only while it awaits a response, timer or condition.
 //!    [`Lab::spawn`] runs another script concurrently ([`tasks`]).
 //! 3. [`requests`] acts as a client: it looks up the region, asks its leader and retries. [`members`] acts as a
 //!    scheduler: peers, leaders, splits. [`inspect`] reads a store's state directly.
@@ -13,7 +13,7 @@
 //!
 //! # Where it differs from the course's harness
 //!
-//! * A crash is a crash: [`Lab::power_off`] loses unsynced writes; the course stops a store cleanly.
+//! * [`Lab::power_off`] loses unsynced writes; the course stops a store cleanly.
 //! * [`Lab::partition`] and [`Lab::make_unreliable`] replace the previous setting; the course's filters add up.
 //! * Messages are also delayed, duplicated and reordered; snapshots are also slow, corrupted and lost.
 //! * Clients that share keys run alongside those that own their keys.
@@ -38,21 +38,21 @@ pub mod members;
 pub mod requests;
 pub mod tasks;
 
-/// Milliseconds of a tick, as in the course.
+/// The length of a raft tick in milliseconds, as in the course.
 const TICK_MS: u64 = 50;
 
 /// The parameters of a lab.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// How many stores, each with a replica.
+    /// The number of stores. Each starts with a replica of the first region.
     pub stores: usize,
-    /// How many clients share keys; they begin with [`Lab::set_clients_active`].
+    /// The number of background clients that share keys. [`Lab::set_clients_active`] starts them.
     pub shared_clients: usize,
-    /// Whether stores serve [`Lab::client`] instead.
+    /// Whether stores run their transaction layer, to serve [`Lab::client`] instead of the shared clients.
     pub has_client: bool,
-    /// Settings of replication.
+    /// The raft settings of every store.
     pub config: RaftConfig,
-    /// A bug in every store.
+    /// A deliberate bug to enable in every store.
     pub planted: Option<Planted>,
 }
 
@@ -65,7 +65,7 @@ impl Setup {
             // Short enough that stale peers notice, and the scheduler gets reports, within a test.
             stale_peer_ticks: 40,
             report_ticks: 20,
-            // Files of snapshots must be gone by the end.
+            // Snapshot files must be deleted by the end of a test.
             snapshot_collect_ticks: 10,
             snapshot_keep_ticks: 40,
             // Regions are split at plain letters here.
@@ -101,7 +101,7 @@ pub fn run(setup: &Setup, script: impl AsyncFn(Lab)) -> Vec<Summary> {
     seeds.map(|seed| run_seed(setup, seed, &script)).collect()
 }
 
-/// Runs a script from a seed.
+/// Runs a script with one seed, and then the final checks.
 fn run_seed(setup: &Setup, seed: u64, script: impl AsyncFn(Lab)) -> Summary {
     let settings = Settings {
         stores: setup.stores,
@@ -113,14 +113,16 @@ fn run_seed(setup: &Setup, seed: u64, script: impl AsyncFn(Lab)) -> Summary {
         ..Settings::from_seed(seed)
     };
     let _planted = settings.plant();
+
     let world = unwrap_or_report(World::scripted(settings, setup.config.clone()));
     let lab = Lab { world: Rc::new(RefCell::new(world)), tasks: tasks::Tasks::default() };
     lab.block_on(script(lab.clone()));
+
     let mut world = lab.world.borrow_mut();
     unwrap_or_report(world.finish())
 }
 
-/// On failure, panics with the command that replays it.
+/// Unwraps an outcome, or panics with the failure and the command that replays it.
 fn unwrap_or_report<T>(outcome: Result<T, Failure>) -> T {
     outcome.unwrap_or_else(|failure| {
         let seed = failure.seed;
@@ -130,34 +132,34 @@ fn unwrap_or_report<T>(outcome: Result<T, Failure>) -> T {
 }
 
 impl Lab {
-    /// What time it is in the simulated world.
+    /// Returns the simulated time.
     pub fn now(&self) -> Moment {
         self.world.borrow().now()
     }
 
-    /// All stores, by number.
+    /// Returns the numbers of all stores.
     pub fn stores(&self) -> std::ops::RangeInclusive<usize> {
         1..=self.world.borrow().stores()
     }
 
-    /// A number from `low` to `high`, both included, that the seed decides.
+    /// Returns a random number in `low..=high`, determined by the seed.
     pub fn random_between(&self, low: u64, high: u64) -> u64 {
         self.world.borrow_mut().rng().between(low, high)
     }
 
-    /// True half of the time.
+    /// Returns `true` half of the time.
     pub fn random_bool(&self) -> bool {
         self.world.borrow_mut().rng().percent(50)
     }
 
     /// Picks a random element.
-    pub fn pick<T: Clone>(&self, things: &[T]) -> Option<T> {
-        self.world.borrow_mut().rng().choose(things)
+    pub fn pick<T: Clone>(&self, items: &[T]) -> Option<T> {
+        self.world.borrow_mut().rng().choose(items)
     }
 
-    /// A line of the trace.
-    pub fn log(&self, what: impl FnOnce() -> String) {
-        self.world.borrow().log_event(what);
+    /// Adds a line to the trace.
+    pub fn log(&self, line: impl FnOnce() -> String) {
+        self.world.borrow().log_event(line);
     }
 
     /// Starts the shipped client. A script may call this once.
@@ -166,8 +168,8 @@ impl Lab {
     }
 
     /// Starts or stops the clients that share keys.
-    pub fn set_clients_active(&self, is_busy: bool) {
-        self.world.borrow_mut().set_clients_active(is_busy);
+    pub fn set_clients_active(&self, is_active: bool) {
+        self.world.borrow_mut().set_clients_active(is_active);
     }
 
     /// Partitions these stores from all others. Replaces the previous partition.
@@ -207,36 +209,36 @@ impl Lab {
         unwrap_or_report(self.world.borrow_mut().power_on(store - 1));
     }
 
-    /// Makes a store lose power in mid-turn, after `writes` more writes. It restarts by itself.
+    /// Makes a store lose power in the middle of its work, after `writes` more writes. It restarts by itself.
     pub fn power_off_at_write(&self, store: usize, writes: u64) {
         let mut world = self.world.borrow_mut();
         world.count("fault: power loss at a write");
         world.power_off_at_write(store - 1, writes);
     }
 
-    /// The id of a store.
+    /// Returns the id of the store with the given number.
     pub fn store_id(&self, store: usize) -> StoreId {
         self.world.borrow().store_id(store - 1)
     }
 
-    /// The number of a store.
-    pub fn store_number(&self, store: u64) -> usize {
-        self.world.borrow().store_number(StoreId::new(store)) + 1
+    /// Returns the number of the store with the given id.
+    pub fn store_number(&self, store_id: u64) -> usize {
+        self.world.borrow().store_number(StoreId::new(store_id)) + 1
     }
 
-    /// Whether a store runs.
+    /// Whether a store is running.
     pub fn is_running(&self, store: usize) -> bool {
         self.world.borrow().is_running(store - 1)
     }
 
-    /// Counts something that a script did.
-    pub fn count(&self, what: &'static str) {
-        self.world.borrow_mut().count(what);
+    /// Counts an event in the run's summary.
+    pub fn count(&self, event: &'static str) {
+        self.world.borrow_mut().count(event);
     }
 
-    /// How often something has happened so far.
-    pub fn event_count(&self, what: &str) -> u64 {
-        self.world.borrow().event_count(what)
+    /// Returns how often an event has been counted so far.
+    pub fn event_count(&self, event: &str) -> u64 {
+        self.world.borrow().event_count(event)
     }
 
     fn world(&self) -> Ref<'_, World> {

@@ -15,16 +15,16 @@ use super::Lab;
 use crate::script::{ScriptCommand, ScriptRequest, ScriptResponse};
 use crate::trace::{MILLISECOND, Moment, SECOND};
 
-/// How long a client waits for one answer.
+/// How long a client waits for one response.
 const REQUEST_TIMEOUT: Moment = SECOND;
 
 /// How long a client retries before the test fails. Long enough to outlast partitions and crashes.
 const RETRY_TIMEOUT: Moment = 60 * SECOND;
 
-/// The family that [`Lab::put`] and its like use.
+/// The column family of the methods that do not take one, such as [`Lab::put`].
 const FAMILY: ColumnFamily = ColumnFamily::Raw;
 
-/// A pair as a scan finds it.
+/// A key and its value.
 pub type Pair = (Bytes, Bytes);
 
 impl Lab {
@@ -33,7 +33,7 @@ impl Lab {
         self.put_in(FAMILY, key, value).await;
     }
 
-    /// Sets a key of a family.
+    /// Sets a key in a column family.
     pub async fn put_in(
         &self,
         family: ColumnFamily,
@@ -51,7 +51,7 @@ impl Lab {
         self.delete_in(FAMILY, key).await;
     }
 
-    /// Removes a key of a family.
+    /// Removes a key from a column family.
     pub async fn delete_in(&self, family: ColumnFamily, key: impl Into<Bytes>) {
         let key = key.into();
         let mut batch = WriteBatch::new();
@@ -64,68 +64,71 @@ impl Lab {
         self.get_in(FAMILY, key).await
     }
 
-    /// Reads a key of a family.
+    /// Reads a key from a column family.
     pub async fn get_in(&self, family: ColumnFamily, key: &[u8]) -> Option<Bytes> {
         let view = self.view(key, Consistency::Leader).await;
-        view.view.get(family, &data_key(key)).expect("memory is read")
+        view.view.get(family, &data_key(key)).expect("in-memory reads do not fail")
     }
 
-    /// The pairs from `start` up to `end`, region after region.
+    /// Returns the pairs in `start..end`, reading one region after another.
     pub async fn scan(&self, start: &[u8], end: &[u8]) -> Vec<Pair> {
         let mut pairs = Vec::new();
-        let mut next = Bytes::copy_from_slice(start);
+        let mut next_key = Bytes::copy_from_slice(start);
         loop {
-            // Every replica must give the same answer.
-            let from = if self.random_bool() { Consistency::Leader } else { Consistency::Replica };
-            let view = self.view(&next, from).await;
+            // Reads from the leader and from any other replica must return the same data.
+            let consistency =
+                if self.random_bool() { Consistency::Leader } else { Consistency::Replica };
+            let view = self.view(&next_key, consistency).await;
+
             let region_end = &view.region.end_key;
             if region_end == end || is_before_end(end, region_end) {
-                pairs.extend(pairs_of(&view, &next, end));
+                pairs.extend(pairs_of(&view, &next_key, end));
                 return pairs;
             }
-            pairs.extend(pairs_of(&view, &next, region_end));
-            next = region_end.clone();
+            pairs.extend(pairs_of(&view, &next_key, region_end));
+            next_key = region_end.clone();
         }
     }
 
-    /// A view of the region of a key.
+    /// Returns a view of the region that contains `key`.
     pub async fn view(&self, key: &[u8], consistency: Consistency) -> RegionView {
         match self.request_with_retry(key, ScriptCommand::Read(consistency)).await {
             ScriptResponse::View(view) => view,
-            other => panic!("a read was answered by {other:?}"),
+            other => panic!("unexpected response to a read: {other:?}"),
         }
     }
 
     /// Sends a command to the region of a key, retrying until it succeeds.
-    pub async fn request_with_retry(&self, key: &[u8], wish: ScriptCommand) -> ScriptResponse {
-        let end = self.now() + RETRY_TIMEOUT;
-        let mut route = None;
-        let mut last = String::from("no request was sent");
-        while self.now() < end {
-            let known: Option<Route> = route.take().or_else(|| self.world().look_up(key));
-            let answer = match known {
-                Some(known) => {
-                    self.request_via_route(&known, wish.clone()).await.map(|told| (known, told))
+    pub async fn request_with_retry(&self, key: &[u8], command: ScriptCommand) -> ScriptResponse {
+        let deadline = self.now() + RETRY_TIMEOUT;
+        let mut suggested_route = None;
+        let mut last_error = String::from("no request was sent");
+        while self.now() < deadline {
+            let route: Option<Route> = suggested_route.take().or_else(|| self.world().look_up(key));
+            if let Some(route) = route {
+                match self.request_via_route(&route, command.clone()).await {
+                    Some(ScriptResponse::Refused(refusal)) => {
+                        last_error = refusal.to_string();
+                        suggested_route = route_from_refusal(route, refusal, key);
+                    }
+                    Some(ScriptResponse::Unknown) => {
+                        last_error = "the outcome is unknown".to_string()
+                    }
+                    Some(ScriptResponse::View(view)) if !view.region.contains_key(key) => {
+                        last_error = "the view is of another region".to_string();
+                    }
+                    Some(response) => return response,
+                    None => last_error = "no response".to_string(),
                 }
-                None => None,
-            };
-            match answer {
-                Some((known, ScriptResponse::Refused(refusal))) => {
-                    last = refusal.to_string();
-                    route = route_from_refusal(known, refusal, key);
-                }
-                Some((_, ScriptResponse::Unknown)) => last = "the outcome is unknown".to_string(),
-                Some((_, ScriptResponse::View(view))) if !view.region.contains_key(key) => {
-                    last = "a view of another region".to_string();
-                }
-                Some((_, told)) => return told,
-                None => last = "no answer".to_string(),
+            } else {
+                last_error = "the scheduler knows no region for the key".to_string();
             }
             self.sleep(self.random_between(5, 50) * MILLISECOND).await;
         }
+
         let key = key.escape_ascii();
         panic!(
-            "not done in {} s: {wish:?} of {key}: {last}\n{}",
+            "{command:?} of {key} did not succeed within {} s: {last_error}\n{}",
             RETRY_TIMEOUT / SECOND,
             self.describe_cluster()
         );
@@ -145,13 +148,13 @@ impl Lab {
     }
 
     /// Sends one request. Returns `None` on a timeout.
-    pub async fn request(&self, scripted: ScriptRequest) -> Option<ScriptResponse> {
-        let ticket = self.world.borrow_mut().send_script_request(scripted);
-        let end = self.now() + REQUEST_TIMEOUT;
+    pub async fn request(&self, request: ScriptRequest) -> Option<ScriptResponse> {
+        let ticket = self.world.borrow_mut().send_script_request(request);
+        let deadline = self.now() + REQUEST_TIMEOUT;
         loop {
-            let told = self.world.borrow_mut().take_script_response(ticket);
-            if told.is_some() || self.now() >= end {
-                return told;
+            let response = self.world.borrow_mut().take_script_response(ticket);
+            if response.is_some() || self.now() >= deadline {
+                return response;
             }
             self.sleep(MILLISECOND).await;
         }
@@ -176,13 +179,14 @@ fn route_from_refusal((region, _): Route, refusal: Refusal, key: &[u8]) -> Optio
 /// Returns the view's pairs from `start` up to `end`.
 fn pairs_of(view: &RegionView, start: &[u8], end: &[u8]) -> Vec<Pair> {
     let range = KeyRange::new(data_key(start), data_key(end));
-    let mut cursor = view.view.cursor(FAMILY, &range).expect("memory is read");
-    let mut stands = cursor.seek_to_first().expect("memory is read");
+    let mut cursor = view.view.cursor(FAMILY, &range).expect("in-memory reads do not fail");
+
+    let mut is_valid = cursor.seek_to_first().expect("in-memory reads do not fail");
     let mut pairs = Vec::new();
-    while stands {
+    while is_valid {
         let key = region_key(cursor.key()).expect("data has the data prefix");
         pairs.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(cursor.value())));
-        stands = cursor.next().expect("memory is read");
+        is_valid = cursor.next().expect("in-memory reads do not fail");
     }
     pairs
 }

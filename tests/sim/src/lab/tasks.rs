@@ -15,7 +15,7 @@ const STEP: Moment = MILLISECOND;
 
 type BoxedTask = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Tasks beside the script, in the order in which they began.
+/// The spawned tasks that have not finished, in the order in which they were spawned.
 #[derive(Clone, Default)]
 pub(super) struct Tasks(Rc<RefCell<Vec<BoxedTask>>>);
 
@@ -23,19 +23,19 @@ pub(super) struct Tasks(Rc<RefCell<Vec<BoxedTask>>>);
 pub struct Task<T>(Rc<RefCell<Option<T>>>);
 
 impl Lab {
-    /// Runs a script beside the one that calls this.
+    /// Runs another script concurrently with the caller.
     pub fn spawn<T: 'static>(&self, script: impl Future<Output = T> + 'static) -> Task<T> {
         let outcome = Rc::new(RefCell::new(None));
-        let place = outcome.clone();
-        let running = async move {
+        let slot = outcome.clone();
+        let task = async move {
             let value = script.await;
-            *place.borrow_mut() = Some(value);
+            *slot.borrow_mut() = Some(value);
         };
-        self.tasks.0.borrow_mut().push(Box::pin(running));
+        self.tasks.0.borrow_mut().push(Box::pin(task));
         Task(outcome)
     }
 
-    /// Waits until a task has ended.
+    /// Waits until a task has finished, and returns its output.
     pub async fn join<T>(&self, task: Task<T>) -> T {
         loop {
             let outcome = task.0.borrow_mut().take();
@@ -46,7 +46,7 @@ impl Lab {
         }
     }
 
-    /// Waits until all of them have ended.
+    /// Waits until all tasks have finished, and returns their outputs in the same order.
     pub async fn join_all<T>(&self, tasks: Vec<Task<T>>) -> Vec<T> {
         let mut outcomes = Vec::new();
         for task in tasks {
@@ -55,27 +55,27 @@ impl Lab {
         outcomes
     }
 
-    /// Does nothing for a while.
-    pub async fn sleep(&self, span: Moment) {
-        let end = self.now() + span;
-        while self.now() < end {
+    /// Sleeps for a `duration` of simulated time.
+    pub async fn sleep(&self, duration: Moment) {
+        let deadline = self.now() + duration;
+        while self.now() < deadline {
             step().await;
         }
     }
 
-    /// Waits until `is_so` holds. Panics, mentioning `what`, if that takes longer than `patience`.
+    /// Waits until `condition` holds. Panics with its `description` if that takes longer than `timeout`.
     pub async fn wait_until(
         &self,
-        what: &str,
-        patience: Moment,
-        mut is_so: impl FnMut(&Lab) -> bool,
+        description: &str,
+        timeout: Moment,
+        mut condition: impl FnMut(&Lab) -> bool,
     ) {
-        let end = self.now() + patience;
-        while !is_so(self) {
+        let deadline = self.now() + timeout;
+        while !condition(self) {
             assert!(
-                self.now() < end,
-                "not in {} ms: {what}\n{}",
-                patience / MILLISECOND,
+                self.now() < deadline,
+                "timed out after {} ms waiting until {description}\n{}",
+                timeout / MILLISECOND,
                 self.describe_cluster()
             );
             step().await;
@@ -90,13 +90,14 @@ impl Lab {
             if let Poll::Ready(value) = script.as_mut().poll(&mut context) {
                 return value;
             }
-            // A task may spawn another.
-            let mut running = std::mem::take(&mut *self.tasks.0.borrow_mut());
+
+            // The list must not stay borrowed while its tasks are polled, because a task may spawn another.
+            let Tasks(tasks) = &self.tasks;
+            let mut running = tasks.take();
             running.retain_mut(|task| task.as_mut().poll(&mut context).is_pending());
-            let mut tasks = self.tasks.0.borrow_mut();
-            running.append(&mut tasks);
-            *tasks = running;
-            drop(tasks);
+            running.extend(tasks.take());
+            *tasks.borrow_mut() = running;
+
             unwrap_or_report(self.world.borrow_mut().run_for(STEP));
         }
     }
@@ -105,8 +106,12 @@ impl Lab {
 /// Yields for one step.
 async fn step() {
     let mut has_waited = false;
-    poll_fn(
-        |_| if std::mem::replace(&mut has_waited, true) { Poll::Ready(()) } else { Poll::Pending },
-    )
+    poll_fn(|_| {
+        if has_waited {
+            return Poll::Ready(());
+        }
+        has_waited = true;
+        Poll::Pending
+    })
     .await;
 }
