@@ -31,7 +31,7 @@ use crate::trace::Moment;
 /// State shared by all clients of a run.
 #[derive(Default)]
 pub(super) struct SharedState {
-    /// Everything they did.
+    /// The reads and writes of all transactions so far.
     pub(super) history: RefCell<Vec<isolation::Transaction>>,
     /// Transactions whose clients died while running them.
     pub(super) abandoned_txns: RefCell<BTreeSet<Ts>>,
@@ -39,19 +39,19 @@ pub(super) struct SharedState {
     pub(super) logical_time: Cell<u64>,
     /// The simulated time.
     pub(super) time: Cell<Moment>,
-    /// Whether its client reported each transaction as committed. Unknown outcomes are left out.
+    /// For each start timestamp, whether the client reported a commit. Unknown outcomes are left out.
     pub(super) reported_outcomes: RefCell<BTreeMap<Ts, bool>>,
     /// Transactions that have asked for a one-phase commit.
     pub(super) one_phase_txns: RefCell<BTreeSet<Ts>>,
-    /// Whether faults are injected. Range deletions count as such, because they make a backup start over.
+    /// Whether faults are injected. Range deletions count as faults, because they make a backup start over.
     pub(super) is_fault_phase: Cell<bool>,
-    /// Whether new transactions begin.
+    /// Whether clients begin new transactions.
     pub(super) has_active_clients: Cell<bool>,
-    /// Versions below it may be gone.
+    /// The GC safe point. Versions below it may have been collected.
     pub(super) safe_point: Cell<Ts>,
-    /// The highest one that was asked for.
+    /// The highest safe point that the GC driver has requested.
     pub(super) requested_safe_point: Cell<Ts>,
-    /// The last timestamp that a client or a store has got.
+    /// The last timestamp that the scheduler has issued.
     pub(super) newest_ts: Cell<Ts>,
     /// The backups so far. They outlive the client that makes them.
     pub(super) repository: OnceCell<Repository>,
@@ -65,20 +65,20 @@ pub(super) struct SharedState {
     pub(super) violation: RefCell<Option<String>>,
 }
 
-/// What the world knows of a client, across its restarts.
+/// The state of a client that survives its restarts.
 #[derive(Default)]
 pub(super) struct ClientProgress {
     /// The start timestamp of the running transaction; 0 between transactions.
     pub(super) current_start_ts: Cell<Ts>,
     /// The number of transactions with a known outcome.
     pub(super) finished_txns: Cell<u64>,
-    /// How often the last client has read everything.
+    /// How often the final client has read all keys.
     pub(super) final_reads: Cell<u64>,
     /// A counter that makes values unique.
     pub(super) value_counter: Cell<u64>,
 }
 
-/// One life of a client.
+/// One incarnation of a client application, from its start until it crashes.
 pub(super) struct App {
     pub(super) number: usize,
     pub(super) rng: Rng,
@@ -91,14 +91,16 @@ pub(super) struct App {
 pub(super) struct Txn {
     inner: Transaction,
     link: Rc<ClientLink>,
-    /// Its index in the history.
+    /// The index of this transaction in [`SharedState::history`].
     history_index: usize,
+    /// The buffered writes. `None` deletes the key.
     writes: BTreeMap<Bytes, Option<Bytes>>,
     /// Whether it locks the keys that it reads in order to write them.
     pub(super) is_pessimistic: bool,
 }
 
 impl App {
+    /// Begins a transaction in the given dialect, and adds it to the history.
     pub(super) async fn begin(&mut self, options: Options, dialect: Dialect) -> Result<Txn> {
         let shared = &self.link.shared;
         let began = shared.logical_time.get();
@@ -106,6 +108,7 @@ impl App {
         let start_ts = inner.start_ts();
         self.progress.current_start_ts.set(start_ts);
         self.link.dialect.replace(Dialect { start_ts, ..dialect });
+
         let mut history = shared.history.borrow_mut();
         history.push(isolation::Transaction {
             client: self.number,
@@ -116,46 +119,58 @@ impl App {
             writes: Vec::new(),
             commit_ts: None,
         });
-        let link = self.link.clone();
-        let history_index = history.len() - 1;
-        Ok(Txn { inner, link, history_index, writes: BTreeMap::new(), is_pessimistic: false })
+        Ok(Txn {
+            inner,
+            link: self.link.clone(),
+            history_index: history.len() - 1,
+            writes: BTreeMap::new(),
+            is_pessimistic: false,
+        })
     }
 
-    /// Commits `txn` if its `work` has succeeded and written something, and otherwise rolls it back.
-    pub(super) async fn finish(&mut self, txn: Txn, work: Result<()>) -> Result<()> {
+    /// Commits `txn` if `work_result` is a success and there are writes, and otherwise rolls it back. Records the
+    /// outcome for the final checks.
+    pub(super) async fn finish(&mut self, txn: Txn, work_result: Result<()>) -> Result<()> {
         let link = &self.link;
         let start_ts = txn.start_ts();
-        let place = txn.history_index;
-        let commits = work.is_ok() && !txn.writes.is_empty();
-        let written: Vec<Bytes> = txn.writes.keys().cloned().collect();
-        let result = if commits {
+        let history_index = txn.history_index;
+        let should_commit = work_result.is_ok() && !txn.writes.is_empty();
+        let written_keys: Vec<Bytes> = txn.writes.keys().cloned().collect();
+
+        let result = if should_commit {
             txn.commit().await
         } else {
             txn.inner.rollback().await;
-            work
+            work_result
         };
+
         link.trace(format!("{start_ts} ends: {result:?}"));
         match &result {
-            Ok(()) if commits => {
-                link.shared.history.borrow_mut()[place].ended = link.shared.logical_time.get();
+            Ok(()) if should_commit => {
+                link.shared.history.borrow_mut()[history_index].ended =
+                    link.shared.logical_time.get();
                 link.count("txn: committed");
             }
             Ok(()) => {}
             Err(Error::Unknown(_)) => link.count("txn: of unknown outcome"),
             Err(Error::Conflict(_)) => link.count("txn: conflict"),
             Err(Error::Busy(_)) => link.count("txn: busy"),
-            Err(Error::TooOld(_)) if commits => link.count("txn: too old to lock"),
+            Err(Error::TooOld(_)) if should_commit => link.count("txn: too old to lock"),
             Err(Error::TooOld(_)) => link.count("txn: too old to read"),
-            Err(error) => link.report_violation(format!("{start_ts} fails: {error}")),
+            Err(error) => link.report_violation(format!("transaction {start_ts} failed: {error}")),
         }
+
         if matches!(result, Err(Error::Conflict(_))) && link.dialect.borrow().rolls_back_all {
-            for key in written {
+            for key in written_keys {
                 self.roll_back(start_ts, key);
             }
         }
         if !matches!(result, Err(Error::Unknown(_))) {
-            link.shared.reported_outcomes.borrow_mut().insert(start_ts, commits && result.is_ok());
-            self.progress.finished_txns.update(|ended| ended + 1);
+            link.shared
+                .reported_outcomes
+                .borrow_mut()
+                .insert(start_ts, should_commit && result.is_ok());
+            self.progress.finished_txns.update(|count| count + 1);
         }
         self.progress.current_start_ts.set(Ts::ZERO);
         result
@@ -163,11 +178,9 @@ impl App {
 
     /// Sends a rollback of one key along the cached route, and does not wait for the response.
     fn roll_back(&self, start_ts: Ts, key: Bytes) {
-        let Some(route) =
-            self.client.region_cache().find(&self.client.txn_codec().to_boundary(&key))
-        else {
-            return;
-        };
+        let boundary = self.client.txn_codec().to_boundary(&key);
+        let Some(route) = self.client.region_cache().find(&boundary) else { return };
+
         let request = BatchRollbackRequest {
             context: Some(request_context(&route.region, route.peer)),
             keys: vec![key],
@@ -177,13 +190,14 @@ impl App {
         self.link.outbox.push(Effect::Send(rpc));
     }
 
-    /// Sleeps for up to `span_max`.
-    pub(super) async fn sleep_up_to(&mut self, span_max: Moment) {
-        self.link.outbox.sleep(self.rng.below(span_max)).await;
+    /// Sleeps for a random time below `duration_max`.
+    pub(super) async fn sleep_up_to(&mut self, duration_max: Moment) {
+        self.link.outbox.sleep(self.rng.below(duration_max)).await;
     }
 }
 
 impl ClientLink {
+    /// Counts an event in the run's summary.
     pub(super) fn count(&self, event: &'static str) {
         self.outbox.push(Effect::Count(event));
     }
@@ -204,31 +218,36 @@ impl Txn {
         self.inner.start_ts()
     }
 
-    /// Reads a key at the start of the transaction.
+    /// Reads a key at the transaction's start timestamp.
     pub(super) async fn get(&self, key: &Bytes) -> Result<Option<Bytes>> {
-        let found = self.inner.get(key).await?;
-        Ok(self.record_read(key, self.start_ts(), found))
+        let value = self.inner.get(key).await?;
+        Ok(self.record_read(key, self.start_ts(), value))
     }
 
     /// Reads a key, and keeps the result out of the history.
     pub(super) async fn get_unrecorded(&self, key: &Bytes) -> Result<()> {
-        self.inner.get(key).await.map(drop)
+        self.inner.get(key).await?;
+        Ok(())
     }
 
     /// Locks a key, and returns its newest value.
     pub(super) async fn lock(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
-        let found = self.inner.get_for_update(key).await?;
-        let at = self.link.dialect.borrow().locked_at[key];
-        Ok(self.record_read(key, at, found))
+        let value = self.inner.get_for_update(key).await?;
+        let locked_at = self.link.dialect.borrow().locked_at[key];
+        Ok(self.record_read(key, locked_at, value))
     }
 
-    /// Scans everything. One of `keys` that the scan misses is recorded as read and absent.
+    /// Scans the whole key space, and records a read of each of `keys`, including those that are absent.
     pub(super) async fn scan(&self, keys: &[Bytes], reverse: bool) -> Result<()> {
         let stream = self.inner.stream(&Scan::default().with_reverse(reverse));
         let pairs = stream.collect::<Result<Vec<_>>>().await?;
-        if !pairs.is_sorted_by(|one, next| if reverse { one.0 > next.0 } else { one.0 < next.0 }) {
+        let is_ordered = pairs.is_sorted_by(
+            |(key, _), (next_key, _)| if reverse { key > next_key } else { key < next_key },
+        );
+        if !is_ordered {
             self.link.report_violation(format!("a scan is out of order: {pairs:?}"));
         }
+
         let mut pairs: BTreeMap<_, _> = pairs.into_iter().collect();
         for key in keys {
             self.record_read(key, self.start_ts(), pairs.remove(&key[..]));
@@ -248,17 +267,20 @@ impl Txn {
 
     /// Makes the commit fail if another transaction has written `key`, without changing it.
     pub(super) fn lock_on_commit(&mut self, key: &Bytes) {
+        // The dialect turns this deletion into a mutation that only locks the key.
         self.inner.delete(key).expect("the key is not empty");
         self.link.dialect.borrow_mut().lock_only_key = Some(key.clone());
     }
 
-    fn record_read(&self, key: &Bytes, read_ts: Ts, found: Option<Vec<u8>>) -> Option<Bytes> {
-        let found = found.map(Bytes::from);
-        let read = Read { key: key.clone(), read_ts, found: found.clone() };
+    /// Adds a read to the history, and returns its value.
+    fn record_read(&self, key: &Bytes, read_ts: Ts, value: Option<Vec<u8>>) -> Option<Bytes> {
+        let value = value.map(Bytes::from);
+        let read = Read { key: key.clone(), read_ts, found: value.clone() };
         self.link.shared.history.borrow_mut()[self.history_index].reads.push(read);
-        found
+        value
     }
 
+    /// Commits the transaction. Its writes go into the history first, because the client may crash while committing.
     async fn commit(self) -> Result<()> {
         let write = |(key, value)| Write {
             held_since: self.link.dialect.borrow().unchanged_since(&key),

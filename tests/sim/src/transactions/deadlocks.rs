@@ -4,12 +4,12 @@
 //! which in production is a tonic stream and its task (`kv/server/src/tasks/deadlocks.rs`):
 //!
 //! 1. A store with a report and no connection asks the scheduler which store leads the region of the empty key, and
-//!    connects to that store in its current life.
+//!    connects to the current incarnation of that store.
 //! 2. A connection delivers in order. Lost messages are retransmitted and arrive later. If a link is closed, or a
 //!    message would take longer than [`TIMEOUT`], the connection is dead; its store notices after that time.
 //! 3. A connection breaks when the other store is gone or no longer leads that region, in which case it clears its
 //!    detector. The store may reconnect after a short pause. Reports made meanwhile are dropped.
-//! 4. Every 100 ms the waits of all stores are checked ([`DeadlockInvariants`](crate::invariants::cycles::Cycles)).
+//! 4. Every 100 ms, [`DeadlockInvariants`](crate::invariants::cycles::DeadlockInvariants) checks all stores' waits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +19,7 @@ use skerry_base::key_scope::KeyScopes;
 use skerry_base::runtime::{BoxFuture, Runtime};
 use skerry_base::time::Clock;
 use skerry_proto::deadlock::{DeadlockRequest, DeadlockResponse};
+use skerry_proto::types::Ts;
 use skerry_raftstore::engine::keys::region_key;
 use skerry_storage::storage::future::{ResultSender, StorageFuture};
 use skerry_storage::txn::deadlock::Detector;
@@ -26,6 +27,7 @@ use skerry_storage::txn::deadlock_reporter::{DeadlockReporter, DetectorTransport
 use skerry_storage::txn::lock_waits::{DeadlockFuture, DeadlockWatcher, LockWaitEdge, WaitInfo};
 
 use super::TxnEvent;
+use super::server::{Server, lock_holder};
 use crate::invariants::InvariantViolation;
 use crate::invariants::cycles::{ActiveWait, LeaderTerm};
 use crate::trace::{MILLISECOND, Moment};
@@ -40,18 +42,20 @@ const RECONNECT_DELAY: Moment = 200 * MILLISECOND;
 /// The approximate size of a message.
 const MESSAGE_BYTES: u64 = 100;
 
-/// The range of retransmission delays.
-const RETRANSMIT_DELAY_RANGE: (Moment, Moment) = (200 * MILLISECOND, 400 * MILLISECOND);
+/// The bounds of the delay after which a lost message is retransmitted.
+const RETRANSMIT_DELAY_MIN: Moment = 200 * MILLISECOND;
+const RETRANSMIT_DELAY_MAX: Moment = 400 * MILLISECOND;
 
 /// How often all waits are checked.
 const CYCLE_CHECK_INTERVAL: Moment = 100 * MILLISECOND;
 
+/// A scheduled event of deadlock detection.
 pub(crate) enum DetectorEvent {
     /// It is time to report a wait again.
     ResendTimer { node: usize, incarnation: u64, timer: ResultSender<()> },
     /// A report reaches the other end of a connection.
     Request { conn: ConnectionId, message: DeadlockRequest },
-    /// An answer comes back.
+    /// The detector's response reaches the reporting store.
     Response { conn: ConnectionId, response: DeadlockResponse },
     /// A connection breaks.
     Disconnect { conn: ConnectionId },
@@ -59,12 +63,19 @@ pub(crate) enum DetectorEvent {
     CheckCycles,
 }
 
-/// Uniquely identifies a connection: the number and life of the store at each end, and the sender's connection number.
+/// One end of a connection: a store between two restarts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Endpoint {
+    node: usize,
+    incarnation: u64,
+}
+
+/// Uniquely identifies a connection by its two ends and the sender's connection number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ConnectionId {
-    from: (usize, u64),
+    from: Endpoint,
     number: u64,
-    to: (usize, u64),
+    to: Endpoint,
 }
 
 /// A store's deadlock detection state.
@@ -79,33 +90,35 @@ pub(super) struct DeadlockState {
 /// A store's connection to the detector.
 #[derive(Default)]
 struct Connection {
-    /// The other end, while there is one.
-    to: Option<(usize, u64)>,
+    /// The detector's end, or `None` while the store is disconnected.
+    to: Option<Endpoint>,
     /// Counts this store's connections.
     number: u64,
-    /// Whether it drops all messages. The store has not noticed yet.
+    /// Whether the connection drops all messages, without the store having noticed yet.
     is_dead: bool,
-    /// When the newest report arrives at the detector, and the newest answer back here.
+    /// When the newest report arrives at the detector.
     last_request_at: Moment,
+    /// When the newest response arrives at this store.
     last_response_at: Moment,
     /// The earliest time to reconnect.
     reconnect_at: Moment,
 }
 
 impl DeadlockState {
+    /// Returns the state, and the watcher through which the store's executor reports its lock waits.
     pub(super) fn new(
         clock: Arc<dyn Clock>,
         scopes: KeyScopes,
     ) -> (DeadlockState, impl DeadlockWatcher) {
         let transport = Arc::new(SimDetectorTransport { clock, outgoing: Mutex::default() });
         let reporter = DeadlockReporter::new(transport.clone(), transport.clone());
-        let detector = Detector::new(scopes);
-        let reported_waits = reporter.reported_waits();
-        let watcher = RecordingWatcher { reporter, transport: transport.clone() };
-        (
-            DeadlockState { transport, reported_waits, detector, conn: Connection::default() },
-            watcher,
-        )
+        let state = DeadlockState {
+            transport: transport.clone(),
+            reported_waits: reporter.reported_waits(),
+            detector: Detector::new(scopes),
+            conn: Connection::default(),
+        };
+        (state, RecordingWatcher { reporter, transport })
     }
 
     /// Takes the pending reports and timers.
@@ -124,27 +137,28 @@ impl DeadlockState {
 pub(super) struct DetectorOutput {
     messages: Vec<DeadlockRequest>,
     timers: Vec<(Duration, ResultSender<()>)>,
-    /// The edge of each wait whenever it could have been reported. The wait may end, or the lock change hands, before
-    /// the world next looks at the queues.
+    /// The edge of each wait, recorded at every point at which it could have been reported. Inspecting the queues
+    /// later is not enough, because by then the wait may have ended or the lock may have another holder.
     pub(super) edges: Vec<LockWaitEdge>,
 }
 
-/// Fills [`DetectorOutput::edges`].
+/// Wraps the production reporter to record each wait in [`DetectorOutput::edges`].
 struct RecordingWatcher {
     reporter: DeadlockReporter,
     transport: Arc<SimDetectorTransport>,
 }
 
 impl DeadlockWatcher for RecordingWatcher {
-    fn watch(&self, waiting: WaitInfo) -> DeadlockFuture {
-        let mut watch = self.reporter.watch(waiting.clone());
-        let messages = self.transport.clone();
-        Box::pin(std::future::poll_fn(move |task| {
-            let WaitInfo { waiter, key, tag, .. } = waiting.clone();
-            let edge = |holder| LockWaitEdge { waiter, holder, key, tag, waited_ms: 0 };
-            let edge = waiting.holder().map(edge);
-            messages.outgoing.lock().edges.extend(edge);
-            watch.as_mut().poll(task)
+    fn watch(&self, wait: WaitInfo) -> DeadlockFuture {
+        let mut watch = self.reporter.watch(wait.clone());
+        let transport = self.transport.clone();
+        Box::pin(std::future::poll_fn(move |context| {
+            let WaitInfo { waiter, key, tag, .. } = wait.clone();
+            if let Some(holder) = wait.holder() {
+                let edge = LockWaitEdge { waiter, holder, key, tag, waited_ms: 0 };
+                transport.outgoing.lock().edges.push(edge);
+            }
+            watch.as_mut().poll(context)
         }))
     }
 }
@@ -162,9 +176,9 @@ impl DetectorTransport for SimDetectorTransport {
 }
 
 impl Runtime for SimDetectorTransport {
-    fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         let (timer, fired) = StorageFuture::channel();
-        self.outgoing.lock().timers.push((span, timer));
+        self.outgoing.lock().timers.push((duration, timer));
         Box::pin(async move {
             if fired.await.is_err() {
                 std::future::pending().await
@@ -184,9 +198,9 @@ impl Runtime for SimDetectorTransport {
 impl World {
     pub(super) fn handle_detector_event(
         &mut self,
-        talk: DetectorEvent,
+        event: DetectorEvent,
     ) -> Result<(), InvariantViolation> {
-        match talk {
+        match event {
             DetectorEvent::ResendTimer { node, incarnation, timer } => {
                 if self.txn_server(node, incarnation).is_some() {
                     let _ = timer.send(Ok(()));
@@ -215,61 +229,63 @@ impl World {
         }
     }
 
-    pub(super) fn schedule_detector_event(&mut self, at: Moment, talk: DetectorEvent) {
-        self.schedule_txn_event(at, TxnEvent::Detector(talk));
+    pub(super) fn schedule_detector_event(&mut self, at: Moment, event: DetectorEvent) {
+        self.schedule_txn_event(at, TxnEvent::Detector(event));
     }
 
     /// Starts a store's timers and sends its reports.
-    pub(super) fn send_detector_output(&mut self, node: usize, said: DetectorOutput) {
+    pub(super) fn send_detector_output(&mut self, node: usize, output: DetectorOutput) {
         let incarnation = self.nodes[node].incarnation;
-        for (span, timer) in said.timers {
-            let span = Moment::try_from(span.as_micros()).expect("pauses are short");
+        for (duration, timer) in output.timers {
+            let duration = Moment::try_from(duration.as_micros()).expect("pauses are short");
             self.schedule_detector_event(
-                self.now + span,
+                self.now + duration,
                 DetectorEvent::ResendTimer { node, incarnation, timer },
             );
         }
-        for message in said.messages {
+        for message in output.messages {
             self.send_to_detector(node, message);
         }
     }
 
+    /// Sends a report, connecting first if necessary. The report is dropped if no connection is possible.
     fn send_to_detector(&mut self, node: usize, message: DeadlockRequest) {
         let now = self.now;
-        let life = self.nodes[node].incarnation;
+        let from = Endpoint { node, incarnation: self.nodes[node].incarnation };
         let Some(conn) = self.detector_connection(node) else { return };
         if conn.is_dead || conn.reconnect_at > now {
             return;
         }
+
         if conn.to.is_none() {
-            let found = self.known_detector();
-            let conn = self.detector_connection(node).expect("looked at above");
+            let detector = self.known_detector();
+            let conn = self.detector_connection(node).expect("the store is running");
             conn.number += 1;
-            (conn.to, conn.last_request_at, conn.last_response_at) = (found, now, now);
-            if found.is_none() {
+            conn.to = detector;
+            conn.last_request_at = now;
+            conn.last_response_at = now;
+            if detector.is_none() {
                 conn.reconnect_at = now + RECONNECT_DELAY;
                 return;
             }
         }
-        let conn = self.detector_connection(node).expect("looked at above");
-        let to = conn.to.expect("it was made above");
-        let number = conn.number;
-        let ends = ConnectionId { from: (node, life), number, to };
-        let way = self.detector_message_delay(node, to.0);
-        let conn = self.detector_connection(node).expect("looked at above");
-        match way {
-            Some(way) => {
+
+        let conn = self.detector_connection(node).expect("the store is running");
+        let to = conn.to.expect("the store is connected");
+        let id = ConnectionId { from, number: conn.number, to };
+        let delay = self.detector_message_delay(node, to.node);
+
+        let conn = self.detector_connection(node).expect("the store is running");
+        match delay {
+            Some(delay) => {
                 // Never overtake an earlier message.
-                conn.last_request_at = conn.last_request_at.max(now + way);
+                conn.last_request_at = conn.last_request_at.max(now + delay);
                 let at = conn.last_request_at;
-                self.schedule_detector_event(at, DetectorEvent::Request { conn: ends, message });
+                self.schedule_detector_event(at, DetectorEvent::Request { conn: id, message });
             }
             None => {
                 conn.is_dead = true;
-                self.schedule_detector_event(
-                    now + TIMEOUT,
-                    DetectorEvent::Disconnect { conn: ends },
-                );
+                self.schedule_detector_event(now + TIMEOUT, DetectorEvent::Disconnect { conn: id });
             }
         }
     }
@@ -279,13 +295,14 @@ impl World {
     }
 
     /// Returns the detector according to the scheduler, if both are up.
-    fn known_detector(&self) -> Option<(usize, u64)> {
+    fn known_detector(&self) -> Option<Endpoint> {
         if self.scheduler.is_unavailable(self.now) {
             return None;
         }
         let (_, leader) = self.scheduler.look_up(b"")?;
         let node = self.node_of(leader?.store_id)?;
-        self.nodes[node].server.as_ref().map(|_| (node, self.nodes[node].incarnation))
+        let endpoint = Endpoint { node, incarnation: self.nodes[node].incarnation };
+        self.nodes[node].server.is_some().then_some(endpoint)
     }
 
     /// Returns the delay of a message, or `None` if the connection times out.
@@ -297,14 +314,19 @@ impl World {
         if !self.network.is_open(from, to) || !self.network.is_open(to, from) {
             return None;
         }
-        let again = self.rng.between(RETRANSMIT_DELAY_RANGE.0, RETRANSMIT_DELAY_RANGE.1);
-        let [way, _] = self.network.send(from, to, MESSAGE_BYTES, self.now);
-        way.or(Some(again)).filter(|way| *way <= TIMEOUT)
+
+        let retransmit_delay = self.rng.between(RETRANSMIT_DELAY_MIN, RETRANSMIT_DELAY_MAX);
+        let [delay, _] = self.network.send(from, to, MESSAGE_BYTES, self.now);
+        let delay = delay.unwrap_or(retransmit_delay);
+        (delay <= TIMEOUT).then_some(delay)
     }
 
+    /// Returns the term in which a store believes that it leads the first region, and so is the detector.
     fn first_region_leader_term(&self, node: usize) -> Option<u64> {
-        let mut led = self.invariants.statuses(node).filter(|status| status.is_leader);
-        led.find(|status| status.region.start_key.is_empty()).map(|status| status.term)
+        self.invariants
+            .statuses(node)
+            .find(|status| status.is_leader && status.region.start_key.is_empty())
+            .map(|status| status.term)
     }
 
     /// Delivers a report to a store, which may no longer be the detector.
@@ -313,7 +335,7 @@ impl World {
         conn: ConnectionId,
         message: DeadlockRequest,
     ) -> Result<(), InvariantViolation> {
-        let (node, life) = conn.to;
+        let Endpoint { node, incarnation } = conn.to;
         let now = self.now;
         if let Some(until) = self.paused_until(node) {
             if until <= now + TIMEOUT {
@@ -323,62 +345,65 @@ impl World {
             }
             return Ok(());
         }
-        let leads = self.first_region_leader_term(node).is_some();
+
+        let is_detector = self.first_region_leader_term(node).is_some();
         self.nodes[node].advance_clock(now);
-        let shows = self.nodes[node].clock_at(now);
-        let Some(server) = self.txn_server(node, life) else {
+        let local_time = self.nodes[node].clock_at(now);
+        let Some(server) = self.txn_server(node, incarnation) else {
             self.schedule_detector_event(now + MILLISECOND, DetectorEvent::Disconnect { conn });
             return Ok(());
         };
-        if !leads {
+        if !is_detector {
             server.deadlocks.detector.clear();
             self.trace.count("txn: redirected by a former detector");
-            self.send_from_detector(conn, |conn| DetectorEvent::Disconnect { conn });
+            self.send_from_detector(conn, DetectorEvent::Disconnect { conn });
             return Ok(());
         }
-        let response = server.deadlocks.detector.handle_request(message, shows);
+
+        let response = server.deadlocks.detector.handle_request(message, local_time);
         self.trace.hash_event(now, 8, node as u64);
         let Some(response) = response else { return Ok(()) };
+
         self.trace.count("txn: deadlock over stores");
         if response.wait_chain.len() >= 2 {
             self.trace.count("txn: deadlock over stores, of three or more");
         }
         self.trace.log(now, self.nodes[node].id, || format!("finds a deadlock: {response:?}"));
         self.txns().cycles.check_reported_cycle(&response, now)?;
-        self.send_from_detector(conn, |conn| DetectorEvent::Response { conn, response });
+        self.send_from_detector(conn, DetectorEvent::Response { conn, response });
         Ok(())
     }
 
     /// Sends an event back to the store that opened the connection.
-    fn send_from_detector(
-        &mut self,
-        conn: ConnectionId,
-        talk: impl FnOnce(ConnectionId) -> DetectorEvent,
-    ) {
+    fn send_from_detector(&mut self, conn: ConnectionId, event: DetectorEvent) {
         let now = self.now;
-        let Some(way) = self.detector_message_delay(conn.to.0, conn.from.0) else {
-            return self.schedule_detector_event(now + TIMEOUT, DetectorEvent::Disconnect { conn });
+        let Some(delay) = self.detector_message_delay(conn.to.node, conn.from.node) else {
+            self.schedule_detector_event(now + TIMEOUT, DetectorEvent::Disconnect { conn });
+            return;
         };
-        let Some(open) = self.connection_if_open(conn) else { return };
-        open.last_response_at = open.last_response_at.max(now + way);
-        let at = open.last_response_at;
-        self.schedule_detector_event(at, talk(conn));
+
+        let Some(connection) = self.connection_if_open(conn) else { return };
+        connection.last_response_at = connection.last_response_at.max(now + delay);
+        let at = connection.last_response_at;
+        self.schedule_detector_event(at, event);
     }
 
     /// Returns the connection if it is still open.
-    fn connection_if_open(&mut self, ends: ConnectionId) -> Option<&mut Connection> {
-        let server = self.txn_server(ends.from.0, ends.from.1)?;
-        Some(&mut server.deadlocks.conn)
-            .filter(|conn| conn.to.is_some() && conn.number == ends.number)
+    fn connection_if_open(&mut self, id: ConnectionId) -> Option<&mut Connection> {
+        let conn = &mut self.txn_server(id.from.node, id.from.incarnation)?.deadlocks.conn;
+        let is_open = conn.to.is_some() && conn.number == id.number;
+        is_open.then_some(conn)
     }
 
     fn deliver_detector_response(&mut self, conn: ConnectionId, response: DeadlockResponse) {
-        let node = conn.from.0;
+        let Endpoint { node, incarnation } = conn.from;
         if let Some(until) = self.paused_until(node) {
-            return self.schedule_detector_event(until, DetectorEvent::Response { conn, response });
+            self.schedule_detector_event(until, DetectorEvent::Response { conn, response });
+            return;
         }
+
         if self.connection_if_open(conn).is_some()
-            && let Some(server) = self.txn_server(node, conn.from.1)
+            && let Some(server) = self.txn_server(node, incarnation)
         {
             server.deadlocks.reported_waits.on_deadlock(&response);
             self.wake_executor(node);
@@ -387,8 +412,10 @@ impl World {
 
     fn disconnect_detector(&mut self, conn: ConnectionId) {
         let now = self.now;
-        if let Some(open) = self.connection_if_open(conn) {
-            (open.to, open.is_dead, open.reconnect_at) = (None, false, now + RECONNECT_DELAY);
+        if let Some(connection) = self.connection_if_open(conn) {
+            connection.to = None;
+            connection.is_dead = false;
+            connection.reconnect_at = now + RECONNECT_DELAY;
             self.trace.count("txn: connection to the detector broke");
         }
     }
@@ -410,60 +437,78 @@ impl World {
         for node in 0..self.nodes.len() {
             self.record_lock_waits(node);
         }
-        let running = |node: &usize| self.nodes[*node].server.is_some();
-        let hosts = (0..self.nodes.len()).filter(running).filter_map(|node| {
-            let term = self.first_region_leader_term(node)?;
-            Some((node, self.nodes[node].incarnation, term))
-        });
-        let hosts: Vec<_> = hosts.collect();
-        // While a deposed leader still thinks it leads, there is no reliable detector.
-        let host = match hosts[..] {
-            [host] if self.nodes[host.0].is_active(now) => Some(host),
-            _ => None,
-        };
-        let mut conns = Vec::new();
-        let mut standing = Vec::new();
+
+        let mut detectors = Vec::new();
         for (number, node) in self.nodes.iter().enumerate() {
-            let Some(server) = &node.server else {
-                conns.push(None);
-                continue;
-            };
-            let conn = &server.deadlocks.conn;
-            let ends_there = host.is_some_and(|(to, life, _)| conn.to == Some((to, life)));
-            let lags = |to: usize| {
-                self.network.is_lagging(number, to) || self.network.is_lagging(to, number)
-            };
-            let is_slow = host.is_some_and(|(to, ..)| lags(to));
-            let stands = node.is_active(now) && server.blocked_until(now) == now;
-            let is_well = stands && !conn.is_dead && !is_slow;
-            conns.push((ends_there && is_well).then_some((node.incarnation, conn.number)));
-            let waits = server.lock_waits().clone();
-            if waits.is_empty() {
-                continue;
-            }
-            let view = node.disk().engine().view();
-            for (id, place) in waits {
-                let holder = super::server::lock_holder(&*view, &place.key);
-                // A duplicated request may wait for the lock that its first copy acquired.
-                let holder = holder.filter(|holder| *holder != place.waiter);
-                // A wait without a holder is in no cycle, but stays known: its store may lose the region meanwhile.
-                let holder = holder.unwrap_or(0.into());
-                let boundary = region_key(place.key.as_bytes()).expect("a user's key");
-                let mut led = self.invariants.statuses(number).filter(|status| status.is_leader);
-                let led = led.find(|status| status.region.contains_key(boundary));
-                let led = led.filter(|_| !place.follows_hang);
-                let leader_term = led.map(|status| LeaderTerm(status.region.id, status.term));
-                let id = (number, node.incarnation, id);
-                standing.push(ActiveWait {
-                    id,
-                    waiter: place.waiter,
-                    key: place.key,
-                    holder,
-                    leader_term,
-                });
+            if node.server.is_some()
+                && let Some(term) = self.first_region_leader_term(number)
+            {
+                detectors.push((number, node.incarnation, term));
             }
         }
-        let cycles = &mut self.txns().cycles;
-        cycles.check_waits(now, host, conns, standing)
+        // While a deposed leader still thinks it leads, there is no reliable detector.
+        let detector = match detectors[..] {
+            [(node, incarnation, term)] if self.nodes[node].is_active(now) => {
+                Some((node, incarnation, term))
+            }
+            _ => None,
+        };
+        let endpoint = detector.map(|(node, incarnation, _)| Endpoint { node, incarnation });
+
+        let mut connections = Vec::new();
+        let mut waits = Vec::new();
+        for (number, node) in self.nodes.iter().enumerate() {
+            let Some(server) = &node.server else {
+                connections.push(None);
+                continue;
+            };
+            let can_report = endpoint.is_some_and(|to| self.can_report_waits(number, server, to));
+            connections
+                .push(can_report.then_some((node.incarnation, server.deadlocks.conn.number)));
+            waits.extend(self.active_waits(number, server));
+        }
+        self.txns().cycles.check_waits(now, detector, connections, waits)
+    }
+
+    /// Whether a store's reports currently reach `detector` without unusual delay.
+    fn can_report_waits(&self, node: usize, server: &Server, detector: Endpoint) -> bool {
+        let conn = &server.deadlocks.conn;
+        let is_connected = conn.to == Some(detector) && !conn.is_dead;
+        let is_running =
+            self.nodes[node].is_active(self.now) && server.blocked_until(self.now) == self.now;
+        let is_slow = self.network.is_lagging(node, detector.node)
+            || self.network.is_lagging(detector.node, node);
+        is_connected && is_running && !is_slow
+    }
+
+    /// Returns a store's lock waits, each with the transaction that holds the lock in the store's engine now.
+    fn active_waits(&self, node: usize, server: &Server) -> Vec<ActiveWait> {
+        if server.lock_waits().is_empty() {
+            return Vec::new();
+        }
+
+        let view = self.nodes[node].disk().engine().view();
+        let mut waits = Vec::new();
+        for (&id, wait) in server.lock_waits() {
+            // A duplicated request may wait for the lock that its first copy acquired.
+            let holder = lock_holder(&*view, &wait.key).filter(|holder| *holder != wait.waiter);
+            let boundary = region_key(wait.key.as_bytes()).expect("user keys have the data prefix");
+            let leader = self
+                .invariants
+                .statuses(node)
+                .find(|status| status.is_leader && status.region.contains_key(boundary));
+            // A wait that follows a hang may rest on a view from an earlier term.
+            let leader = leader.filter(|_| !wait.follows_hang);
+
+            waits.push(ActiveWait {
+                id: (node, self.nodes[node].incarnation, id),
+                waiter: wait.waiter,
+                key: wait.key.clone(),
+                // A wait without a holder is in no cycle, but is still tracked: its store may lose the region.
+                holder: holder.unwrap_or(Ts::ZERO),
+                leader_term: leader.map(|status| LeaderTerm(status.region.id, status.term)),
+            });
+        }
+        waits
     }
 }

@@ -1,9 +1,10 @@
-//! Range deletions beside [backups](super::backups) and watches, and the model against which their copies are checked.
+//! Range deletions during [backups](super::backups) and watches, and the model for checking restored and watched data.
 //!
-//! Two clients write and delete keys that lie between those of the workloads. They send each request once. One
-//! also deletes a key of a transaction whose other key lies outside the range, and is left locked.
+//! Two clients write and delete keys that lie between those of the workloads, without retrying. One of them also
+//! deletes a key of a transaction whose other key lies outside the range, and is left locked.
 //!
-//! **Invariant.** Outside its gaps, a moment has a key's newest commit, unless a deletion lies between the two.
+//! **Invariant.** Outside its gaps, a restore has each key's newest commit, unless a range deletion lies between that
+//! commit and the restored timestamp.
 //!
 //! **Invariant.** An acknowledged transaction commits its key outside the range.
 
@@ -20,7 +21,6 @@ use skerry_proto::types::Ts;
 use skerry_storage::mvcc::Key;
 
 use super::client::App;
-use super::mailbox::{Effect, Slot};
 use super::server::{Message, request_context};
 use super::watches::send_to_leader;
 use crate::checker::isolation::Read;
@@ -28,17 +28,20 @@ use crate::invariants::records::TxnInvariants;
 use crate::invariants::{InvariantViolation, OUTCOME_IS_FINAL, RESTORE_IS_CORRECT, ensure};
 use crate::trace::MILLISECOND;
 
-/// A deletion reaches from one of them to the end of its letter, or of its region.
+/// The keys that are written and then deleted by range. A deletion begins at one of them, and covers the following
+/// ones with the same first letter, up to the end of its region.
 pub(crate) const KEYS: [&str; 5] = ["c/r1", "c/r2", "c/r3", "p/r1", "p/r2"];
 
-/// The keys of the transactions that cross the bound of a deleted range.
+/// The keys of the transactions that cross the boundary of a deleted range. Each writes one key from each list.
 pub(crate) const KEYS_INSIDE_RANGE: [&str; 2] = ["c/rx", "p/rx"];
 const KEYS_OUTSIDE_RANGE: [&str; 4] = ["b/n", "c/s", "j/n", "t/n"];
 
-/// The most requests in a row, and the percentage of them that are deletions.
+/// The maximum number of requests in a row.
 const REQUESTS_MAX: u64 = 6;
+/// The percentage of requests that are range deletions.
 const DELETION_PERCENT: u64 = 35;
 
+/// The writes and range deletions of a run.
 #[derive(Default)]
 pub(super) struct DeletionModel {
     writes: Vec<Write>,
@@ -46,17 +49,18 @@ pub(super) struct DeletionModel {
     writes_outside_range: Vec<(&'static str, Ts)>,
     /// The deletions that stores have asked the scheduler to record. Each may have taken place.
     pub(super) announced: Vec<RangeDeletion>,
-    /// The keys as backups have them.
+    /// The values of [`KEYS`] that were restored from backups.
     pub(super) restored_reads: Vec<Read>,
 }
 
+/// A one-phase commit of one of [`KEYS`].
 #[derive(Debug)]
 struct Write {
     key: &'static str,
-    /// Also its value.
+    /// The start timestamp, which also determines the written [`value`].
     start_ts: Ts,
     is_acknowledged: bool,
-    /// The timestamp from which on it is certainly deleted.
+    /// The timestamp from which the write is certainly deleted, or `Ts::MAX`.
     deleted_at: Ts,
 }
 
@@ -67,14 +71,17 @@ impl DeletionModel {
             let changes = records.changes_of(&Key::from_user_key(key.as_bytes()));
             let is_committed = changes.iter().any(|(_, writer)| writer == start_ts);
             ensure(is_committed, OUTCOME_IS_FINAL, || {
-                format!("{start_ts} has lost {key} beside a deleted range")
+                format!("{start_ts} lost its write of {key}, which is outside the deleted range")
             })?;
         }
-        self.restored_reads
-            .iter()
-            .try_for_each(|read| self.check_read(read, records, RESTORE_IS_CORRECT))
+
+        for read in &self.restored_reads {
+            self.check_read(read, records, RESTORE_IS_CORRECT)?;
+        }
+        Ok(())
     }
 
+    /// Checks that a read found the newest commit of its key, or that a range deletion explains its absence.
     pub(super) fn check_read(
         &self,
         read: &Read,
@@ -83,30 +90,31 @@ impl DeletionModel {
     ) -> Result<(), InvariantViolation> {
         let Read { key, read_ts, found } = read;
         let writes = self.writes.iter().filter(|write| *key == write.key);
-        let commits = writes.filter_map(|it| Some((records.commit_ts(it.start_ts)?, it)));
+        let commits = writes.filter_map(|write| Some((records.commit_ts(write.start_ts)?, write)));
         let newest = commits.filter(|(ts, _)| ts <= read_ts).max_by_key(|(ts, _)| *ts);
-        let is_true = match (newest, found) {
+
+        let is_correct = match (newest, found) {
             (None, _) => found.is_none(),
             (Some((_, write)), Some(found)) => {
                 *found == value(write.start_ts) && *read_ts < write.deleted_at
             }
-            (Some((commit_ts, _)), None) => self.announced.iter().any(|it| {
-                (commit_ts.get()..=read_ts.get()).contains(&it.ts)
-                    && it.bounds().contains(&encode_bytes(key))
+            (Some((commit_ts, _)), None) => self.announced.iter().any(|deletion| {
+                (commit_ts.get()..=read_ts.get()).contains(&deletion.ts)
+                    && deletion.bounds().contains(&encode_bytes(key))
             }),
         };
-        ensure(is_true, invariant, || {
-            format!("{key:?} at {read_ts} is {found:?}, after {newest:?}")
+        ensure(is_correct, invariant, || {
+            format!("{key:?} at {read_ts} is {found:?}, but its newest commit is {newest:?}")
         })
     }
 }
 
 /// Whether only [`delete_during_transaction`] writes this key.
-pub(super) fn owns(user: &[u8]) -> bool {
-    KEYS_INSIDE_RANGE.iter().chain(&KEYS_OUTSIDE_RANGE).any(|key| key.as_bytes() == user)
+pub(super) fn owns(user_key: &[u8]) -> bool {
+    KEYS_INSIDE_RANGE.iter().chain(&KEYS_OUTSIDE_RANGE).any(|key| key.as_bytes() == user_key)
 }
 
-/// Some are long, and so are stored apart from their records.
+/// Returns the value that a transaction writes. Some values are long, and so are stored apart from their records.
 pub(super) fn value(start_ts: Ts) -> Bytes {
     let width = if splitmix64(start_ts.get()).is_multiple_of(3) { 300 } else { 0 };
     format!("{start_ts}{:width$}", "").into()
@@ -115,14 +123,12 @@ pub(super) fn value(start_ts: Ts) -> Bytes {
 /// Sends a few writes and deletions.
 pub(super) async fn write_and_delete(app: &mut App) {
     for _ in 0..app.rng.between(1, REQUESTS_MAX) {
-        let key = app.rng.choose(&KEYS).expect("there are several");
-        let slot = Slot::new();
-        app.link.outbox.push(Effect::LookUpRegion(encode_bytes(key.as_bytes()), slot.clone()));
-        let Some((region, Some(leader))) = slot.take().await else { return };
+        let key = app.rng.choose(&KEYS).expect("the list is not empty");
+        let Some((region, context)) = route(app, key).await else { return };
         if app.rng.percent(DELETION_PERCENT) {
-            delete(app, key, request_context(&region, leader), &region).await
+            delete(app, key, context, &region).await;
         } else {
-            write(app, key, request_context(&region, leader)).await
+            write(app, key, context).await;
         }
         app.sleep_up_to(40 * MILLISECOND).await;
     }
@@ -130,18 +136,16 @@ pub(super) async fn write_and_delete(app: &mut App) {
 
 /// Writes a key, and deletes its range so much later that a watch has a checkpoint in between.
 pub(super) async fn write_then_delete_later(app: &App, key: &'static str) {
-    let slot = Slot::new();
-    app.link.outbox.push(Effect::LookUpRegion(encode_bytes(key.as_bytes()), slot.clone()));
-    let Some((region, Some(leader))) = slot.take().await else { return };
-    write(app, key, request_context(&region, leader)).await;
+    let Some((region, context)) = route(app, key).await else { return };
+    write(app, key, context.clone()).await;
     app.link.outbox.sleep(6_000 * MILLISECOND).await;
-    delete(app, key, request_context(&region, leader), &region).await;
+    delete(app, key, context, &region).await;
 }
 
-/// Deletes one of the two keys of a transaction, while that commits or just afterwards.
+/// Deletes the range of one of a transaction's two keys, during its commit or just afterwards.
 pub(super) async fn delete_during_transaction(app: &mut App) {
-    let inside = app.rng.choose(&KEYS_INSIDE_RANGE).expect("there are several");
-    let outside = app.rng.choose(&KEYS_OUTSIDE_RANGE).expect("there are several");
+    let inside = app.rng.choose(&KEYS_INSIDE_RANGE).expect("the list is not empty");
+    let outside = app.rng.choose(&KEYS_OUTSIDE_RANGE).expect("the list is not empty");
     let mut keys = [inside, outside];
     app.rng.shuffle(&mut keys);
     let is_async = app.rng.percent(50);
@@ -156,12 +160,11 @@ pub(super) async fn delete_during_transaction(app: &mut App) {
     };
     let deletion = async {
         app.link.outbox.sleep(delay).await;
-        let slot = Slot::new();
-        app.link.outbox.push(Effect::LookUpRegion(encode_bytes(inside.as_bytes()), slot.clone()));
-        if let Some((region, Some(leader))) = slot.take().await {
-            delete(app, inside, request_context(&region, leader), &region).await;
+        if let Some((region, context)) = route(app, inside).await {
+            delete(app, inside, context, &region).await;
         }
     };
+
     if is_racing {
         futures_util::future::join(commit, deletion).await;
     } else {
@@ -207,6 +210,14 @@ async fn commit_leaving_locks(app: &App, keys: [&'static str; 2], is_async: bool
     }
 }
 
+/// Returns the region of a key and the request context for its leader, if the scheduler knows both.
+async fn route(app: &App, key: &str) -> Option<(Region, Context)> {
+    let (region, leader) = app.link.outbox.look_up_region(encode_bytes(key.as_bytes())).await?;
+    let context = request_context(&region, leader?);
+    Some((region, context))
+}
+
+/// Writes a key with a one-phase commit, and records the write in the model.
 async fn write(app: &App, key: &'static str, context: Context) {
     let model = &app.link.shared.deletions;
     let start_ts = app.link.outbox.timestamp().await;
@@ -222,7 +233,8 @@ async fn write(app: &App, key: &'static str, context: Context) {
         try_one_pc: true,
         ..PrewriteRequest::default()
     };
-    let place = model.borrow().writes.len();
+
+    let index = model.borrow().writes.len();
     model.borrow_mut().writes.push(Write {
         key,
         start_ts,
@@ -230,33 +242,45 @@ async fn write(app: &App, key: &'static str, context: Context) {
         deleted_at: Ts::MAX,
     });
     let response = app.link.outbox.send(Message::Plain(request.into())).await;
-    model.borrow_mut().writes[place].is_acknowledged =
-        matches!(response, Ok(Response::Prewrite(it)) if it.one_pc_commit_ts != 0);
+    model.borrow_mut().writes[index].is_acknowledged =
+        matches!(response, Ok(Response::Prewrite(response)) if response.one_pc_commit_ts != 0);
 }
 
+/// Deletes a range that begins at `start`, and marks the writes that are certainly gone as a result.
 async fn delete(app: &App, start: &'static str, context: Context, region: &Region) {
-    let were_acknowledged: Vec<_> =
-        app.link.shared.deletions.borrow().writes.iter().map(|it| it.is_acknowledged).collect();
+    // Only writes that were acknowledged before the request is sent are sure to precede the deletion.
+    let were_acknowledged: Vec<_> = app
+        .link
+        .shared
+        .deletions
+        .borrow()
+        .writes
+        .iter()
+        .map(|write| write.is_acknowledged)
+        .collect();
+
     let end = format!("{}/s", &start[..1]);
-    let context = Some(context);
-    let start_key = start.into();
-    let end_key = end.clone().into();
-    let request = DeleteRangeRequest { context, start_key, end_key, notify_only: false };
+    let request = DeleteRangeRequest {
+        context: Some(context),
+        start_key: start.into(),
+        end_key: end.clone().into(),
+        notify_only: false,
+    };
     let response = app.link.outbox.send(Message::Plain(request.into())).await;
-    if !matches!(response, Ok(Response::DeleteRange(it)) if *it == Default::default()) {
+    if !matches!(response, Ok(Response::DeleteRange(response)) if *response == Default::default()) {
         return;
     }
     app.link.count("backup: range deleted");
+
     let mut model = app.link.shared.deletions.borrow_mut();
     // The timestamp of this deletion, or of a later one.
     let ts = Ts::from(model.announced.last().expect("a deletion is recorded first").ts);
     let is_inside = |key: &str| {
         start <= key && key < &end[..] && region.contains_key(&encode_bytes(key.as_bytes()))
     };
-    let earlier = model.writes.iter_mut().zip(were_acknowledged);
-    for (write, _) in
-        earlier.filter(|(it, was_acknowledged)| *was_acknowledged && is_inside(it.key))
-    {
-        write.deleted_at = write.deleted_at.min(ts);
+    for (write, was_acknowledged) in model.writes.iter_mut().zip(were_acknowledged) {
+        if was_acknowledged && is_inside(write.key) {
+            write.deleted_at = write.deleted_at.min(ts);
+        }
     }
 }

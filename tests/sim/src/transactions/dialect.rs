@@ -13,13 +13,14 @@ use skerry_proto::kvrpcpb::prewrite_request::{ForUpdateTsConstraint, Pessimistic
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 
-/// How one transaction speaks.
+/// The protocol variants that one transaction uses, and the state that is needed to rewrite its requests.
 #[derive(Default)]
 pub(super) struct Dialect {
     pub(super) start_ts: Ts,
-    /// Replaces the three seconds that locks live, so that rollbacks race with a live transaction.
+    /// Overrides the lock TTL of three seconds, so that rollbacks race with a live transaction.
     pub(super) ttl_ms: Option<u64>,
-    /// Bounds the timestamp of an async or one-phase commit, counted from the start. Above it, a store falls back.
+    /// Limits how far the timestamp of an async or one-phase commit may be from the start. Beyond the limit, the store
+    /// falls back to two-phase commit.
     pub(super) commit_within_ms: Option<u64>,
     /// Never asks for a one-phase commit, so that transactions in a single region commit asynchronously too.
     pub(super) skips_one_phase: bool,
@@ -27,7 +28,7 @@ pub(super) struct Dialect {
     pub(super) wait_ms: Option<u64>,
     /// Asks for a conflict if a key has a newer version, instead of a fair lock.
     pub(super) retries_locks: bool,
-    /// Does not have a prewrite check the timestamp of each pessimistic lock.
+    /// Omits the constraints that make a prewrite check the timestamp of each pessimistic lock.
     pub(super) skips_lock_ts: bool,
     /// Prewrites unlocked keys of a pessimistic transaction like index entries: as of its latest statement.
     pub(super) skips_constraints: bool,
@@ -37,14 +38,14 @@ pub(super) struct Dialect {
     pub(super) is_pipelined: bool,
     /// Reads single keys by Get instead of BatchGet.
     pub(super) uses_point_get: bool,
-    /// Resolves all locks of a transaction in the region, instead of naming keys. Its rollbacks do not show that
-    /// they come from the shipped client. So the stores check both at the primary key.
+    /// Resolves all locks of a transaction in the region instead of naming keys, and removes the shipped client's
+    /// request source from rollbacks. Stores must then verify both kinds of request at the primary key.
     pub(super) resolves_regions: bool,
     /// Reads through the locks of committed transactions, instead of resolving them.
     pub(super) reads_through_locks: bool,
     /// Reads at a timestamp this far in the future.
     pub(super) reads_ahead_ms: u64,
-    /// Keys that the next lock request takes too.
+    /// Additional keys for the next lock request.
     pub(super) extra_lock_keys: Vec<Bytes>,
     /// A key whose lock is shared with other transactions.
     pub(super) shared_lock_key: Option<Bytes>,
@@ -57,7 +58,7 @@ pub(super) struct Dialect {
     pub(super) locked_at: BTreeMap<Bytes, Ts>,
     /// The transactions whose locks a prewrite has met with no time to live. They are rolled back without waiting.
     pub(super) zero_ttl_txns: Vec<u64>,
-    /// The transactions that reads see through.
+    /// The committed transactions whose locks reads pass through.
     pub(super) committed_txns: Vec<u64>,
 }
 
@@ -85,18 +86,18 @@ impl Dialect {
     /// Returns the timestamp after which no other transaction may have written a key that this one commits.
     pub(super) fn unchanged_since(&self, key: &Bytes) -> Ts {
         match self.locked_at.get(key) {
-            Some(at) => *at,
+            Some(locked_at) => *locked_at,
             None if self.skips_constraints && !self.locked_at.is_empty() => self.for_update_ts,
             None => self.start_ts,
         }
     }
 
-    /// Rewrites a request. Returns `false` if it is not sent, and counts as successful.
+    /// Rewrites a request. Returns `false` if the caller must treat it as successful without sending it.
     pub(super) fn rewrite_request(&mut self, request: &mut Request) -> bool {
         match request {
             Request::BatchGet(get) => {
                 get.version += Ts::compose(self.reads_ahead_ms, 0).get();
-                // For the invariants. A value that is read through a lock has no commit timestamp.
+                // The invariants need commit timestamps, but a value that is read through a lock has none.
                 get.need_commit_ts = self.committed_txns.is_empty();
                 request.context().committed_locks = self.committed_txns.clone();
             }
@@ -110,7 +111,7 @@ impl Dialect {
                 request.context().request_source.clear()
             }
             Request::Resolve(resolve) => {
-                // A read needs no resolution now. A write would, so only the first is left out.
+                // A read can now pass through the lock. A write cannot, so only the first resolution is skipped.
                 if self.committed_txns.contains(&resolve.start_version) && self.reads_through_locks
                 {
                     self.reads_through_locks = false;
@@ -131,18 +132,21 @@ impl Dialect {
         request.min_commit_ts = self.for_update_ts.next().get();
         request.lock_ttl = self.ttl_ms.unwrap_or(request.lock_ttl);
         request.wait_timeout = self.wait_ms.map_or(request.wait_timeout, |wait| wait as i64);
-        let own = &mut request.mutations[0];
-        if self.shared_lock_key.as_ref() == Some(&own.key) {
-            own.op = Op::SharedPessimisticLock.into();
+
+        let mutation = &mut request.mutations[0];
+        if self.shared_lock_key.as_ref() == Some(&mutation.key) {
+            mutation.op = Op::SharedPessimisticLock.into();
         }
-        let own = own.clone();
-        let others = std::mem::take(&mut self.extra_lock_keys);
+
+        let mutation = mutation.clone();
+        let extra_keys = std::mem::take(&mut self.extra_lock_keys);
         if self.retries_locks {
             request.wake_up_mode = PessimisticLockWakeUpMode::WakeUpModeNormal.into();
-            // The client takes the last value for its own. If the keys are in several regions, it retries without them.
-            request
-                .mutations
-                .splice(..0, others.into_iter().map(|key| Mutation { key, ..own.clone() }));
+            // The extra keys go first, because the last value is returned to the client. If the keys span several
+            // regions, the client retries without them.
+            let extra_mutations =
+                extra_keys.into_iter().map(|key| Mutation { key, ..mutation.clone() });
+            request.mutations.splice(..0, extra_mutations);
         }
     }
 
@@ -158,14 +162,15 @@ impl Dialect {
             request.for_update_ts = self.for_update_ts.get();
             request.min_commit_ts = request.min_commit_ts.max(self.for_update_ts.next().get());
         }
+
         for (index, mutation) in request.mutations.iter_mut().enumerate() {
             let key = Some(&mutation.key);
             match self.locked_at.get(&mutation.key) {
-                Some(at) if !self.skips_lock_ts => {
-                    let index = index as u32;
-                    let expected_for_update_ts = at.get();
-                    let constraint = ForUpdateTsConstraint { index, expected_for_update_ts };
-                    request.for_update_ts_constraints.push(constraint);
+                Some(locked_at) if !self.skips_lock_ts => {
+                    request.for_update_ts_constraints.push(ForUpdateTsConstraint {
+                        index: index as u32,
+                        expected_for_update_ts: locked_at.get(),
+                    });
                 }
                 None if self.skips_constraints && request.for_update_ts != 0 => {
                     request.pessimistic_actions[index] =
@@ -173,6 +178,7 @@ impl Dialect {
                 }
                 _ => {}
             }
+
             if key == self.shared_lock_key.as_ref() {
                 mutation.op = Op::SharedLock.into();
             } else if key == self.lock_only_key.as_ref() {
@@ -181,41 +187,47 @@ impl Dialect {
         }
     }
 
-    /// Returns the event that a rewritten request counts as, if the form that it has got is rare.
+    /// Returns the event to count if a rewritten request has a rare form.
     pub(super) fn coverage_event(&self, request: &Request) -> Option<&'static str> {
-        let is_read = matches!(request, Request::BatchGet(_) | Request::Scan(_));
         match request {
             Request::Status(status) if self.zero_ttl_txns.contains(&status.lock_ts) => {
                 Some("txn: lock without time to live checked")
             }
-            _ => (is_read && !self.committed_txns.is_empty())
-                .then_some("txn: read names a committed lock"),
+            Request::BatchGet(_) | Request::Scan(_) if !self.committed_txns.is_empty() => {
+                Some("txn: read names a committed lock")
+            }
+            _ => None,
         }
     }
 
-    /// Learns from the response to a rewritten request, and gives it the form that the client expects.
+    /// Updates the state from the response to a rewritten request, and gives the response the form that the client
+    /// expects.
     pub(super) fn rewrite_response(&mut self, request: &Request, response: &mut Response) {
         match (request, response) {
             (Request::Lock(request), Response::Lock(response))
                 if response.region_error.is_none() && response.errors.is_empty() =>
             {
-                let mut at = Ts::from(request.for_update_ts);
+                let mut locked_at = Ts::from(request.for_update_ts);
                 match response.results.first() {
-                    Some(forced) => at = at.max(forced.locked_with_conflict_ts.into()),
+                    Some(result) => {
+                        locked_at = locked_at.max(result.locked_with_conflict_ts.into())
+                    }
+                    // The client expects the result of a fair lock, which the normal wake-up mode does not return.
                     None => response.results.push(PessimisticLockKeyResult {
                         value: response.values.pop().unwrap_or_default(),
                         existence: response.not_founds.last() == Some(&false),
                         ..Default::default()
                     }),
                 }
-                let own = request.mutations.last().expect("a request has a key");
-                self.locked_at.insert(own.key.clone(), at);
-                self.for_update_ts = self.for_update_ts.max(at);
+
+                let mutation = request.mutations.last().expect("a request has a key");
+                self.locked_at.insert(mutation.key.clone(), locked_at);
+                self.for_update_ts = self.for_update_ts.max(locked_at);
             }
             (_, Response::Prewrite(response)) if self.skips_constraints => {
                 let locks = response.errors.iter().flat_map(|error| &error.locked);
                 self.zero_ttl_txns
-                    .extend(locks.filter(|it| it.lock_ttl == 0).map(|it| it.lock_version));
+                    .extend(locks.filter(|lock| lock.lock_ttl == 0).map(|lock| lock.lock_version));
             }
             (Request::Status(request), Response::Status(response))
                 if self.reads_through_locks
@@ -228,31 +240,33 @@ impl Dialect {
     }
 }
 
-/// Returns the Get that stands for a BatchGet of one key.
+/// Converts a BatchGet of one key to a Get.
 pub(super) fn to_get_request(request: &BatchGetRequest) -> GetRequest {
     let BatchGetRequest { context, keys, version, need_commit_ts } = request.clone();
     GetRequest { context, key: keys[0].clone(), version, need_commit_ts }
 }
 
-/// Returns the response of that BatchGet.
+/// Converts the response to a Get of `key` to the response to a BatchGet.
 pub(super) fn to_batch_get_response(key: Bytes, response: GetResponse) -> BatchGetResponse {
     let GetResponse { region_error, error, value, not_found, commit_ts, .. } = response;
     let is_found = !not_found && region_error.is_none() && error.is_none();
-    let pairs = is_found.then(|| KvPair { key, value, commit_ts, ..Default::default() });
-    BatchGetResponse {
-        region_error,
-        error,
-        pairs: pairs.into_iter().collect(),
-        ..Default::default()
+    let mut pairs = Vec::new();
+    if is_found {
+        pairs.push(KvPair { key, value, commit_ts, ..Default::default() });
     }
+    BatchGetResponse { region_error, error, pairs, ..Default::default() }
 }
 
-/// Returns a flush that stands for a prewrite. The first generation has drafts, which no read may ever see.
+/// Converts a prewrite to a flush. Generation 1 carries draft values, which no read may ever see.
 pub(super) fn to_flush_request(request: &PrewriteRequest, generation: u64) -> FlushRequest {
     let mut mutations = request.mutations.clone();
-    for mutation in mutations.iter_mut().filter(|it| generation == 1 && it.op() != Op::Lock) {
-        (mutation.op, mutation.value) = (Op::Put.into(), format!("0 draft {:300}", "").into());
+    if generation == 1 {
+        for mutation in mutations.iter_mut().filter(|mutation| mutation.op() != Op::Lock) {
+            mutation.op = Op::Put.into();
+            mutation.value = format!("0 draft {:300}", "").into();
+        }
     }
+
     FlushRequest {
         context: request.context.clone(),
         mutations,

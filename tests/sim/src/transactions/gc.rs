@@ -1,21 +1,22 @@
-//! Garbage collection in runs with transactions: rounds of the real scheduler, and every store's part in them.
+//! Garbage collection in runs with transactions, with the production code of both the scheduler and the stores.
 //!
-//! 1. A *driver*, like those in big clients, raises the safe point about once a second to a few seconds ago
+//! 1. A *driver*, like the one in TiDB, raises the safe point about once a second to a few seconds ago
 //!    ([`World::tick_gc`]). The scheduler coordinates the round, and may lose power during it.
-//! 2. A few times a second every store reports its progress and gets its next order ([`World::send_gc_report`]). Some of these
-//!    messages are lost.
-//! 3. The work is done by the production [`GcWorker`], as an ordinary executor task. It asks other leaders for the
+//! 2. A few times a second, every store reports its progress and gets its next instructions
+//!    ([`World::send_gc_report`]). Some of these messages are lost.
+//! 3. The work is done by the production `GcWorker`, as an ordinary executor task. It asks other leaders for the
 //!    status of transactions through [`StatusQueryQueue`], which the world delivers.
 //! 4. At the end the safe point rises above everything that clients have done, and no garbage may be left below it.
 //!
-//! The invariants are in [`Records`](crate::invariants::records::Records): no version is dropped that a read at or
-//! above the safe point needs, and no committed transaction is rolled back.
+//! [`TxnInvariants`](crate::invariants::records::TxnInvariants) checks that no version is dropped that a read at or
+//! above the safe point needs, and that no committed transaction is rolled back.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use skerry_backup::log::LOG_BARRIER;
 use skerry_client_core::message::{Request, Response};
 use skerry_client_core::transport::BoxFuture;
 use skerry_proto::gcpb::ReportResponse;
@@ -23,12 +24,13 @@ use skerry_proto::kvrpcpb::{
     CheckSecondaryLocksRequest, CheckSecondaryLocksResponse, CheckTxnStatusRequest,
     CheckTxnStatusResponse, CommitRequest, CommitResponse, Context,
 };
+use skerry_proto::metapb::Region;
 use skerry_proto::txn_status::{StatusError, StatusResult, TxnStatusClient};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::keys::{data_range, region_key};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use skerry_raftstore::message::reply::Refusal;
-use skerry_storage::Error as Refused;
+use skerry_storage::Error as StorageError;
 use skerry_storage::mvcc::key::split_version;
 use skerry_storage::mvcc::{Key, RecordKind, RecordRef};
 use skerry_storage::storage::future::{ResultSender, StorageFuture};
@@ -40,24 +42,26 @@ use crate::invariants::InvariantViolation;
 use crate::trace::{MILLISECOND, Moment, SECOND};
 use crate::world::World;
 
-/// The interval of the scheduler's GC tick, and how often per thousand ticks the driver raises the safe point.
+/// The interval of the scheduler's GC tick.
 const GC_TICK_INTERVAL: Moment = 100 * MILLISECOND;
+
+/// The share of ticks in which the driver raises the safe point.
 const RAISE_PER_MILLE: u64 = 80;
 
-/// For how long versions stay, at least and at most.
+/// The bounds of the random time for which old versions are kept.
 const GC_LIFETIME_MIN: Moment = 300 * MILLISECOND;
 const GC_LIFETIME_MAX: Moment = 4 * SECOND;
 
-/// The percentage of reports, and of orders, that are lost.
+/// The percentage of reports, and of responses to them, that are lost.
 const MESSAGE_LOSS_PERCENT: u64 = 6;
 
 /// A store's query about a transaction, with its reply channel.
 pub(crate) enum StatusQuery {
-    /// The status at its primary key.
+    /// Checks the transaction's status at its primary key.
     Status(Box<CheckTxnStatusRequest>, ResultSender<CheckTxnStatusResponse>),
-    /// Whether its other keys are locked.
+    /// Checks the locks on its secondary keys. The reply includes how many of the keys were checked.
     Secondaries(Ts, Vec<Bytes>, ResultSender<(usize, CheckSecondaryLocksResponse)>),
-    /// The commit of its primary key.
+    /// Commits its primary key.
     Commit(Box<CommitRequest>, ResultSender<CommitResponse>),
 }
 
@@ -71,17 +75,24 @@ impl StatusQuery {
         }
     }
 
-    fn refuse(self, why: &'static str) {
-        let refusal = Refused::Refused(Refusal::Busy(why));
+    /// Fails the query with an error after which the store retries.
+    fn refuse(self, reason: &'static str) {
+        let error = StorageError::Refused(Refusal::Busy(reason));
         match self {
-            StatusQuery::Status(_, reply) => drop(reply.send(Err(refusal))),
-            StatusQuery::Secondaries(.., reply) => drop(reply.send(Err(refusal))),
-            StatusQuery::Commit(_, reply) => drop(reply.send(Err(refusal))),
+            StatusQuery::Status(_, reply) => {
+                let _ = reply.send(Err(error));
+            }
+            StatusQuery::Secondaries(.., reply) => {
+                let _ = reply.send(Err(error));
+            }
+            StatusQuery::Commit(_, reply) => {
+                let _ = reply.send(Err(error));
+            }
         }
     }
 }
 
-/// Questions on their way out of a store.
+/// Queues a store's outgoing status queries for the world.
 pub(super) struct StatusQueryQueue {
     pending: Mutex<Vec<StatusQuery>>,
 }
@@ -95,12 +106,12 @@ impl StatusQueryQueue {
         std::mem::take(&mut self.pending.lock())
     }
 
-    fn push(&self, question: StatusQuery) {
-        self.pending.lock().push(question);
+    fn push(&self, query: StatusQuery) {
+        self.pending.lock().push(query);
     }
 }
 
-fn as_status_error(error: Refused) -> StatusError {
+fn as_status_error(error: StorageError) -> StatusError {
     StatusError::Request(Box::new(error))
 }
 
@@ -109,9 +120,9 @@ impl TxnStatusClient for StatusQueryQueue {
         &self,
         request: CheckTxnStatusRequest,
     ) -> BoxFuture<'_, StatusResult<CheckTxnStatusResponse>> {
-        let (reply, answer) = StorageFuture::channel();
+        let (reply, response) = StorageFuture::channel();
         self.push(StatusQuery::Status(Box::new(request), reply));
-        Box::pin(async { answer.await.map_err(as_status_error) })
+        Box::pin(async { response.await.map_err(as_status_error) })
     }
 
     fn check_secondary_locks(
@@ -119,18 +130,18 @@ impl TxnStatusClient for StatusQueryQueue {
         start_ts: Ts,
         keys: Vec<Bytes>,
     ) -> BoxFuture<'_, StatusResult<(usize, CheckSecondaryLocksResponse)>> {
-        let (reply, answer) = StorageFuture::channel();
+        let (reply, response) = StorageFuture::channel();
         self.push(StatusQuery::Secondaries(start_ts, keys, reply));
-        Box::pin(async { answer.await.map_err(as_status_error) })
+        Box::pin(async { response.await.map_err(as_status_error) })
     }
 
     fn commit_primary(
         &self,
         request: CommitRequest,
     ) -> BoxFuture<'_, StatusResult<CommitResponse>> {
-        let (reply, answer) = StorageFuture::channel();
+        let (reply, response) = StorageFuture::channel();
         self.push(StatusQuery::Commit(Box::new(request), reply));
-        Box::pin(async { answer.await.map_err(as_status_error) })
+        Box::pin(async { response.await.map_err(as_status_error) })
     }
 }
 
@@ -141,56 +152,63 @@ impl World {
         if self.scheduler.is_unavailable(self.now) {
             return Ok(());
         }
+
         if self.is_fault_phase && self.rng.below(1_000) < RAISE_PER_MILLE {
-            // Most watches should outlast a fault.
-            let times = if self.settings.watches && !self.rng.percent(10) { 6 } else { 1 };
-            let life = times * self.rng.between(GC_LIFETIME_MIN, GC_LIFETIME_MAX);
-            self.raise_safe_point(life)?;
+            // Runs with watches usually keep versions longer, so that most watches can resume after a fault.
+            let factor = if self.settings.watches && !self.rng.percent(10) { 6 } else { 1 };
+            let lifetime = factor * self.rng.between(GC_LIFETIME_MIN, GC_LIFETIME_MAX);
+            self.raise_safe_point(lifetime)?;
         }
+
         self.scheduler.tick_gc(self.now);
         self.publish_safe_point();
         Ok(())
     }
 
-    /// Raises the safe point to `incarnation` ago and returns it; `None` if no timestamp is available.
+    /// Requests a safe point of `lifetime` ago and returns it; `None` if no timestamp is available.
     pub(super) fn raise_safe_point(
         &mut self,
-        life: Moment,
+        lifetime: Moment,
     ) -> Result<Option<Ts>, InvariantViolation> {
-        let Some(newest) = self.timestamp()? else { return Ok(None) };
-        let reach = newest.physical_ms().saturating_sub(life / MILLISECOND);
-        let wanted = if life == 0 { newest } else { Ts::compose(reach, 0) };
-        self.scheduler.raise_txn_safe_point(wanted, self.now);
-        self.txns().shared.requested_safe_point.update(|it| it.max(wanted));
-        self.trace.log(self.now, "driver", || format!("wants the safe point at {wanted}"));
-        Ok(Some(wanted))
+        let Some(now_ts) = self.timestamp()? else { return Ok(None) };
+        let physical_ms = now_ts.physical_ms().saturating_sub(lifetime / MILLISECOND);
+        let safe_point = if lifetime == 0 { now_ts } else { Ts::compose(physical_ms, 0) };
+
+        self.scheduler.raise_txn_safe_point(safe_point, self.now);
+        self.txns().shared.requested_safe_point.update(|previous| previous.max(safe_point));
+        self.trace.log(self.now, "driver", || format!("requests the safe point {safe_point}"));
+        Ok(Some(safe_point))
     }
 
-    /// Makes a store continue its GC work, report its progress and fetch its next order.
+    /// Makes a store continue its GC work, report its progress and fetch its next instructions.
     pub(super) fn send_gc_report(&mut self, node: usize) {
-        let again = self.now + self.rng.between(GC_TICK_INTERVAL, 3 * GC_TICK_INTERVAL);
-        self.schedule_txn_event(again, TxnEvent::GcReport { node });
+        let next_report_at = self.now + self.rng.between(GC_TICK_INTERVAL, 3 * GC_TICK_INTERVAL);
+        self.schedule_txn_event(next_report_at, TxnEvent::GcReport { node });
+
         let now = self.now;
         let incarnation = self.nodes[node].incarnation;
         if self.paused_until(node).is_some() {
             return;
         }
+
         self.nodes[node].advance_clock(now);
         let requested_at = self.nodes[node].clock_at(now);
-        let shown = self.invariants.statuses(node).filter(|status| status.is_leader);
-        let led = shown.map(|status| status.region.clone()).collect();
+        let leaders = self.invariants.statuses(node).filter(|status| status.is_leader);
+        let led_regions = leaders.map(|status| status.region.clone()).collect();
         let Some(server) = &mut self.nodes[node].server else { return };
-        server.start_gc_pass(led);
+        server.start_gc_pass(led_regions);
+
         let report = server.gc_worker().build_report();
-        let is_lost = self.is_fault_phase && self.rng.percent(MESSAGE_LOSS_PERCENT);
-        let response = if is_lost || self.scheduler.is_unavailable(now) {
+        let is_report_lost = self.is_fault_phase && self.rng.percent(MESSAGE_LOSS_PERCENT);
+        let response = if is_report_lost || self.scheduler.is_unavailable(now) {
             None
         } else {
             self.scheduler.on_gc_report(report, now)
         };
-        let arrives = !self.is_fault_phase || !self.rng.percent(MESSAGE_LOSS_PERCENT);
-        match response.filter(|_| arrives) {
-            Some(response) => {
+
+        let is_response_lost = self.is_fault_phase && self.rng.percent(MESSAGE_LOSS_PERCENT);
+        match response {
+            Some(response) if !is_response_lost => {
                 let at = now + self.rng.between(100, 5 * MILLISECOND);
                 let response = Box::new(response);
                 self.schedule_txn_event(
@@ -198,8 +216,9 @@ impl World {
                     TxnEvent::GcResponse { node, incarnation, response, requested_at },
                 );
             }
-            None => server.gc_worker().on_report_lost(),
+            _ => server.gc_worker().on_report_lost(),
         }
+
         self.publish_safe_point();
         self.wake_executor(node);
     }
@@ -207,13 +226,13 @@ impl World {
     pub(super) fn handle_gc_response(
         &mut self,
         node: usize,
-        life: u64,
-        order: ReportResponse,
-        asked_at: Duration,
+        incarnation: u64,
+        response: ReportResponse,
+        requested_at: Duration,
     ) {
-        if let Some(server) = self.txn_server(node, life) {
-            let lease = Duration::from_millis(order.lease_ms);
-            server.gc_worker().on_response(order, asked_at, Some(lease));
+        if let Some(server) = self.txn_server(node, incarnation) {
+            let lease = Duration::from_millis(response.lease_ms);
+            server.gc_worker().on_response(response, requested_at, Some(lease));
             self.wake_executor(node);
         }
     }
@@ -229,21 +248,23 @@ impl World {
         }
     }
 
-    /// A store's question goes to the leader of the region of its key.
+    /// Sends a status query to the leader of the region that contains its key.
     pub(super) fn route_status_query(&mut self, query: StatusQuery) {
         let key = query.key();
         let boundary = region_key(key.as_bytes()).expect("keys of users have the data prefix");
-        let found = if self.scheduler.is_unavailable(self.now) {
+        let route = if self.scheduler.is_unavailable(self.now) {
             None
         } else {
             self.scheduler.look_up(boundary)
         };
-        let Some((region, Some(leader))) = found else {
+        let Some((region, Some(leader))) = route else {
             return query.refuse("the region has no known leader");
         };
         let to = Box::new(request_context(&region, leader));
-        let is_inside = |user: &&Bytes| {
-            let key = Key::from_user_key(user);
+
+        // One request can check only the keys of one region.
+        let is_inside = |user_key: &&Bytes| {
+            let key = Key::from_user_key(user_key);
             let boundary = region_key(key.as_bytes()).expect("keys of users have the data prefix");
             region.contains_key(boundary)
         };
@@ -254,11 +275,13 @@ impl World {
             }
             other => other,
         };
+
         self.trace.count("txn: collection asked about a transaction");
         let at = self.now + self.rng.between(100, 5 * MILLISECOND);
         self.schedule_txn_event(at, TxnEvent::StatusQuery { to, query });
     }
 
+    /// Starts a task for a status query that has reached its store.
     pub(super) fn deliver_status_query(&mut self, to: Box<Context>, query: StatusQuery) {
         let Some(node) = self.node_of(to.peer.unwrap_or_default().store_id) else { return };
         if let Some(until) = self.paused_until(node) {
@@ -268,8 +291,9 @@ impl World {
         let Some(server) = &mut self.nodes[node].server else {
             return query.refuse("the store is down");
         };
-        let going = status_query_task(server, *to, query);
-        let task = server.spawn(None, going);
+
+        let future = status_query_task(server, *to, query);
+        let task = server.spawn(None, future);
         let deadline = TxnEvent::Deadline { node, incarnation, task };
         self.schedule_txn_event(self.now + super::REQUEST_TIMEOUT, deadline);
         self.wake_executor(node);
@@ -277,95 +301,102 @@ impl World {
 
     /// Whether a region that a store leads has a record at or below `safe_point` other than the newest put of its key.
     fn has_garbage_in_led_regions(&self, node: usize, safe_point: Ts) -> bool {
-        self.invariants.statuses(node).filter(|status| status.is_leader).any(|status| {
-            let (start, end) = data_range(&status.region.start_key, &status.region.end_key);
-            let view = self.nodes[node].disk().engine().view();
-            let mut cursor =
-                view.cursor(ColumnFamily::Write, &KeyRange { start, end }).expect("memory is read");
-            let mut is_valid = cursor.seek_to_first();
-            let mut last = Vec::new();
-            while is_valid.expect("memory is read") {
-                let (key, ts) = split_version(cursor.key()).expect("a store formed it");
-                if ts <= safe_point {
-                    if key == last
-                        || RecordRef::decode(cursor.value()).expect("a store encoded it").kind
-                            != RecordKind::Put
-                    {
-                        return true;
-                    }
-                    last = key.to_vec();
+        self.invariants
+            .statuses(node)
+            .any(|status| status.is_leader && self.has_garbage(node, &status.region, safe_point))
+    }
+
+    /// Scans one replica for the records that [`World::has_garbage_in_led_regions`] looks for.
+    fn has_garbage(&self, node: usize, region: &Region, safe_point: Ts) -> bool {
+        let (start, end) = data_range(&region.start_key, &region.end_key);
+        let view = self.nodes[node].disk().engine().view();
+        let mut cursor = view
+            .cursor(ColumnFamily::Write, &KeyRange { start, end })
+            .expect("in-memory reads do not fail");
+
+        let mut previous_key = Vec::new();
+        let mut is_valid = cursor.seek_to_first();
+        while is_valid.expect("in-memory reads do not fail") {
+            let (key, ts) = split_version(cursor.key()).expect("record keys have a timestamp");
+            if ts <= safe_point {
+                let record = RecordRef::decode(cursor.value()).expect("stores write valid values");
+                if key == previous_key || record.kind != RecordKind::Put {
+                    return true;
                 }
-                is_valid = cursor.next();
+                previous_key = key.to_vec();
             }
-            false
-        })
+            is_valid = cursor.next();
+        }
+        false
     }
 
     /// Raises the safe point to now and checks that rounds finish and leave no garbage below it.
     pub(super) fn check_gc_completes(&mut self) -> Result<(), InvariantViolation> {
-        let mut wanted = None;
-        let mut first = Ts::MAX;
-        let end = self.now + super::faults::SETTLE_TIMEOUT;
-        while self.now < end {
-            if wanted.is_none() {
+        let mut target = None;
+        let mut first_finished = Ts::MAX;
+        let deadline = self.now + super::faults::SETTLE_TIMEOUT;
+        while self.now < deadline {
+            if target.is_none() {
+                // Barriers that backups have left behind would hold the safe point back.
                 if self.settings.backups && !self.scheduler.is_unavailable(self.now) {
                     self.scheduler.set_barrier("backup", Ts::ZERO, 0, self.now);
-                    self.scheduler.set_barrier(
-                        skerry_backup::log::LOG_BARRIER,
-                        Ts::ZERO,
-                        0,
-                        self.now,
-                    );
+                    self.scheduler.set_barrier(LOG_BARRIER, Ts::ZERO, 0, self.now);
                 }
-                wanted = self.raise_safe_point(0)?;
+                target = self.raise_safe_point(0)?;
             }
             self.run_until(self.now + SECOND / 10)?;
+
             // A round may miss a region whose leader is changing. The next must not.
             if let Some(finished) =
-                wanted.take_if(|wanted| self.scheduler.last_finished_safe_point() >= *wanted)
+                target.take_if(|target| self.scheduler.last_finished_safe_point() >= *target)
             {
-                first = first.min(finished);
-                if !(0..self.nodes.len()).any(|node| self.has_garbage_in_led_regions(node, first)) {
+                first_finished = first_finished.min(finished);
+                if !(0..self.nodes.len())
+                    .any(|node| self.has_garbage_in_led_regions(node, first_finished))
+                {
                     return Ok(());
                 }
             }
         }
+
         let details = format!(
-            "garbage collection does not end, or leaves garbage\n{}",
+            "garbage collection did not finish, or left garbage\n{}",
             self.describe_cluster()
         );
         Err(InvariantViolation { invariant: "liveness", details })
     }
 }
 
-/// Returns the task that answers a question.
-fn status_query_task(server: &Server, context: Context, question: StatusQuery) -> TaskFuture {
-    match question {
+/// Returns the task that serves a status query.
+fn status_query_task(server: &Server, context: Context, query: StatusQuery) -> TaskFuture {
+    match query {
         StatusQuery::Status(request, reply) => {
-            let served = serve(server, context, Request::Status(request));
-            Box::pin(async move {
-                let response = served.await;
-                Box::new(move || drop(reply.send(response))) as Delivery
-            })
+            reply_task(serve(server, context, Request::Status(request)), reply)
         }
         StatusQuery::Commit(request, reply) => {
-            let served = serve(server, context, Request::Commit(request));
-            Box::pin(async move {
-                let response = served.await;
-                Box::new(move || drop(reply.send(response))) as Delivery
-            })
+            reply_task(serve(server, context, Request::Commit(request)), reply)
         }
         StatusQuery::Secondaries(start_ts, keys, reply) => {
             let count = keys.len();
-            let start_version = start_ts.get();
-            let request = CheckSecondaryLocksRequest { context: None, keys, start_version };
-            let served = serve(server, context, request.into());
-            Box::pin(async move {
-                let response = served.await.map(|response| (count, response));
-                Box::new(move || drop(reply.send(response))) as Delivery
-            })
+            let request =
+                CheckSecondaryLocksRequest { context: None, keys, start_version: start_ts.get() };
+            let serving = serve::<CheckSecondaryLocksResponse>(server, context, request.into());
+            reply_task(async move { serving.await.map(|response| (count, response)) }, reply)
         }
     }
+}
+
+/// Returns a task that awaits `serving`, and whose delivery sends the result to `reply`.
+fn reply_task<T: 'static>(
+    serving: impl Future<Output = Result<T, StorageError>> + 'static,
+    reply: ResultSender<T>,
+) -> TaskFuture {
+    Box::pin(async move {
+        let result = serving.await;
+        Box::new(move || {
+            let _ = reply.send(result);
+        }) as Delivery
+    })
 }
 
 /// Serves a request once. The GC worker retries after any failure.
@@ -373,13 +404,16 @@ fn serve<T: TryFrom<Response>>(
     server: &Server,
     context: Context,
     mut request: Request,
-) -> impl Future<Output = Result<T, Refused>> + use<T> {
+) -> impl Future<Output = Result<T, StorageError>> + use<T> {
     *request.context() = context;
     let serving = server.serve(Message::Plain(request));
     async move {
-        let mut response = serving.await.ok();
-        let response = response.take_if(|it| it.region_error().is_none());
-        let response = response.and_then(|it| it.try_into().ok());
-        response.ok_or(Refusal::Busy("the region has changed").into())
+        if let Ok(mut response) = serving.await
+            && response.region_error().is_none()
+            && let Ok(response) = T::try_from(response)
+        {
+            return Ok(response);
+        }
+        Err(StorageError::from(Refusal::Busy("the region has changed")))
     }
 }

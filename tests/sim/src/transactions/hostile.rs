@@ -1,11 +1,12 @@
-//! A limited client that attacks the others. Its keys lie between theirs, so that they share regions.
+//! A limited client that attacks the honest clients. Its keys lie between theirs, so that they share regions.
 //!
-//! 1. It locks, waits, commits and rolls back under the start timestamps of their latest transactions, with primary and
-//!    secondary keys that fit nothing. It resolves whole regions, and reads a little in the future.
-//! 2. The others have no limits. They read its keys now and then ([`maybe_read_key`]), and so learn false outcomes.
+//! 1. The hostile client locks, waits, commits and rolls back under the start timestamps of recent honest transactions,
+//!    with arbitrary primary and secondary keys. It resolves whole regions, and reads slightly in the future.
+//! 2. The honest clients have no limits. They sometimes read its keys ([`maybe_read_key`]), and so learn false outcomes
+//!    of transactions.
 //!
-//! **Invariant.** Outside its keys all other invariants hold, garbage collection ends, and no deadlock mixes its keys
-//! with others.
+//! **Invariant.** Outside the hostile client's keys all other invariants hold, garbage collection finishes, and no
+//! deadlock mixes its keys with others.
 
 use bytes::Bytes;
 use skerry_base::key_scope::KeyScopes;
@@ -20,21 +21,23 @@ use skerry_server::server::kv_service::KvService;
 use skerry_storage::mvcc::Key;
 
 use super::client::{App, Txn};
-use super::mailbox::{Effect, Slot};
 use super::server::{Message, request_context};
 use crate::trace::MILLISECOND;
 
+/// The name in the hostile client's certificate.
 const NAME: &str = "hostile";
+/// The keys that the hostile client may access.
 const KEYS: [&str; 6] = ["a/h", "d/h", "h/h", "l/h", "p/h", "t/h"];
 
-/// The number of recent transactions whose start timestamps it uses.
+/// The number of recent transactions whose start timestamps the attacks use.
 const VICTIMS: usize = 8;
-/// The attacks that run at the same time, and the requests of each.
+/// The number of attacks that run at the same time.
 const CONCURRENT_ATTACKS: usize = 3;
 const REQUESTS_PER_ATTACK: usize = 5;
-/// The percentage of honest transactions that first read one of its keys.
+/// The percentage of honest transactions that first read one of the hostile client's keys.
 const VISIT_PERCENT: u64 = 40;
 
+/// Returns the configuration that limits the hostile client to a small range at each of its keys.
 fn limits() -> Vec<LimitedClient> {
     let limit = |key: &str| LimitedClient {
         name: NAME.into(),
@@ -45,19 +48,22 @@ fn limits() -> Vec<LimitedClient> {
     KEYS.map(limit).into()
 }
 
+/// Returns the hostile client's key ranges in the form that stores use.
 pub(super) fn scopes() -> KeyScopes {
     KeyScopes::new(limits().iter().map(LimitedClient::named_scope))
 }
 
-pub(super) fn owns(user: &[u8]) -> bool {
-    KEYS.iter().any(|key| key.as_bytes() == user)
+/// Whether a user key belongs to the hostile client.
+pub(super) fn owns(user_key: &[u8]) -> bool {
+    KEYS.iter().any(|key| key.as_bytes() == user_key)
 }
 
+/// Whether an encoded key belongs to the hostile client.
 pub(crate) fn owns_key(key: &Key) -> bool {
-    key.user_key().is_ok_and(|user| owns(&user))
+    key.user_key().is_ok_and(|user_key| owns(&user_key))
 }
 
-/// Whether an honest request asks about the hostile client's keys, so that its response promises nothing.
+/// Whether an honest request concerns the hostile client's keys, so that its response guarantees nothing.
 pub(super) fn touches_hostile_keys(request: &Request) -> bool {
     match request {
         Request::BatchGet(request) => owns(&request.keys[0]),
@@ -67,10 +73,14 @@ pub(super) fn touches_hostile_keys(request: &Request) -> bool {
     }
 }
 
-/// Step 2.
+/// Sometimes makes an honest transaction read a key of the hostile client, where it may meet a forged lock.
 pub(super) async fn maybe_read_key(app: &mut App, txn: &Txn) {
-    if app.rng.percent(VISIT_PERCENT) && txn.get_unrecorded(&random_key(&mut app.rng)).await.is_ok()
-    {
+    if !app.rng.percent(VISIT_PERCENT) {
+        return;
+    }
+
+    let key = random_key(&mut app.rng);
+    if txn.get_unrecorded(&key).await.is_ok() {
         app.link.count("hostile: key read by another client");
     }
 }
@@ -84,7 +94,7 @@ pub(super) async fn run(mut app: App) {
             app.link.outbox.sleep(rng.between(MILLISECOND, 100 * MILLISECOND)).await;
             if app.link.shared.has_active_clients.get() {
                 attack(app, &mut rng).await;
-                app.progress.finished_txns.update(|ended| ended + 1);
+                app.progress.finished_txns.update(|count| count + 1);
             }
         }
     });
@@ -95,29 +105,36 @@ pub(super) async fn run(mut app: App) {
 async fn attack(app: &App, rng: &mut Rng) {
     let link = &app.link;
     let victims: Vec<_> =
-        link.shared.history.borrow().iter().rev().take(VICTIMS).map(|it| it.start_ts).collect();
+        link.shared.history.borrow().iter().rev().take(VICTIMS).map(|txn| txn.start_ts).collect();
     let Some(start_ts) = rng.choose(&victims) else { return };
     let keys = [random_key(rng), random_key(rng)];
+
     for _ in 0..REQUESTS_PER_ATTACK {
         let key = keys[rng.index(2)].clone();
-        let slot = Slot::new();
-        link.outbox.push(Effect::LookUpRegion(encode_bytes(&key), slot.clone()));
-        let Some((region, Some(leader))) = slot.take().await else { return };
+        let route = link.outbox.look_up_region(encode_bytes(&key)).await;
+        let Some((region, Some(leader))) = route else { return };
+
         let primary = keys[usize::from(rng.percent(20))].clone();
         let mut request =
             forge_request(rng, key, primary, start_ts.get(), link.outbox.timestamp().await);
         *request.context() = request_context(&region, leader);
+
         match link.outbox.send(Message::Hostile(request)).await {
-            Ok(Response::Prewrite(it)) if it.region_error.is_none() && it.errors.is_empty() => {
+            Ok(Response::Prewrite(response))
+                if response.region_error.is_none() && response.errors.is_empty() =>
+            {
                 link.count("hostile: lock forged")
             }
-            Ok(Response::Commit(it)) if it.commit_version != 0 => {
+            Ok(Response::Commit(response)) if response.commit_version != 0 => {
                 link.count("hostile: commit forged")
             }
-            Ok(Response::Lock(it)) => {
-                let deadlocks = it.errors.iter().flat_map(|error| &error.deadlock);
-                if deadlocks.flat_map(|it| &it.wait_chain).any(|edge| !owns(&edge.key)) {
-                    link.report_violation(format!("the hostile client sees {it:?}"));
+            Ok(Response::Lock(response)) => {
+                let deadlocks = response.errors.iter().flat_map(|error| &error.deadlock);
+                let mut edges = deadlocks.flat_map(|deadlock| &deadlock.wait_chain);
+                if edges.any(|edge| !owns(&edge.key)) {
+                    link.report_violation(format!(
+                        "a deadlock reveals other keys to the hostile client: {response:?}"
+                    ));
                 }
             }
             _ => {}
@@ -125,6 +142,7 @@ async fn attack(app: &App, rng: &mut Rng) {
     }
 }
 
+/// Returns a random request for `key` that claims to be from the transaction with `start_version`.
 fn forge_request(
     rng: &mut Rng,
     key: Bytes,
@@ -132,11 +150,13 @@ fn forge_request(
     start_version: u64,
     now: Ts,
 ) -> Request {
-    let ahead = now.get() + Ts::compose(rng.below(950), 0).get();
-    let ts = rng.choose(&[0, start_version + 1, now.get(), ahead]).expect("there are several");
-    let lock_ttl = rng.choose(&[0, 100, 1_000]).expect("there are several");
+    let future_ts = now.get() + Ts::compose(rng.below(950), 0).get();
+    let ts =
+        rng.choose(&[0, start_version + 1, now.get(), future_ts]).expect("the list is not empty");
+    let lock_ttl = rng.choose(&[0, 100, 1_000]).expect("the list is not empty");
     let mutations =
         |op: Op| vec![Mutation { op: op.into(), key: key.clone(), ..Default::default() }];
+
     match rng.below(10) {
         0..4 => Request::from(PrewriteRequest {
             mutations: mutations(Op::Put),
@@ -168,9 +188,11 @@ fn forge_request(
             commit_version: ts,
             ..Default::default()
         }),
-        _ => {
-            Request::from(BatchGetRequest { keys: vec![key], version: ahead, ..Default::default() })
-        }
+        _ => Request::from(BatchGetRequest {
+            keys: vec![key],
+            version: future_ts,
+            ..Default::default()
+        }),
     }
 }
 
@@ -186,7 +208,8 @@ pub(super) async fn serve(request: Request, service: &KvService) -> tonic::Resul
             match request {
                 $(Request::$name(request) => {
                     let mut request = tonic::Request::new(*request);
-                    request.extensions_mut().insert(Peer::from_name(NAME, &config).expect("it has a role"));
+                    let peer = Peer::from_name(NAME, &config).expect("a limited client has a role");
+                    request.extensions_mut().insert(peer);
                     Ok(Response::$name(service.$method(request).await?.into_inner().into()))
                 })*
                 other => panic!("the hostile client sends no {}", other.name()),

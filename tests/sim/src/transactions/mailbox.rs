@@ -34,14 +34,14 @@ impl<T> Slot<T> {
     }
 
     /// Stores the value, unless the slot already has one.
-    pub(super) fn fill(&self, thing: T) {
-        self.0.borrow_mut().get_or_insert(thing);
+    pub(super) fn fill(&self, value: T) {
+        self.0.borrow_mut().get_or_insert(value);
     }
 
     /// Waits for the value.
     pub(super) async fn take(self) -> T {
         poll_fn(|_| match self.0.borrow_mut().take() {
-            Some(thing) => Poll::Ready(thing),
+            Some(value) => Poll::Ready(value),
             None => Poll::Pending,
         })
         .await
@@ -60,18 +60,19 @@ pub(crate) struct Rpc {
 
 /// An action that a client asks the world to perform.
 pub(super) enum Effect {
-    /// Sleep.
+    /// Sleep for the given time.
     Sleep(Moment, Slot<()>),
     /// Get a timestamp.
     GetTimestamp(Slot<Ts>),
     /// Look up the region and leader of a key, encoded like a region boundary.
     LookUpRegion(Vec<u8>, Slot<Option<(Region, Option<Peer>)>>),
-    /// Keep versions from a timestamp on for some seconds. Yields whether they are kept, unless the scheduler is away.
+    /// Set a named GC barrier at a timestamp for some seconds. Yields whether it is set, or `None` if the scheduler is
+    /// unavailable.
     SetBarrier(&'static str, Ts, i64, Slot<Option<bool>>),
-    /// List the deletions in a range and above a timestamp, unless the scheduler is away.
-    /// A slot would not do: a backup polls its pieces only when they are woken.
+    /// List the deletions in a range and above a timestamp. Yields `None` if the scheduler is unavailable.
+    /// This needs a channel, because a slot has no waker, and a backup polls its subtasks only when they are woken.
     ListDeletions(RangeDeletion, oneshot::Sender<Option<Vec<RangeDeletion>>>),
-    /// Ask whether the cluster owns a backup location, unless the scheduler is away.
+    /// Check whether the cluster owns a backup location. Yields `None` if the scheduler is unavailable.
     CheckOwner(OwnerCheck, oneshot::Sender<Option<OwnerVerdict>>),
     /// Send a request.
     Send(Rpc),
@@ -94,17 +95,25 @@ impl Outbox {
         std::mem::take(&mut self.0.borrow_mut())
     }
 
-    /// Does nothing for a while.
-    pub(super) async fn sleep(&self, span: Moment) {
+    /// Sleeps for a `duration` of simulated time.
+    pub(super) async fn sleep(&self, duration: Moment) {
         let slot = Slot::new();
-        self.push(Effect::Sleep(span, slot.clone()));
+        self.push(Effect::Sleep(duration, slot.clone()));
         slot.take().await;
     }
 
-    /// A new timestamp.
+    /// Fetches a new timestamp, waiting for the scheduler if necessary.
     pub(super) async fn timestamp(&self) -> Ts {
         let slot = Slot::new();
         self.push(Effect::GetTimestamp(slot.clone()));
+        slot.take().await
+    }
+
+    /// Looks up the region that contains an encoded key, and its leader. Returns `None` if the scheduler is
+    /// unavailable or knows no such region.
+    pub(super) async fn look_up_region(&self, boundary: Vec<u8>) -> Option<(Region, Option<Peer>)> {
+        let slot = Slot::new();
+        self.push(Effect::LookUpRegion(boundary, slot.clone()));
         slot.take().await
     }
 

@@ -5,12 +5,12 @@
 //!   workload ──► shipped client ──► dialect ── requests ──► Server: tasks over KvService ── commands ──► Store
 //!                     │  ▲                                      │
 //!                     │  └───────────── responses ──────────────┘
-//!                     └── timestamps, look-ups ──► scheduler, whose oracle loses power too
+//!                     └── timestamps, region lookups ──► scheduler, which can lose power too
 //! ```
 //!
 //! 1. `workloads` picks the reads and writes, `client` records them, and `transport` connects the shipped client to the
-//!    world. Most transactions speak a `dialect`, to send what only other clients do. [`server`] is the layer above a
-//!    store; `stores` drives it, and `observe` reads its responses.
+//!    world. Most transactions use a `dialect`, which adds requests that only other clients send. [`server`] is the
+//!    transaction layer of a store; `stores` drives it, and `observe` checks its responses.
 //! 2. Requests are delayed, connections break, and responses are lost. A client may die whenever it receives something:
 //!    its transaction is abandoned, its requests in flight still arrive, and it restarts with no state.
 //! 3. In addition the scheduler loses power, its clock jumps, and a leader's executor hangs while the leadership moves
@@ -22,11 +22,12 @@
 //!    and once after. Unknown outcomes are filled in from the records, and [`crate::checker::isolation`] checks the
 //!    history.
 //!
-//! In every third seed clients also pipeline and share locks, and replicas are read without leaders (`stale_reads`).
-//! Not in all: `resolved_ts` of resolved timestamps raise `max_ts`, which would hide a command that fails to.
+//! In every third seed, clients also pipeline their writes and share locks, and replicas serve `stale_reads`. The other
+//! seeds do without them, because the rounds in `resolved_ts` raise `max_ts`, and so would hide a command that fails
+//! to raise it.
 //!
-//! In a run with *backups*, the first client also backs up the cluster (`backups`), and the second deletes ranges
-//! (`deletions`). In a `hostile` run, the first client attacks the others. In others, some clients follow `watches`.
+//! In a run with `backups`, the first client also backs up the cluster, and the second deletes ranges (`deletions`).
+//! In a `hostile` run, the first client attacks the others. In a run with `watches`, some clients watch key ranges.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -89,36 +90,40 @@ const CONNECTION_TIMEOUT: Moment = 1_200 * MILLISECOND;
 /// How long a store works on a request before dropping it.
 const REQUEST_TIMEOUT: Moment = 4 * SECOND;
 
-/// Client deaths per thousand deliveries.
+/// How long to wait before retrying if the scheduler cannot issue a timestamp.
+const TIMESTAMP_RETRY_DELAY: Moment = 20 * MILLISECOND;
+
+/// Client crashes per thousand deliveries.
 const CLIENT_CRASH_PER_MILLE: u64 = 4;
 
-/// Per thousand requests: those delayed by up to two seconds, and those whose connection breaks at once. The client
-/// repeats these, so that two copies are in flight.
+/// The share of requests that are delayed by up to two seconds.
 const DELAY_PER_MILLE: u64 = 40;
+
+/// The share of requests whose connection breaks at once. The client retries them, so that two copies are in flight.
 const DISCONNECT_PER_MILLE: u64 = 25;
 
-/// Per thousand prewrites: those that lag behind the rest of their transaction. By the time they arrive other clients
-/// may have rolled it back, while its own client still waits.
+/// The share of prewrites that lag behind the rest of their transaction. By the time they arrive, other clients may
+/// have rolled the transaction back, while its own client still waits.
 const STRAGGLER_PER_MILLE: u64 = 200;
 
-/// Draws from [`STRAGGLER_PER_MILLE`] up to this give a prewrite that a leader change overtakes.
+/// A random draw from [`STRAGGLER_PER_MILLE`] up to this value transfers the leadership while a prewrite is in flight.
 const LEADER_CHANGE_THRESHOLD: u64 = 300;
 
-/// A future event in a run with transactions.
+/// A scheduled event in a run with transactions.
 pub(super) enum TxnEvent {
     /// A client starts or restarts.
     StartClient { client: usize },
-    /// Something reaches a client.
+    /// A response or an expired timer reaches a client.
     Deliver { client: usize, incarnation: u64, delivery: Delivery },
-    /// A client wants a timestamp.
+    /// A client's timestamp request reaches the scheduler.
     ClientTimestamp { client: usize, incarnation: u64, slot: Slot<Ts> },
-    /// A store wants a timestamp.
+    /// A store's timestamp request reaches the scheduler.
     StoreTimestamp(TimestampRequest),
     /// A request reaches a store.
     Request { client: usize, incarnation: u64, rpc: Box<Rpc> },
     /// An executor's tasks are polled.
     Poll { node: usize, incarnation: u64 },
-    /// A pause in an executor is over.
+    /// A timer of an executor expires.
     TimerFires { node: usize, incarnation: u64, timer: Slot<()> },
     /// A request's deadline passes.
     Deadline { node: usize, incarnation: u64, task: u64 },
@@ -130,7 +135,7 @@ pub(super) enum TxnEvent {
     GcTick,
     /// A store reports its GC progress to the scheduler.
     GcReport { node: usize },
-    /// The scheduler's GC order reaches the store.
+    /// The scheduler's response to a GC report reaches the store.
     GcResponse {
         node: usize,
         incarnation: u64,
@@ -147,7 +152,7 @@ pub(super) enum TxnEvent {
 
 impl std::fmt::Debug for TxnEvent {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("an event of transactions")
+        formatter.write_str("TxnEvent")
     }
 }
 
@@ -163,9 +168,9 @@ pub(super) struct Transactions {
 
 /// The world's handle on a client.
 struct ClientHandle {
-    /// How often it has started. Events for an earlier life are dropped.
+    /// How often the client has started. Events for an earlier incarnation are dropped.
     incarnation: u64,
-    /// Its future, while it is alive.
+    /// The client's main future, while the client is running.
     future: Option<Pin<Box<dyn Future<Output = ()>>>>,
     outbox: Outbox,
     progress: Rc<ClientProgress>,
@@ -173,7 +178,7 @@ struct ClientHandle {
 
 impl Transactions {
     pub(super) fn new(clients: usize, stores: usize, seed: u64) -> Transactions {
-        let life = |_| ClientHandle {
+        let new_client = |_| ClientHandle {
             incarnation: 0,
             future: None,
             outbox: Outbox::default(),
@@ -181,7 +186,7 @@ impl Transactions {
         };
         Transactions {
             // One extra client does the final cleanup and reads.
-            clients: (0..=clients).map(life).collect(),
+            clients: (0..=clients).map(new_client).collect(),
             shared: Rc::default(),
             profile: WorkloadProfile::from_seed(seed),
             records: TxnInvariants::new(stores),
@@ -193,49 +198,57 @@ impl Transactions {
     /// Returns how many transactions each client has finished, except for the extra one.
     pub(super) fn finished_counts(&self) -> Vec<u64> {
         let clients = &self.clients[..self.clients.len() - 1];
-        clients.iter().map(|life| life.progress.finished_txns.get()).collect()
+        clients.iter().map(|client| client.progress.finished_txns.get()).collect()
     }
 
-    pub(super) fn set_clients_active(&self, is_busy: bool) {
-        self.shared.has_active_clients.set(is_busy);
+    /// Sets whether clients begin new transactions.
+    pub(super) fn set_clients_active(&self, is_active: bool) {
+        self.shared.has_active_clients.set(is_active);
     }
 
+    /// Returns the status of the last backup attempt, and any corruption that the newest backup had at that time.
     pub(super) fn last_backup(&self) -> Option<(BackupStatus, Option<String>)> {
         self.shared.last_backup.borrow().clone()
     }
 
-    /// Checks the clients' history for snapshot isolation, and the backups of deleted ranges.
+    /// Runs the checks that need all outcomes: of range deletions, watches, reported commits and snapshot isolation.
     pub(super) fn check(&self) -> Result<CheckStats, InvariantViolation> {
         self.shared.deletions.borrow().check(&self.records)?;
         watches::commits::check(&self.shared, &self.records)?;
+
         let mut history = self.shared.history.borrow().clone();
         for transaction in &mut history {
-            let recorded = self.records.commit_ts(transaction.start_ts);
-            let reported =
+            let recorded_ts = self.records.commit_ts(transaction.start_ts);
+            let reported_as_committed =
                 self.shared.reported_outcomes.borrow().get(&transaction.start_ts).copied();
+
             // A one-phase commit whose response was lost may be repeated in two phases, with a later timestamp.
             let tried_one_phase =
                 self.shared.one_phase_txns.borrow().contains(&transaction.start_ts);
-            let is_as_accepted = |accepted| {
-                recorded.is_some_and(|at| at == accepted || tried_one_phase && at < accepted)
+            let matches_record = |accepted_ts| {
+                recorded_ts
+                    .is_some_and(|ts| ts == accepted_ts || (tried_one_phase && ts < accepted_ts))
             };
-            let is_true = reported != Some(recorded.is_none())
-                && transaction.commit_ts.is_none_or(is_as_accepted);
-            ensure(is_true, OUTCOME_IS_FINAL, || {
-                format!("recorded is {recorded:?}: {transaction}")
+            let is_consistent = reported_as_committed
+                .is_none_or(|is_committed| is_committed == recorded_ts.is_some())
+                && transaction.commit_ts.is_none_or(matches_record);
+            ensure(is_consistent, OUTCOME_IS_FINAL, || {
+                format!("the stores recorded the commit timestamp {recorded_ts:?}: {transaction}")
             })?;
-            transaction.commit_ts = recorded;
+
+            // The isolation checker also needs the outcomes that no client has learned.
+            transaction.commit_ts = recorded_ts;
         }
-        let judged = check(&history);
-        judged.map_err(|wrong| InvariantViolation {
+
+        check(&history).map_err(|anomaly| InvariantViolation {
             invariant: SNAPSHOT_ISOLATION,
-            details: wrong.to_string(),
+            details: anomaly.to_string(),
         })
     }
 }
 
 impl World {
-    /// The clients of a run with transactions; other runs have none.
+    /// Returns the transactional state. Panics in a run without transactions.
     fn txns(&mut self) -> &mut Transactions {
         self.transactions.as_mut().expect("only runs with transactions have such events")
     }
@@ -251,6 +264,7 @@ impl World {
             let at = self.rng.between(SECOND, 2 * SECOND);
             self.schedule_txn_event(at, TxnEvent::StartClient { client });
         }
+
         self.schedule_txn_event(5 * SECOND, TxnEvent::InjectFault);
         self.schedule_txn_event(SECOND / 2, TxnEvent::GcTick);
         self.schedule_detector_event(SECOND, DetectorEvent::CheckCycles);
@@ -261,80 +275,71 @@ impl World {
 
     pub(super) fn handle_txn_event(&mut self, event: TxnEvent) -> Result<(), InvariantViolation> {
         match event {
-            TxnEvent::StartClient { client } => self.start_txn_client(client),
+            TxnEvent::StartClient { client } => self.start_txn_client(client)?,
             TxnEvent::Deliver { client, incarnation, delivery } => {
-                self.deliver_to_txn_client(client, incarnation, delivery)
+                self.deliver_to_txn_client(client, incarnation, delivery)?;
             }
             TxnEvent::ClientTimestamp { client, incarnation, slot } => match self.timestamp()? {
                 Some(ts) => {
-                    self.schedule_client_delivery(
-                        client,
-                        incarnation,
-                        Box::new(move || slot.fill(ts)),
-                    );
-                    Ok(())
+                    let delivery = Box::new(move || slot.fill(ts));
+                    self.schedule_client_delivery(client, incarnation, delivery);
                 }
                 None => {
-                    let again = TxnEvent::ClientTimestamp { client, incarnation, slot };
-                    self.schedule_txn_event(self.now + 20 * MILLISECOND, again);
-                    Ok(())
+                    let retry = TxnEvent::ClientTimestamp { client, incarnation, slot };
+                    self.schedule_txn_event(self.now + TIMESTAMP_RETRY_DELAY, retry);
                 }
             },
-            TxnEvent::StoreTimestamp(request) => self.serve_store_timestamp(request),
+            TxnEvent::StoreTimestamp(request) => self.serve_store_timestamp(request)?,
             TxnEvent::Request { client, incarnation, rpc } => {
-                self.deliver_txn_request(client, incarnation, rpc)
+                self.deliver_txn_request(client, incarnation, rpc)?;
             }
-            TxnEvent::Poll { node, incarnation } => self.poll_executor(node, incarnation),
+            TxnEvent::Poll { node, incarnation } => self.poll_executor(node, incarnation)?,
             TxnEvent::TimerFires { node, incarnation, timer } => {
                 if let Some(server) = self.txn_server(node, incarnation) {
                     server.fire_timer(timer);
                     self.wake_executor(node);
                 }
-                Ok(())
             }
             TxnEvent::Deadline { node, incarnation, task } => {
                 if let Some(server) = self.txn_server(node, incarnation) {
                     server.cancel(task);
-                    // Other tasks may have been waiting for something that it held.
+                    // Other tasks may have been waiting for something that the cancelled task held.
                     self.wake_executor(node);
                 }
-                Ok(())
             }
-            TxnEvent::InjectFault => self.inject_txn_fault(),
+            TxnEvent::InjectFault => self.inject_txn_fault()?,
             TxnEvent::TransferLeader { region, transferee } => {
                 self.transfer_region_leader(region, transferee);
-                Ok(())
             }
-            TxnEvent::GcTick => self.tick_gc(),
-            TxnEvent::GcReport { node } => {
-                self.send_gc_report(node);
-                Ok(())
-            }
+            TxnEvent::GcTick => self.tick_gc()?,
+            TxnEvent::GcReport { node } => self.send_gc_report(node),
             TxnEvent::GcResponse { node, incarnation, response, requested_at } => {
                 self.handle_gc_response(node, incarnation, *response, requested_at);
-                Ok(())
             }
-            TxnEvent::StatusQuery { to, query } => {
-                self.deliver_status_query(to, query);
-                Ok(())
-            }
+            TxnEvent::StatusQuery { to, query } => self.deliver_status_query(to, query),
             TxnEvent::ResolvedTs { node, incarnation, event } => {
-                self.handle_round_event(node, incarnation, event)
+                self.handle_round_event(node, incarnation, event)?;
             }
-            TxnEvent::Detector(talk) => self.handle_detector_event(talk),
+            TxnEvent::Detector(event) => self.handle_detector_event(event)?,
         }
+        Ok(())
     }
 
+    /// Serves a store's request to the scheduler, or postpones it until the scheduler can issue a timestamp.
     fn serve_store_timestamp(
         &mut self,
         request: TimestampRequest,
     ) -> Result<(), InvariantViolation> {
         let Some(ts) = self.timestamp()? else {
-            self.schedule_txn_event(self.now + 20 * MILLISECOND, TxnEvent::StoreTimestamp(request));
+            let retry = TxnEvent::StoreTimestamp(request);
+            self.schedule_txn_event(self.now + TIMESTAMP_RETRY_DELAY, retry);
             return Ok(());
         };
+
         match request {
-            TimestampRequest::Plain(reply) => drop(reply.send(Ok(ts))),
+            TimestampRequest::Plain(reply) => {
+                let _ = reply.send(Ok(ts));
+            }
             TimestampRequest::RecordDeletion(deletion, reply) => {
                 let deletion = RangeDeletion { ts: ts.get(), ..deletion };
                 self.trace.log(self.now, "scheduler", || {
@@ -342,24 +347,28 @@ impl World {
                 });
                 self.txns().shared.deletions.borrow_mut().announced.push(deletion.clone());
                 self.scheduler.record_range_deletion(deletion);
-                drop(reply.send(Ok(ts)));
+                let _ = reply.send(Ok(ts));
             }
             TimestampRequest::ListDeletions(after, reply) => {
-                let listed = self.scheduler.range_deletions(&after);
+                let deletions = self.scheduler.range_deletions(&after);
                 let safe_point = self.scheduler.safe_point();
-                let recorded = listed.iter().filter(|it| it.ts > safe_point.get()).cloned();
+                let recorded =
+                    deletions.iter().filter(|deletion| deletion.ts > safe_point.get()).cloned();
                 self.txns().shared.watches.borrow_mut().listed_deletions.extend(recorded);
-                drop(reply.send(Ok((listed, safe_point))));
+                let _ = reply.send(Ok((deletions, safe_point)));
             }
         }
+
+        // The request does not say which store is waiting for the reply.
         for node in 0..self.nodes.len() {
             self.wake_executor(node);
         }
         Ok(())
     }
 
-    fn txn_server(&mut self, node: usize, life: u64) -> Option<&mut server::Server> {
-        let node = self.nodes.get_mut(node).filter(|node| node.incarnation == life)?;
+    /// Returns a node's server, unless the node is down or has restarted since `incarnation`.
+    fn txn_server(&mut self, node: usize, incarnation: u64) -> Option<&mut server::Server> {
+        let node = self.nodes.get_mut(node).filter(|node| node.incarnation == incarnation)?;
         node.server.as_mut()
     }
 
@@ -373,44 +382,52 @@ impl World {
 
     // ---- Clients ------------------------------------------------------------------------------------
 
+    /// Starts a new incarnation of a client. Its number and the kind of run determine its role.
     fn start_txn_client(&mut self, number: usize) -> Result<(), InvariantViolation> {
         let crate::Settings { seed, backups, hostile, watches, .. } = self.settings;
         let txns = self.txns();
-        let closes = number + 1 == txns.clients.len();
+        let is_final_client = number + 1 == txns.clients.len();
         let shared = txns.shared.clone();
         let profile = txns.profile.clone();
-        // Not in all seeds: watches raise `max_ts`, which hides other bugs.
+        // Only half of the seeds record a backup log: its watches raise `max_ts`, which hides other bugs.
         shared.backup_log.borrow_mut().is_enabled = matches!(seed % 4, 0 | 3);
-        let life = &mut txns.clients[number];
-        life.incarnation += 1;
-        life.outbox = Outbox::default();
-        life.progress.current_start_ts.set(Ts::ZERO);
+
+        let handle = &mut txns.clients[number];
+        handle.incarnation += 1;
+        handle.outbox = Outbox::default();
+        handle.progress.current_start_ts.set(Ts::ZERO);
+
         let link = Rc::new(ClientLink {
-            outbox: life.outbox.clone(),
+            outbox: handle.outbox.clone(),
             shared,
             dialect: RefCell::default(),
         });
         let transport = Arc::new(SimTransport::default());
         let app = App {
             number,
-            rng: workloads::client_rng(seed, number, life.incarnation),
+            rng: workloads::client_rng(seed, number, handle.incarnation),
             client: skerry_client::Client::new(transport.clone(), None),
             link: link.clone(),
-            progress: life.progress.clone(),
+            progress: handle.progress.clone(),
         };
-        let main: Pin<Box<dyn Future<Output = ()>>> = match closes {
-            true => Box::pin(workloads::run_final_client(app, profile)),
-            false if hostile && number == 0 => Box::pin(hostile::run(app)),
-            false if watches && number < watches::CLIENTS => Box::pin(watches::run(app, profile)),
-            false => Box::pin(workloads::run_client(app, profile, backups, hostile)),
+
+        let main: Pin<Box<dyn Future<Output = ()>>> = if is_final_client {
+            Box::pin(workloads::run_final_client(app, profile))
+        } else if hostile && number == 0 {
+            Box::pin(hostile::run(app))
+        } else if watches && number < watches::CLIENTS {
+            Box::pin(watches::run(app, profile))
+        } else {
+            Box::pin(workloads::run_client(app, profile, backups, hostile))
         };
-        life.future = Some(Box::pin(async move { transport.drive(main, link).await }));
+        handle.future = Some(Box::pin(async move { transport.drive(main, link).await }));
         self.poll_txn_client(number)
     }
 
-    /// Starts the stores' work for transactions in a scripted world, and returns a client for the script.
+    /// Starts the background events of transactions in a scripted world, and returns a client for the script.
     pub(crate) fn script_client(&mut self) -> skerry_client::Client {
         self.begin_transactions();
+
         let txns = self.txns();
         let outbox = txns.clients[0].outbox.clone();
         let shared = txns.shared.clone();
@@ -418,7 +435,8 @@ impl World {
             Rc::new(ClientLink { outbox: outbox.clone(), shared, dialect: RefCell::default() });
         let transport = Arc::new(SimTransport::default());
         let client = skerry_client::Client::new(transport.clone(), None);
-        // The script's calls are taken up only when the transport is polled.
+
+        // The transport runs the script's requests only when it is polled, so a timer keeps waking it.
         let main = Box::pin(async move {
             loop {
                 outbox.sleep(MILLISECOND).await;
@@ -429,33 +447,37 @@ impl World {
         client
     }
 
-    /// Delivers to a client if it is still in the same life, or occasionally kills it instead.
+    /// Runs a delivery unless the client has crashed since `incarnation`. Occasionally crashes the client instead.
     fn deliver_to_txn_client(
         &mut self,
         number: usize,
-        life: u64,
+        incarnation: u64,
         delivery: Delivery,
     ) -> Result<(), InvariantViolation> {
-        let is_dangerous = self.is_fault_phase;
+        let is_fault_phase = self.is_fault_phase;
         let now = self.now;
-        // A consumer gets far more deliveries than other clients.
-        let draws =
+        // The consumer of a watch gets far more deliveries than other clients, so each is less likely to crash it.
+        let draw_range =
             if self.settings.watches && number < watches::CONSUMERS { 20_000 } else { 1_000 };
         let txns = self.txns();
         let client = &mut txns.clients[number];
-        if client.incarnation != life || client.future.is_none() {
+        if client.incarnation != incarnation || client.future.is_none() {
             return Ok(());
         }
-        if is_dangerous && txns.rng.below(draws) < CLIENT_CRASH_PER_MILLE {
+
+        if is_fault_phase && txns.rng.below(draw_range) < CLIENT_CRASH_PER_MILLE {
             client.future = None;
-            let current = client.progress.current_start_ts.get();
-            txns.shared.abandoned_txns.borrow_mut().insert(current);
-            let again = now + txns.rng.between(20 * MILLISECOND, 800 * MILLISECOND);
+            let start_ts = client.progress.current_start_ts.get();
+            txns.shared.abandoned_txns.borrow_mut().insert(start_ts);
+            let restart_at = now + txns.rng.between(20 * MILLISECOND, 800 * MILLISECOND);
             self.trace.count("txn: client died");
-            self.trace.log(now, format_args!("t{number}"), || format!("dies over {current}"));
-            self.schedule_txn_event(again, TxnEvent::StartClient { client: number });
+            self.trace.log(now, format_args!("t{number}"), || {
+                format!("crashes in transaction {start_ts}")
+            });
+            self.schedule_txn_event(restart_at, TxnEvent::StartClient { client: number });
             return Ok(());
         }
+
         delivery();
         self.poll_txn_client(number)
     }
@@ -464,33 +486,38 @@ impl World {
     fn poll_txn_client(&mut self, number: usize) -> Result<(), InvariantViolation> {
         let steps = self.steps;
         let now = self.now;
-        let is_dangerous = self.is_fault_phase;
+        let is_fault_phase = self.is_fault_phase;
         let txns = self.txns();
         txns.shared.logical_time.set(steps);
         txns.shared.time.set(now);
-        txns.shared.is_fault_phase.set(is_dangerous);
+        txns.shared.is_fault_phase.set(is_fault_phase);
+
         let client = &mut txns.clients[number];
-        let Some(going) = &mut client.future else { return Ok(()) };
+        let Some(future) = &mut client.future else { return Ok(()) };
         let mut context = Context::from_waker(Waker::noop());
-        if going.as_mut().poll(&mut context).is_ready() {
+        if future.as_mut().poll(&mut context).is_ready() {
             client.future = None;
         }
-        let life = client.incarnation;
+
+        let incarnation = client.incarnation;
         let effects = client.outbox.take();
-        let wrong = txns.shared.violation.borrow_mut().take();
+        let violation = txns.shared.violation.borrow_mut().take();
         for effect in effects {
-            self.run_effect(number, life, effect);
+            self.run_effect(number, incarnation, effect);
         }
-        let trace = wrong.clone().unwrap_or_default();
-        ensure(wrong.is_none(), CLIENT_RESULTS_VALID, || trace)
+        match violation {
+            Some(details) => Err(InvariantViolation { invariant: CLIENT_RESULTS_VALID, details }),
+            None => Ok(()),
+        }
     }
 
+    /// Performs an action for a client, and schedules the delivery of its result.
     fn run_effect(&mut self, client: usize, incarnation: u64, effect: Effect) {
         match effect {
-            Effect::Sleep(span, slot) => {
+            Effect::Sleep(duration, slot) => {
                 let delivery: Delivery = Box::new(move || slot.fill(()));
                 self.schedule_txn_event(
-                    self.now + span,
+                    self.now + duration,
                     TxnEvent::Deliver { client, incarnation, delivery },
                 );
             }
@@ -502,7 +529,7 @@ impl World {
                 );
             }
             Effect::LookUpRegion(key, slot) => {
-                let found = if self.scheduler.is_unavailable(self.now) {
+                let route = if self.scheduler.is_unavailable(self.now) {
                     None
                 } else {
                     self.scheduler.look_up(&key)
@@ -510,51 +537,51 @@ impl World {
                 self.schedule_client_delivery(
                     client,
                     incarnation,
-                    Box::new(move || slot.fill(found)),
+                    Box::new(move || slot.fill(route)),
                 );
             }
             Effect::SetBarrier(name, ts, seconds, slot) => {
-                let is_there = !self.scheduler.is_unavailable(self.now);
-                let stands =
-                    is_there.then(|| self.scheduler.set_barrier(name, ts, seconds, self.now));
+                let is_available = !self.scheduler.is_unavailable(self.now);
+                let is_set =
+                    is_available.then(|| self.scheduler.set_barrier(name, ts, seconds, self.now));
                 self.schedule_client_delivery(
                     client,
                     incarnation,
-                    Box::new(move || slot.fill(stands)),
+                    Box::new(move || slot.fill(is_set)),
                 );
             }
             Effect::ListDeletions(after, reply) => {
-                let is_there = !self.scheduler.is_unavailable(self.now);
-                let found = is_there.then(|| self.scheduler.range_deletions(&after));
-                self.schedule_client_delivery(
-                    client,
-                    incarnation,
-                    Box::new(move || drop(reply.send(found))),
-                );
+                let is_available = !self.scheduler.is_unavailable(self.now);
+                let deletions = is_available.then(|| self.scheduler.range_deletions(&after));
+                let delivery = Box::new(move || {
+                    let _ = reply.send(deletions);
+                });
+                self.schedule_client_delivery(client, incarnation, delivery);
             }
             Effect::CheckOwner(check, reply) => {
-                let is_there = !self.scheduler.is_unavailable(self.now);
-                let verdict = is_there.then(|| self.scheduler.check_owner(&check));
-                self.schedule_client_delivery(
-                    client,
-                    incarnation,
-                    Box::new(move || drop(reply.send(verdict))),
-                );
+                let is_available = !self.scheduler.is_unavailable(self.now);
+                let verdict = is_available.then(|| self.scheduler.check_owner(&check));
+                let delivery = Box::new(move || {
+                    let _ = reply.send(verdict);
+                });
+                self.schedule_client_delivery(client, incarnation, delivery);
             }
             Effect::Send(rpc) => self.send_rpc(client, incarnation, rpc),
             Effect::Trace(line) => {
                 self.trace.log(self.now, format_args!("t{client}"), || line);
             }
-            Effect::Count(what) => self.trace.count(what),
+            Effect::Count(event) => self.trace.count(event),
         }
     }
 
+    /// Schedules the arrival of a request at its store. In the fault phase it may be late or lose its connection.
     fn send_rpc(&mut self, client: usize, incarnation: u64, mut rpc: Rpc) {
         let name = rpc.message.name();
         let context = rpc.message.context();
         let region = context.region_id;
         let store = context.peer.unwrap_or_default().store();
-        self.trace.log(self.now, format_args!("t{client}"), || format!("asks {store} for {name}"));
+        self.trace.log(self.now, format_args!("t{client}"), || format!("sends {name} to {store}"));
+
         let mut delay = self.rng.between(100, MILLISECOND);
         let mut breaks_after = CONNECTION_TIMEOUT + rpc.message.extra_timeout();
         if self.is_fault_phase && matches!(name, "prewrite" | "flush") {
@@ -570,18 +597,22 @@ impl World {
                 _ => {}
             }
         }
+
         if self.is_fault_phase && self.rng.below(1_000) < DELAY_PER_MILLE {
             self.trace.count("txn: request late");
             delay += self.rng.below(2 * SECOND);
         }
         if self.is_fault_phase && self.rng.below(1_000) < DISCONNECT_PER_MILLE {
             self.trace.count("txn: request outlives its connection");
-            (breaks_after, delay) = (delay, self.rng.between(100, SECOND));
+            breaks_after = delay;
+            delay = self.rng.between(100, SECOND);
         }
+
+        // The connection error is always scheduled. It has no effect if the response fills the slot first.
         let response = rpc.response.clone();
-        let broken = "the connection broke".to_string();
+        let reason = "the connection broke".to_string();
         let delivery =
-            Box::new(move || response.fill(Err(skerry_client::Error::Unknown(broken.into()))));
+            Box::new(move || response.fill(Err(skerry_client::Error::Unknown(reason.into()))));
         self.schedule_txn_event(
             self.now + breaks_after,
             TxnEvent::Deliver { client, incarnation, delivery },
@@ -592,7 +623,7 @@ impl World {
         );
     }
 
-    /// Schedules a delivery to a client.
+    /// Schedules a delivery to a client after a random network delay.
     fn schedule_client_delivery(&mut self, client: usize, incarnation: u64, delivery: Delivery) {
         let at = self.now + self.rng.between(100, MILLISECOND);
         self.schedule_txn_event(at, TxnEvent::Deliver { client, incarnation, delivery });

@@ -1,14 +1,14 @@
 //! The transactional half of a store: the production handlers and executor over the simulated store's queues.
 //!
 //! ```text
-//!    request ──► KvService ──► TxnStore ──► Gate ──► ReplicatedStorage ──► Store
+//!    request ──► KvService ──► TxnStore ──► DelayedStorage ──► ReplicatedStorage ──► Store
 //!                                 │           └ delays a view, like a preempted thread
-//!                                 └──► Stamps: timestamps from the scheduler
+//!                                 └──► TimestampQueue: timestamps from the scheduler
 //! ```
 //!
 //! 1. A request becomes a task: a future like those that tokio runs in production.
 //! 2. `Server::poll` polls woken tasks in order of arrival until all are blocked. Their requests (timestamps,
-//!    timers, questions to other stores) are handed to the world.
+//!    timers, status queries to other stores) are handed to the world.
 //! 3. A view is delivered a little after it was taken, because a production thread may be preempted between a command's
 //!    reads and its writes.
 //!
@@ -69,6 +69,13 @@ use crate::trace::{MILLISECOND, Moment, SECOND};
 /// The number of write permits: enough that writes only occasionally wait.
 const WRITES_MAX: usize = 8;
 
+/// The limits of each store's transaction layer.
+const TXN_LIMITS: TxnLimits = TxnLimits {
+    key_bytes_max: 100,
+    response_bytes_max: 1 << 20,
+    lock_wait_timeout: Duration::from_secs(60),
+};
+
 /// The longest that a view is delayed, except by a hang.
 pub(super) const VIEW_DELAY_MAX: Moment = 3 * MILLISECOND;
 
@@ -78,18 +85,19 @@ const GC_STEP_DELAY: Moment = MILLISECOND / 2;
 /// A task's future. It yields the closure that delivers its result.
 pub(super) type TaskFuture = Pin<Box<dyn Future<Output = Delivery>>>;
 
-/// Timers that the service has set, and that the world does not know yet.
+/// Timers that the service has set, and that the world has not scheduled yet.
 type PendingTimers = Arc<Mutex<Vec<(Moment, oneshot::Sender<()>)>>>;
 
-/// A request to a store. The last two come from a [dialect](super::dialect).
+/// A request to a store. `Get` and `Flush` come from a [dialect](super::dialect).
 #[derive(Clone)]
 pub(crate) enum Message {
+    /// A request that is served as it is.
     Plain(Request),
-    /// Sent with the certificate of the [`hostile`] client.
+    /// A request that is sent with the certificate of the [`hostile`] client.
     Hostile(Request),
-    /// Sent as a Get.
+    /// A BatchGet of one key that is sent as a Get.
     Get(Box<BatchGetRequest>),
-    /// Its response is that of a prewrite.
+    /// A flush of a pipelined transaction. Its response is converted to a prewrite response.
     Flush(Box<FlushRequest>),
 }
 
@@ -112,23 +120,27 @@ impl Message {
         }
     }
 
-    /// How long it may wait for locks or changes, in addition to the usual timeouts.
+    /// How long the request may wait for locks or changes, in addition to the usual timeouts.
     pub(super) fn extra_timeout(&self) -> Moment {
         match self {
             Message::Plain(Request::Lock(request)) => request.wait_timeout as Moment * MILLISECOND,
-            Message::Plain(Request::WatchRegions(it)) if it.wanted_ts == 0 => SECOND,
+            Message::Plain(Request::WatchRegions(request)) if request.wanted_ts == 0 => SECOND,
             _ => 0,
         }
     }
 }
 
-/// Addresses a request to a replica.
+/// Returns the context that addresses a request to a replica.
 pub(super) fn request_context(region: &Region, peer: Peer) -> kvrpcpb::Context {
-    let region_id = region.id;
-    let region_epoch = region.region_epoch;
-    kvrpcpb::Context { region_id, region_epoch, peer: Some(peer), ..Default::default() }
+    kvrpcpb::Context {
+        region_id: region.id,
+        region_epoch: region.region_epoch,
+        peer: Some(peer),
+        ..Default::default()
+    }
 }
 
+/// The transaction layer of one running store, with a deterministic executor for its tasks.
 pub struct Server {
     service: KvService,
     sleeps: PendingTimers,
@@ -138,34 +150,35 @@ pub struct Server {
     timestamps: Arc<TimestampQueue>,
     status_queries: Arc<StatusQueryQueue>,
     read_pool: Arc<ReadPool>,
-    /// Its part in finding deadlocks over several stores.
+    /// This store's state for detecting deadlocks that span several stores.
     pub(super) deadlocks: DeadlockState,
     pub(super) rounds: ResolvedTsRounds,
-    /// The GC worker, the regions that this store leads, and whether a GC pass is running.
     gc_worker: Rc<GcWorker>,
+    /// The regions that this store leads, as the GC worker sees them.
     led_regions: Arc<Mutex<Vec<Arc<Region>>>>,
     is_gc_running: Rc<Cell<bool>>,
     tasks: BTreeMap<u64, Task>,
-    /// Numbers the tasks; never used twice.
+    /// The last task id that was assigned. Ids are never reused.
     next_task: u64,
     side_channel: Rc<RefCell<SideChannel>>,
-    /// The lock waits as of the last poll, by a number that is never used twice.
+    /// The lock waits as of the last poll, by an id that is never reused.
     lock_waits: BTreeMap<u64, LockWait>,
     next_wait: u64,
     /// Whether a poll is scheduled.
     pub(super) is_poll_scheduled: bool,
-    /// No task runs until `hangs_until`, except that before `delays_views_until` only those that wait for a view are blocked.
+    /// The end of the current hang. No task runs between `delays_views_until` and this time.
     pub(super) hangs_until: Moment,
+    /// The end of a hang's first phase, in which tasks still run, but their views are held until `hangs_until`.
     pub(super) delays_views_until: Moment,
 }
 
 struct Task {
     future: TaskFuture,
     woken: Arc<WakeFlag>,
-    client: TaskOwner,
+    owner: TaskOwner,
 }
 
-/// The number and life of the client that a task serves; `None` for internal tasks.
+/// The number and incarnation of the client that a task serves; `None` for internal tasks.
 pub(super) type TaskOwner = Option<(usize, u64)>;
 
 /// The tasks' side channel to the world: timers and observations.
@@ -177,7 +190,7 @@ pub(super) struct SideChannel {
     hang_has_ended: bool,
 }
 
-/// A lock request that waits.
+/// A lock request that waits for another transaction's lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockWait {
     /// The transaction that waits.
@@ -185,7 +198,7 @@ pub struct LockWait {
     pub key: Key,
     /// The transaction that holds the lock.
     pub holder: Ts,
-    /// It began together with the delivery of a view that a hang had held, which may be of an earlier term.
+    /// Whether the wait began in a poll that delivered a view held by a hang. That view may be from an earlier term.
     pub follows_hang: bool,
 }
 
@@ -193,7 +206,7 @@ pub struct LockWait {
 pub(super) enum Observation {
     /// A plain read: the key, the read timestamp, and the commit timestamp of the version found.
     Read(Key, Ts, Option<Ts>),
-    /// That read was served by a follower alone.
+    /// The preceding read was served by a follower, without contacting its leader.
     ReadAtFollower,
     /// A transaction's start and commit timestamps. The latter is 0 for a rollback.
     TxnFinished(Ts, Ts),
@@ -212,7 +225,7 @@ pub(super) struct PollOutput {
 }
 
 impl Server {
-    /// The executor over a store that has just started.
+    /// Creates the server for a store that has just started.
     pub fn new(
         id: StoreId,
         store: &Store,
@@ -227,19 +240,13 @@ impl Server {
             Arc::new(DelayedStorage { inner: storage.clone(), held: Mutex::default() });
         let timestamps =
             Arc::new(TimestampQueue { clock: clock.clone(), pending: Mutex::default() });
-        let limits =
-            RawLimits { read_threads: 0, pending_reads_max: WRITES_MAX, ..RawLimits::default() };
-        let raw = RawStore::new(delayed_storage.clone(), ApiVersion::V1, clock.clone(), limits);
+
+        let raw = build_raw_store(delayed_storage.clone(), clock.clone());
         let read_pool = raw.read_pool().clone();
-        let limits = TxnLimits {
-            key_bytes_max: 100,
-            response_bytes_max: 1 << 20,
-            lock_wait_timeout: Duration::from_secs(60),
-        };
         let executor = TxnStore::new(
             delayed_storage.clone(),
             ApiVersion::V1,
-            limits,
+            TXN_LIMITS,
             timestamps.clone(),
             read_pool.clone(),
         );
@@ -251,19 +258,22 @@ impl Server {
             .with_deletion_log(timestamps.clone())
             .with_deadlock_watcher(Arc::new(reporter));
         let store = Arc::new(executor);
+
         let status_queries = StatusQueryQueue::new();
         store.set_status_client(status_queries.clone());
         store.set_limited_clients(scopes);
-        let led: Arc<Mutex<Vec<Arc<Region>>>> = Arc::default();
-        let looked_at = led.clone();
-        let part = GcWorker::new(GcDeps {
+
+        let led_regions: Arc<Mutex<Vec<Arc<Region>>>> = Arc::default();
+        let regions_for_gc = led_regions.clone();
+        let gc_worker = GcWorker::new(GcDeps {
             store_id: id,
             txn: store.clone(),
-            led_regions: Box::new(move || looked_at.lock().clone()),
+            led_regions: Box::new(move || regions_for_gc.lock().clone()),
             client: status_queries.clone(),
             // No notification is needed: the store reports often.
             on_progress: Box::new(|| {}),
         });
+
         let (service, sleeps) =
             build_service(id, raw, &store, engine, delayed_storage.clone(), clock.clone());
         Server {
@@ -277,8 +287,8 @@ impl Server {
             read_pool,
             deadlocks,
             rounds: ResolvedTsRounds::default(),
-            gc_worker: Rc::new(part),
-            led_regions: led,
+            gc_worker: Rc::new(gc_worker),
+            led_regions,
             is_gc_running: Rc::default(),
             tasks: BTreeMap::new(),
             next_task: 0,
@@ -297,17 +307,19 @@ impl Server {
         message: Message,
     ) -> impl Future<Output = skerry_client::Result<Response>> + use<> {
         let service = self.service.clone();
-        let side = self.side_channel.clone();
-        let lost = |status: tonic::Status| skerry_client::Error::Unknown(status.to_string().into());
+        let side_channel = self.side_channel.clone();
+        let unknown_outcome =
+            |status: tonic::Status| skerry_client::Error::Unknown(status.to_string().into());
+
         async move {
             let (request, mut response) = match message {
                 Message::Plain(request) => (request.clone(), request.serve(&service).await?),
                 Message::Hostile(request) => {
-                    return hostile::serve(request, &service).await.map_err(lost);
+                    return hostile::serve(request, &service).await.map_err(unknown_outcome);
                 }
                 Message::Get(request) => {
                     let get = tonic::Request::new(dialect::to_get_request(&request));
-                    let response = service.kv_get(get).await.map_err(lost)?.into_inner();
+                    let response = service.kv_get(get).await.map_err(unknown_outcome)?.into_inner();
                     let response =
                         dialect::to_batch_get_response(request.keys[0].clone(), response);
                     (Request::BatchGet(request), Response::BatchGet(response.into()))
@@ -315,12 +327,16 @@ impl Server {
                 Message::Flush(request) => {
                     let response = service.kv_flush(tonic::Request::new(*request)).await;
                     let FlushResponse { region_error, errors } =
-                        response.map_err(lost)?.into_inner();
+                        response.map_err(unknown_outcome)?.into_inner();
                     let response = PrewriteResponse { region_error, errors, ..Default::default() };
                     return Ok(Response::Prewrite(response.into()));
                 }
             };
-            side.borrow_mut().observations.extend(observe::observations(&request, &mut response));
+
+            side_channel
+                .borrow_mut()
+                .observations
+                .extend(observe::observations(&request, &mut response));
             Ok(response)
         }
     }
@@ -330,7 +346,7 @@ impl Server {
     }
 
     pub(super) fn resolved(&self) -> &ResolvedTs {
-        self.store.resolved_ts().expect("it was made with them")
+        self.store.resolved_ts().expect("simulated stores track resolved timestamps")
     }
 
     pub(super) fn side_channel(&self) -> Rc<RefCell<SideChannel>> {
@@ -342,24 +358,25 @@ impl Server {
     }
 
     /// Updates the regions that this store leads, and starts a GC pass unless one is running.
-    pub(super) fn start_gc_pass(&mut self, led: Vec<Arc<Region>>) {
-        *self.led_regions.lock() = led;
+    pub(super) fn start_gc_pass(&mut self, led_regions: Vec<Arc<Region>>) {
+        *self.led_regions.lock() = led_regions;
         if self.is_gc_running.replace(true) {
             return;
         }
-        let part = self.gc_worker.clone();
-        let side = self.side_channel.clone();
-        let is_working = self.is_gc_running.clone();
+
+        let gc_worker = self.gc_worker.clone();
+        let side_channel = self.side_channel.clone();
+        let is_gc_running = self.is_gc_running.clone();
         let task = async move {
-            part.run_pass(|_| sleep(&side, GC_STEP_DELAY)).await;
-            is_working.set(false);
+            gc_worker.run_pass(|_| sleep(&side_channel, GC_STEP_DELAY)).await;
+            is_gc_running.set(false);
             Box::new(|| {}) as Delivery
         };
         self.spawn(None, Box::pin(task));
     }
 
-    /// Requests that were dropped without an answer.
-    pub(super) fn unanswered(&self) -> u64 {
+    /// Returns how many storage requests were dropped without a reply.
+    pub(super) fn dropped_replies(&self) -> u64 {
         self.storage.dropped_replies()
     }
 
@@ -368,17 +385,18 @@ impl Server {
         self.store.max_ts()
     }
 
-    /// All lock requests that wait here, by their numbers.
+    /// Returns the lock requests that wait at this store, by id.
     pub(super) fn lock_waits(&self) -> &BTreeMap<u64, LockWait> {
         &self.lock_waits
     }
 
-    /// Brings `waits` up to date with the executor's queues. A wait keeps the holder with which it began. That may not
-    /// be the present one: a delayed view can be from before a change of leader.
+    /// Brings `lock_waits` up to date with the executor's queues. A wait keeps the holder with which it began, which
+    /// may not be the current holder: a delayed view can be from before a change of leader.
     fn track_waits(&mut self) {
         let follows_hang = std::mem::take(&mut self.side_channel.borrow_mut().hang_has_ended);
         let mut edges = self.store.wait_for_edges();
         edges.retain(|edge| !hostile::owns_key(&edge.key));
+
         let is_same = |wait: &LockWait, edge: &LockWaitEdge| {
             wait.waiter == edge.waiter && wait.key == edge.key
         };
@@ -401,11 +419,11 @@ impl Server {
         }
     }
 
-    /// Spawns a task and returns its number.
-    pub(super) fn spawn(&mut self, client: TaskOwner, future: TaskFuture) -> u64 {
+    /// Spawns a task and returns its id.
+    pub(super) fn spawn(&mut self, owner: TaskOwner, future: TaskFuture) -> u64 {
         self.next_task += 1;
         let woken = Arc::new(WakeFlag(AtomicBool::new(true)));
-        self.tasks.insert(self.next_task, Task { future, woken, client });
+        self.tasks.insert(self.next_task, Task { future, woken, owner });
         self.next_task
     }
 
@@ -428,48 +446,59 @@ impl Server {
         if now < self.delays_views_until { now } else { now.max(self.hangs_until) }
     }
 
-    /// Polls tasks until all are blocked. `gap` draws how long a view is delayed.
-    pub(super) fn poll(&mut self, mut gap: impl FnMut() -> Moment) -> PollOutput {
+    /// Polls tasks until all are blocked. `draw_view_delay` chooses how long each view is delayed.
+    pub(super) fn poll(&mut self, mut draw_view_delay: impl FnMut() -> Moment) -> PollOutput {
         let mut finished = Vec::new();
         loop {
-            let held = std::mem::take(&mut *self.delayed_storage.held.lock());
-            for (answer, reply) in held {
-                self.delay_view(answer, reply, gap());
+            // Production code must be `Send`, so it can only queue its views and timers. Each becomes a task here.
+            let held_views = std::mem::take(&mut *self.delayed_storage.held.lock());
+            for (pending_view, reply) in held_views {
+                self.delay_view(pending_view, reply, draw_view_delay());
             }
+
             let sleeps = std::mem::take(&mut *self.sleeps.lock());
-            for (span, sender) in sleeps {
-                let side = self.side_channel.clone();
+            for (duration, sender) in sleeps {
+                let side_channel = self.side_channel.clone();
                 let task = async move {
-                    sleep(&side, span).await;
+                    sleep(&side_channel, duration).await;
                     let _ = sender.send(());
                     Box::new(|| {}) as Delivery
                 };
                 self.spawn(None, Box::pin(task));
             }
-            let woken = |task: &Task| task.woken.0.swap(false, Ordering::Relaxed);
-            let numbers: Vec<u64> =
-                self.tasks.iter().filter(|(_, task)| woken(task)).map(|(id, _)| *id).collect();
-            if numbers.is_empty() && !self.read_pool.run_next_slice() {
+
+            let mut woken_ids = Vec::new();
+            for (&id, task) in &self.tasks {
+                if task.woken.0.swap(false, Ordering::Relaxed) {
+                    woken_ids.push(id);
+                }
+            }
+            // The read pool has no threads. It runs when all tasks are blocked, and may wake some of them.
+            if woken_ids.is_empty() && !self.read_pool.run_next_slice() {
                 break;
             }
-            for number in numbers {
-                let Some(task) = self.tasks.get_mut(&number) else { continue };
+
+            for id in woken_ids {
+                let Some(task) = self.tasks.get_mut(&id) else { continue };
                 let waker = Waker::from(task.woken.clone());
                 let poll = task.future.as_mut().poll(&mut Context::from_waker(&waker));
                 if let Poll::Ready(delivery) = poll {
-                    finished.extend(self.tasks.remove(&number).map(|task| (task.client, delivery)));
+                    finished.push((task.owner, delivery));
+                    self.tasks.remove(&id);
                 }
             }
         }
+
         self.track_waits();
-        let (timers, observations) = {
-            let mut side = self.side_channel.borrow_mut();
-            (std::mem::take(&mut side.timers), std::mem::take(&mut side.observations))
-        };
-        let timestamp_requests = std::mem::take(&mut *self.timestamps.pending.lock());
-        let status_queries = self.status_queries.take();
-        let outgoing = self.deadlocks.take_outgoing();
-        PollOutput { finished, timers, observations, timestamp_requests, status_queries, outgoing }
+        let mut side_channel = self.side_channel.borrow_mut();
+        PollOutput {
+            finished,
+            timers: std::mem::take(&mut side_channel.timers),
+            observations: std::mem::take(&mut side_channel.observations),
+            timestamp_requests: std::mem::take(&mut *self.timestamps.pending.lock()),
+            status_queries: self.status_queries.take(),
+            outgoing: self.deadlocks.take_outgoing(),
+        }
     }
 
     /// Fires a timer. Its task resumes at the next poll.
@@ -481,27 +510,29 @@ impl Server {
         }
     }
 
-    /// Delivers a view after a delay of `gap`.
+    /// Spawns a task that waits for a view, and forwards it to `reply` after `delay`.
     fn delay_view(
         &mut self,
-        answer: StorageFuture<RegionView>,
+        pending_view: StorageFuture<RegionView>,
         reply: ResultSender<RegionView>,
-        gap: Moment,
+        delay: Moment,
     ) {
-        let side = self.side_channel.clone();
+        let side_channel = self.side_channel.clone();
         let task = async move {
-            let mut view = answer.await;
+            let mut view = pending_view.await;
+            // The random delay also decides whether the view's cache is cold, and after how many reads it misses.
             if let Ok(RegionView { view, .. }) = &mut view
-                && gap % 2 == 1
+                && delay % 2 == 1
             {
                 *view = Arc::new(ColdCacheView {
                     view: view.clone(),
-                    hits_left: AtomicU64::new(gap / 2 % 6),
+                    hits_left: AtomicU64::new(delay / 2 % 6),
                 });
             }
-            if gap > 0 {
-                sleep(&side, gap).await;
-                side.borrow_mut().hang_has_ended |= gap > VIEW_DELAY_MAX;
+
+            if delay > 0 {
+                sleep(&side_channel, delay).await;
+                side_channel.borrow_mut().hang_has_ended |= delay > VIEW_DELAY_MAX;
             }
             let _ = reply.send(view);
             Box::new(|| {}) as Delivery
@@ -522,19 +553,27 @@ impl Runtime for ServiceRuntime {
     }
 
     fn sleep(&self, time: Duration) -> BoxFuture<'static, ()> {
-        let span = time.as_micros() as Moment;
+        let duration = time.as_micros() as Moment;
         let (sender, receiver) = oneshot::channel();
         // The world drops a task at its own deadline, so a later timer could never fire.
-        if span >= super::REQUEST_TIMEOUT {
+        if duration >= super::REQUEST_TIMEOUT {
             return Box::pin(std::future::pending());
         }
-        self.sleeps.lock().push((span, sender));
-        Box::pin(async { receiver.await.expect("timers die only with their store") })
+
+        self.sleeps.lock().push((duration, sender));
+        Box::pin(async { receiver.await.expect("timers are dropped only with their store") })
     }
 
     fn spawn(&self, _: BoxFuture<'static, ()>) {
         unreachable!("the handlers use their runtime only for timers");
     }
+}
+
+/// Creates the raw store. Its read pool has no threads, because [`Server::poll`] runs the reads.
+fn build_raw_store(storage: Arc<DelayedStorage>, clock: Arc<dyn Clock>) -> RawStore {
+    let limits =
+        RawLimits { read_threads: 0, pending_reads_max: WRITES_MAX, ..RawLimits::default() };
+    RawStore::new(storage, ApiVersion::V1, clock, limits)
 }
 
 /// Creates the store's gRPC handlers, on simulated time.
@@ -555,13 +594,17 @@ fn build_service(
 
 /// Returns the transaction that holds the lock on a key.
 pub(super) fn lock_holder(view: &dyn View, key: &Key) -> Option<Ts> {
-    MvccReader::new(view).locks(key).expect("memory is read").first().map(|lock| lock.start_ts)
+    MvccReader::new(view)
+        .locks(key)
+        .expect("in-memory reads do not fail")
+        .first()
+        .map(|lock| lock.start_ts)
 }
 
-/// Does nothing for a while.
-async fn sleep(side: &Rc<RefCell<SideChannel>>, span: Moment) {
+/// Suspends a task for a `duration` of simulated time.
+async fn sleep(side_channel: &Rc<RefCell<SideChannel>>, duration: Moment) {
     let slot = Slot::new();
-    side.borrow_mut().timers.push((span, slot.clone()));
+    side_channel.borrow_mut().timers.push((duration, slot.clone()));
     slot.take().await;
 }
 
@@ -574,9 +617,10 @@ impl Wake for WakeFlag {
     }
 }
 
-/// A view of which only the first few reads are cached, so that commands start over at any point.
+/// A view with a cache miss after the first few reads, so that commands must restart at arbitrary points.
 pub(crate) struct ColdCacheView {
     pub(crate) view: Arc<dyn View>,
+    /// The number of cache-only reads that succeed before the miss.
     pub(crate) hits_left: AtomicU64,
 }
 
@@ -611,9 +655,10 @@ impl View for ColdCacheView {
 /// A pending view and the reply to forward it to.
 type HeldView = (StorageFuture<RegionView>, ResultSender<RegionView>);
 
-/// Storage whose views come a little after they were taken.
+/// Storage that delivers each view a little after it was taken.
 struct DelayedStorage {
     inner: Arc<ReplicatedStorage>,
+    /// The views that were requested since the last poll.
     held: Mutex<Vec<HeldView>>,
 }
 
@@ -623,9 +668,9 @@ impl Storage for DelayedStorage {
     }
 
     fn async_snapshot(&self, context: &RequestContext) -> StorageFuture<RegionView> {
-        let (reply, answer) = StorageFuture::channel();
+        let (reply, delayed_view) = StorageFuture::channel();
         self.held.lock().push((self.inner.async_snapshot(context), reply));
-        answer
+        delayed_view
     }
 
     fn async_write(
@@ -650,30 +695,33 @@ impl Storage for DelayedStorage {
     }
 }
 
+/// A store's request to the scheduler. It is served only when the scheduler can issue a timestamp.
 pub(crate) enum TimestampRequest {
+    /// Fetches a new timestamp.
     Plain(ResultSender<Ts>),
-    /// Records a deletion under the timestamp.
+    /// Records a range deletion at a new timestamp, and returns that timestamp.
     RecordDeletion(RangeDeletion, ResultSender<Ts>),
-    /// Asks instead for the deletions after this one, and for the safe point.
+    /// Lists the deletions in the given range and after the given timestamp, together with the safe point.
     ListDeletions(RangeDeletion, ResultSender<(Vec<RangeDeletion>, Ts)>),
 }
 
-/// Timestamps that the executor has asked the scheduler for.
+/// Queues a store's requests to the scheduler for the world.
 struct TimestampQueue {
     clock: Arc<dyn Clock>,
     pending: Mutex<Vec<TimestampRequest>>,
 }
 
 impl TimestampQueue {
+    /// Queues a request, and returns a future for its reply. The future never completes if the request is dropped.
     fn request<T: Send + Unpin + 'static>(
         &self,
         request: impl FnOnce(ResultSender<T>) -> TimestampRequest,
     ) -> BoxFuture<'static, T> {
-        let (reply, answer) = StorageFuture::channel();
+        let (reply, response) = StorageFuture::channel();
         self.pending.lock().push(request(reply));
         Box::pin(async {
-            match answer.await {
-                Ok(it) => it,
+            match response.await {
+                Ok(value) => value,
                 Err(_) => std::future::pending().await,
             }
         })

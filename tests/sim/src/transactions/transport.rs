@@ -28,7 +28,7 @@ use tokio::sync::oneshot;
 
 use super::client::SharedState;
 use super::dialect::{self, Dialect};
-use super::mailbox::{Effect, Outbox, Slot};
+use super::mailbox::Outbox;
 use super::server::{Message, WakeFlag};
 use crate::trace::Moment;
 
@@ -38,16 +38,19 @@ type Task = Pin<Box<dyn Future<Output = ()>>>;
 pub(super) struct ClientLink {
     pub(super) outbox: Outbox,
     pub(super) shared: Rc<SharedState>,
-    /// That of the running transaction.
+    /// The dialect of the running transaction.
     pub(super) dialect: RefCell<Dialect>,
 }
 
+/// The transport and runtime that the shipped client uses in the simulator.
 #[derive(Default)]
 pub(super) struct SimTransport(Mutex<State>);
 
 #[derive(Default)]
 struct State {
+    /// The simulated time of the latest poll.
     now: Moment,
+    /// The jobs that [`SimTransport::drive`] has not started yet.
     jobs: Vec<Box<dyn FnOnce(Rc<ClientLink>) -> Task + Send>>,
 }
 
@@ -57,9 +60,12 @@ impl SimTransport {
         let mut tasks = vec![main];
         let woken = Arc::new(WakeFlag(AtomicBool::new(false)));
         let waker = Waker::from(woken.clone());
+
         let poll_all = poll_fn(|_| {
             let context = &mut Context::from_waker(&waker);
             self.state().now = link.shared.time.get();
+
+            // The world polls a client only after a delivery, so all work that is possible now must be done now.
             loop {
                 tasks.retain_mut(|task| task.as_mut().poll(context).is_pending());
                 let jobs = std::mem::take(&mut self.state().jobs);
@@ -72,6 +78,7 @@ impl SimTransport {
         poll_all.await
     }
 
+    /// Queues a job that needs the [`ClientLink`], and returns a future for its output. Dropping the future cancels it.
     fn run<T: Send + 'static>(
         &self,
         job: impl AsyncFnOnce(&ClientLink) -> T + Send + 'static,
@@ -87,8 +94,9 @@ impl SimTransport {
                 let _ = sender.send(output);
             })
         };
+
         self.state().jobs.push(Box::new(task));
-        Box::pin(async { receiver.await.expect("jobs die only with their client") })
+        Box::pin(async { receiver.await.expect("jobs are dropped only with their client") })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -104,9 +112,10 @@ impl Transport for SimTransport {
     fn region<'a>(&'a self, boundary: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
         let boundary = boundary.to_vec();
         self.run(async move |link| {
-            let slot = Slot::new();
-            link.outbox.push(Effect::LookUpRegion(boundary, slot.clone()));
-            slot.take().await.ok_or(Error::Busy("no region is known".into()))
+            link.outbox
+                .look_up_region(boundary)
+                .await
+                .ok_or(Error::Busy("no region is known".into()))
         })
     }
 
@@ -137,11 +146,12 @@ impl ClientLink {
     /// Sends a request in the dialect of the running transaction.
     async fn exchange(&self, mut request: Request) -> Result<Response> {
         if !self.dialect.borrow_mut().rewrite_request(&mut request) {
+            // The only request that a dialect suppresses is a ResolveLock.
             return Ok(Response::Resolve(Box::default()));
         }
+
         self.count(request.name());
-        let rare_form = self.dialect.borrow().coverage_event(&request);
-        for event in rare_form {
+        if let Some(event) = self.dialect.borrow().coverage_event(&request) {
             self.count(event);
         }
         if let Request::Prewrite(prewrite) = &request
@@ -149,6 +159,7 @@ impl ClientLink {
         {
             self.shared.one_phase_txns.borrow_mut().insert(prewrite.start_version.into());
         }
+
         let Dialect { is_pipelined, uses_point_get, .. } = *self.dialect.borrow();
         let mut response = match &request {
             Request::Prewrite(prewrite) if is_pipelined => self.flush(prewrite).await?,
@@ -157,6 +168,7 @@ impl ClientLink {
             }
             _ => self.outbox.send(Message::Plain(request.clone())).await?,
         };
+
         self.inspect(&request, &mut response);
         if let (Request::Status(request), Response::Status(status)) = (&request, &response) {
             self.probe_rollback(request, status).await;
@@ -165,16 +177,20 @@ impl ClientLink {
         Ok(response)
     }
 
-    /// Flushes drafts, and then the real values. Sometimes the drafts follow once more, as a delayed duplicate would.
+    /// Sends a prewrite as two flushes: first draft values, and then the real ones. Sometimes the drafts follow once
+    /// more, as a delayed duplicate would.
     async fn flush(&self, prewrite: &PrewriteRequest) -> Result<Response> {
-        let repeats = splitmix64(prewrite.start_version).is_multiple_of(3);
-        for generation in [1, 2].into_iter().chain(repeats.then_some(1)) {
+        let repeats_drafts = splitmix64(prewrite.start_version).is_multiple_of(3);
+        let generations: &[u64] = if repeats_drafts { &[1, 2, 1] } else { &[1, 2] };
+        for &generation in generations {
             let flush = Box::new(dialect::to_flush_request(prewrite, generation));
             match self.outbox.send(Message::Flush(flush)).await? {
-                Response::Prewrite(it) if it.region_error.is_none() && it.errors.is_empty() => {}
-                refused => return Ok(refused),
+                Response::Prewrite(response)
+                    if response.region_error.is_none() && response.errors.is_empty() => {}
+                failure => return Ok(failure),
             }
         }
+
         self.count("txn: flushed again");
         Ok(Response::Prewrite(Box::default()))
     }

@@ -2,18 +2,18 @@
 //!
 //! | workload | reads | writes |
 //! | --- | --- | --- |
-//! | transfer | two accounts | both, so that their total stays |
-//! | audit | all accounts, one of them twice | nothing: the total must be what it was at the beginning |
+//! | transfer | two accounts | both, keeping their total |
+//! | audit | all accounts, one of them twice | nothing; the total must equal the initial total |
 //! | scan | all keys, in either direction | nothing |
-//! | append | one or two lists | their values with one entry more |
-//! | blind write | nothing, but a pessimistic one locks the first | overwrites one to three lists |
-//! | skew | two lists | one of them; now and then it holds the other by a lock |
-//! | removal | a list | removes it |
-//! | drain | all keys, after a removal and at a snapshot from before it | removes all lists |
+//! | append | one or two lists | the same lists, each with one more entry |
+//! | blind write | nothing, but a pessimistic one locks its first key | one to three lists |
+//! | write skew | two lists | one of them; sometimes it also locks the other |
+//! | removal | a list | deletes that list |
+//! | drain | all keys, both after its deletions and at an earlier snapshot | deletes all lists |
 //! | index | the first list | that list, and an index entry that it neither reads nor locks |
-//! | prophecy | a list, at a future timestamp | nothing; the read must not push commits into the future |
-//! | share | a list, and a string under a shared lock | the list |
-//! | knot | some strings, locked one by one with pauses and long timeouts, to provoke deadlocks | the same |
+//! | future read | a list, at a future timestamp | nothing; the read must not push commits into the future |
+//! | shared lock | a list, and a lock key under a shared lock | the list |
+//! | deadlock | some lock keys, locked one by one with pauses and long timeouts | the same keys |
 //!
 //! Every value has a unique part, so a read identifies the write it saw. Keys start with different letters, so that
 //! regions are split between them.
@@ -27,16 +27,17 @@ use skerry_client::{CommitMode, Error, ErrorKind, Options, Result};
 
 use super::client::{App, Txn};
 use super::dialect::Dialect;
+use super::{backup_log, backups, deletions, hostile, raw_pairs};
 use crate::clients::KEYS;
 use crate::trace::{MILLISECOND, Moment, SECOND};
 
 /// The initial balance of every account.
 pub(super) const INITIAL_BALANCE: u64 = 100;
 
-/// Entries of the index.
+/// The number of keys that serve as index entries.
 const INDEX_ENTRIES: u64 = 2;
 
-/// The number of *strings*: keys reserved for knots and shared locks.
+/// The number of *lock keys*, which are reserved for the deadlock and shared lock workloads.
 const LOCK_KEYS: u64 = 3;
 
 /// The percentage of transactions that read at a future timestamp.
@@ -45,18 +46,22 @@ const FUTURE_READ_PERCENT: u64 = 1;
 /// The percentage of transactions that run exactly as the client ships, without a dialect.
 const NO_DIALECT_PERCENT: u64 = 25;
 
-/// The percentage of its transactions before which the client that makes backups makes one.
+/// The chance that the backup client makes a backup before a transaction.
 const BACKUP_PERCENT: u64 = 30;
-/// The same for a second client that records the log.
+
+/// The chance that a second client records the backup log before a transaction.
 const SECOND_RECORDER_PERCENT: u64 = 10;
 
-/// The lock wait timeout of knots. Long enough that only deadlock detection breaks a cycle within a second.
-const LONG_WAIT_MS: (u64, u64) = (2_000, 3_900);
+/// The bounds of the lock wait timeout in the deadlock workload. It is so long that only deadlock detection can break
+/// a cycle within a second.
+const DEADLOCK_WAIT_MS_MIN: u64 = 2_000;
+const DEADLOCK_WAIT_MS_MAX: u64 = 3_900;
 
 /// The size at which a list starts over. Long values are stored apart from short ones.
 const LIST_BYTES_MAX: usize = 330;
 
-/// From here on every second seed uses the empty key. The lower ones that are kept must stay as they were found.
+/// From this seed on, every second seed uses the empty key. Lower seeds do not, so that the regression seeds among
+/// them still reproduce their bugs.
 const EMPTY_KEY_SEEDS_FROM: u64 = 2_000_000;
 
 /// The keys and the workload mix of one run.
@@ -66,7 +71,7 @@ pub(super) struct WorkloadProfile {
     pub(super) lists: Vec<Bytes>,
     index_entries: Vec<Bytes>,
     lock_keys: Vec<Bytes>,
-    /// The percentage of transactions that are knots.
+    /// The percentage of transactions that try to provoke a deadlock.
     deadlock_percent: u64,
     /// The percentage of transactions that write an index entry.
     index_percent: u64,
@@ -81,17 +86,18 @@ pub(super) struct WorkloadProfile {
 impl WorkloadProfile {
     pub(super) fn from_seed(seed: u64) -> WorkloadProfile {
         let mut rng = Rng::for_purpose(seed, "errands");
-        let accounts = rng.between(3, 6);
-        let lists = rng.between(2, 8);
-        let all = accounts + lists + INDEX_ENTRIES + LOCK_KEYS;
-        let step = KEYS / all;
+        let account_count = rng.between(3, 6);
+        let list_count = rng.between(2, 8);
+        let key_count = account_count + list_count + INDEX_ENTRIES + LOCK_KEYS;
+        let step = KEYS / key_count;
         let mut keys: Vec<Bytes> =
-            (0..all).map(|number| crate::clients::key(number * step)).collect();
+            (0..key_count).map(|number| crate::clients::key(number * step)).collect();
         if seed >= EMPTY_KEY_SEEDS_FROM && seed.is_multiple_of(2) {
             keys[0] = Bytes::new();
         }
+
         rng.shuffle(&mut keys);
-        let mut lists = keys.split_off(accounts as usize);
+        let mut lists = keys.split_off(account_count as usize);
         let lock_keys = lists.split_off(lists.len() - LOCK_KEYS as usize);
         let index_entries = lists.split_off(lists.len() - INDEX_ENTRIES as usize);
         WorkloadProfile {
@@ -100,19 +106,21 @@ impl WorkloadProfile {
             index_entries,
             lock_keys,
             has_extended_features: seed.is_multiple_of(3),
-            deadlock_percent: rng.choose(&[3, 10, 30]).expect("there are several"),
-            index_percent: rng.choose(&[5, 20, 50]).expect("there are several"),
-            pause_max: rng.choose(&[5, 40, 120]).expect("there are several") * MILLISECOND,
-            pessimistic_percent: rng.choose(&[20, 50, 80]).expect("there are several"),
+            deadlock_percent: rng.choose(&[3, 10, 30]).expect("the list is not empty"),
+            index_percent: rng.choose(&[5, 20, 50]).expect("the list is not empty"),
+            pause_max: rng.choose(&[5, 40, 120]).expect("the list is not empty") * MILLISECOND,
+            pessimistic_percent: rng.choose(&[20, 50, 80]).expect("the list is not empty"),
         }
     }
 
+    /// Returns all keys that the workloads use.
     pub(super) fn keys(&self) -> Vec<Bytes> {
-        let all = self.accounts.iter().chain(&self.lists).chain(&self.index_entries);
-        all.chain(&self.lock_keys).cloned().collect()
+        let keys = self.accounts.iter().chain(&self.lists).chain(&self.index_entries);
+        keys.chain(&self.lock_keys).cloned().collect()
     }
 }
 
+/// A kind of transaction. The table at the top of this file describes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Workload {
     OpenAccounts,
@@ -130,58 +138,66 @@ enum Workload {
     SharedLock,
 }
 
-/// Returns the random number generator for one life of a client.
-pub(super) fn client_rng(seed: u64, number: usize, life: u64) -> Rng {
-    Rng::for_purpose(splitmix64(seed ^ life << 32) ^ number as u64, "transactions")
+/// Returns the random number generator for one incarnation of a client.
+pub(super) fn client_rng(seed: u64, number: usize, incarnation: u64) -> Rng {
+    Rng::for_purpose(splitmix64(seed ^ incarnation << 32) ^ number as u64, "transactions")
 }
 
-/// A client's main loop: runs one transaction after another while the run is busy.
+/// A client's main loop: runs one transaction after another while clients are active.
 pub(super) async fn run_client(
     mut app: App,
     profile: WorkloadProfile,
     has_backups: bool,
     has_hostile: bool,
 ) {
-    let mut repeats_knot = false;
+    let mut retries_deadlock = false;
     loop {
         app.link.outbox.sleep(app.rng.between(MILLISECOND, profile.pause_max)).await;
         if has_backups && app.link.shared.has_active_clients.get() {
-            let has_log = app.link.shared.backup_log.borrow().is_enabled;
-            match app.number {
-                0 if app.rng.percent(BACKUP_PERCENT) => {
-                    super::backups::back_up(&mut app, &profile).await
-                }
-                1 if app.link.shared.is_fault_phase.get() => {
-                    super::deletions::write_and_delete(&mut app).await;
-                    super::deletions::delete_during_transaction(&mut app).await;
-                }
-                2 | 3
-                    if has_log && (app.number == 2 || app.rng.percent(SECOND_RECORDER_PERCENT)) =>
-                {
-                    super::backup_log::record_for_a_while(&mut app, &profile).await
-                }
-                2.. => super::raw_pairs::write(&mut app).await,
-                _ => {}
-            }
+            run_backup_role(&mut app, &profile).await;
         }
         if !app.link.shared.has_active_clients.get() {
             continue;
         }
-        let workload =
-            if repeats_knot { Workload::Deadlock } else { choose_workload(&mut app.rng, &profile) };
+
+        let workload = if retries_deadlock {
+            Workload::Deadlock
+        } else {
+            choose_workload(&mut app.rng, &profile)
+        };
         let Ok(mut txn) = begin(&mut app, &profile, workload).await else { continue };
         if has_hostile {
-            super::hostile::maybe_read_key(&mut app, &txn).await;
+            hostile::maybe_read_key(&mut app, &txn).await;
         }
-        let work = run_workload(&mut app, &profile, workload, &mut txn).await;
-        let result = app.finish(txn, work).await;
-        // Retry a refused knot, such as a deadlock victim.
-        repeats_knot = workload == Workload::Deadlock
+        let work_result = run_workload(&mut app, &profile, workload, &mut txn).await;
+        let result = app.finish(txn, work_result).await;
+
+        // An application retries a transaction that was refused, for example as a deadlock victim.
+        retries_deadlock = workload == Workload::Deadlock
             && matches!(result, Err(Error::Conflict(_) | Error::TooOld(_)));
     }
 }
 
-/// The last client: resolves all leftover locks by locking each key itself, and then reads everything.
+/// Does a client's extra work in a run with backups. Client 0 makes backups, client 1 deletes ranges, clients 2 and 3
+/// may record the backup log, and all others write raw keys.
+async fn run_backup_role(app: &mut App, profile: &WorkloadProfile) {
+    let has_log = app.link.shared.backup_log.borrow().is_enabled;
+    match app.number {
+        0 if app.rng.percent(BACKUP_PERCENT) => backups::back_up(app, profile).await,
+        1 if app.link.shared.is_fault_phase.get() => {
+            deletions::write_and_delete(app).await;
+            deletions::delete_during_transaction(app).await;
+        }
+        2 if has_log => backup_log::record_for_a_while(app, profile).await,
+        3 if has_log && app.rng.percent(SECOND_RECORDER_PERCENT) => {
+            backup_log::record_for_a_while(app, profile).await;
+        }
+        2.. => raw_pairs::write(app).await,
+        _ => {}
+    }
+}
+
+/// Runs the final client, which resolves all leftover locks by locking each key itself, and then reads all keys.
 pub(super) async fn run_final_client(mut app: App, profile: WorkloadProfile) {
     for key in profile.keys() {
         while !try_transaction(&mut app, async |txn| txn.lock(&key).await.map(drop)).await {}
@@ -193,10 +209,11 @@ pub(super) async fn run_final_client(mut app: App, profile: WorkloadProfile) {
 /// Runs a transaction without a dialect. Returns whether it succeeded.
 async fn try_transaction(app: &mut App, work: impl AsyncFnOnce(&mut Txn) -> Result<()>) -> bool {
     let Ok(mut txn) = app.begin(Options::default(), Dialect::default()).await else { return false };
-    let work = work(&mut txn).await;
-    app.finish(txn, work).await.is_ok()
+    let work_result = work(&mut txn).await;
+    app.finish(txn, work_result).await.is_ok()
 }
 
+/// Picks a random workload. Those with a percentage of their own take precedence over the fixed mix.
 fn choose_workload(rng: &mut Rng, profile: &WorkloadProfile) -> Workload {
     match rng.below(100) {
         _ if rng.percent(profile.deadlock_percent) => Workload::Deadlock,
@@ -223,8 +240,9 @@ async fn begin(app: &mut App, profile: &WorkloadProfile, workload: Workload) -> 
         || rng.percent(profile.pessimistic_percent);
     let modes = [CommitMode::TwoPhase, CommitMode::OnePhase, CommitMode::Async];
     let mut options = Options::default()
-        .with_commit(rng.choose(&modes).expect("there are several"))
+        .with_commit(rng.choose(&modes).expect("the list is not empty"))
         .with_timeout(Duration::from_secs(5));
+
     let mut dialect = Dialect::default();
     if !rng.percent(NO_DIALECT_PERCENT) {
         dialect = Dialect::random(rng);
@@ -235,21 +253,26 @@ async fn begin(app: &mut App, profile: &WorkloadProfile, workload: Workload) -> 
     if dialect.is_pipelined {
         options.commit = CommitMode::TwoPhase;
     }
+
     if workload == Workload::Deadlock {
-        dialect.wait_ms = Some(rng.between(LONG_WAIT_MS.0, LONG_WAIT_MS.1));
+        dialect.wait_ms = Some(rng.between(DEADLOCK_WAIT_MS_MIN, DEADLOCK_WAIT_MS_MAX));
     } else if rng.percent(30) {
         // Short timeouts make the client give up while its requests are still on their way.
-        options.timeout = Duration::from_millis(rng.choose(&[150, 800]).expect("there are two"));
+        options.timeout =
+            Duration::from_millis(rng.choose(&[150, 800]).expect("the list is not empty"));
         options.attempt_timeout = Duration::from_millis(rng.between(100, 1_500));
     }
+
     let mut txn = app.begin(options, dialect).await?;
     txn.is_pessimistic = is_pessimistic;
     let start_ts = txn.start_ts();
     let mode = options.commit;
-    app.link.trace(format!("{start_ts} begins: {workload:?}, {is_pessimistic}, {mode:?}"));
+    app.link
+        .trace(format!("{start_ts} begins: {workload:?}, {mode:?}, pessimistic: {is_pessimistic}"));
     Ok(txn)
 }
 
+/// Runs the reads of a workload and buffers its writes. The caller commits.
 async fn run_workload(
     app: &mut App,
     profile: &WorkloadProfile,
@@ -267,10 +290,10 @@ async fn run_workload(
         Workload::BlindWrite => {
             let keys = app.pick_keys(&profile.lists, 3);
             if txn.is_pessimistic {
-                // The others are written without a lock, as entries of an index are.
+                // The other keys are written without a lock, like index entries.
                 txn.lock(&keys[0]).await?;
             }
-            for key in keys.iter() {
+            for key in &keys {
                 txn.put(key, app.unique_value(""));
             }
         }
@@ -285,10 +308,11 @@ async fn run_workload(
         Workload::Deadlock => provoke_deadlock(app, profile, txn).await?,
         Workload::SharedLock => write_with_shared_lock(app, profile, txn).await?,
     }
+
     if app.rng.percent(10) {
-        // Now and then long enough for a heartbeat.
-        let span_max = if app.rng.percent(20) { 2 * SECOND } else { SECOND / 2 };
-        app.sleep_up_to(span_max).await;
+        // Some pauses are long enough for the client to send a transaction heartbeat.
+        let pause_max = if app.rng.percent(20) { 2 * SECOND } else { SECOND / 2 };
+        app.sleep_up_to(pause_max).await;
     }
     if app.rng.percent(40) {
         app.begin_statement().await;
@@ -296,42 +320,49 @@ async fn run_workload(
     Ok(())
 }
 
+/// Gives every account its initial balance, unless the accounts exist already.
 async fn open_accounts(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) -> Result<()> {
     if app.read_for_write(txn, &profile.accounts).await?.iter().all(Option::is_none) {
-        for key in profile.accounts.iter() {
+        for key in &profile.accounts {
             txn.put(key, app.encode_balance(INITIAL_BALANCE));
         }
     }
     Ok(())
 }
 
+/// Moves a random amount between two accounts.
 async fn transfer(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) -> Result<()> {
     let keys = app.shuffled(&profile.accounts, 2);
-    let found = app.read_for_write(txn, &keys).await?;
-    let [Some(from), Some(to)] = &found[..] else { return Ok(()) };
+    let balances = app.read_for_write(txn, &keys).await?;
+    let [Some(from), Some(to)] = &balances[..] else { return Ok(()) };
     let from = decode_balance(from);
     let to = decode_balance(to);
-    let moved = app.rng.below(20).min(from);
-    txn.put(&keys[0], app.encode_balance(from - moved));
-    txn.put(&keys[1], app.encode_balance(to + moved));
+
+    let amount = app.rng.below(20).min(from);
+    txn.put(&keys[0], app.encode_balance(from - amount));
+    txn.put(&keys[1], app.encode_balance(to + amount));
     Ok(())
 }
 
 /// Checks that the total of all accounts has not changed since the bank opened.
 async fn audit(app: &mut App, profile: &WorkloadProfile, txn: &Txn) -> Result<()> {
     let keys = app.shuffled(&profile.accounts, usize::MAX);
-    let mut found = Vec::new();
+    let mut balances = Vec::new();
     for key in &keys {
-        found.extend(txn.get(key).await?);
+        balances.extend(txn.get(key).await?);
     }
-    let open = found.len();
-    let total = found.iter().map(|value| decode_balance(value)).sum::<u64>();
-    if (open, total) != (0, 0) && (open, total) != (keys.len(), INITIAL_BALANCE * keys.len() as u64)
-    {
+
+    let count = balances.len();
+    let total: u64 = balances.iter().map(|value| decode_balance(value)).sum();
+    let is_balanced = count == keys.len() && total == INITIAL_BALANCE * keys.len() as u64;
+    // No account exists before the bank has opened.
+    if count > 0 && !is_balanced {
         let start_ts = txn.start_ts();
-        app.link
-            .report_violation(format!("at {start_ts} {open} accounts of {keys:?} have {total}"));
+        app.link.report_violation(format!(
+            "at {start_ts}, {count} of the accounts {keys:?} exist, with a total of {total}"
+        ));
     }
+
     if app.rng.percent(40) {
         app.sleep_up_to(3 * SECOND).await;
         txn.get(&keys[0]).await?;
@@ -340,22 +371,23 @@ async fn audit(app: &mut App, profile: &WorkloadProfile, txn: &Txn) -> Result<()
     Ok(())
 }
 
-/// Empties the lists as a queue's consumer would. Its scans teach the stores to skip them, which `old` must not do.
-async fn drain(app: &mut App, profile: &WorkloadProfile, old: &Txn) -> Result<()> {
+/// Deletes the lists in a new transaction, as a queue's consumer would. Later scans teach the stores to skip the
+/// emptied ranges, but `older_txn` must still see the lists.
+async fn drain(app: &mut App, profile: &WorkloadProfile, older_txn: &Txn) -> Result<()> {
     let keys = profile.keys();
     let reverse = app.rng.percent(50);
-    let remove = async |txn: &mut Txn| {
-        for key in profile.lists.iter() {
+    let delete_lists = async |txn: &mut Txn| {
+        for key in &profile.lists {
             txn.delete(key);
         }
         Ok(())
     };
-    if try_transaction(app, remove).await {
+    if try_transaction(app, delete_lists).await {
         for _ in 0..2 {
             try_transaction(app, async |txn| txn.scan(&keys, reverse).await).await;
         }
     }
-    old.scan(&keys, app.rng.percent(50)).await
+    older_txn.scan(&keys, app.rng.percent(50)).await
 }
 
 /// Reads at a future timestamp. If a store allowed it, later commits would fall below that read, or be invisible.
@@ -370,13 +402,15 @@ async fn read_in_future(app: &mut App, profile: &WorkloadProfile, txn: &Txn) -> 
     }
 }
 
+/// Appends an entry to one or two lists.
 async fn append(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) -> Result<()> {
     let keys = app.pick_keys(&profile.lists, 2);
-    let found = app.read_for_write(txn, &keys).await?;
-    for (key, before) in keys.iter().zip(found) {
-        let before = before.filter(|before| before.len() < LIST_BYTES_MAX).unwrap_or_default();
-        txn.put(key, app.unique_value(std::str::from_utf8(&before).expect("clients write text")));
+    let lists = app.read_for_write(txn, &keys).await?;
+    for (key, list) in keys.iter().zip(lists) {
+        let list = list.filter(|list| list.len() < LIST_BYTES_MAX).unwrap_or_default();
+        txn.put(key, app.unique_value(std::str::from_utf8(&list).expect("clients write text")));
     }
+
     // A statement may write keys that it has not locked.
     if txn.is_pessimistic && app.rng.percent(40) {
         txn.put(&app.pick_keys(&profile.lists, 1)[0], app.unique_value(""));
@@ -384,11 +418,13 @@ async fn append(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) -> Resu
     Ok(())
 }
 
+/// Reads two lists and writes only the first, which snapshot isolation allows even if the second has changed.
 async fn write_skew(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) -> Result<()> {
     let keys = app.shuffled(&profile.lists, 2);
     for key in &keys {
         txn.get(key).await?;
     }
+
     if app.rng.percent(50) {
         txn.lock_on_commit(&keys[1]);
     }
@@ -396,7 +432,7 @@ async fn write_skew(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) -> 
     Ok(())
 }
 
-/// Writes a contended row and an index entry for it. The entry is written as of now, without a lock of its own.
+/// Writes a contended row and an index entry for it. The entry is written in a new statement, without a lock.
 async fn write_with_index(app: &mut App, profile: &WorkloadProfile, txn: &mut Txn) -> Result<()> {
     let row = &profile.lists[..1];
     app.read_for_write(txn, row).await?;
@@ -420,7 +456,7 @@ async fn provoke_deadlock(app: &mut App, profile: &WorkloadProfile, txn: &mut Tx
     Ok(())
 }
 
-/// Writes a list while holding a shared lock on a string, as a foreign key check does.
+/// Writes a list while holding a shared lock on another key, as a foreign key check does.
 async fn write_with_shared_lock(
     app: &mut App,
     profile: &WorkloadProfile,
@@ -437,9 +473,9 @@ async fn write_with_shared_lock(
 }
 
 impl App {
-    /// Returns one to `most` of the keys.
-    fn pick_keys(&mut self, keys: &[Bytes], most: u64) -> Vec<Bytes> {
-        let count = self.rng.between(1, most) as usize;
+    /// Returns between one and `count_max` of the keys, in random order.
+    fn pick_keys(&mut self, keys: &[Bytes], count_max: u64) -> Vec<Bytes> {
+        let count = self.rng.between(1, count_max) as usize;
         self.shuffled(keys, count)
     }
 
@@ -461,18 +497,17 @@ impl App {
         if txn.is_pessimistic && self.rng.percent(30) {
             self.link.dialect.borrow_mut().extra_lock_keys = keys[1..].to_vec();
         }
-        let mut found = Vec::new();
+
+        let mut values = Vec::new();
         for key in keys {
-            found.push(if txn.is_pessimistic {
-                txn.lock(key).await?
-            } else {
-                txn.get(key).await?
-            });
+            let value =
+                if txn.is_pessimistic { txn.lock(key).await? } else { txn.get(key).await? };
+            values.push(value);
         }
-        Ok(found)
+        Ok(values)
     }
 
-    /// In a dialect that has statements, begins one. It sees everything that is committed so far.
+    /// Begins a new statement if the dialect has statements. The statement sees everything committed so far.
     async fn begin_statement(&mut self) {
         let has_statements = {
             let dialect = self.link.dialect.borrow();
@@ -484,17 +519,18 @@ impl App {
         }
     }
 
-    /// Returns a unique value: `before` plus a new entry.
-    fn unique_value(&mut self, before: &str) -> Bytes {
-        format!("{before}{}", self.unique_tag()).into()
+    /// Returns `prefix` followed by a unique tag.
+    fn unique_value(&mut self, prefix: &str) -> Bytes {
+        format!("{prefix}{}", self.unique_tag()).into()
     }
 
-    /// Encodes a balance as a unique value. Some are long.
+    /// Encodes a balance as a unique value. Some values are padded, so that they are stored apart from their records.
     fn encode_balance(&mut self, amount: u64) -> Bytes {
         let width = if self.rng.percent(10) { 300 } else { 0 };
         format!("{amount} {:width$}", self.unique_tag()).into()
     }
 
+    /// Returns a text that no other write of this run uses.
     fn unique_tag(&self) -> String {
         self.progress.value_counter.update(|count| count + 1);
         format!("c{}-{} ", self.number, self.progress.value_counter.get())
@@ -504,6 +540,6 @@ impl App {
 /// Decodes a balance.
 pub(super) fn decode_balance(value: &[u8]) -> u64 {
     let text = std::str::from_utf8(value).expect("clients write text");
-    let digits = text.split(' ').next().expect("there is a first part");
-    digits.parse().expect("it is a number")
+    let digits = text.split(' ').next().expect("split yields at least one part");
+    digits.parse().expect("a balance begins with a number")
 }

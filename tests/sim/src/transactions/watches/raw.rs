@@ -1,12 +1,13 @@
-//! Raw writes beside [watches](super), and the checks of their events.
+//! Raw writes during [watches](super), and the checks of the events that they cause.
 //!
 //! One client sends each write once, after the previous one has ended. So a key has its acknowledged writes in the
 //! order of their numbers. A write of unknown outcome may take effect at any later time.
 //!
-//! **Invariant.** Each change of a key is a write of its own that was not refused, and does not follow a later one.
+//! **Invariant.** Each delivered change of a key matches a distinct write that was not refused, and is not delivered
+//! after a later write.
 //!
 //! **Invariant.** A checkpoint follows all writes that were acknowledged before its timestamp was issued, unless they
-//! began before the watch or before a reload. The mirror has no older value than theirs in either case.
+//! began before the watch or before a reload. In either case, the mirror has no value older than those writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,17 +24,22 @@ use super::{App, send_to_leader};
 
 const KEYS: [&str; 9] = ["a/1", "a/2", "a/3", "g/1", "m/1", "m/2", "s/1", "z/1", "z/2"];
 
-/// They are encoded like transactional keys, because a region may split at one.
+/// The percentages of writes that are batch puts and batch deletes. The rest are range deletions.
+const PUT_PERCENT: u64 = 80;
+const DELETE_PERCENT: u64 = 12;
+
+/// Returns the raw keys. They are encoded like transactional keys, because a region may split at one.
 pub(super) fn keys() -> Vec<Bytes> {
     KEYS.iter().map(|key| encode_bytes(key.as_bytes()).into()).collect()
 }
 
-/// Its number is its place among all writes.
+/// A put or deletion of some raw keys. Its *number* is its index among all raw writes.
 pub(super) struct Write {
-    /// Empty once it was refused.
+    /// The affected keys. Empty if the store refused the write.
     keys: Vec<Bytes>,
+    /// The value of a put, which contains the write's number, or `None` for a deletion.
     value: Option<Bytes>,
-    /// The newest timestamp when it was acknowledged.
+    /// The newest timestamp that had been issued when the write was acknowledged.
     acknowledged: Option<Ts>,
 }
 
@@ -41,9 +47,9 @@ pub(super) struct Write {
 #[derive(Clone, Default)]
 pub(super) struct SeenWrites {
     delivered: BTreeSet<usize>,
-    /// The highest put that was delivered or reloaded.
+    /// The number of the latest put that was delivered or reloaded.
     newest: usize,
-    /// Lower writes began before the watch or its last reload, and need no event.
+    /// Writes with lower numbers began before the watch or its last reload, and need no event.
     required_from: usize,
 }
 
@@ -62,8 +68,9 @@ pub(super) async fn write(app: &mut App) {
     let model = &app.link.shared.watches;
     let number = model.borrow().raw_writes.len();
     let boundary = keys[0].to_vec();
-    let value = (draw < 80).then(|| Bytes::from(format!("{number:<width$}")));
-    let request = |region: &Region| -> Request {
+    let value = (draw < PUT_PERCENT).then(|| Bytes::from(format!("{number:<width$}")));
+
+    let build_request = |region: &Region| -> Request {
         let end_key = [&keys[keys.len() - 1][..], &[0]].concat().into();
         keys.retain(|key| region.contains_key(key));
         let write = Write { keys: keys.clone(), value: value.clone(), acknowledged: None };
@@ -74,27 +81,34 @@ pub(super) async fn write(app: &mut App) {
                 let pairs = keys.into_iter().map(pair).collect();
                 RawBatchPutRequest { pairs, ..Default::default() }.into()
             }
-            None if draw < 92 => RawBatchDeleteRequest { keys, ..Default::default() }.into(),
+            None if draw < PUT_PERCENT + DELETE_PERCENT => {
+                RawBatchDeleteRequest { keys, ..Default::default() }.into()
+            }
             None => {
                 let start_key = keys.remove(0);
                 RawDeleteRangeRequest { start_key, end_key, ..Default::default() }.into()
             }
         }
     };
-    let (region_error, error) = match send_to_leader(app, boundary, request).await {
-        Some(Response::RawBatchPut(it)) => (it.region_error, it.error),
-        Some(Response::RawBatchDelete(it)) => (it.region_error, it.error),
-        Some(Response::RawDeleteRange(it)) => (it.region_error, it.error),
+    let (region_error, error) = match send_to_leader(app, boundary, build_request).await {
+        Some(Response::RawBatchPut(response)) => (response.region_error, response.error),
+        Some(Response::RawBatchDelete(response)) => (response.region_error, response.error),
+        Some(Response::RawDeleteRange(response)) => (response.region_error, response.error),
         _ => return,
     };
+
     let write = &mut model.borrow_mut().raw_writes[number];
     match region_error {
         None if error.is_empty() => write.acknowledged = Some(app.link.shared.newest_ts.get()),
-        Some(it) if it.epoch_not_match.is_some() || it.not_leader.is_some() => write.keys.clear(),
+        Some(refusal) if refusal.epoch_not_match.is_some() || refusal.not_leader.is_some() => {
+            write.keys.clear()
+        }
+        // After any other error, the outcome counts as unknown.
         _ => {}
     }
 }
 
+/// Returns the writes that affect a key, with their numbers.
 fn writes_to_key<'a>(
     writes: &'a [Write],
     key: &'a Bytes,
@@ -103,10 +117,15 @@ fn writes_to_key<'a>(
 }
 
 impl Consumer {
+    /// Checks that a write explains each change in an event of a raw watch, and applies the changes to the mirror.
     pub(super) fn handle_raw_event(&mut self, event: &Event, writes: &[Write]) -> CheckResult {
         if let Event::Checkpoint(ts) = event {
-            return self.keys.iter().try_for_each(|key| self.check_covered(key, *ts, writes));
+            for key in &self.keys {
+                self.check_covered(key, *ts, writes)?;
+            }
+            return Ok(());
         }
+
         let is_reload = matches!(event, Event::Reload { .. });
         for (key, value) in self.changes_of(event)? {
             let seen = self.seen.get_mut(&key).expect("the key is watched");
@@ -115,18 +134,24 @@ impl Consumer {
                     && (*number >= seen.newest || write.acknowledged.is_none())
                     && (is_reload || !seen.delivered.contains(number))
             });
-            // Deletions look alike. One of unknown outcome can still explain a later event.
-            let found = candidates.min_by_key(|(_, write)| write.acknowledged.is_none());
-            match found.map(|(number, _)| number) {
+
+            // Deletions look alike. Prefer an acknowledged one, as one of unknown outcome can explain a later event.
+            let cause = candidates.min_by_key(|(_, write)| write.acknowledged.is_none());
+            match cause.map(|(number, _)| number) {
                 Some(number) if value.is_some() => {
                     seen.newest = seen.newest.max(number);
                     seen.delivered.insert(number);
                 }
-                Some(number) => seen.delivered.extend((!is_reload).then_some(number)),
+                Some(_) if is_reload => {}
+                Some(number) => {
+                    seen.delivered.insert(number);
+                }
+                // A reload may find a key absent that has never been written.
                 None => require(is_reload && value.is_none() && seen.newest == 0, || {
                     format!("no write explains {key:?} as {value:?} after write {}", seen.newest)
                 })?,
             }
+
             if is_reload {
                 seen.required_from = writes.len();
             }
@@ -135,24 +160,28 @@ impl Consumer {
         Ok(())
     }
 
+    /// Checks that the consumer has seen the writes to `key` that were acknowledged before `checkpoint`.
     fn check_covered(&self, key: &Bytes, checkpoint: Ts, writes: &[Write]) -> CheckResult {
         let seen = &self.seen[key];
-        let mut last = None;
+        let mut last_covered = None;
         let is_covered = |write: &Write| write.acknowledged.is_some_and(|ts| ts < checkpoint);
         for (number, write) in writes_to_key(writes, key).filter(|(_, write)| is_covered(write)) {
-            let has_come = match write.value {
+            let is_delivered = match write.value {
                 Some(_) => seen.delivered.contains(&number),
                 None => self.mirror.contains_key(key),
             };
-            require(has_come || number < seen.required_from, || {
+            require(is_delivered || number < seen.required_from, || {
                 format!("write {number} of {key:?} is missing")
             })?;
-            last = Some(number);
+            last_covered = Some(number);
         }
-        let Some((last, value)) = last.zip(self.mirror.get(key)) else { return Ok(()) };
+
+        let Some((last_covered, value)) = last_covered.zip(self.mirror.get(key)) else {
+            return Ok(());
+        };
         let is_recent = writes_to_key(writes, key).any(|(number, write)| {
-            write.value == *value && (number >= last || write.acknowledged.is_none())
+            write.value == *value && (number >= last_covered || write.acknowledged.is_none())
         });
-        require(is_recent, || format!("{key:?} is still {value:?} after write {last}"))
+        require(is_recent, || format!("{key:?} is still {value:?} after write {last_covered}"))
     }
 }
