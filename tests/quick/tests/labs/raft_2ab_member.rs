@@ -1,7 +1,7 @@
 //! Project 2AB, replication in a single member: a leader's appends and commits, a follower's checks, and voting.
 //!
 //! The course counts and applies an entry from the moment that it is in memory; the crate waits until it is
-//! persisted. Where the two differ, tests assert both steps, and `docs/internals/testing.md` lists the difference.
+//! persisted. Where the two differ, tests assert both steps, and `docs/internals/labs.md` lists the difference.
 
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
 use raft::{INVALID_ID, StateRole};

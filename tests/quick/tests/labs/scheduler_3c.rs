@@ -4,7 +4,7 @@
 //! As in the course there are three stores and three regions, each on all stores and led from its first replica. After
 //! every report the whole map is checked: regions by id and by key, their number, and each store's share.
 //!
-//! `docs/internals/testing.md` lists where these tests differ from the course's.
+//! `docs/internals/labs.md` lists where these tests differ from the course's.
 
 use std::time::Duration;
 
