@@ -1,81 +1,91 @@
-//! Hibernation invariants: a sleeping replica misses nothing.
+//! Hibernation invariants: a leader hibernates only when its followers have caught up, and a hibernating replica wakes
+//! when a store that it depends on goes silent.
 
 use skerry_proto::metapb::Peer;
 use skerry_proto::raft_serverpb::RaftMessage;
 
-use super::super::node::Node;
-use super::super::trace::SECOND;
 use super::replicas::describe_replica;
 use super::*;
+use crate::node::Node;
+use crate::trace::SECOND;
 
-/// How long a replica may keep sleeping while a store that it depends on is silent. Stores notice after a second.
+/// How long a replica may hibernate while a store that it depends on is silent. Stores notice after a second.
 const WAKE_DELAY_MAX: Moment = 2 * SECOND;
 
 impl Invariants {
-    /// Checks that all replicas have caught up with a leader that has fallen asleep.
+    /// Checks that all replicas in the term of a hibernating leader have caught up with it.
     pub(super) fn check_hibernating_leader(
         &self,
         nodes: &[Node],
         number: usize,
         status: &PeerStatus,
     ) -> Result<(), InvariantViolation> {
-        let members = status.region.peers.iter();
-        let others = members.filter(|peer| peer.id != status.peer.id).filter_map(|peer| {
-            let node = nodes.iter().find(|node| node.id == peer.store())?;
-            Some((node, self.statuses[node.number].get(&status.region.id)?))
-        });
-        for (node, other) in others {
+        for peer in status.region.peers.iter().filter(|peer| peer.id != status.peer.id) {
+            let Some(node) = nodes.iter().find(|node| node.id == peer.store()) else { continue };
+            let Some(follower) = self.statuses[node.number].get(&status.region.id) else {
+                continue;
+            };
+
             let last = status.last_index;
-            let is_equal = !other.is_hibernating || (other.commit, other.applied) == (last, last);
-            let has_all = other.term != status.term || other.last_index == last && is_equal;
-            ensure(has_all, HIBERNATES_WHEN_CAUGHT_UP, || {
+            let is_awake_or_applied =
+                !follower.is_hibernating || (follower.commit, follower.applied) == (last, last);
+            let is_caught_up =
+                follower.term != status.term || follower.last_index == last && is_awake_or_applied;
+            ensure(is_caught_up, HIBERNATES_WHEN_CAUGHT_UP, || {
                 let leader = describe_replica(&nodes[number], status);
-                format!("{leader}, but {}", describe_replica(node, other))
+                format!("{leader}, but {}", describe_replica(node, follower))
             })?;
         }
         Ok(())
     }
 
-    /// Records that a store has heard from another.
+    /// Records that store `number` has heard from the sender of `message`.
     pub fn on_message_delivered(&mut self, number: usize, message: &RaftMessage, now: Moment) {
         let from = message.from_peer.unwrap_or_default().store_id;
         self.last_heard.insert((number, from), now);
     }
 
-    /// Checks that no replica on a healthy store keeps sleeping while a store that it depends on is silent. A follower
-    /// depends on its leader's store, a leader on the stores of all members.
+    /// Checks that no replica on a healthy store keeps hibernating while a store that it depends on is silent.
     pub fn check_hibernating_replicas(
         &mut self,
         nodes: &[Node],
         now: Moment,
     ) -> Result<(), InvariantViolation> {
-        let mut asleep = BTreeMap::new();
+        let mut hibernating_since = BTreeMap::new();
         for node in nodes {
-            let stands_since =
+            // A store cannot react while it is paused, or while one of its actors is stalled.
+            let resumes_at =
                 node.stalled_until.iter().copied().fold(node.paused_until, Moment::max);
-            let is_well = node.store.is_some() && stands_since <= now;
-            for status in self.statuses[node.number].values().filter(|status| status.is_hibernating)
-            {
-                let minded = status.region.peers.iter().filter(|peer| {
-                    if status.is_leader {
-                        peer.id != status.peer.id
-                    } else {
-                        peer.id == status.leader
-                    }
-                });
-                let heard = |peer: &Peer| self.last_heard.get(&(node.number, peer.store_id));
-                let heard = minded.map(|peer| heard(peer).copied().unwrap_or(0)).min();
-                let Some(heard) = heard.filter(|_| is_well) else { continue };
-                let place = (node.number, node.incarnation, status.region.id);
-                let since = self.hibernating_since.get(&place).copied().unwrap_or(now);
-                let silent = now - since.max(stands_since).max(heard);
-                ensure(silent <= WAKE_DELAY_MAX, WAKES_ON_SILENCE, || {
+            if node.store.is_none() || resumes_at > now {
+                continue;
+            }
+
+            for status in self.statuses(node.number).filter(|status| status.is_hibernating) {
+                let Some(heard_at) = self.oldest_contact(node, status) else { continue };
+                let replica = (node.number, node.incarnation, status.region.id);
+                let since = self.hibernating_since.get(&replica).copied().unwrap_or(now);
+
+                let silence = now - since.max(resumes_at).max(heard_at);
+                ensure(silence <= WAKE_DELAY_MAX, WAKES_ON_SILENCE, || {
                     describe_replica(node, status)
                 })?;
-                asleep.insert(place, since);
+                hibernating_since.insert(replica, since);
             }
         }
-        self.hibernating_since = asleep;
+
+        self.hibernating_since = hibernating_since;
         Ok(())
+    }
+
+    /// Returns when `node` last heard from the longest-silent store that a replica depends on, if it depends on any. A
+    /// follower depends on its leader's store, and a leader on the stores of all other members.
+    fn oldest_contact(&self, node: &Node, status: &PeerStatus) -> Option<Moment> {
+        let is_dependency = |peer: &&Peer| {
+            if status.is_leader { peer.id != status.peer.id } else { peer.id == status.leader }
+        };
+        let dependencies = status.region.peers.iter().filter(is_dependency);
+        dependencies
+            .map(|peer| self.last_heard.get(&(node.number, peer.store_id)).copied().unwrap_or(0))
+            .min()
     }
 }

@@ -1,4 +1,5 @@
-//! Invariants of a store's output: it promises only durable state, sends only for its own replicas, and reports truly.
+//! Invariants of a store's output: its votes and acknowledgements are backed by durable state, it sends messages only
+//! for its own replicas, and its responses and reports are correct.
 
 use prost::Message as _;
 use protobuf::Message as _;
@@ -7,12 +8,13 @@ use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
 use skerry_raftstore::engine::{ColumnFamily, keys};
 use skerry_raftstore::message::effects::RegionReport;
 
-use super::super::node::Node;
-use super::super::store_events::peek_message_type;
 use super::*;
+use crate::node::Node;
+use crate::store_events::peek_message_type;
 
 impl Invariants {
-    /// Checks a message that a store sends.
+    /// Checks that a message comes from one of the store's replicas. If it grants a vote or acknowledges entries, also
+    /// checks that the vote or the entries would survive a power loss.
     pub fn check_sent_message(
         &mut self,
         node: &Node,
@@ -22,6 +24,7 @@ impl Invariants {
         ensure(from.store() == node.id, SENDER_IS_LOCAL, || {
             format!("{} sends for {from}", node.id)
         })?;
+
         let is_promise = matches!(
             peek_message_type(&message.message),
             Some(MessageType::MsgRequestVoteResponse | MessageType::MsgAppendResponse)
@@ -29,79 +32,86 @@ impl Invariants {
         if message.message.is_empty() || !is_promise {
             return Ok(());
         }
-        let mut raft = Message::default();
-        raft.merge_from_bytes(&message.message).expect("a store encoded it");
-        if raft.reject {
+
+        let mut response = Message::default();
+        response.merge_from_bytes(&message.message).expect("stores write valid data");
+        if response.reject {
             return Ok(());
         }
-        let kept = node.disk().durable_log_state(message.region_id);
-        let state = kept.state.clone().unwrap_or_default();
+
+        let durable_log = node.disk().durable_log_state(message.region_id);
+        let state = durable_log.state.clone().unwrap_or_default();
         let mut hard_state = HardState::default();
-        hard_state.merge_from_bytes(&state.hard_state).expect("a store encoded it");
-        let told = |what: &str| {
+        hard_state.merge_from_bytes(&state.hard_state).expect("stores write valid data");
+        let evidence = |action: &str| {
             format!(
-                "{} r{}: {what}, its disk has {hard_state:?} and entries up to {:?}",
-                node.id, message.region_id, kept.last
+                "{} r{}: {action}, but its disk has {hard_state:?} and entries up to {:?}",
+                node.id, message.region_id, durable_log.last
             )
         };
-        match raft.get_msg_type() {
+
+        match response.get_msg_type() {
             MessageType::MsgRequestVoteResponse => {
-                let is_durable = hard_state.term > raft.term
-                    || hard_state.term == raft.term && hard_state.vote == raft.to;
+                let is_durable = hard_state.term > response.term
+                    || hard_state.term == response.term && hard_state.vote == response.to;
                 ensure(is_durable, VOTE_DURABLE, || {
-                    told(&format!("votes for {} in term {}", raft.to, raft.term))
+                    evidence(&format!("votes for {} in term {}", response.to, response.term))
                 })
             }
             _ => {
-                let last = kept.last.unwrap_or(0).max(state.last_index);
+                let last_index = durable_log.last.unwrap_or(0).max(state.last_index);
                 // The initial index after a split or a snapshot is in no log: it is synced in the data engine.
-                let last = last.max(truncated_index(node, message.region_id));
+                let last_index = last_index.max(truncated_index(node, message.region_id));
                 // A later leader may have overwritten the entries by the time the acknowledgement is sent.
-                let is_durable = hard_state.term > raft.term
-                    || hard_state.term == raft.term && last >= raft.index;
+                let is_durable = hard_state.term > response.term
+                    || hard_state.term == response.term && last_index >= response.index;
                 ensure(is_durable, APPEND_DURABLE, || {
-                    told(&format!("acknowledges index {} in term {}", raft.index, raft.term))
+                    evidence(&format!(
+                        "acknowledges index {} in term {}",
+                        response.index, response.term
+                    ))
                 })?;
+
                 check_previous_change_committed(
                     node,
                     message.region_id,
                     hard_state.commit,
-                    raft.index,
+                    response.index,
                 )
             }
         }
     }
 
-    /// Checks the acknowledgement of a write.
+    /// Checks that a write acknowledged at `index` and `term` matches the entry that was applied at that index.
     pub fn check_acknowledged_write(
         &self,
         region_id: u64,
         index: u64,
         term: u64,
     ) -> Result<(), InvariantViolation> {
-        let mark = self.applied.get(&region_id).and_then(|known| known.get(&index));
+        let applied = self.applied.get(&region_id).and_then(|entries| entries.get(&index));
         // The apply worker responds before the replica's status shows the entry as applied.
-        let is_true = mark.is_none_or(|mark| mark.term == term);
-        ensure(is_true, ACK_MATCHES_LOG, || {
-            format!(
-                "r{region_id}: index {index} of term {term} was acknowledged, applied is {mark:?}"
-            )
+        let term_matches = applied.is_none_or(|entry| entry.term == term);
+        ensure(term_matches, ACK_MATCHES_LOG, || {
+            format!("r{region_id}: acknowledged index {index} in term {term}, applied {applied:?}")
         })
     }
 
     /// Checks that a region report comes from the leader of its term.
     pub fn check_region_report(&self, report: &RegionReport) -> Result<(), InvariantViolation> {
         let leader = self.leaders.get(&(report.region.id, report.term));
-        let is_true = leader.is_none_or(|leader| *leader == report.leader.id);
-        ensure(is_true, REPORTER_IS_LEADER, || {
+        let is_from_leader = leader.is_none_or(|leader| *leader == report.leader.id);
+        ensure(is_from_leader, REPORTER_IS_LEADER, || {
             format!(
-                "{} says that it leads {} in term {}, peer {leader:?} does",
+                "{} claims to lead {} in term {}, but the leader is peer {leader:?}",
                 report.leader, report.region, report.term
             )
         })
     }
 }
 
+/// Checks that a replica that acknowledges a membership change has durably recorded the commit of the previous one.
+///
 /// A leader proposes a membership change only after the previous one is committed. A replica that has the second change
 /// but forgets in a crash that the first is committed could be elected by the members from before both, whose majority
 /// need not overlap with the new one.
@@ -112,21 +122,24 @@ fn check_previous_change_committed(
     acknowledged: u64,
 ) -> Result<(), InvariantViolation> {
     let log = node.disk().log();
-    let Some(bounds) = log.bounds(region_id).expect("memory is read") else { return Ok(()) };
+    let Some(bounds) = log.bounds(region_id).expect("in-memory reads succeed") else {
+        return Ok(());
+    };
     let low = bounds.first.max(committed + 1);
     let high = bounds.last.min(acknowledged) + 1;
-    let entries = log.entries(region_id, low, high, usize::MAX).expect("memory is read");
+    let entries = log.entries(region_id, low, high, usize::MAX).expect("in-memory reads succeed");
     let is_change = |entry: &&Entry| entry.get_entry_type() != EntryType::EntryNormal;
     let changes: Vec<u64> = entries.iter().filter(is_change).map(|entry| entry.index).collect();
-    let [.., before, last] = changes[..] else { return Ok(()) };
+    let [.., previous, last] = changes[..] else { return Ok(()) };
+
     // The log's commit index does not cover the first change, but the data engine's may.
     let stored = node.disk().get_durable(ColumnFamily::Raft, &keys::apply_state(region_id));
-    let state = stored.map(|bytes| RaftApplyState::decode(bytes).expect("a store encoded it"));
-    let known = state.map_or(0, |state| state.commit_index);
-    ensure(before <= known, CHANGE_KNOWN, || {
+    let state = stored.map(|bytes| RaftApplyState::decode(bytes).expect("stores write valid data"));
+    let committed_in_data = state.map_or(0, |state| state.commit_index);
+    ensure(previous <= committed_in_data, CHANGE_KNOWN, || {
         format!(
-            "{} r{region_id}: has the change {last} and knows of {committed} in the log and {known} in its data, \
-             not of the change {before}",
+            "{} r{region_id}: has the change at index {last}, but the change at {previous} is beyond its commit \
+             index ({committed} in the log, {committed_in_data} in the data engine)",
             node.id
         )
     })
@@ -136,7 +149,8 @@ fn check_previous_change_committed(
 /// synced before any message mentions it, and compacted entries were durable in the log.
 fn truncated_index(node: &Node, region_id: u64) -> u64 {
     let stored = node.disk().engine().get(ColumnFamily::Raft, &keys::apply_state(region_id));
-    let stored = stored.expect("memory is read");
-    let state = stored.map(|bytes| RaftApplyState::decode(&bytes[..]).expect("a store encoded it"));
+    let stored = stored.expect("in-memory reads succeed");
+    let state =
+        stored.map(|bytes| RaftApplyState::decode(&bytes[..]).expect("stores write valid data"));
     state.and_then(|state| state.truncated_state).map_or(0, |truncated| truncated.index)
 }

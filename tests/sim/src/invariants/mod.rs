@@ -2,16 +2,16 @@
 //!
 //! # How
 //!
-//! 1. After each actor turn [`Invariants::check_store`] compares every replica of that store with its previous state, and
-//!    checks those that changed (`replicas`).
-//! 2. Every message that a store sends goes through [`Invariants::check_sent_message`]: votes and acknowledged entries must be
-//!    durable (`messages`).
-//! 3. Periodically [`Invariants::check_disks`] checks all disks (`disks`), and `hibernation` checks hibernating replicas.
-//! 4. In governed runs, [`scheduler`] checks the scheduler's reports, decisions and instructions.
+//! 1. After each actor turn, [`Invariants::check_store`] compares every replica of that store with its previous state,
+//!    and checks those that changed (`replicas`).
+//! 2. Every message that a store sends goes through [`Invariants::check_sent_message`]: votes and acknowledged entries
+//!    must be durable (`messages`).
+//! 3. Periodically, [`Invariants::check_disks`] checks all disks, and `hibernation` checks hibernating replicas.
+//! 4. In scheduler-driven runs, [`scheduler`] checks the scheduler's region records, decisions and instructions.
 //! 5. In runs with transactions, [`records`] checks their writes, reads and outcomes, and [`cycles`] their deadlocks.
 //!
-//! A failure message begins with one of [`NAMES`]. This module remembers facts that *any* store has ever shown, even
-//! after that store has lost them with its power.
+//! A failure message begins with one of [`NAMES`]. This module remembers everything that it has observed on *any*
+//! store, even after that store has lost it in a power failure.
 //!
 //! What it does not do: it never looks inside an actor, only at `Store::peer_statuses`, disks, messages and responses.
 
@@ -39,9 +39,9 @@ pub(super) use self::replicas::describe_replica;
 /// A violated invariant.
 #[derive(Clone, Debug)]
 pub struct InvariantViolation {
-    /// Which of [`NAMES`].
+    /// The invariant's text, one of [`NAMES`].
     pub invariant: &'static str,
-    /// The evidence.
+    /// The observed state that violates the invariant.
     pub details: String,
 }
 
@@ -66,7 +66,7 @@ invariants! {
     VOTE_STAYS = "a replica votes once in a term";
     COMMIT_GROWS = "a replica's commit index never falls";
     APPLIED_GROWS = "a replica's applied index never falls";
-    TRUNCATED_GROWS = "a replica's log is never longer in front than it was";
+    TRUNCATED_GROWS = "a replica's truncated index never falls";
     EPOCH_GROWS = "a region's epoch never falls on a replica";
     INDEXES_ASCEND = "truncated <= applied <= commit <= last";
     LEADER_APPENDS = "a leader's log never gets shorter in its term";
@@ -75,55 +75,55 @@ invariants! {
     ONE_LEADER = "a term of a region has one leader";
     LEADER_COMPLETE = "a leader's log has every entry that was applied before its term";
     SAME_ENTRIES = "an applied entry is the same on all replicas";
-    COMMIT_QUORUM = "what a leader says is committed is durable on a majority";
+    COMMIT_QUORUM = "a committed entry is durable on a majority";
     ONE_REGION_PER_EPOCH = "an epoch names one range and one set of peers";
     ONE_LEASE = "no two replicas hold a lease over the same key";
     LEASE_BLOCKS_ELECTION = "no replica becomes leader while another's lease is valid";
     SAME_DATA = "replicas at the same applied index have the same data";
-    HIBERNATES_WHEN_CAUGHT_UP = "a leader falls asleep when all have what it has";
+    HIBERNATES_WHEN_CAUGHT_UP = "a leader hibernates only when its followers have caught up";
     WAKES_ON_SILENCE = "a replica wakes when a store it depends on is silent";
     HANGING_LEADS_NOTHING = "a store whose disk hangs leads nothing that another could lead";
     // Stores and their regions.
     NO_OVERLAP = "regions of a store do not overlap";
     UNIQUE_PEER_ID = "a peer id belongs to one region on one store";
     ONE_PEER_PER_STORE = "a region has at most one peer on a store";
-    TOMBSTONE_STAYS = "a destroyed replica never rises";
+    TOMBSTONE_STAYS = "a destroyed replica never reappears";
     TOMBSTONE_DURABLE = "a destroyed replica's tombstone is durable";
-    CREATION_DURABLE = "a region's birth is durable before it does anything";
+    CREATION_DURABLE = "a new replica is durable before it acts";
     NO_DROPPED_REPLY = "every request is answered";
     // After a lost majority.
-    BEST_SURVIVES = "a rebuilt region has the newest data that a store had left";
+    BEST_SURVIVES = "a rebuilt region has the newest surviving data";
     // Disks.
-    LOG_HAS_NO_GAP = "a log begins where it was cut and reaches what is applied";
+    LOG_HAS_NO_GAP = "a log has all entries between its truncated and applied indexes";
     TRUNCATION_IS_SAFE = "a log is truncated only up to the durable applied index";
-    APPLIED_IS_LOGGED = "what is applied is in the log or in a snapshot";
-    // Promises.
+    APPLIED_IS_LOGGED = "an applied entry is in the log or in a snapshot";
+    // Messages, responses and reports.
     VOTE_DURABLE = "a vote is sent after it is durable";
     APPEND_DURABLE = "entries are acknowledged after they are durable";
     CHANGE_KNOWN = "a replica with a membership change knows the previous one is committed";
-    SENDER_IS_LOCAL = "a store speaks only for its own replicas";
-    ACK_MATCHES_LOG = "a write is acknowledged where it was applied";
+    SENDER_IS_LOCAL = "a store sends messages only for its own replicas";
+    ACK_MATCHES_LOG = "a write is acknowledged with the index and term of its entry";
     REPORTER_IS_LEADER = "a replica that reports a region leads it";
-    // The scheduler, where it governs.
+    // The scheduler, in scheduler-driven runs.
     EPOCH_KNOWN_GROWS = "the scheduler's view of a region never gets older";
     TERM_KNOWN_GROWS = "the leader that the scheduler knows of is never an older one";
-    UNIQUE_IDS = "the scheduler gives an id once";
+    UNIQUE_IDS = "the scheduler allocates each id once";
     ADDED_ONCE = "a peer is added to its region once";
-    BALANCE_AFTER_REPORTS = "stores are compared when most regions have reported";
+    BALANCE_AFTER_REPORTS = "balancing starts only after most regions have reported";
     ONE_OPERATOR = "a region has one operator at a time";
     VOTERS_STAY = "the scheduler removes no voter that is needed";
-    VOTES_HAVE_DATA = "a replica gets a vote when it has the data";
+    VOTES_HAVE_DATA = "a learner is promoted only when it has the data";
     VOTERS_STAY_APART = "no operator spreads a region worse than the zones allow";
     ZONE_LOSS_SURVIVED = "every region serves while one zone is lost";
-    TOMBSTONE_STORE_IS_EMPTY = "a store is buried when no vote is left on it";
+    TOMBSTONE_STORE_IS_EMPTY = "a store becomes a tombstone only when it has no voters";
     TIMESTAMPS_GROW = "timestamps grow over every restart";
     OLD_COPY_NOTICED = "a scheduler raises an alarm on an old copy of its disk, and only then";
     // A group of schedulers.
-    BOOTSTRAPPED_ONCE = "a cluster is founded once";
-    STATE_KEPT = "a scheduler's answer includes all earlier answers";
+    BOOTSTRAPPED_ONCE = "a cluster is bootstrapped once";
+    STATE_KEPT = "a scheduler's response reflects all earlier responses";
     LEADER_INSTRUCTS = "a deposed scheduler instructs no region";
     TIME_IS_SANE = "one wrong clock does not move the cluster's time";
-    GROUP_HEALS = "a group becomes whole again by itself";
+    GROUP_HEALS = "a scheduler group recovers by itself";
     // Disaster recovery.
     COPY_HAS_ONE_HISTORY = "a restored or promoted cluster holds a state of one history";
     LOCATION_HAS_ONE_HISTORY = "no cluster extends the backups of another history";
@@ -133,31 +133,31 @@ invariants! {
     ONE_PRIMARY = "a primary becomes read-only if and only if its standby replaces it";
     BACKUPS_HEAL = "backups become healthy again by themselves";
     STANDBY_CATCHES_UP = "a standby catches up";
-    // Transactions, where there are any.
-    COMMIT_AFTER_START = "a commit lies after the start of its transaction";
+    // Transactions.
+    COMMIT_AFTER_START = "a commit timestamp is above its start timestamp";
     ONE_COMMIT = "a timestamp of a key belongs to one transaction";
     ONE_COMMIT_TS = "a transaction commits all its keys at one timestamp";
     ONE_OUTCOME = "a transaction is not both committed and rolled back at a key";
     ALL_OR_NOTHING = "a transaction that commits one key is rolled back at none";
-    PRIMARY_FIRST = "without a shortcut the primary key is committed first";
-    MIN_COMMIT_TS_RESPECTED = "no commit lies below what its lock has promised";
+    PRIMARY_FIRST = "in two-phase commit the primary key is committed first";
+    MIN_COMMIT_TS_RESPECTED = "no commit is below its lock's min_commit_ts";
     LOCK_IS_OPEN = "a lock's transaction has not ended at that key";
-    SHARED_STAYS = "a key is not written while a transaction shares it";
+    SHARED_STAYS = "a key is not written under a shared lock";
     VALUE_IS_THERE = "the record of a long value has its value";
     NO_COMMIT_BELOW_READ = "nothing is committed at or below a timestamp that was read";
     READ_SEES_NEWEST = "a read shows the newest commit up to its timestamp";
-    GC_KEEPS_VISIBLE_VERSIONS = "what a read at or above the safe point sees stays";
+    GC_KEEPS_VISIBLE_VERSIONS = "GC keeps every version visible at or above the safe point";
     OUTCOME_IS_FINAL = "a transaction's reported outcome never changes";
-    MAX_TS_GROWS = "max_ts never falls in a life of a store";
+    MAX_TS_GROWS = "max_ts never falls while a store runs";
     NO_CYCLE = "lock waits on one store form no cycle";
     CYCLES_BREAK = "a cycle of waits is broken within a second";
-    NO_FALSE_DEADLOCK = "a deadlock is a cycle of waits that were there";
+    NO_FALSE_DEADLOCK = "a reported deadlock is a cycle of real waits";
     SNAPSHOT_ISOLATION = "every transaction sees a snapshot, and no update is lost";
-    CLIENT_RESULTS_VALID = "what clients of transactions see makes sense";
+    CLIENT_RESULTS_VALID = "transactional clients get valid results";
     RESTORE_IS_CORRECT = "a backup has deleted keys as they were, or names a gap";
     CHECKPOINT_IS_TRUE = "a checkpoint follows exactly the commits at or below it";
     MIRROR_IS_TRUE = "a mirror that is built from a watch equals the stores";
-    // etcd's tenants, where there are any.
+    // etcd tenants.
     MATCHES_ETCD = "a response is what etcd would give at its revision";
     REAL_TIME = "a response's revision was the newest at some time during its call";
     REVISIONS_DENSE = "every revision has a change";
@@ -175,19 +175,19 @@ invariants! {
     FULL_STORE_LAGS = "a full store leads nothing, and an exhausted one is sent no entries";
     CACHES_BOUNDED = "entries in memory stay within their budget";
     LOGS_BOUNDED = "a log is truncated even while a store is down";
-    IDLE_CLUSTER_IS_QUIET = "a cluster at rest is at rest";
+    IDLE_CLUSTER_IS_QUIET = "an idle cluster stays quiet";
     // Any time.
     HEALTH_IS_TRUE = "a cluster that stays healthy serves every key, and can restore its backup";
     STORE_LIVES = "a store does not stop while its disk works";
 }
 
-/// Fails with `invariant` unless `condition`.
+/// Returns a violation of `invariant` unless `condition` holds. `evidence` is called only on failure.
 pub(super) fn ensure(
     condition: bool,
     invariant: &'static str,
-    what: impl FnOnce() -> String,
+    evidence: impl FnOnce() -> String,
 ) -> Result<(), InvariantViolation> {
-    if condition { Ok(()) } else { Err(InvariantViolation { invariant, details: what() }) }
+    if condition { Ok(()) } else { Err(InvariantViolation { invariant, details: evidence() }) }
 }
 
 /// Fails if a turn returned an error, which stops the store.
@@ -210,12 +210,14 @@ struct EntryFingerprint {
 }
 
 impl EntryFingerprint {
-    /// Whether both marks are of the same entry.
+    /// Whether both fingerprints are of the same entry.
     fn is_same(&self, other: &EntryFingerprint) -> bool {
         (self.term, self.digest) == (other.term, other.digest)
     }
 }
 
+/// The observed history of all replicas, against which each new state is checked. A store's *number* is its index in
+/// the list of nodes.
 #[derive(Default)]
 pub struct Invariants {
     /// The last status of each replica, by store and region. Cleared when the store stops.
@@ -224,17 +226,17 @@ pub struct Invariants {
     leaders: BTreeMap<(u64, u64), u64>,
     /// Every entry that was applied somewhere, by region and index.
     applied: BTreeMap<u64, BTreeMap<u64, EntryFingerprint>>,
-    /// The region that an epoch (version, conf_ver) names.
+    /// The first metadata seen for each region id, `version` and `conf_ver`.
     regions_by_epoch: BTreeMap<(u64, u64, u64), Arc<Region>>,
-    /// Where a peer id was seen: region and store.
+    /// The region id and the store number with which each peer id was first seen.
     peer_locations: BTreeMap<u64, (u64, usize)>,
-    /// Peers that were destroyed, by the number of their store.
+    /// The store number and the id of each destroyed peer.
     destroyed: BTreeSet<(usize, u64)>,
-    /// Digest of a region's data at an applied index and epoch.
+    /// The digest of a region's data and metadata, by region id and applied index.
     data_digests: BTreeMap<(u64, u64), u64>,
     /// The entries, by region and index, that a replica has ingested. A crash may leave one ahead of the applied index.
     ingested: BTreeSet<(u64, u64)>,
-    /// Since when a replica has been asleep, by store number, store life and region.
+    /// When each hibernating replica was first seen hibernating, by store number, incarnation and region id.
     hibernating_since: BTreeMap<(usize, u64, u64), Moment>,
     /// Since when each store has had unapplied entries.
     unapplied_since: Vec<Option<Moment>>,
@@ -244,12 +246,14 @@ pub struct Invariants {
 
 impl Invariants {
     pub fn new(stores: usize) -> Invariants {
-        let statuses = vec![BTreeMap::new(); stores];
-        let unapplied_since = vec![None; stores];
-        Invariants { statuses, unapplied_since, ..Invariants::default() }
+        Invariants {
+            statuses: vec![BTreeMap::new(); stores],
+            unapplied_since: vec![None; stores],
+            ..Invariants::default()
+        }
     }
 
-    /// Adds a store.
+    /// Starts tracking a store that has joined the cluster. It gets the next store number.
     pub fn add_store(&mut self) {
         self.statuses.push(BTreeMap::new());
         self.unapplied_since.push(None);
@@ -285,21 +289,25 @@ impl Invariants {
         ensure(dropped == 0, NO_DROPPED_REPLY, || {
             format!("{} dropped {dropped} replies", node.id)
         })?;
-        let shows = store.peer_statuses();
-        let is_unfinished = shows.iter().any(|status| status.last_index > status.applied);
+
+        let statuses = store.peer_statuses();
+        let has_unapplied_entries =
+            statuses.iter().any(|status| status.last_index > status.applied);
         let since = self.unapplied_since[number].unwrap_or(now);
-        self.unapplied_since[number] = is_unfinished.then_some(since);
-        let regions: BTreeSet<u64> = shows.iter().map(|status| status.region.id).collect();
-        let gone: Vec<u64> =
-            self.statuses[number].keys().filter(|id| !regions.contains(id)).copied().collect();
-        for region_id in gone {
+        self.unapplied_since[number] = has_unapplied_entries.then_some(since);
+
+        let region_ids: BTreeSet<u64> = statuses.iter().map(|status| status.region.id).collect();
+        let destroyed_ids: Vec<u64> =
+            self.statuses[number].keys().filter(|id| !region_ids.contains(id)).copied().collect();
+        for region_id in destroyed_ids {
             let before = self.statuses[number].remove(&region_id).expect("a key of the map");
             self.check_destroyed_replica(node, &before)?;
             trace.count("destroy");
             trace.log(now, node.id, || format!("{} is destroyed", before.region));
         }
+
         let mut has_new_range = false;
-        for status in shows {
+        for status in statuses {
             let before = self.statuses[number].get(&status.region.id);
             if before == Some(&status) {
                 continue;
@@ -310,27 +318,31 @@ impl Invariants {
             replicas::count_events(trace, now, node, before.as_ref(), &status);
             self.statuses[number].insert(status.region.id, status);
         }
+
+        // A split or a merge changes several replicas at once, so compare ranges only after all are recorded.
         if has_new_range { self.check_no_overlap(node) } else { Ok(()) }
     }
 
+    /// Checks that the key ranges of a store's initialised replicas are disjoint.
     fn check_no_overlap(&self, node: &Node) -> Result<(), InvariantViolation> {
-        let shown = &self.statuses[node.number];
-        // A source lives on for a moment after its target has taken the range, or has begun to install it.
+        let statuses = &self.statuses[node.number];
+        // The source of a merge exists for a moment after the target has taken its range, or has begun to install it.
         let is_absorbed = |status: &PeerStatus| {
             let Some(target) = status.merge.as_ref().and_then(|step| step.target()) else {
                 return false;
             };
-            let takes_it = |it: &PeerStatus| {
-                it.is_installing && it.region.bounds().overlaps(&status.region.bounds())
+            let is_installing_source_range = |target: &PeerStatus| {
+                target.is_installing && target.region.bounds().overlaps(&status.region.bounds())
             };
-            shown.get(&target.id).is_some_and(takes_it)
+            statuses.get(&target.id).is_some_and(is_installing_source_range)
                 || replicas::is_gone_durably(node, status.region.id)
         };
+
         let has_range =
             |status: &&PeerStatus| !status.region.peers.is_empty() && !is_absorbed(status);
-        let mut regions: Vec<_> = shown.values().filter(has_range).collect();
-        regions.sort_by(|a, b| a.region.start_key.cmp(&b.region.start_key));
-        for pair in regions.windows(2) {
+        let mut replicas: Vec<_> = statuses.values().filter(has_range).collect();
+        replicas.sort_by(|a, b| a.region.start_key.cmp(&b.region.start_key));
+        for pair in replicas.windows(2) {
             let overlaps = pair[0].region.bounds().overlaps(&pair[1].region.bounds());
             ensure(!overlaps, NO_OVERLAP, || {
                 format!(

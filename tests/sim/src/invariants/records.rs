@@ -1,11 +1,12 @@
 //! Transaction invariants, checked against the stores' responses and their writes to the data engines.
 //!
-//! 1. Every write of a lock or a record is checked once it is applied on any store ([`TxnInvariants::check_writes`]). Applied
-//!    writes are final, so they show which keys each transaction committed and when, and where it was rolled back.
+//! 1. Every write of a lock or a record is checked once any store has applied it ([`TxnInvariants::check_writes`]).
+//!    Applied writes are final, so they show which keys each transaction committed and when, and where it rolled back.
 //! 2. Served reads are remembered ([`TxnInvariants::check_read`]): a later commit must not fall below them.
 //! 3. Reported transaction outcomes are remembered too ([`TxnInvariants::check_reported_outcome`]).
 //! 4. A dropped version must not be visible to any read at or above the safe point ([`TxnInvariants::set_safe_point`]).
-//! 5. A new wait must not close a cycle ([`TxnInvariants::check_no_wait_cycle`]), and `max_ts` never decreases while a store runs.
+//! 5. A new lock wait must not close a cycle ([`TxnInvariants::check_no_wait_cycle`]).
+//! 6. `max_ts` never decreases while a store runs ([`TxnInvariants::check_max_ts`]).
 //!
 //! What it does not do: it does not check in-memory state, or the clients' history ([`crate::checker::isolation`]
 //! does).
@@ -31,28 +32,45 @@ use super::{
 use crate::transactions::server::LockWait;
 use crate::transactions::{deletions, hostile};
 
+/// The history of every key and transaction, against which each new write, read and outcome is checked.
 pub struct TxnInvariants {
     keys: BTreeMap<Key, KeyHistory>,
     transactions: BTreeMap<Ts, TxnHistory>,
-    /// Versions that no read at or above it needs may be gone, and with them the outcomes of older transactions.
+    /// The GC safe point. Versions that only older reads need may be gone, along with older transactions' outcomes.
     safe_point: Ts,
-    /// The life of each store, and what its `max_ts` was.
+    /// Each store's incarnation and its last observed `max_ts`, by store number.
     max_ts: Vec<(u64, Ts)>,
 }
 
-/// What is known of a key.
+/// The commits and reads of one key.
 #[derive(Default)]
 struct KeyHistory {
-    /// By commit timestamp: the start timestamp and the kind of write.
-    commits: BTreeMap<Ts, (Ts, RecordKind)>,
-    /// At which timestamps it was read.
+    /// Every commit, by commit timestamp.
+    commits: BTreeMap<Ts, Commit>,
+    /// The timestamps at which the key was read.
     reads: BTreeSet<Ts>,
 }
 
-/// What is known of a transaction.
+impl KeyHistory {
+    /// Returns the commit timestamp and the kind of the newest put or delete at or below `ts`.
+    fn newest_change(&self, ts: Ts) -> Option<(Ts, RecordKind)> {
+        let (commit_ts, commit) =
+            self.commits.range(..=ts).rfind(|(_, commit)| commit.kind.changes_data())?;
+        Some((*commit_ts, commit.kind))
+    }
+}
+
+/// A transaction's commit of one key.
+#[derive(Debug)]
+struct Commit {
+    start_ts: Ts,
+    kind: RecordKind,
+}
+
+/// The locks, commits and rollbacks of one transaction.
 #[derive(Default)]
 struct TxnHistory {
-    /// Taken from its locks.
+    /// The primary key, as named in the transaction's locks.
     primary: Option<Key>,
     /// Whether it uses async commit, where the primary key need not be committed first.
     is_async_commit: bool,
@@ -69,22 +87,24 @@ struct TxnHistory {
 
 impl TxnInvariants {
     pub fn new(stores: usize) -> TxnInvariants {
-        let max_ts = vec![(0, Ts::ZERO); stores];
-        let keys = BTreeMap::new();
-        let transactions = BTreeMap::new();
-        TxnInvariants { keys, transactions, safe_point: Ts::ZERO, max_ts }
+        TxnInvariants {
+            keys: BTreeMap::new(),
+            transactions: BTreeMap::new(),
+            safe_point: Ts::ZERO,
+            max_ts: vec![(0, Ts::ZERO); stores],
+        }
     }
 
-    /// When a transaction was committed, if it was.
+    /// Returns a transaction's commit timestamp, if any store has applied a commit of it.
     pub fn commit_ts(&self, start_ts: Ts) -> Option<Ts> {
         self.transactions.get(&start_ts)?.commit_ts
     }
 
     /// Returns the commit and start timestamps of all puts and deletes that a key has ever had.
     pub fn changes_of(&self, key: &Key) -> Vec<(Ts, Ts)> {
-        let commits = self.keys.get(key).into_iter().flat_map(|of_key| &of_key.commits);
-        let changes = commits.filter(|(_, (_, kind))| kind.changes_data());
-        changes.map(|(ts, (start_ts, _))| (*ts, *start_ts)).collect()
+        let Some(history) = self.keys.get(key) else { return Vec::new() };
+        let changes = history.commits.iter().filter(|(_, commit)| commit.kind.changes_data());
+        changes.map(|(commit_ts, commit)| (*commit_ts, commit.start_ts)).collect()
     }
 
     /// Records a new safe point.
@@ -104,17 +124,17 @@ impl TxnInvariants {
                 Operation::Put(ColumnFamily::Lock | ColumnFamily::Write, key, _)
                     if hostile::owns_key(&key_of(key)) => {}
                 Operation::Put(ColumnFamily::Lock, key, value) => {
-                    for lock in Lock::decode_all(value).expect("a store encoded it") {
+                    for lock in Lock::decode_all(value).expect("stores write valid data") {
                         self.check_lock(view, key_of(key), &lock)?;
                     }
                 }
                 Operation::Put(ColumnFamily::Write, version, value) => {
-                    let (key, ts) = split_version(version).expect("a store formed it");
-                    let record = RecordRef::decode(value).expect("a store encoded it");
+                    let (key, ts) = split_version(version).expect("stores write valid keys");
+                    let record = RecordRef::decode(value).expect("stores write valid data");
                     self.check_write_record(view, key_of(key), ts, record)?;
                 }
                 Operation::Delete(ColumnFamily::Write, version) => {
-                    let (key, ts) = split_version(version).expect("a store formed it");
+                    let (key, ts) = split_version(version).expect("stores write valid keys");
                     self.check_dropped_record(&key_of(key), ts)?;
                 }
                 _ => {}
@@ -123,6 +143,8 @@ impl TxnInvariants {
         Ok(())
     }
 
+    /// Checks that a lock that is still held belongs to a transaction that has not ended at this key, and records the
+    /// constraints that the lock puts on the commit.
     fn check_lock(
         &mut self,
         view: &dyn View,
@@ -130,24 +152,29 @@ impl TxnInvariants {
         lock: &Lock,
     ) -> Result<(), InvariantViolation> {
         let reader = MvccReader::new(view);
-        if reader.txn_lock(&key, lock.start_ts).expect("memory is read").is_some() {
-            let record =
-                Mvcc::new(reader).recorded_state(&key, lock.start_ts).expect("memory is read");
+        if reader.txn_lock(&key, lock.start_ts).expect("in-memory reads succeed").is_some() {
+            let record = Mvcc::new(reader)
+                .recorded_state(&key, lock.start_ts)
+                .expect("in-memory reads succeed");
             ensure(record == TxnKeyState::Absent, LOCK_IS_OPEN, || {
                 format!("{key:?} is locked by {}, which is {record:?} there", lock.start_ts)
             })?;
         }
+
         if lock.kind != LockKind::Pessimistic {
-            let known = self.transactions.entry(lock.start_ts).or_default();
-            known.primary = Some(Key::from_user_key(&lock.primary));
-            known.is_async_commit |= lock.use_async_commit;
-            known.shared.extend(lock.is_shared.then(|| (key.clone(), lock.for_update_ts)));
-            let promised = known.min_commit_ts.entry(key).or_default();
-            *promised = lock.min_commit_ts.max(*promised);
+            let txn = self.transactions.entry(lock.start_ts).or_default();
+            txn.primary = Some(Key::from_user_key(&lock.primary));
+            txn.is_async_commit |= lock.use_async_commit;
+            if lock.is_shared {
+                txn.shared.insert(key.clone(), lock.for_update_ts);
+            }
+            let min_commit_ts = txn.min_commit_ts.entry(key).or_default();
+            *min_commit_ts = lock.min_commit_ts.max(*min_commit_ts);
         }
         Ok(())
     }
 
+    /// Checks a commit or rollback record that was written for `key` at `ts`.
     fn check_write_record(
         &mut self,
         view: &dyn View,
@@ -159,127 +186,141 @@ impl TxnInvariants {
             return self.check_rollback(key, record.start_ts);
         }
         if record.overlapped_rollback {
+            // This commit also stands for the rollback of the transaction that started at `ts`.
             self.check_rollback(key.clone(), ts)?;
         }
+
         let start_ts = record.start_ts;
         ensure(ts > start_ts, COMMIT_AFTER_START, || format!("{start_ts} at {ts} on {key:?}"))?;
-        let of_key = self.keys.entry(key.clone()).or_default();
+
+        let history = self.keys.entry(key.clone()).or_default();
         // Every replica applies the same commit, so only its first appearance is checked in full.
-        if let Some((other, _)) = of_key.commits.get(&ts) {
-            return ensure(*other == start_ts, ONE_COMMIT, || {
-                format!("{key:?} at {ts}: {other} and {start_ts}")
+        if let Some(existing) = history.commits.get(&ts) {
+            return ensure(existing.start_ts == start_ts, ONE_COMMIT, || {
+                format!("{key:?} at {ts}: {} and {start_ts}", existing.start_ts)
             });
         }
-        of_key.commits.insert(ts, (start_ts, record.kind));
+        history.commits.insert(ts, Commit { start_ts, kind: record.kind });
+
         if record.kind.changes_data() {
-            let read = of_key.reads.range(ts..).next();
+            let read = history.reads.range(ts..).next();
             ensure(read.is_none(), NO_COMMIT_BELOW_READ, || {
                 format!("{start_ts} commits {key:?} at {ts}, which was read at {read:?}")
             })?;
         }
-        // It may have been dropped since.
-        let stands =
-            view.get(ColumnFamily::Write, &key.with_ts(ts)).expect("memory is read").is_some();
-        if stands && record.kind == RecordKind::Put && record.short_value.is_none() {
-            let value =
-                view.get(ColumnFamily::Default, &key.with_ts(start_ts)).expect("memory is read");
+
+        // A later operation may already have dropped the record, and its value with it.
+        let record_exists = view
+            .get(ColumnFamily::Write, &key.with_ts(ts))
+            .expect("in-memory reads succeed")
+            .is_some();
+        if record_exists && record.kind == RecordKind::Put && record.short_value.is_none() {
+            let value = view
+                .get(ColumnFamily::Default, &key.with_ts(start_ts))
+                .expect("in-memory reads succeed");
             ensure(value.is_some(), VALUE_IS_THERE, || format!("{key:?} of {start_ts}"))?;
         }
+
         self.check_commit(key, start_ts, ts)
     }
 
     /// Checks a dropped record. A commit may be dropped only if no read at or above the safe point sees it.
     fn check_dropped_record(&self, key: &Key, ts: Ts) -> Result<(), InvariantViolation> {
-        // Range deletions remove these key by key, and have a model of their own.
-        if deletions::KEYS
-            .iter()
-            .chain(&deletions::KEYS_INSIDE_RANGE)
-            .any(|user| *key == Key::from_user_key(user.as_bytes()))
-        {
+        // Range deletions remove these keys one by one, and are checked against a model of their own.
+        let mut deletable_keys = deletions::KEYS.iter().chain(&deletions::KEYS_INSIDE_RANGE);
+        if deletable_keys.any(|user_key| *key == Key::from_user_key(user_key.as_bytes())) {
             return Ok(());
         }
-        let Some(of_key) = self.keys.get(key) else { return Ok(()) };
-        let Some((_, kind)) = of_key.commits.get(&ts) else { return Ok(()) };
-        let mut visible = of_key.commits.range(..=self.safe_point).rev();
-        let seen = visible.find(|(_, (_, kind))| kind.changes_data()).map(|(seen, _)| *seen);
-        let may_go = match kind {
-            RecordKind::Put => seen.is_some_and(|seen| ts < seen),
+
+        let Some(history) = self.keys.get(key) else { return Ok(()) };
+        let Some(Commit { kind, .. }) = history.commits.get(&ts) else { return Ok(()) };
+        let visible_change = history.newest_change(self.safe_point);
+        let is_garbage = match kind {
+            RecordKind::Put => visible_change.is_some_and(|(visible_ts, _)| ts < visible_ts),
             _ => ts <= self.safe_point,
         };
-        ensure(may_go, GC_KEEPS_VISIBLE_VERSIONS, || {
+        ensure(is_garbage, GC_KEEPS_VISIBLE_VERSIONS, || {
             format!("{key:?} at {ts}, a {kind:?}; the safe point is {}", self.safe_point)
         })
     }
 
+    /// Checks the commit of `key` at `ts` against the rest of its transaction's history, and records it.
     fn check_commit(&mut self, key: Key, start_ts: Ts, ts: Ts) -> Result<(), InvariantViolation> {
-        let known = self.transactions.entry(start_ts).or_default();
-        let commit_ts = *known.commit_ts.get_or_insert(ts);
+        let txn = self.transactions.entry(start_ts).or_default();
+        let commit_ts = *txn.commit_ts.get_or_insert(ts);
         ensure(commit_ts == ts, ONE_COMMIT_TS, || {
             format!("{start_ts} at {commit_ts}, and {key:?} at {ts}")
         })?;
-        ensure(!known.rolled_back.contains(&key), ONE_OUTCOME, || {
-            format!("{start_ts} at {key:?}")
+
+        ensure(!txn.rolled_back.contains(&key), ONE_OUTCOME, || format!("{start_ts} at {key:?}"))?;
+        ensure(txn.rolled_back.is_empty(), ALL_OR_NOTHING, || {
+            format!("{start_ts} commits {key:?}, and is rolled back at {:?}", txn.rolled_back)
         })?;
-        ensure(known.rolled_back.is_empty(), ALL_OR_NOTHING, || {
-            format!("{start_ts} commits {key:?}, and is rolled back at {:?}", known.rolled_back)
-        })?;
-        let is_as_reported = known.reported.is_none_or(|reported| reported == ts);
+
+        let is_as_reported = txn.reported.is_none_or(|reported| reported == ts);
         ensure(is_as_reported, OUTCOME_IS_FINAL, || {
-            format!("{start_ts} commits {key:?} at {ts}; reported was {:?}", known.reported)
+            format!("{start_ts} commits {key:?} at {ts}, but {:?} was reported", txn.reported)
         })?;
-        let promised = known.min_commit_ts.get(&key).copied().unwrap_or_default();
-        ensure(ts >= promised, MIN_COMMIT_TS_RESPECTED, || {
-            format!("{start_ts} commits {key:?} at {ts}, not before {promised} was promised")
+
+        let min_commit_ts = txn.min_commit_ts.get(&key).copied().unwrap_or_default();
+        ensure(ts >= min_commit_ts, MIN_COMMIT_TS_RESPECTED, || {
+            format!("{start_ts} commits {key:?} at {ts}, below its min_commit_ts {min_commit_ts}")
         })?;
-        let primary = known.primary.clone().filter(|_| !known.is_async_commit);
+
+        let primary = txn.primary.clone().filter(|_| !txn.is_async_commit);
         let is_in_order =
-            primary.is_none_or(|primary| primary == key || known.committed.contains(&primary));
+            primary.is_none_or(|primary| primary == key || txn.committed.contains(&primary));
         ensure(is_in_order, PRIMARY_FIRST, || format!("{start_ts} commits {key:?}"))?;
-        if let Some(seen) = known.shared.get(&key) {
-            let mut meanwhile = self.keys[&key].commits.range(seen.next()..ts);
-            let written = meanwhile.find(|(_, (_, kind))| kind.changes_data());
-            ensure(written.is_none(), SHARED_STAYS, || {
-                format!("{key:?} of {start_ts}: {written:?}")
+
+        if let Some(for_update_ts) = txn.shared.get(&key) {
+            let mut commits_while_locked = self.keys[&key].commits.range(for_update_ts.next()..ts);
+            let conflict = commits_while_locked.find(|(_, commit)| commit.kind.changes_data());
+            ensure(conflict.is_none(), SHARED_STAYS, || {
+                format!("{key:?} of {start_ts}: {conflict:?}")
             })?;
         }
-        known.committed.insert(key);
+
+        txn.committed.insert(key);
         Ok(())
     }
 
+    /// Checks that a transaction that is rolled back at `key` has committed no key, and records the rollback.
     fn check_rollback(&mut self, key: Key, start_ts: Ts) -> Result<(), InvariantViolation> {
         if start_ts <= self.safe_point {
             // A late request about a transaction whose records may have been collected.
             return Ok(());
         }
-        let known = self.transactions.entry(start_ts).or_default();
-        ensure(!known.committed.contains(&key), ONE_OUTCOME, || format!("{start_ts} at {key:?}"))?;
-        ensure(known.committed.is_empty(), ALL_OR_NOTHING, || {
-            format!("{start_ts} is rolled back at {key:?}, and commits {:?}", known.committed)
+
+        let txn = self.transactions.entry(start_ts).or_default();
+        ensure(!txn.committed.contains(&key), ONE_OUTCOME, || format!("{start_ts} at {key:?}"))?;
+        ensure(txn.committed.is_empty(), ALL_OR_NOTHING, || {
+            format!("{start_ts} is rolled back at {key:?}, and commits {:?}", txn.committed)
         })?;
-        known.rolled_back.insert(key);
+        txn.rolled_back.insert(key);
         Ok(())
     }
 
-    /// Checks and records a read. `found` is the commit timestamp of the version that it returned.
+    /// Checks and records a read. `version` is the commit timestamp of the value that it returned, if any.
     pub fn check_read(
         &mut self,
         key: &Key,
-        at: Ts,
-        found: Option<Ts>,
+        read_ts: Ts,
+        version: Option<Ts>,
     ) -> Result<(), InvariantViolation> {
-        if at == Ts::MAX || found == Some(Ts::ZERO) {
+        if read_ts == Ts::MAX || version == Some(Ts::ZERO) {
             return Ok(());
         }
-        let of_key = self.keys.entry(key.clone()).or_default();
-        let below = of_key.commits.range(..=at).rev();
-        let newest = below.into_iter().find(|(_, (_, kind))| kind.changes_data());
-        let expected = newest
-            .filter(|(_, (_, kind))| *kind == RecordKind::Put)
-            .map(|(commit_ts, _)| *commit_ts);
-        ensure(found == expected, READ_SEES_NEWEST, || {
-            format!("{key:?} at {at} shows {found:?} and not {expected:?}")
+
+        let history = self.keys.entry(key.clone()).or_default();
+        let expected = match history.newest_change(read_ts) {
+            Some((commit_ts, RecordKind::Put)) => Some(commit_ts),
+            _ => None,
+        };
+        ensure(version == expected, READ_SEES_NEWEST, || {
+            format!("a read of {key:?} at {read_ts} returned {version:?}, expected {expected:?}")
         })?;
-        of_key.reads.insert(at);
+
+        history.reads.insert(read_ts);
         Ok(())
     }
 
@@ -292,12 +333,13 @@ impl TxnInvariants {
         if start_ts <= self.safe_point {
             return Ok(());
         }
-        let known = self.transactions.entry(start_ts).or_default();
-        let before = *known.reported.get_or_insert(commit_ts);
-        let is_true = before == commit_ts && known.commit_ts.is_none_or(|it| it == commit_ts);
-        ensure(is_true, OUTCOME_IS_FINAL, || {
-            let recorded = known.commit_ts;
-            format!("of {start_ts} {commit_ts} is reported; before {before}, recorded {recorded:?}")
+
+        let txn = self.transactions.entry(start_ts).or_default();
+        let before = *txn.reported.get_or_insert(commit_ts);
+        let is_consistent = before == commit_ts && txn.commit_ts.is_none_or(|ts| ts == commit_ts);
+        ensure(is_consistent, OUTCOME_IS_FINAL, || {
+            let recorded = txn.commit_ts;
+            format!("{start_ts}: reported {commit_ts}, earlier {before}, stored {recorded:?}")
         })
     }
 
@@ -305,39 +347,42 @@ impl TxnInvariants {
     pub fn check_max_ts(
         &mut self,
         store: usize,
-        life: u64,
+        incarnation: u64,
         max_ts: Ts,
     ) -> Result<(), InvariantViolation> {
-        let (known, before) = std::mem::replace(&mut self.max_ts[store], (life, max_ts));
-        let has_grown = known != life || before <= max_ts;
-        ensure(has_grown, MAX_TS_GROWS, || format!("from {before} to {max_ts}"))
+        let (last_incarnation, before) =
+            std::mem::replace(&mut self.max_ts[store], (incarnation, max_ts));
+        let is_monotonic = last_incarnation != incarnation || before <= max_ts;
+        ensure(is_monotonic, MAX_TS_GROWS, || format!("from {before} to {max_ts}"))
     }
 
-    /// Checks that a `new` wait closes no cycle among a store's `check_no_wait_cycle`. Only waits for locks still held count.
+    /// Checks that `new_wait` closes no cycle among a store's `waits`. Only waits for locks that are still held count.
     pub fn check_no_wait_cycle(
         holder_of: impl Fn(&Key) -> Option<Ts>,
-        new: &LockWait,
+        new_wait: &LockWait,
         waits: &[LockWait],
     ) -> Result<(), InvariantViolation> {
-        let stands = |wait: &&LockWait| holder_of(&wait.key) == Some(wait.holder);
-        let waits: Vec<&LockWait> = waits.iter().filter(stands).collect();
-        let mut reached = BTreeSet::from([new.holder]);
-        let mut next = vec![new.holder];
-        while let Some(waiter) = next.pop() {
+        let is_lock_held = |wait: &&LockWait| holder_of(&wait.key) == Some(wait.holder);
+        let waits: Vec<&LockWait> = waits.iter().filter(is_lock_held).collect();
+
+        let mut reached = BTreeSet::from([new_wait.holder]);
+        let mut to_visit = vec![new_wait.holder];
+        while let Some(waiter) = to_visit.pop() {
             for wait in waits.iter().filter(|wait| wait.waiter == waiter) {
                 if reached.insert(wait.holder) {
-                    next.push(wait.holder);
+                    to_visit.push(wait.holder);
                 }
             }
         }
-        let is_cycle = waits.contains(&new) && reached.contains(&new.waiter);
-        ensure(!is_cycle, NO_CYCLE, || format!("{new:?} among {waits:?}"))
+
+        let is_cycle = waits.contains(&new_wait) && reached.contains(&new_wait.waiter);
+        ensure(!is_cycle, NO_CYCLE, || format!("{new_wait:?} among {waits:?}"))
     }
 }
 
 /// Decodes an engine key that has no timestamp.
 fn key_of(bytes: &[u8]) -> Key {
     let encoded = region_key(bytes).expect("these families hold data");
-    let (user, _) = decode_bytes(encoded).expect("a store encoded it");
-    Key::from_user_key(&Bytes::from(user))
+    let (user_key, _) = decode_bytes(encoded).expect("stores write valid data");
+    Key::from_user_key(&Bytes::from(user_key))
 }

@@ -1,18 +1,19 @@
 //! Replica invariants: a replica is compared with its previous state, with the other replicas of its region and with
 //! the other regions of its store.
 
-use std::collections::btree_map::Entry;
-
+use prost::Message as _;
 use skerry_proto::metapb::{Peer, PeerRole, Region};
 use skerry_proto::raft_serverpb::{PeerState, RegionLocalState};
 use skerry_raftstore::engine::{ColumnFamily, keys};
 use skerry_raftstore::peer::PeerStatus;
 
-use super::super::node::Node;
-use super::super::trace::{Digest, Moment, Trace};
 use super::*;
+use crate::node::Node;
+use crate::trace::{Digest, Moment, Trace};
 
 impl Invariants {
+    /// Checks a replica on store `number` whose status has changed. `before` is the store's previous status for the
+    /// same region, which may belong to an earlier peer.
     pub(super) fn check_replica(
         &mut self,
         nodes: &[Node],
@@ -22,8 +23,8 @@ impl Invariants {
         status: &PeerStatus,
     ) -> Result<(), InvariantViolation> {
         let node = &nodes[number];
-        let same_peer = before.filter(|before| before.peer.id == status.peer.id);
-        if let Some(before) = same_peer {
+        let same_peer_before = before.filter(|before| before.peer.id == status.peer.id);
+        if let Some(before) = same_peer_before {
             check_monotonic(node, before, status)?;
         }
         self.check_peer_location(node, status)?;
@@ -31,26 +32,30 @@ impl Invariants {
             // It no longer acts for its region, and its status may be partly out of date.
             return Ok(());
         }
+
         // While a snapshot is being installed its index runs ahead, and later entries wait inside raft.
-        let ascend = status.is_installing
+        let indexes_ascend = status.is_installing
             || status.truncated <= status.applied
                 && status.applied <= status.commit
                 && status.commit <= status.last_index;
-        ensure(ascend, INDEXES_ASCEND, || describe_replica(node, status))?;
+        ensure(indexes_ascend, INDEXES_ASCEND, || describe_replica(node, status))?;
+
         let is_initialised = !status.region.peers.is_empty();
         if is_initialised && before.is_none_or(|before| before.region != status.region) {
             self.check_region(node, status)?;
         }
-        let was_whole = before.is_some_and(has_region_data);
-        if has_region_data(status) && !was_whole {
+        let had_data = before.is_some_and(has_region_data);
+        if has_region_data(status) && !had_data {
             check_created_durably(node, status)?;
         }
-        let applied_before = same_peer.map_or(0, |before| before.applied);
+
+        let applied_before = same_peer_before.map_or(0, |before| before.applied);
         if status.applied > applied_before {
             self.check_applied_entries(node, applied_before, status)?;
         }
+
         if status.is_leader {
-            self.check_leader(nodes, number, now, same_peer, status)?;
+            self.check_leader(nodes, number, now, same_peer_before, status)?;
         }
         if status.is_leader && status.is_hibernating {
             self.check_hibernating_leader(nodes, number, status)?;
@@ -70,44 +75,45 @@ impl Invariants {
         ensure(is_tombstone, TOMBSTONE_DURABLE, || describe_replica(node, before))
     }
 
+    /// Checks that the peer was never destroyed, and that its id was never seen in another region or on another store.
     fn check_peer_location(
         &mut self,
         node: &Node,
         status: &PeerStatus,
     ) -> Result<(), InvariantViolation> {
-        let has_risen = self.destroyed.contains(&(node.number, status.peer.id));
-        ensure(!has_risen, TOMBSTONE_STAYS, || describe_replica(node, status))?;
-        let place = (status.region.id, node.number);
-        let known = *self.peer_locations.entry(status.peer.id).or_insert(place);
-        ensure(known == place, UNIQUE_PEER_ID, || {
-            format!(
-                "{}; known in region {} on store number {}",
-                describe_replica(node, status),
-                known.0,
-                known.1
-            )
+        let was_destroyed = self.destroyed.contains(&(node.number, status.peer.id));
+        ensure(!was_destroyed, TOMBSTONE_STAYS, || describe_replica(node, status))?;
+
+        let location = (status.region.id, node.number);
+        let first_location = *self.peer_locations.entry(status.peer.id).or_insert(location);
+        ensure(first_location == location, UNIQUE_PEER_ID, || {
+            let (region_id, store_number) = first_location;
+            let replica = describe_replica(node, status);
+            format!("{replica}; first seen in region {region_id} on store number {store_number}")
         })
     }
 
+    /// Checks that all replicas agree on the region's metadata at this epoch, and that no store has two of its peers.
     fn check_region(&mut self, node: &Node, status: &PeerStatus) -> Result<(), InvariantViolation> {
         let region = &status.region;
         let epoch = region.epoch();
-        let shape = (region.id, epoch.version, epoch.conf_ver);
-        let known = self.regions_by_epoch.entry(shape).or_insert_with(|| region.clone());
-        ensure(**known == **region, ONE_REGION_PER_EPOCH, || {
+        let epoch_key = (region.id, epoch.version, epoch.conf_ver);
+        let first_seen = self.regions_by_epoch.entry(epoch_key).or_insert_with(|| region.clone());
+        ensure(**first_seen == **region, ONE_REGION_PER_EPOCH, || {
             format!(
                 "{}: {} {} and elsewhere {} {}",
                 node.id,
                 region,
                 region.bounds(),
-                known,
-                known.bounds()
+                first_seen,
+                first_seen.bounds()
             )
         })?;
+
         let mut stores: Vec<u64> = region.peers.iter().map(|peer| peer.store_id).collect();
         stores.sort_unstable();
-        let is_once = stores.windows(2).all(|pair| pair[0] != pair[1]);
-        ensure(is_once, ONE_PEER_PER_STORE, || describe_replica(node, status))
+        let stores_are_distinct = stores.windows(2).all(|pair| pair[0] != pair[1]);
+        ensure(stores_are_distinct, ONE_PEER_PER_STORE, || describe_replica(node, status))
     }
 
     /// Compares newly applied entries with those that other replicas applied at the same indexes.
@@ -118,32 +124,32 @@ impl Invariants {
         status: &PeerStatus,
     ) -> Result<(), InvariantViolation> {
         let region_id = status.region.id;
-        let known = self.applied.entry(region_id).or_default();
+        let fingerprints = self.applied.entry(region_id).or_default();
         let log = node.disk().log();
         let first = applied_before.max(status.truncated) + 1;
         for index in first..=status.applied {
-            let entry = log.entry(region_id, index).expect("memory is read");
-            // It may have been compacted since.
+            let entry = log.entry(region_id, index).expect("in-memory reads succeed");
+            // The entry may have been compacted since it was applied.
             let Some(entry) = entry else { continue };
+
             let mut digest = Digest::default();
             digest.write_bytes(&entry.data);
-            let term = entry.term;
-            let digest = digest.value();
-            let mark = EntryFingerprint { term, digest, applied_in_term: status.term };
-            match known.entry(index) {
-                Entry::Vacant(vacant) => drop(vacant.insert(mark)),
-                Entry::Occupied(first) => ensure(first.get().is_same(&mark), SAME_ENTRIES, || {
-                    format!(
-                        "{}: index {index} has {mark:?}, elsewhere {:?}",
-                        describe_replica(node, status),
-                        first.get()
-                    )
-                })?,
-            }
+            let fingerprint = EntryFingerprint {
+                term: entry.term,
+                digest: digest.value(),
+                applied_in_term: status.term,
+            };
+
+            let first_seen = fingerprints.entry(index).or_insert(fingerprint);
+            ensure(first_seen.is_same(&fingerprint), SAME_ENTRIES, || {
+                let replica = describe_replica(node, status);
+                format!("{replica}: index {index} has {fingerprint:?}, elsewhere {first_seen:?}")
+            })?;
         }
         Ok(())
     }
 
+    /// Checks that a leader is a voter and the only leader of its term, only appends, and commits only with a quorum.
     fn check_leader(
         &mut self,
         nodes: &[Node],
@@ -157,26 +163,25 @@ impl Invariants {
         ensure(leader == status.peer.id, ONE_LEADER, || {
             format!("{}, but peer {leader} led in this term", describe_replica(node, status))
         })?;
-        let votes = !status.peer.is_learner();
-        ensure(votes, LEADER_VOTES, || describe_replica(node, status))?;
-        let led = before.filter(|before| before.is_leader && before.term == status.term);
-        match led {
-            Some(before) => {
-                ensure(before.last_index <= status.last_index, LEADER_APPENDS, || {
-                    describe_replica(node, status)
-                })?;
-            }
-            None => {
-                self.check_new_leader(nodes, number, now, status)?;
-            }
+        let is_voter = !status.peer.is_learner();
+        ensure(is_voter, LEADER_VOTES, || describe_replica(node, status))?;
+
+        let same_leadership =
+            before.filter(|before| before.is_leader && before.term == status.term);
+        let Some(before) = same_leadership else {
+            return self.check_new_leader(nodes, number, now, status);
+        };
+
+        ensure(before.last_index <= status.last_index, LEADER_APPENDS, || {
+            describe_replica(node, status)
+        })?;
+        if before.commit < status.commit {
+            check_commit_quorum(nodes, node, before, status)?;
         }
-        let committed_more = led.is_some_and(|before| before.commit < status.commit);
-        match led {
-            Some(before) if committed_more => check_commit_quorum(nodes, node, before, status),
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
+    /// Checks that a newly elected leader has all applied entries, and that no earlier leader still holds a lease.
     fn check_new_leader(
         &self,
         nodes: &[Node],
@@ -185,38 +190,47 @@ impl Invariants {
         status: &PeerStatus,
     ) -> Result<(), InvariantViolation> {
         let node = &nodes[number];
-        let known = self.applied.get(&status.region.id);
+        let fingerprints = self.applied.get(&status.region.id);
         // By log matching, it is enough to check the newest entry that was applied in an earlier term.
-        let newest = known.and_then(|known| {
-            known.iter().rev().find(|(_, mark)| mark.applied_in_term < status.term)
+        let newest = fingerprints.and_then(|fingerprints| {
+            fingerprints
+                .iter()
+                .rev()
+                .find(|(_, fingerprint)| fingerprint.applied_in_term < status.term)
         });
-        if let Some((index, mark)) = newest.filter(|(index, _)| **index > status.truncated) {
-            let entry = node.disk().log().entry(status.region.id, *index).expect("memory is read");
-            let has = entry.as_ref().is_some_and(|entry| entry.term == mark.term);
-            ensure(has, LEADER_COMPLETE, || {
-                let found = entry.map(|entry| entry.term);
+        if let Some((index, fingerprint)) = newest.filter(|(index, _)| **index > status.truncated) {
+            let entry =
+                node.disk().log().entry(status.region.id, *index).expect("in-memory reads succeed");
+            let has_entry = entry.as_ref().is_some_and(|entry| entry.term == fingerprint.term);
+            ensure(has_entry, LEADER_COMPLETE, || {
+                let term = entry.map(|entry| entry.term);
                 format!(
-                    "{}: index {index} has term {found:?}, applied elsewhere: {}",
+                    "{}: index {index} has term {term:?}, applied elsewhere: {}",
                     describe_replica(node, status),
-                    mark.term
+                    fingerprint.term
                 )
             })?;
         }
+
         for other in nodes.iter().filter(|other| other.number != number) {
-            let Some(held) = self.statuses[other.number].get(&status.region.id) else { continue };
+            let Some(other_status) = self.statuses[other.number].get(&status.region.id) else {
+                continue;
+            };
             // A replica that learns late that it won an earlier term cannot serve requests, so it does no harm.
-            let shuts_out = held.term < status.term && holds_lease(other, held, now);
-            ensure(!shuts_out, LEASE_BLOCKS_ELECTION, || {
+            let has_older_lease =
+                other_status.term < status.term && holds_lease(other, other_status, now);
+            ensure(!has_older_lease, LEASE_BLOCKS_ELECTION, || {
                 format!(
                     "{} while {}",
                     describe_replica(node, status),
-                    describe_replica(other, held)
+                    describe_replica(other, other_status)
                 )
             })?;
         }
         Ok(())
     }
 
+    /// Checks that no replica on another store holds a lease on any key that this replica's lease covers.
     fn check_exclusive_lease(
         &self,
         nodes: &[Node],
@@ -226,23 +240,22 @@ impl Invariants {
         status: &PeerStatus,
     ) -> Result<(), InvariantViolation> {
         let node = &nodes[number];
-        let is_same = before.is_some_and(|before| {
+        let is_unchanged = before.is_some_and(|before| {
             before.lease == status.lease && before.region.bounds() == status.region.bounds()
         });
-        if is_same || !holds_lease(node, status, now) {
+        if is_unchanged || !holds_lease(node, status, now) {
             return Ok(());
         }
-        for other in nodes {
-            for held in self.statuses[other.number].values() {
-                let is_other = (other.number, held.region.id) != (number, status.region.id);
-                let overlaps = held.region.bounds().overlaps(&status.region.bounds());
-                // Skip this store: the other statuses recorded for it may predate this turn.
-                let is_both = is_other && other.number != number && overlaps;
-                ensure(!is_both || !holds_lease(other, held, now), ONE_LEASE, || {
+
+        // Skip this store: the other statuses recorded for it may predate this turn.
+        for other in nodes.iter().filter(|other| other.number != number) {
+            for other_status in self.statuses[other.number].values() {
+                let overlaps = other_status.region.bounds().overlaps(&status.region.bounds());
+                ensure(!overlaps || !holds_lease(other, other_status, now), ONE_LEASE, || {
                     format!(
                         "{} and {}",
                         describe_replica(node, status),
-                        describe_replica(other, held)
+                        describe_replica(other, other_status)
                     )
                 })?;
             }
@@ -256,13 +269,14 @@ pub(super) fn has_region_data(status: &PeerStatus) -> bool {
     !status.region.peers.is_empty() && !status.is_installing
 }
 
+/// Checks that a replica that has just got its region's data would still exist after a power loss.
 fn check_created_durably(node: &Node, status: &PeerStatus) -> Result<(), InvariantViolation> {
     let state = durable_region_state(node, status.region.id);
     // After a restart, a neighbour on another worker may absorb a frozen replica before that has had its first turn.
-    let is_born = state.is_some_and(|state| {
+    let is_durable = state.is_some_and(|state| {
         state.state() == PeerState::Normal || state.is_region_gone && status.merge.is_some()
     });
-    ensure(is_born, CREATION_DURABLE, || describe_replica(node, status))
+    ensure(is_durable, CREATION_DURABLE, || describe_replica(node, status))
 }
 
 /// Checks that a replica's term, indexes and epoch never decrease, and that it votes once per term.
@@ -271,25 +285,27 @@ fn check_monotonic(
     before: &PeerStatus,
     status: &PeerStatus,
 ) -> Result<(), InvariantViolation> {
-    let told = |name: &str, from: u64, to: u64| {
+    let evidence = |name: &str, from: u64, to: u64| {
         format!("{name} from {from} to {to}: {}", describe_replica(node, status))
     };
-    let numbers = [
+    let counters = [
         (TERM_GROWS, "term", before.term, status.term),
         (COMMIT_GROWS, "commit", before.commit, status.commit),
         (APPLIED_GROWS, "applied", before.applied, status.applied),
         (TRUNCATED_GROWS, "truncated", before.truncated, status.truncated),
     ];
-    for (invariant, name, from, to) in numbers {
-        ensure(from <= to, invariant, || told(name, from, to))?;
+    for (invariant, name, from, to) in counters {
+        ensure(from <= to, invariant, || evidence(name, from, to))?;
     }
+
     let from = before.region.epoch();
     let to = status.region.epoch();
     ensure(!to.is_stale(&from), EPOCH_GROWS, || {
         format!("{from} to {to}: {}", describe_replica(node, status))
     })?;
-    let stays = before.term != status.term || before.vote == 0 || before.vote == status.vote;
-    ensure(stays, VOTE_STAYS, || told("vote", before.vote, status.vote))
+
+    let keeps_vote = before.term != status.term || before.vote == 0 || before.vote == status.vote;
+    ensure(keeps_vote, VOTE_STAYS, || evidence("vote", before.vote, status.vote))
 }
 
 /// Checks that the entry at the leader's commit index is durable on a majority of voters. The membership may have
@@ -301,47 +317,51 @@ fn check_commit_quorum(
     status: &PeerStatus,
 ) -> Result<(), InvariantViolation> {
     // A replica that has applied its own removal did acknowledge the entry, but has since deleted its log.
-    let left = |holder: &Node| {
+    let was_removed = |holder: &Node| {
         let state = durable_region_state(holder, status.region.id);
         state.is_some_and(|state| state.state() == PeerState::Tombstone)
     };
-    let has = |peer: &Peer| {
+    let has_entry = |peer: &Peer| {
         let holder = nodes.iter().find(|node| node.id == peer.store());
-        let has = |holder| has_durable(holder, status.region.id, status.commit) || left(holder);
-        holder.is_some_and(has)
-    };
-    // A joint configuration needs a majority of both halves. Otherwise the two are the same.
-    let is_enough = |region: &Region| {
-        let old = [PeerRole::Voter, PeerRole::DemotingVoter];
-        let new = [PeerRole::Voter, PeerRole::IncomingVoter];
-        [old, new].iter().all(|roles| {
-            let voters = region.peers.iter().filter(|peer| roles.contains(&peer.role()));
-            let count = voters.clone().count();
-            voters.filter(|peer| has(peer)).count() > count / 2
+        holder.is_some_and(|holder| {
+            has_durable_entry(holder, status.region.id, status.commit) || was_removed(holder)
         })
     };
-    let enough = is_enough(&status.region) || is_enough(&before.region);
-    ensure(enough, COMMIT_QUORUM, || describe_replica(node, status))
+
+    // A joint configuration needs a majority of both halves. Otherwise the two are the same.
+    let has_quorum = |region: &Region| {
+        let outgoing = [PeerRole::Voter, PeerRole::DemotingVoter];
+        let incoming = [PeerRole::Voter, PeerRole::IncomingVoter];
+        [outgoing, incoming].iter().all(|roles| {
+            let voters = region.peers.iter().filter(|peer| roles.contains(&peer.role()));
+            let count = voters.clone().count();
+            voters.filter(|peer| has_entry(peer)).count() > count / 2
+        })
+    };
+
+    let is_committed = has_quorum(&status.region) || has_quorum(&before.region);
+    ensure(is_committed, COMMIT_QUORUM, || describe_replica(node, status))
 }
 
 /// Whether a region's log would reach `index` after a power loss. An installed snapshot counts.
-fn has_durable(node: &Node, region_id: u64, index: u64) -> bool {
-    let kept = node.disk().durable_log_state(region_id);
-    let state = kept.state.map_or(0, |state| state.last_index);
-    kept.last.unwrap_or(0).max(state) >= index
+fn has_durable_entry(node: &Node, region_id: u64, index: u64) -> bool {
+    let durable_log = node.disk().durable_log_state(region_id);
+    let recorded_last_index = durable_log.state.map_or(0, |state| state.last_index);
+    durable_log.last.unwrap_or(0).max(recorded_last_index) >= index
 }
 
 /// Returns the region state that would survive a power loss now.
 fn durable_region_state(node: &Node, region_id: u64) -> Option<RegionLocalState> {
-    use prost::Message as _;
     let bytes = node.disk().get_durable(ColumnFamily::Raft, &keys::region_state(region_id))?;
-    Some(RegionLocalState::decode(bytes).expect("a store wrote it"))
+    Some(RegionLocalState::decode(bytes).expect("stores write valid data"))
 }
 
+/// Whether the store has durably recorded that the whole region no longer exists, as after a merge.
 pub(super) fn is_gone_durably(node: &Node, region_id: u64) -> bool {
     durable_region_state(node, region_id).is_some_and(|state| state.is_region_gone)
 }
 
+/// Whether the replica holds a leader lease that is valid by its own store's clock.
 fn holds_lease(node: &Node, status: &PeerStatus, now: Moment) -> bool {
     // A paused store with a valid lease counts: it may resume and serve reads.
     let is_running = node.store.is_some();
@@ -357,19 +377,21 @@ pub(super) fn count_events(
     status: &PeerStatus,
 ) {
     let Some(before) = before else {
-        trace.log(now, node.id, || format!("begins {}", describe_replica(node, status)));
+        trace.log(now, node.id, || format!("new replica {}", describe_replica(node, status)));
         return;
     };
-    let from = before.region.epoch();
-    let to = status.region.epoch();
-    let is_known = !before.region.peers.is_empty();
-    let had = before.region.bounds();
-    let has = status.region.bounds();
+
+    let old_epoch = before.region.epoch();
+    let new_epoch = status.region.epoch();
+    let was_initialised = !before.region.peers.is_empty();
+    let old_range = before.region.bounds();
+    let new_range = status.region.bounds();
     let is_frozen =
         |status: &PeerStatus| status.merge.as_ref().is_some_and(|step| step.target().is_some());
-    let has_grown = is_known && !had.encloses(&has);
+    let has_grown = was_initialised && !old_range.encloses(&new_range);
+
     let events = [
-        ("split", is_known && !has.encloses(&had) && !before.is_installing),
+        ("split", was_initialised && !new_range.encloses(&old_range) && !before.is_installing),
         ("merge", has_grown && !status.is_installing),
         ("merge by snapshot", has_grown && status.is_installing),
         ("freeze by snapshot", before.is_installing && !is_frozen(before) && is_frozen(status)),
@@ -380,7 +402,10 @@ pub(super) fn count_events(
                 && !before.is_destroying
                 && !is_gone_durably(node, status.region.id)
         }),
-        ("conf change", is_known && from.conf_ver < to.conf_ver && !before.is_installing),
+        (
+            "conf change",
+            was_initialised && old_epoch.conf_ver < new_epoch.conf_ver && !before.is_installing,
+        ),
         ("snapshot install", before.is_installing && !status.is_installing),
         ("truncation", before.truncated < status.truncated && !before.is_installing),
         ("election", status.is_leader && !before.is_leader),
@@ -390,12 +415,13 @@ pub(super) fn count_events(
     for (name, _) in events.iter().filter(|(_, happened)| *happened) {
         trace.count(name);
     }
-    let is_news = status.is_leader != before.is_leader
-        || from != to
+
+    let is_notable = status.is_leader != before.is_leader
+        || old_epoch != new_epoch
         || status.is_installing != before.is_installing
         || before.truncated != status.truncated
         || before.is_hibernating != status.is_hibernating;
-    if is_news {
+    if is_notable {
         trace.log(now, node.id, || describe_replica(node, status));
     }
 }
@@ -405,14 +431,15 @@ pub(crate) fn describe_replica(node: &Node, status: &PeerStatus) -> String {
     let role = if status.is_leader { "leads" } else { "follows" };
     let lease = status.lease.map_or(String::new(), |lease| format!(" lease {}", lease.as_micros()));
     let installing = if status.is_installing { " installing" } else { "" };
-    let asleep = if status.is_hibernating { " asleep" } else { "" };
-    let ending = if status.is_destroying { " ending" } else { "" };
+    let hibernating = if status.is_hibernating { " hibernating" } else { "" };
+    let destroying = if status.is_destroying { " destroying" } else { "" };
     let merge = status.merge.as_ref().map_or(String::new(), |step| {
         format!(" {:?} {}", step.kind(), step.other.clone().unwrap_or_default().region_id())
     });
-    let more = format!("{lease}{asleep}{installing}{ending}{merge}");
+    let flags = format!("{lease}{hibernating}{installing}{destroying}{merge}");
+
     format!(
-        "{} {} {} t{} vote {} {role} truncated {} applied {} commit {} last {}{more}",
+        "{} {} {} t{} vote {} {role} truncated {} applied {} commit {} last {}{flags}",
         node.id,
         status.region,
         status.region.bounds(),

@@ -20,13 +20,13 @@ use super::{
     TERM_KNOWN_GROWS, TIMESTAMPS_GROW, UNIQUE_IDS, VOTERS_STAY, VOTES_HAVE_DATA, ensure,
 };
 
-/// Voters that a region should have. It begins with one.
+/// The number of voters that a region should have. The first region starts with only one.
 const EXPECTED_VOTERS: usize = 3;
 
 /// How many finished operators are searched for one that overlaps a running one.
 const RECENT_OPERATORS: usize = 100;
 
-/// Percent of the regions that must have reported before stores are compared.
+/// The percentage of regions that must have reported before the scheduler balances stores.
 const REPORTED_PERCENT_MIN: usize = 80;
 
 /// The scheduler's last record of a region.
@@ -34,10 +34,11 @@ const REPORTED_PERCENT_MIN: usize = 80;
 struct KnownRegion {
     epoch: RegionEpoch,
     term: u64,
-    /// Capped at [`EXPECTED_VOTERS`].
+    /// The number of voters, capped at [`EXPECTED_VOTERS`].
     voters: usize,
 }
 
+/// The scheduler's past records and decisions, against which each new one is checked.
 #[derive(Default)]
 pub struct SchedulerInvariants {
     /// Regions reported since the last restart.
@@ -50,9 +51,9 @@ pub struct SchedulerInvariants {
     added_at: BTreeMap<PeerId, u64>,
     /// Replicas that a leader has reported as caught up. They get any later entries from its log.
     caught_up: BTreeSet<PeerId>,
-    /// Replicas that their stores have asked to be released from. They may go without a replacement.
+    /// Replicas that their stores have found corrupted. They may be removed without a replacement.
     corrupted: BTreeSet<(RegionId, PeerId)>,
-    /// When the last operator of each region that was checked against the zones was created.
+    /// For each region, the creation time of the last operator that was checked against the zones.
     checked_operators: BTreeMap<RegionId, Duration>,
     /// The newest timestamp, across restarts.
     newest_ts: Ts,
@@ -65,89 +66,106 @@ impl SchedulerInvariants {
         self.violation.take().map_or(Ok(()), Err)
     }
 
+    /// Records the result of a check. Only the first violation is kept.
     pub(crate) fn record_result(&mut self, outcome: Result<(), InvariantViolation>) {
         if self.violation.is_none() {
             self.violation = outcome.err();
         }
     }
 
-    /// The scheduler has lost power.
+    /// Forgets the state that the scheduler may lose in a restart.
     pub fn on_restart(&mut self) {
         self.known.clear();
         self.most_have_reported = false;
         self.caught_up.clear();
     }
 
-    /// `store` has found its replica of `region` corrupted.
+    /// Records that `store` has found its replica of `region` corrupted.
     pub fn corrupted(&mut self, region: &Region, store: StoreId) {
-        let replica = region.peer_on_store(store).map(|peer| (region.region_id(), peer.peer_id()));
-        self.corrupted.extend(replica);
+        if let Some(peer) = region.peer_on_store(store) {
+            self.corrupted.insert((region.region_id(), peer.peer_id()));
+        }
     }
 
-    /// A leader has reported `region`, whether or not that was accepted.
+    /// Checks the scheduler's record of `region` after a heartbeat, whether or not the heartbeat was accepted.
     pub fn check_region_heartbeat(&mut self, cluster: &Cluster, region: &Region) {
-        // Not only at ticks: a merge may lower the share again before the next.
+        // Counting only at ticks could miss the threshold: a merge may lower the share again before the next tick.
         if !self.most_have_reported {
             self.count_reports(cluster);
         }
+
         let Ok(Some(record)) = cluster.region_by_id(region.region_id()) else { return };
-        let follows = record.region.peers.iter().filter(|peer| record.is_peer_healthy(peer));
-        self.caught_up.extend(follows.map(Peer::peer_id));
+        let healthy_peers = record.region.peers.iter().filter(|peer| record.is_peer_healthy(peer));
+        self.caught_up.extend(healthy_peers.map(Peer::peer_id));
+
         let epoch = record.region.epoch();
         let (before_leaving, after_leaving) = voter_counts(&record.region);
         let voters = before_leaving.min(after_leaving).min(EXPECTED_VOTERS);
-        let now = KnownRegion { epoch, term: record.term, voters };
-        let Some(known) = self.known.insert(record.id(), now) else { return };
-        let what = || format!("{} after {}", record.region, known.epoch);
-        self.record_result(ensure(!epoch.is_stale(&known.epoch), EPOCH_KNOWN_GROWS, what));
+        let current = KnownRegion { epoch, term: record.term, voters };
+        let Some(previous) = self.known.insert(record.id(), current) else { return };
+
+        let evidence = || format!("{} after {}", record.region, previous.epoch);
+        self.record_result(ensure(!epoch.is_stale(&previous.epoch), EPOCH_KNOWN_GROWS, evidence));
+
         // A region that was evicted and comes back with another epoch may be reported by its previous leader.
-        let is_older = epoch == known.epoch && record.term < known.term;
-        let what = || format!("{} at term {} after {}", record.region, record.term, known.term);
-        self.record_result(ensure(!is_older, TERM_KNOWN_GROWS, what));
-        let what = || format!("{} had {}", record.region, known.voters);
-        let given_up = self.corrupted.iter().filter(|(region, _)| *region == record.id()).count();
-        self.record_result(ensure(voters + given_up >= known.voters, VOTERS_STAY, what));
+        let is_older = epoch == previous.epoch && record.term < previous.term;
+        let evidence =
+            || format!("{} at term {} after {}", record.region, record.term, previous.term);
+        self.record_result(ensure(!is_older, TERM_KNOWN_GROWS, evidence));
+
+        let evidence = || format!("{} had {} voters before", record.region, previous.voters);
+        let corrupted_count =
+            self.corrupted.iter().filter(|(region, _)| *region == record.id()).count();
+        self.record_result(ensure(
+            voters + corrupted_count >= previous.voters,
+            VOTERS_STAY,
+            evidence,
+        ));
     }
 
-    /// Returns how many regions have reported, and how many there are.
+    /// Updates `most_have_reported`. Returns how many regions have reported, and how many there are.
     fn count_reports(&mut self, cluster: &Cluster) -> (usize, usize) {
-        let regions = cluster.scan(KeyBounds::ALL, usize::MAX).expect("it is bootstrapped");
-        let spoken = regions.iter().filter(|record| record.leader.is_some()).count();
-        self.most_have_reported |= spoken * 100 >= regions.len() * REPORTED_PERCENT_MIN;
-        (spoken, regions.len())
+        let regions =
+            cluster.scan(KeyBounds::ALL, usize::MAX).expect("the cluster is bootstrapped");
+        let reported = regions.iter().filter(|record| record.leader.is_some()).count();
+        self.most_have_reported |= reported * 100 >= regions.len() * REPORTED_PERCENT_MIN;
+        (reported, regions.len())
     }
 
     /// Checks the running operators after a tick.
     pub fn check_operators(&mut self, cluster: &Cluster) {
         self.check_new_operators(cluster);
-        let (spoken, all) = self.count_reports(cluster);
+
+        let (reported, total) = self.count_reports(cluster);
         let Ok(running) = cluster.operators() else { return };
         for operator in running {
-            let mut ended =
-                cluster.finished_operators().expect("it is bootstrapped").take(RECENT_OPERATORS);
+            let mut recent = cluster
+                .finished_operators()
+                .expect("the cluster is bootstrapped")
+                .take(RECENT_OPERATORS);
             let since = operator.created_at.monotonic;
-            let other = ended.find(|it| {
-                it.operator.region == operator.region && it.finished_at.monotonic > since
+            let overlapping = recent.find(|finished| {
+                finished.operator.region == operator.region
+                    && finished.finished_at.monotonic > since
             });
-            self.record_result(ensure(other.is_none(), ONE_OPERATOR, || {
-                format!("{operator} and {}", other.expect("it was found").operator)
+            self.record_result(ensure(overlapping.is_none(), ONE_OPERATOR, || {
+                format!("{operator} and {}", overlapping.expect("the check failed").operator)
             }));
-            let compares = matches!(
+
+            let is_balancing = matches!(
                 operator.kind,
                 OperatorKind::Region | OperatorKind::Leader | OperatorKind::HotRegion
             );
-            let what = || format!("{operator}, when {spoken} of {all} have");
-            self.record_result(ensure(
-                !compares || self.most_have_reported,
-                BALANCE_AFTER_REPORTS,
-                what,
-            ));
+            let is_allowed = !is_balancing || self.most_have_reported;
+            let evidence =
+                || format!("{operator}, when {reported} of {total} regions have reported");
+            self.record_result(ensure(is_allowed, BALANCE_AFTER_REPORTS, evidence));
         }
     }
 
     /// Checks the operators that have started since the last call, which must follow each decision that starts any.
     pub fn check_new_operators(&mut self, cluster: &Cluster) {
-        for operator in cluster.operators().expect("it is bootstrapped") {
+        for operator in cluster.operators().expect("the cluster is bootstrapped") {
             let created = operator.created_at.monotonic;
             let is_new = self.checked_operators.insert(operator.region, created) != Some(created);
             if is_new
@@ -168,34 +186,42 @@ impl SchedulerInvariants {
                 &[]
             }
         };
-        let before = voter_counts(&record.region).1;
-        let mut voters = before;
+
+        let (_, voters_before) = voter_counts(&record.region);
+        let mut voters = voters_before;
         for change in changes {
             let Some(peer) = change.peer else { continue };
             self.check_unique_id(peer.id, record.id(), Some(peer.store()));
-            let known = record.region.peer_by_id(peer.peer_id());
-            if known.is_none() {
+
+            let existing = record.region.peer_by_id(peer.peer_id());
+            if existing.is_none() {
                 let conf_ver = instruction.epoch.conf_ver;
                 let first = *self.added_at.entry(peer.peer_id()).or_insert(conf_ver);
-                let what = || format!("{peer} at conf_ver {first}, and to {}", record.region);
-                self.record_result(ensure(first == conf_ver, ADDED_ONCE, what));
+                let evidence = || format!("{peer} at conf_ver {first}, and to {}", record.region);
+                self.record_result(ensure(first == conf_ver, ADDED_ONCE, evidence));
             }
-            let votes = known.is_some_and(|known| !known.is_learner());
+
+            let is_voter = existing.is_some_and(|existing| !existing.is_learner());
             match change.change_type() {
                 ConfChangeType::AddNode => {
                     voters += 1;
                     let has_data = self.caught_up.contains(&peer.peer_id());
-                    let what = || format!("{peer} of {}", record.region);
-                    self.record_result(ensure(has_data && !votes, VOTES_HAVE_DATA, what));
+                    let evidence = || format!("{peer} of {}", record.region);
+                    self.record_result(ensure(has_data && !is_voter, VOTES_HAVE_DATA, evidence));
                 }
                 ConfChangeType::AddLearnerNode | ConfChangeType::RemoveNode => {
                     let is_corrupted = self.corrupted.contains(&(record.id(), peer.peer_id()));
-                    voters -= usize::from(votes && !is_corrupted);
+                    voters -= usize::from(is_voter && !is_corrupted);
                 }
             }
         }
-        let what = || format!("{instruction:?} of {}", record.region);
-        self.record_result(ensure(voters >= before.min(EXPECTED_VOTERS), VOTERS_STAY, what));
+
+        let evidence = || format!("{instruction:?} of {}", record.region);
+        self.record_result(ensure(
+            voters >= voters_before.min(EXPECTED_VOTERS),
+            VOTERS_STAY,
+            evidence,
+        ));
     }
 
     /// Checks the ids allocated for a split of `region`.
@@ -203,23 +229,24 @@ impl SchedulerInvariants {
         for part in parts {
             let id = RegionId::new(part.new_region_id);
             self.check_unique_id(part.new_region_id, id, None);
-            for (peer, beside) in part.new_peer_ids.iter().zip(&region.peers) {
-                self.check_unique_id(*peer, id, Some(beside.store()));
+            for (peer_id, parent_peer) in part.new_peer_ids.iter().zip(&region.peers) {
+                self.check_unique_id(*peer_id, id, Some(parent_peer.store()));
             }
         }
     }
 
+    /// Checks that `id` has only ever named this region or, if `store` is given, its replica on that store.
     fn check_unique_id(&mut self, id: u64, region: RegionId, store: Option<StoreId>) {
-        let known = *self.id_owners.entry(id).or_insert((region, store));
-        let what = || format!("{id} for {region} {store:?} and {known:?}");
-        self.record_result(ensure(known == (region, store), UNIQUE_IDS, what));
+        let owner = *self.id_owners.entry(id).or_insert((region, store));
+        let evidence = || format!("{id} for {region} {store:?} and {owner:?}");
+        self.record_result(ensure(owner == (region, store), UNIQUE_IDS, evidence));
     }
 
     /// Checks an allocation of `count` timestamps that ends at `last`.
     pub fn check_timestamps(&mut self, last: Ts, count: u32) {
         let first = last.get() + 1 - u64::from(count);
-        let what = || format!("{first} after {}", self.newest_ts.get());
-        let outcome = ensure(first > self.newest_ts.get(), TIMESTAMPS_GROW, what);
+        let evidence = || format!("{first} after {}", self.newest_ts.get());
+        let outcome = ensure(first > self.newest_ts.get(), TIMESTAMPS_GROW, evidence);
         self.record_result(outcome);
         self.newest_ts = self.newest_ts.max(last);
     }
@@ -227,9 +254,9 @@ impl SchedulerInvariants {
 
 /// Returns the number of voters before and after leaving a joint configuration. Outside one, both are equal.
 fn voter_counts(region: &Region) -> (usize, usize) {
-    let count = |gone: PeerRole| {
-        let votes = |peer: &&Peer| !peer.is_learner() && peer.role() != gone;
-        region.peers.iter().filter(votes).count()
+    let count = |excluded_role: PeerRole| {
+        let is_voter = |peer: &&Peer| !peer.is_learner() && peer.role() != excluded_role;
+        region.peers.iter().filter(is_voter).count()
     };
     (count(PeerRole::IncomingVoter), count(PeerRole::DemotingVoter))
 }

@@ -11,6 +11,7 @@ use skerry_scheduler::state::stores::{Liveness, StoreRecord};
 
 use super::{InvariantViolation, VOTERS_STAY_APART, ensure};
 
+/// The key of the store label that holds the zone.
 pub(crate) const LABEL: &str = "zone";
 
 /// Returns the zones of the voters among `peers`, as they will be after a joint configuration.
@@ -22,7 +23,7 @@ fn voters(peers: &[Peer]) -> impl Iterator<Item = &Peer> {
     peers.iter().filter(|peer| matches!(peer.role(), PeerRole::Voter | PeerRole::IncomingVoter))
 }
 
-/// Checks an operator that has just been created for `record`.
+/// Checks that an operator that has just been created for `record` keeps the voters in as many zones as possible.
 pub(super) fn check(
     cluster: &Cluster,
     record: &RegionRecord,
@@ -39,27 +40,29 @@ pub(super) fn check(
     let mut peers = before.clone();
     for step in &operator.steps {
         peers = step.apply_to(&peers);
-        let needed = zones_of(cluster, before).len().min(voters(&peers).count());
-        ensure(
-            !is_optional || zones_of(cluster, &peers).len() >= needed,
-            VOTERS_STAY_APART,
-            evidence,
-        )?;
+        let zones_min = zones_of(cluster, before).len().min(voters(&peers).count());
+        let keeps_zones = zones_of(cluster, &peers).len() >= zones_min;
+        ensure(!is_optional || keeps_zones, VOTERS_STAY_APART, evidence)?;
     }
 
-    // A repair puts a voter beside another only if no other zone has a usable store.
-    let (old, new): (Vec<Peer>, Vec<Peer>) =
+    // A repair puts two voters in one zone only if no other zone has a usable store.
+    let (remaining_voters, added_voters): (Vec<Peer>, Vec<Peer>) =
         voters(&peers).partition(|peer| record.voters().any(|voter| voter.id == peer.id));
-    let taken = zones_of(cluster, &old);
-    if is_optional || zones_of(cluster, &new).is_disjoint(&taken) {
+    let occupied_zones = zones_of(cluster, &remaining_voters);
+    if is_optional || zones_of(cluster, &added_voters).is_disjoint(&occupied_zones) {
         return Ok(());
     }
-    let better = cluster.stores().expect("it is bootstrapped").find(|store| {
-        store.label(LABEL).is_some_and(|zone| !taken.contains(zone))
+
+    let better_store = cluster.stores().expect("the cluster is bootstrapped").find(|store| {
+        store.label(LABEL).is_some_and(|zone| !occupied_zones.contains(zone))
             && is_usable(cluster, record, operator, store)
     });
-    ensure(better.is_none(), VOTERS_STAY_APART, || {
-        format!("{}, although there is {}", evidence(), better.expect("it was found").id())
+    ensure(better_store.is_none(), VOTERS_STAY_APART, || {
+        format!(
+            "{}, although there is {}",
+            evidence(),
+            better_store.expect("the check failed").id()
+        )
     })
 }
 
@@ -72,11 +75,14 @@ fn is_usable(
 ) -> bool {
     let liveness = store.liveness(operator.created_at, cluster.store_timeouts());
     let replica = record.region.peer_on_store(store.id());
+    let can_become_voter =
+        replica.is_none_or(|peer| peer.is_learner() && record.is_peer_healthy(peer));
+    let heartbeat = store.heartbeat.as_ref();
+    let has_space =
+        heartbeat.is_none_or(|heartbeat| heartbeat.stats.disk_usage() == DiskUsage::Enough);
+
     matches!(liveness, Liveness::Up | Liveness::Disconnected)
-        && replica.is_none_or(|peer| peer.is_learner() && record.is_peer_healthy(peer))
-        && store
-            .heartbeat
-            .as_ref()
-            .is_none_or(|heartbeat| heartbeat.stats.disk_usage() == DiskUsage::Enough)
+        && can_become_voter
+        && has_space
         && store.arrivals.failures == 0
 }
