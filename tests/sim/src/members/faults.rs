@@ -1,4 +1,4 @@
-//! The faults of a simulated group, and the commands of its operator. Most aim at the leader.
+//! The faults of a simulated scheduler group, and the commands of its operator. Most of them target the leader.
 
 use skerry_proto::types::StoreId;
 
@@ -14,6 +14,7 @@ const MEAN_FAULT_INTERVAL: Moment = SECOND;
 const BAD_CLOCK_MACHINE: usize = 1;
 
 impl GroupWorld {
+    /// Runs at each step of the fault phase: ends a network fault that has expired, and sometimes starts a new fault.
     pub(super) fn inject_fault(&mut self) {
         if (self.now..self.now + STEP).contains(&self.network_heals_at) {
             self.network.heal_partition();
@@ -22,8 +23,9 @@ impl GroupWorld {
         if self.rng.below(MEAN_FAULT_INTERVAL) >= STEP {
             return;
         }
-        let any = self.rng.index(MACHINES);
-        let victim = self.leader().filter(|_| self.rng.percent(70)).unwrap_or(any);
+
+        let random_machine = self.rng.index(MACHINES);
+        let victim = self.leader().filter(|_| self.rng.percent(70)).unwrap_or(random_machine);
         let until = self.now + self.rng.between(100 * MILLISECOND, 3 * SECOND);
         let name = match self.rng.below(10) {
             _ if !self.machines[victim].is_active() => None,
@@ -31,15 +33,17 @@ impl GroupWorld {
             5..7 => Some(self.inject_network_fault(victim, until)),
             _ => self.run_operator_command(victim),
         };
-        for name in name {
+        if let Some(name) = name {
             self.checker.record_event(name, victim);
         }
     }
 
+    /// Injects a random machine fault and returns its name, or `None` if the fault that was drawn is not possible now.
     fn inject_machine_fault(&mut self, victim: usize, until: Moment) -> Option<&'static str> {
-        let is_whole = self.is_healthy();
+        let is_healthy = self.is_healthy();
         let machine = &mut self.machines[victim];
         let rng = &mut self.rng;
+
         Some(match rng.below(12) {
             0..3 => {
                 machine.lose_power(until, rng);
@@ -66,14 +70,12 @@ impl GroupWorld {
                 }
                 "fault: blackout"
             }
-            9 if is_whole => {
-                self.checker.record_event(
-                    self.machines[BAD_CLOCK_MACHINE].wall_clock.jump(rng),
-                    BAD_CLOCK_MACHINE,
-                );
+            9 if is_healthy => {
+                let event = self.machines[BAD_CLOCK_MACHINE].wall_clock.jump(rng);
+                self.checker.record_event(event, BAD_CLOCK_MACHINE);
                 "fault: clock jump"
             }
-            10.. if is_whole => {
+            10.. if is_healthy => {
                 machine.lose_power(until, rng);
                 machine.node = Node::new(victim, StoreId::default());
                 "fault: wipe"
@@ -82,52 +84,63 @@ impl GroupWorld {
         })
     }
 
+    /// Degrades the network, partitions it at random, or isolates `victim`. Returns the fault's name.
     fn inject_network_fault(&mut self, victim: usize, until: Moment) -> &'static str {
         self.network_heals_at = until;
         match self.rng.below(4) {
             0 => self.network.degrade(),
             1 => {
-                self.network.partition(PartitionKind::ALL[self.rng.index(PartitionKind::ALL.len())])
+                let kind = PartitionKind::ALL[self.rng.index(PartitionKind::ALL.len())];
+                self.network.partition(kind);
             }
-            _ => self.network.partition_in_two(&std::array::from_fn::<_, MACHINES, _>(|number| {
-                number == victim
-            })),
+            _ => {
+                let mut is_isolated = [false; MACHINES];
+                is_isolated[victim] = true;
+                self.network.partition_in_two(&is_isolated);
+            }
         }
         "fault: network"
     }
 
-    /// Transfers leadership, changes a priority, or removes the leader of more than three.
+    /// Transfers leadership, lowers the leader's priority, or removes the leader if there are more than three voters.
+    /// Returns the command's name, or `None` if no command was started.
     fn run_operator_command(&mut self, leader: usize) -> Option<&'static str> {
         let leader_state = self.machines[leader].leader_state()?;
         let group = self.machines[leader].group()?.clone();
         let report = group.report()?;
         let member_list = leader_state.cluster().member_list().clone();
+
         if self.rng.percent(60) {
             let transfer = member_list.plan_leader_transfer(&report, |_| true)?;
-            self.machines[leader]
-                .spawn(async move { drop(group.propose_admin(&report, transfer).await) });
+            self.machines[leader].spawn(async move {
+                let _ = group.propose_admin(&report, transfer).await;
+            });
             return Some("operator: transfer");
         }
-        let removes = self.is_healthy()
+
+        let removes_leader = self.is_healthy()
             && report.region.peers.iter().filter(|peer| !peer.is_learner()).count() > 3;
         self.machines[leader].spawn(async move {
-            let edited = leader_state.edit_member_list(|member_list, report| {
-                if removes && member_list.members.len() > 3 {
+            let edit = leader_state.edit_member_list(|member_list, report| {
+                if removes_leader && member_list.members.len() > 3 {
                     member_list.remove(group.member_id, report)
                 } else {
                     member_list.member_mut(group.member_id).map(|member| member.priority -= 1)
                 }
             });
-            let _ = edited.await;
+            let _ = edit.await;
         });
-        Some(if removes { "operator: remove the leader" } else { "operator: priority" })
+        Some(if removes_leader { "operator: remove the leader" } else { "operator: priority" })
     }
 
+    /// Heals the network, ends all pauses and stalls, and restarts the machines that are down, except the unused ones.
     pub(super) fn heal(&mut self) {
         self.network.heal_partition();
         self.network.restore_quality();
+
         for machine in &mut self.machines {
-            (machine.node.paused_until, machine.tasks_stalled_until) = (0, 0);
+            machine.node.paused_until = 0;
+            machine.tasks_stalled_until = 0;
             machine.node.stalled_until.fill(0);
             if let MachineState::Down { until } = &mut machine.state
                 && *until != Moment::MAX

@@ -1,9 +1,9 @@
 //! Runs in which the nodes are the members of a scheduler group: `make sim KIND=member SEED=7`.
 //!
-//! Each `machine` runs the production raftstore, leader state, member list, clock, founding rule and conversion. Three
-//! start empty and found a cluster; in even seeds two more join, and members are removed again. Meanwhile `faults`
-//! kill, freeze, wipe and isolate them, mostly the leader. `clients` ask every leader state that exists, including
-//! deposed ones.
+//! Each `machine` runs the production code for raftstore, the leader state, the member list, the clock, discovery, and
+//! the conversion of a single scheduler into a group. Three machines start empty and bootstrap a cluster. In even seeds
+//! two more join, and members are removed again. Meanwhile `faults` kill, pause, wipe and isolate machines, mostly the
+//! leader. `clients` send requests to every leader state that exists, including deposed ones.
 //!
 //! Time advances in fixed steps, because a leader state's futures are polled rather than woken.
 //!
@@ -33,13 +33,16 @@ mod clients;
 mod faults;
 mod machine;
 
+/// The simulated time that passes in each step.
 const STEP: Moment = 2 * MILLISECOND;
 const MACHINES: usize = 5;
 
-/// After healing, timestamps must flow within the first time, and the group must be whole within the second.
+/// The longest time without a timestamp once all faults have ended.
 const SERVING_TIMEOUT: Moment = 4 * SECOND;
+/// The time that the group has to become healthy once all faults have ended.
 const RECOVERY_TIMEOUT: Moment = 10 * SECOND;
 
+/// The machines of a run, and the network between them.
 struct GroupWorld {
     now: Moment,
     machines: Vec<Machine>,
@@ -54,43 +57,46 @@ struct GroupWorld {
     rng: Rng,
 }
 
+/// Runs one seed.
 pub(super) fn run(settings: &Settings) -> Result<Summary, Failure> {
     let seed = settings.seed;
     let checker = GroupChecker::new(settings.prints_trace);
     let mut rng = Rng::for_purpose(seed, "members");
-    let machine = |number| {
-        let starts = match number {
+
+    let new_machine = |number| {
+        let starts_at = match number {
             0..3 => rng.below(SECOND),
             _ if seed.is_multiple_of(2) => rng.between(15 * SECOND, 25 * SECOND),
             _ => Moment::MAX,
         };
-        Machine::new(number, starts, checker.clone())
+        Machine::new(number, starts_at, checker.clone())
     };
-    let machines = (0..MACHINES).map(machine).collect();
+    let machines = (0..MACHINES).map(new_machine).collect();
+
     // A short log, so that members that were away need snapshots.
     let config = RaftConfig {
         log_gc_count_max: 60,
         log_gc_threshold: 10,
         ..raft_config(seed.is_multiple_of(3))
     };
-    let network = Network::new(MACHINES, seed);
-    let in_flight = BTreeMap::new();
     let mut world = GroupWorld {
         now: 0,
         machines,
         config,
-        network,
+        network: Network::new(MACHINES, seed),
         network_heals_at: 0,
-        in_flight,
+        in_flight: BTreeMap::new(),
         is_bootstrapped: false,
         checker,
         rng,
     };
-    world.run_phases(settings.fault_duration).map_err(|broken| Failure {
+
+    world.run_phases(settings.fault_duration).map_err(|violation| Failure {
         seed,
         at: world.now,
-        message: broken.to_string(),
+        message: violation.to_string(),
     })?;
+
     let trace = world.checker.trace.borrow();
     let faults = trace
         .counts()
@@ -98,7 +104,6 @@ pub(super) fn run(settings: &Settings) -> Result<Summary, Failure> {
         .filter(|(name, _)| name.starts_with("fault"))
         .map(|(_, count)| count)
         .sum();
-    let (linearizability, isolation) = Default::default();
     Ok(Summary {
         seed,
         simulated_time: world.now,
@@ -106,25 +111,28 @@ pub(super) fn run(settings: &Settings) -> Result<Summary, Failure> {
         trace_hash: trace.hash(),
         faults,
         counts: trace.counts().clone(),
-        linearizability,
-        isolation,
+        linearizability: Default::default(),
+        isolation: Default::default(),
     })
 }
 
 impl GroupWorld {
-    fn run_phases(&mut self, dangerous: Moment) -> Result<(), InvariantViolation> {
-        while self.now < dangerous {
+    /// Injects faults until `faults_end_at`, and then checks that the group recovers.
+    fn run_phases(&mut self, faults_end_at: Moment) -> Result<(), InvariantViolation> {
+        while self.now < faults_end_at {
             self.inject_fault();
             self.step()?;
         }
+
         self.heal();
-        while self.now < dangerous + RECOVERY_TIMEOUT {
+        while self.now < faults_end_at + RECOVERY_TIMEOUT {
             self.step()?;
-            let silence = self.now - self.checker.served_at.get().max(dangerous);
+            let silence = self.now - self.checker.served_at.get().max(faults_end_at);
             ensure(silence < SERVING_TIMEOUT, GROUP_HEALS, || {
-                "there are no timestamps".to_string()
+                "no timestamp was issued in time".to_string()
             })?;
         }
+
         let is_empty = |machine: &Machine| matches!(machine.state, MachineState::Empty);
         let report = self.leader().and_then(|leader| self.machines[leader].group()?.report());
         ensure(self.is_healthy() && !self.machines.iter().any(is_empty), GROUP_HEALS, || {
@@ -132,10 +140,12 @@ impl GroupWorld {
         })
     }
 
+    /// Advances time by one [`STEP`]: delivers messages, runs each machine, and sometimes starts probes and requests.
     fn step(&mut self) -> Result<(), InvariantViolation> {
         self.now += STEP;
         self.checker.set_time(self.now);
         self.deliver();
+
         for number in 0..MACHINES {
             for message in self.machines[number].step(&self.config, &mut self.rng)? {
                 self.send(number, message);
@@ -143,31 +153,38 @@ impl GroupWorld {
             if self.machines[number].is_active() && self.rng.percent(1) {
                 self.probe(number)?;
             }
+
             if let Some(leader_state) = self.machines[number].leader_state()
                 && self.rng.percent(10)
             {
                 let machine = &mut self.machines[number];
-                let ledger = self.checker.clone();
+                let checker = self.checker.clone();
                 if self.rng.percent(15) {
-                    machine.spawn(clients::instruct(leader_state, ledger))
+                    machine.spawn(clients::instruct(leader_state, checker))
                 } else {
-                    machine.spawn(clients::request(leader_state, ledger, &mut self.rng))
+                    machine.spawn(clients::request(leader_state, checker, &mut self.rng))
                 }
             }
         }
+
         self.checker.take_violation()
     }
 
+    /// Returns the number of the running machine that has this member id.
     fn machine_of(&self, member: u64) -> Option<usize> {
         self.machines
             .iter()
             .position(|machine| machine.group().is_some_and(|group| group.member_id == member))
     }
 
-    /// The machine with the newest leader state.
+    /// Returns the number of the machine whose leader state has the highest term.
     fn leader(&self) -> Option<usize> {
-        let term = |number: usize| Some((self.machines[number].leader_state()?.group()?.1, number));
-        (0..MACHINES).filter_map(term).max().map(|(_, number)| number)
+        let leaders = (0..MACHINES).filter_map(|number| {
+            let leader_state = self.machines[number].leader_state()?;
+            let (_, term) = leader_state.group()?;
+            Some((term, number))
+        });
+        leaders.max().map(|(_, number)| number)
     }
 
     /// Whether there are at least three voters, and all members run with the same, final configuration.
@@ -177,16 +194,20 @@ impl GroupWorld {
         else {
             return false;
         };
-        let report = leader_state.group().and_then(|(group, _)| group.report()).expect("it leads");
+        let report = leader_state.group().and_then(|(group, _)| group.report());
+        let report = report.expect("a leader has reported its region");
         let region = &report.region;
+
         let agrees =
-            |number: usize| self.machines[number].region().is_some_and(|own| *own == *region);
+            |number: usize| self.machines[number].region().is_some_and(|local| *local == *region);
         let is_final = leader_state.cluster().member_list().next_step(&report).is_none();
         is_final
             && region.peers.iter().filter(|peer| !peer.is_learner()).count() >= 3
             && region.peers.iter().all(|peer| self.machine_of(peer.id).is_some_and(agrees))
     }
 
+    /// Schedules the delivery of a message. The network may drop or duplicate it. A snapshot always stays in flight,
+    /// because its sender must learn the outcome.
     fn send(&mut self, from: usize, message: RaftMessage) {
         let delays = match self.machine_of(message.to_peer.unwrap_or_default().store_id) {
             _ if is_snapshot(&message) => [Some(self.rng.below(800 * MILLISECOND)), None],
@@ -198,10 +219,12 @@ impl GroupWorld {
         }
     }
 
+    /// Delivers the messages whose arrival time has passed.
     fn deliver(&mut self) {
         let later = self.in_flight.split_off(&self.now);
-        for (from, message) in std::mem::replace(&mut self.in_flight, later).into_values().flatten()
-        {
+        let arrived = std::mem::replace(&mut self.in_flight, later);
+
+        for (from, message) in arrived.into_values().flatten() {
             let peer = message.to_peer.unwrap_or_default();
             let mut to = self.machine_of(peer.store_id);
             if is_snapshot(&message) {
@@ -221,54 +244,58 @@ impl GroupWorld {
         }
     }
 
-    /// One round of discovery from a machine to all that it reaches.
+    /// Runs one round of discovery: a machine exchanges hello messages with all that it can reach. If it is empty, it
+    /// then decides whether to bootstrap, join or wait.
     fn probe(&mut self, from: usize) -> Result<(), InvariantViolation> {
-        let own = self.machines[from].hello();
-        let mut answers = BTreeMap::new();
+        let hello = self.machines[from].hello();
+        let mut responses = BTreeMap::new();
         for to in (0..MACHINES).filter(|to| *to != from) {
             if self.machines[to].is_active()
                 && self.network.is_open(from, to)
                 && self.network.is_open(to, from)
             {
-                self.machines[to].on_hello(&own);
-                let answer = self.machines[to].hello();
-                self.machines[from].on_hello(&answer);
-                answers.insert(answer.address.clone(), answer);
+                self.machines[to].on_hello(&hello);
+                let response = self.machines[to].hello();
+                self.machines[from].on_hello(&response);
+                responses.insert(response.address.clone(), response);
             }
         }
+
         if !matches!(self.machines[from].state, MachineState::Empty) {
             return Ok(());
         }
-        match self.machines[from].known.decide(&own, &answers) {
+        match self.machines[from].known.decide(&hello, &responses) {
             DiscoveryDecision::Bootstrap => {
-                ensure(
-                    !std::mem::replace(&mut self.is_bootstrapped, true),
-                    BOOTSTRAPPED_ONCE,
-                    || format!("again by machine {from}"),
-                )?;
+                ensure(!self.is_bootstrapped, BOOTSTRAPPED_ONCE, || {
+                    format!("machine {from} bootstraps it again")
+                })?;
+                self.is_bootstrapped = true;
                 self.machines[from].bootstrap();
             }
             DiscoveryDecision::Join(leader) => {
-                self.join(from, own, leader.parse().expect("an address is a number"))
+                self.join(from, hello, leader.parse().expect("an address is a number"))
             }
             DiscoveryDecision::Wait(_) => {}
         }
         Ok(())
     }
 
+    /// Sends a request to join to `leader`. The response is sometimes lost.
     fn join(&mut self, from: usize, newcomer: HelloMessage, leader: usize) {
         let Some(leader_state) = self.machines[leader].leader_state() else {
+            // A single scheduler must become a group first. The newcomer retries at a later probe.
             return self.machines[leader].become_group(&mut self.rng);
         };
-        let offer = self.machines[from].join_response.clone();
+
+        let response = self.machines[from].join_response.clone();
         let is_lost = self.rng.percent(20);
         self.machines[leader].spawn(async move {
-            // The leader calls back first. A machine that has restarted has dropped its end.
-            if offer.is_open.get()
+            // A real leader first calls the newcomer back, which fails if that process has restarted.
+            if response.is_open.get()
                 && let Ok(identity) = leader_state.admit_member(&newcomer).await
                 && !is_lost
             {
-                offer.identity.set(Some(identity));
+                response.identity.set(Some(identity));
             }
         });
     }
