@@ -1,32 +1,41 @@
-//! The scheduler's side of garbage collection in runs with transactions: the real rounds and marks, driven by the world
-//! as the server drives them in production.
+//! The scheduler's side of garbage collection in runs with transactions. The simulator drives the production code for
+//! GC rounds and safe points in the same way as the server.
 
 use skerry_proto::gcpb::{RangeDeletion, ReportRequest, ReportResponse};
 
 use super::*;
 
 impl Scheduler {
-    /// Continues the round, or begins one if the safe point was raised.
+    /// Continues the current GC round, or begins one if the safe point was raised.
     pub(crate) fn tick_gc(&mut self, now: Moment) {
         let reading = self.skewed_time(now);
         let is_due = self.cluster.is_gc_due(reading);
-        let drawn = if is_due { self.allocate_timestamps(1, now) } else { None };
-        self.decide(|cluster| cluster.tick_gc(drawn, reading));
+        let timestamp = if is_due { self.allocate_timestamps(1, now) } else { None };
+        self.decide(|cluster| cluster.tick_gc(timestamp, reading));
     }
 
-    /// Raises the txn safe point to `wanted`. Does nothing if it is already higher.
-    pub(crate) fn raise_txn_safe_point(&mut self, wanted: Ts, now: Moment) {
-        let raised = self.cluster.advance_txn_safe_point(None, wanted.get(), self.skewed_time(now));
-        if let Ok(Decision { changes, .. }) = raised {
+    /// Raises the transaction safe point to `target`. Does nothing if it is already higher.
+    pub(crate) fn raise_txn_safe_point(&mut self, target: Ts, now: Moment) {
+        let decision =
+            self.cluster.advance_txn_safe_point(None, target.get(), self.skewed_time(now));
+        if let Ok(Decision { changes, .. }) = decision {
             self.install(changes);
         }
     }
 
-    /// Sets a barrier of backups, or removes it after 0 seconds. Returns whether all versions from `ts` on exist.
-    pub(crate) fn set_barrier(&mut self, name: &str, ts: Ts, seconds: i64, now: Moment) -> bool {
+    /// Sets a backup's GC barrier, or removes it if `ttl_seconds` is 0. Returns whether all versions from `ts` on
+    /// still exist.
+    pub(crate) fn set_barrier(
+        &mut self,
+        name: &str,
+        ts: Ts,
+        ttl_seconds: i64,
+        now: Moment,
+    ) -> bool {
         let now = self.skewed_time(now);
-        let decided = self.cluster.update_service_safe_point(None, name, seconds, ts.get(), now);
-        let Decision { response, changes } = decided.expect("the cluster is bootstrapped");
+        let decision =
+            self.cluster.update_service_safe_point(None, name, ttl_seconds, ts.get(), now);
+        let Decision { response, changes } = decision.expect("the cluster is bootstrapped");
         self.install(changes);
         response.ts <= ts.get()
     }
@@ -35,12 +44,12 @@ impl Scheduler {
         self.decide(|cluster| cluster.record_range_deletion(deletion, &[]));
     }
 
-    /// Returns the deletions in the range of `after`, and above its timestamp.
+    /// Returns the recorded deletions in the key range of `after` that are newer than its timestamp.
     pub(crate) fn range_deletions(&self, after: &RangeDeletion) -> Vec<RangeDeletion> {
         self.cluster.range_deletions(after.bounds(), after.ts).expect("the cluster is bootstrapped")
     }
 
-    /// Handles a store's progress report and returns its next order.
+    /// Handles a store's GC progress report, and returns its next instruction.
     pub(crate) fn on_gc_report(
         &mut self,
         request: ReportRequest,
@@ -54,15 +63,15 @@ impl Scheduler {
         self.cluster.gc_instruction().ok().map(ReportResponse::from)
     }
 
-    /// Versions below it may be gone.
+    /// Returns the GC safe point. Versions below it may have been collected.
     pub(crate) fn safe_point(&self) -> Ts {
         Ts::from(self.cluster.gc_safe_point().expect("the cluster is bootstrapped"))
     }
 
     /// Returns the safe point of the last round finished since the scheduler started.
     pub(crate) fn last_finished_safe_point(&self) -> Ts {
-        let look = self.cluster.gc_status(Reading::default());
-        let last = look.expect("the cluster is bootstrapped").last_round;
-        last.map_or(Ts::ZERO, |finished| Ts::from(finished.safe_point))
+        let status = self.cluster.gc_status(Reading::default());
+        let last_round = status.expect("the cluster is bootstrapped").last_round;
+        last_round.map_or(Ts::ZERO, |round| Ts::from(round.safe_point))
     }
 }

@@ -4,10 +4,11 @@
 //! The operator picks one region, as last reported, and takes one step: leave a joint configuration, promote a learner,
 //! bring the voters to three, move a replica, swap two at once, split the region, or transfer its leadership. Its
 //! information is deliberately stale, so steps may be refused. Once everything has healed it stops, and the scheduler's
-//! own rule repairs the rest: in response to reports, as in production, and occasionally unprompted.
+//! replica checker repairs the rest: in response to reports, as in production, and occasionally unprompted.
 //!
-//! In other runs the scheduler governs from the start (`placement`), and the operator only splits regions; in some of
-//! them a store leaves and another joins (`store_replacement`). In all runs, stores send heartbeats (`startup`).
+//! In scheduler-driven runs the scheduler places replicas from the start (`placement`), and the operator only splits
+//! regions. In some of them a store leaves and another joins (`store_replacement`). In all runs, stores send heartbeats
+//! (`startup`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use skerry_base::random::Rng;
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::mergepb;
 use skerry_proto::metapb::{self, Peer, PeerRole, Region};
-use skerry_proto::pdpb::{ChangePeer, PeerStats, RegionHeartbeatRequest, StoreStats};
+use skerry_proto::pdpb::{ChangePeer, PeerStats, RegionHeartbeatRequest, SplitId, StoreStats};
 use skerry_proto::raft_cmdpb::admin_request::Command;
 use skerry_proto::raft_cmdpb::{
     BatchSplitRequest, ChangePeerRequest, ChangePeerV2Request, SplitRequest, TransferLeaderRequest,
@@ -37,6 +38,7 @@ use skerry_scheduler::recovery::majority::has_live_majority;
 use skerry_scheduler::schedule::operator::StepCommand;
 use skerry_scheduler::state::moment::Moment as Reading;
 use skerry_scheduler::state::region_tree::RegionRecord;
+use skerry_scheduler::state::stores::StoreRecord;
 use skerry_scheduler::tso::{Allocation, Oracle};
 
 use super::Settings;
@@ -56,19 +58,19 @@ pub(super) use self::corruption::CorruptedStore;
 use self::startup::Startup;
 use self::store_replacement::StoreReplacement;
 
-/// Replicas that a region should have.
+/// The number of replicas that a region should have.
 const REPLICAS: usize = 3;
 
 /// Splitting stops at this many regions.
 const REGIONS_MAX: usize = 10;
 
-/// How many more there may be for a plot.
+/// How many regions beyond [`REGIONS_MAX`] targeted faults may create.
 const EXTRA_REGIONS_MAX: usize = 3;
 
 /// The percentage of steps that are merges, in runs that have them.
 const MERGE_PERCENT: u64 = 35;
 
-/// A step that the operator wants a leader to take.
+/// An admin command that the operator or the scheduler sends to a region's leader.
 #[derive(Clone, Debug)]
 pub struct Step {
     /// The region as the scheduler knows it.
@@ -77,25 +79,26 @@ pub struct Step {
     pub command: Command,
 }
 
+/// The production scheduler's state, with a simulated disk and clock, and the random operator.
 pub struct Scheduler {
     cluster: Cluster,
     rng: Rng,
     stores: Vec<StoreId>,
-    /// Whether it decides where replicas are all the time, and not only at the end.
+    /// Whether the scheduler places replicas throughout the run, and not only after the faults have ended.
     controls_placement: bool,
     /// Whether the operator merges regions.
     merges: bool,
-    /// The least size that a region is said to have, in bytes. Store limits hardly apply to empty regions.
+    /// The minimum size reported for a region, in bytes. Store limits hardly apply to empty regions.
     region_size_min: u64,
-    /// Its persistent state.
+    /// The scheduler's disk.
     engine: Arc<MemoryEngine>,
     oracle: Oracle,
     startup: Startup,
     /// How far the oracle's clock is ahead of the cluster's time, which would ignore such jumps.
     skew_ms: u64,
-    /// When it is back from a loss of power.
+    /// When the scheduler's current outage ends.
     down_until: Moment,
-    /// A former leader that does not know it yet, and when it finds out.
+    /// The state of a former leader that still believes that it leads, and the time at which it stops.
     deposed: Option<(Cluster, Moment)>,
     /// The store that leaves, and the one that joins.
     replacement: Option<StoreReplacement>,
@@ -108,16 +111,16 @@ impl Scheduler {
     pub fn new(settings: &Settings, replicas: usize) -> (Scheduler, Region) {
         let &Settings { stores, seed, scheduler_driven: controls_placement, merges, .. } = settings;
         let config = placement::config(controls_placement, merges);
-        let began = Reading::default();
+        let start_time = Reading::default();
         let mut scheduler = Scheduler {
-            cluster: Cluster::restore(ClusterId::new(1), &config, Vec::new(), began),
+            cluster: Cluster::restore(ClusterId::new(1), &config, Vec::new(), start_time),
             rng: Rng::for_purpose(seed, "operator"),
             stores: Vec::new(),
             controls_placement,
             merges,
             region_size_min: 0,
             engine: Arc::new(MemoryEngine::new()),
-            oracle: Oracle::restore(0, config.tso_window_ms, began),
+            oracle: Oracle::restore(0, config.tso_window_ms, start_time),
             startup: Startup::new(seed),
             skew_ms: 0,
             down_until: 0,
@@ -125,55 +128,58 @@ impl Scheduler {
             deposed: None,
             invariants: SchedulerInvariants::default(),
         };
-        let count = (stores + 1 + replicas) as u64;
-        let last = scheduler.decide(|cluster| cluster.allocate_ids(count));
-        let ids: Vec<u64> = (last + 1 - count..=last).collect();
+
+        let ids: Vec<u64> = scheduler.allocate_ids(stores + 1 + replicas).collect();
+        let store_ids = &ids[..stores];
         let region_id = ids[stores];
         let peer_ids = &ids[stores + 1..];
+
         let region = Region {
             id: region_id,
             region_epoch: Some(metapb::RegionEpoch { conf_ver: 1, version: 1 }),
-            peers: vec![voter(peer_ids[0], ids[0])],
+            peers: vec![voter(peer_ids[0], store_ids[0])],
             ..Region::default()
         };
-        let first = (Some(store_record(ids[0])), Some(region.clone()));
-        scheduler.decide(|cluster| cluster.bootstrap(first.0, first.1, began));
-        for id in &ids[1..stores] {
-            scheduler.decide(|cluster| cluster.put_store(Some(store_record(*id)), began));
+        let first_store = store_record(store_ids[0]);
+        scheduler.decide(|cluster| {
+            cluster.bootstrap(Some(first_store), Some(region.clone()), start_time)
+        });
+        for id in &store_ids[1..] {
+            scheduler.decide(|cluster| cluster.put_store(Some(store_record(*id)), start_time));
         }
+
         let region = Region {
             region_epoch: Some(metapb::RegionEpoch { conf_ver: replicas as u64, version: 1 }),
             peers: peer_ids.iter().zip(&ids).map(|(id, store_id)| voter(*id, *store_id)).collect(),
             ..region
         };
-        scheduler.stores = ids[..stores].iter().copied().map(StoreId::new).collect();
+        scheduler.stores = store_ids.iter().copied().map(StoreId::new).collect();
         (scheduler, region)
     }
 
-    /// The stores, in order.
+    /// Returns the ids of the stores, in the order in which they registered.
     pub fn stores(&self) -> &[StoreId] {
         &self.stores
     }
 
-    /// Handles a leader's region report. A stale report is rejected, as it should be.
+    /// Passes a leader's region report to the scheduler, and to a deposed one. Stale reports are rejected silently.
     pub fn on_region_report(&mut self, report: RegionReport, now: Moment) {
         let peer = |id: PeerId| report.region.peer_by_id(id).copied();
         // A tick is a tenth of a second.
         let stats =
             |(id, ticks): &(PeerId, u64)| PeerStats { peer: peer(*id), down_seconds: ticks / 10 };
+        let size_bytes = report.size.map_or(0, |size| size.region_size.bytes.max(1));
         let request = RegionHeartbeatRequest {
             leader: Some(report.leader),
             term: report.term,
             pending_peers: report.pending.iter().filter_map(|id| peer(*id)).collect(),
             down_peers: report.down.iter().map(stats).collect(),
-            approximate_size: report
-                .size
-                .map_or(0, |it| it.region_size.bytes.max(1))
-                .max(self.region_size_min),
-            is_size_bound: report.size.is_some_and(|it| it.is_upper_bound),
+            approximate_size: size_bytes.max(self.region_size_min),
+            is_size_bound: report.size.is_some_and(|size| size.is_upper_bound),
             region: Some(report.region.clone()),
             ..RegionHeartbeatRequest::default()
         };
+
         if let Some((deposed, _)) = &mut self.deposed {
             let _ = deposed.region_heartbeat(request.clone(), clock_reading(now));
         }
@@ -191,62 +197,68 @@ impl Scheduler {
         self.allocate_timestamps(1, now)
     }
 
-    /// Returns the step that the scheduler's own rule wants from a region's leader. In ungoverned runs all stores are
-    /// first marked alive, because this is called only after everything has healed.
+    /// Returns the scheduler's own next step for a region. Unless the run is scheduler-driven, all stores are first
+    /// marked alive, because this is then called only after everything has healed.
     pub fn scheduled_step(&mut self, region: RegionId, now: Moment) -> Option<Step> {
-        for store in self.stores.iter().filter(|_| !self.controls_placement) {
-            let stats = StoreStats { store_id: store.get(), ..StoreStats::default() };
-            let heard = self.cluster.store_heartbeat(stats, clock_reading(now));
-            heard.expect("all stores have registered");
+        if !self.controls_placement {
+            for store in &self.stores {
+                let stats = StoreStats { store_id: store.get(), ..StoreStats::default() };
+                self.cluster
+                    .store_heartbeat(stats, clock_reading(now))
+                    .expect("all stores have registered");
+            }
         }
         self.next_instruction(region, now)
     }
 
+    /// Gets the scheduler's next instruction for a region's leader, checks it, and converts it to a step.
     fn next_instruction(&mut self, region: RegionId, now: Moment) -> Option<Step> {
         let record = self.cluster.region_by_id(region).expect("the cluster is bootstrapped")?;
         let store = record.leader?.store();
-        let told = self.decide(|cluster| cluster.next_step(region, store, clock_reading(now)));
+        let instruction =
+            self.decide(|cluster| cluster.next_step(region, store, clock_reading(now)));
         if self.controls_placement {
             self.invariants.check_new_operators(&self.cluster);
         }
-        let told = told?;
+
+        let instruction = instruction?;
         if self.controls_placement {
-            self.invariants.check_instruction(&record, &told);
+            self.invariants.check_instruction(&record, &instruction);
         }
-        step_from_instruction(&record, told)
+        step_from_instruction(&record, instruction)
     }
 
-    /// The region of a key, and its leader if one has reported.
+    /// Returns the region that contains `key`, and its leader if one has reported.
     pub fn look_up(&self, key: &[u8]) -> Option<(Region, Option<Peer>)> {
         let record = self.cluster.region_by_key(key).expect("the cluster is bootstrapped")?;
         Some((record.region.clone(), record.leader))
     }
 
-    /// All regions in the order of their keys.
+    /// Returns all regions in key order.
     pub fn regions(&self) -> Vec<Arc<RegionRecord>> {
         self.cluster.scan(KeyBounds::ALL, usize::MAX >> 1).expect("the cluster is bootstrapped")
     }
 
-    /// Returns the next step: the operator's if `is_operator_active`, otherwise the rule's for a region that needs repair.
-    pub fn next_step(&mut self, is_restless: bool, now: Moment) -> Option<Step> {
+    /// Returns the operator's next step if it is active, and otherwise the scheduler's for a region that needs repair.
+    pub fn next_step(&mut self, is_operator_active: bool, now: Moment) -> Option<Step> {
         if self.controls_placement {
-            return if is_restless { self.maybe_split() } else { None };
+            return if is_operator_active { self.maybe_split() } else { None };
         }
+
         let mut regions = self.regions();
-        if !is_restless {
+        if !is_operator_active {
             regions.retain(|record| !has_three_voters(&record.region));
+            let record = self.rng.choose(&regions)?;
+            return self.scheduled_step(record.id(), now);
         }
-        if is_restless
-            && self.merges
+
+        if self.merges
             && self.rng.percent(MERGE_PERCENT)
             && let Some(step) = self.random_merge(&regions)
         {
             return Some(step);
         }
         let record = self.rng.choose(&regions)?;
-        if !is_restless {
-            return self.scheduled_step(record.id(), now);
-        }
         self.step_for(record.region.clone(), record.leader?, regions.len() < REGIONS_MAX)
     }
 
@@ -268,7 +280,7 @@ impl Scheduler {
         Some(Step { region, leader, command })
     }
 
-    /// Picks two neighbours on the same stores, to merge either way.
+    /// Picks two adjacent regions on the same stores, and returns a step that merges one into the other.
     fn random_merge(&mut self, regions: &[Arc<RegionRecord>]) -> Option<Step> {
         let both_ways =
             regions.windows(2).flat_map(|pair| [(&pair[0], &pair[1]), (&pair[1], &pair[0])]);
@@ -282,31 +294,42 @@ impl Scheduler {
         })
     }
 
-    /// Returns the tombstone message for a replica that hears from no peer, if it deserves one.
+    /// Returns a tombstone message for a replica that hears from no peer, if it was removed from its region or other
+    /// regions have taken over its range. Only regions with a live majority count as evidence.
     pub(super) fn tombstone_for_orphan(
         &self,
         orphan: &OrphanedPeer,
-        own: &Region,
+        local_region: &Region,
     ) -> Option<RaftMessage> {
-        // The readings of this scheduler have no wall time.
-        let described = |record: &skerry_scheduler::state::stores::StoreRecord| metapb::Store {
+        // The simulated clock readings have no wall time, so use the monotonic time of each heartbeat.
+        let store_metadata = |record: &StoreRecord| metapb::Store {
             last_heartbeat: record
                 .heartbeat
                 .as_ref()
-                .map_or(0, |it| it.at.monotonic.as_nanos() as i64),
+                .map_or(0, |heartbeat| heartbeat.at.monotonic.as_nanos() as i64),
             ..record.store.clone()
         };
-        let stores: Vec<_> = self.cluster.stores().into_iter().flatten().map(described).collect();
-        let lives = |region: &Region| has_live_majority(region, &stores);
+        let stores: Vec<_> =
+            self.cluster.stores().into_iter().flatten().map(store_metadata).collect();
+        let has_majority = |region: &Region| has_live_majority(region, &stores);
+
         if let Some(record) =
-            self.cluster.region_by_id(orphan.region_id).expect("it is bootstrapped")
+            self.cluster.region_by_id(orphan.region_id).expect("the cluster is bootstrapped")
         {
-            return orphan.tombstone_if_removed(&record.region).filter(|_| lives(&record.region));
+            return orphan
+                .tombstone_if_removed(&record.region)
+                .filter(|_| has_majority(&record.region));
         }
-        let known = self.cluster.scan(own.bounds(), usize::MAX >> 1).expect("it is bootstrapped");
-        let known: Vec<Region> =
-            known.iter().map(|record| record.region.clone()).filter(lives).collect();
-        orphan.tombstone_if_superseded(own, &known).filter(|_| !own.peers.is_empty())
+
+        let overlapping = self
+            .cluster
+            .scan(local_region.bounds(), usize::MAX >> 1)
+            .expect("the cluster is bootstrapped");
+        let overlapping: Vec<Region> =
+            overlapping.iter().map(|record| record.region.clone()).filter(has_majority).collect();
+        orphan
+            .tombstone_if_superseded(local_region, &overlapping)
+            .filter(|_| !local_region.peers.is_empty())
     }
 
     /// Stops counting a store as alive.
@@ -322,19 +345,22 @@ impl Scheduler {
         self.decide(|cluster| cluster.check_owner(check))
     }
 
-    /// Takes `count` ids.
+    /// Allocates `count` consecutive ids.
     pub(super) fn allocate_ids(&mut self, count: usize) -> std::ops::RangeInclusive<u64> {
         let last = self.decide(|cluster| cluster.allocate_ids(count as u64));
         last + 1 - count as u64..=last
     }
 
-    /// The operator's first priority: finish any membership change and get to three voters.
+    /// Returns the change that finishes a membership change in progress, or brings the region closer to three voters.
+    /// The operator prefers it to any other step.
     fn next_peer_change(&mut self, region: &Region, leader: Peer) -> Option<ChangePeerV2Request> {
         let is_joint =
             |peer: &Peer| matches!(peer.role(), PeerRole::IncomingVoter | PeerRole::DemotingVoter);
         if region.peers.iter().any(is_joint) {
+            // An empty change leaves the joint configuration.
             return Some(ChangePeerV2Request::default());
         }
+
         let learners: Vec<Peer> =
             region.peers.iter().filter(|peer| peer.is_learner()).copied().collect();
         let voters: Vec<Peer> =
@@ -353,13 +379,15 @@ impl Scheduler {
                 _ => single_peer_change(ConfChangeType::AddNode, learner),
             });
         }
+
         if voters.len() > REPLICAS {
             let leaving = self.pick_except(&voters, leader)?;
             return Some(single_peer_change(ConfChangeType::RemoveNode, leaving));
         }
-        (voters.len() < REPLICAS).then(|| self.add_learner(region)).flatten()
+        if voters.len() < REPLICAS { self.add_learner(region) } else { None }
     }
 
+    /// Returns a random first step of a replica move. [`Self::next_peer_change`] completes the move later.
     fn move_replica(&mut self, region: &Region, leader: Peer) -> Option<ChangePeerV2Request> {
         match self.rng.below(10) {
             0..7 => self.add_learner(region),
@@ -377,14 +405,15 @@ impl Scheduler {
         }
     }
 
+    /// Returns a change that adds a learner on a random store that has no replica of the region.
     fn add_learner(&mut self, region: &Region) -> Option<ChangePeerV2Request> {
-        let without: Vec<StoreId> = self
+        let candidates: Vec<StoreId> = self
             .stores
             .iter()
             .copied()
             .filter(|store| region.peer_on_store(*store).is_none())
             .collect();
-        let store = self.rng.choose(&without)?;
+        let store = self.rng.choose(&candidates)?;
         Some(single_peer_change(ConfChangeType::AddLearnerNode, self.new_learner(store)))
     }
 
@@ -394,13 +423,15 @@ impl Scheduler {
         Peer { id, store_id: store.get(), role: PeerRole::Learner.into() }
     }
 
+    /// Returns a command that splits a region at one or two random keys.
     fn split(&mut self, region: &Region) -> Option<Command> {
-        let inside = |key: &Bytes| *key > region.start_key && region.contains_key(key);
-        let mut cuts: Vec<Bytes> = (0..KEYS).map(split_key_before).filter(inside).collect();
-        self.rng.shuffle(&mut cuts);
-        cuts.truncate(self.rng.between(1, 2) as usize);
-        cuts.sort();
-        self.split_at(region, cuts)
+        let is_inside = |key: &Bytes| *key > region.start_key && region.contains_key(key);
+        let mut split_keys: Vec<Bytes> =
+            (0..KEYS).map(split_key_before).filter(is_inside).collect();
+        self.rng.shuffle(&mut split_keys);
+        split_keys.truncate(self.rng.between(1, 2) as usize);
+        split_keys.sort();
+        self.split_at(region, split_keys)
     }
 
     /// Returns a step that splits a region, unless there are far too many regions.
@@ -413,44 +444,46 @@ impl Scheduler {
     }
 
     /// Grants a store's request to split a region that has grown.
-    pub fn allow_split(&mut self, ask: &AskSplit) -> Option<Step> {
+    pub fn allow_split(&mut self, request: &AskSplit) -> Option<Step> {
         if self.regions().len() >= REGIONS_MAX {
             return None;
         }
-        let command = self.split_at(&ask.region, ask.keys.clone())?;
-        Some(Step { region: Region::clone(&ask.region), leader: ask.peer, command })
+        let command = self.split_at(&request.region, request.keys.clone())?;
+        Some(Step { region: Region::clone(&request.region), leader: request.peer, command })
     }
 
-    /// Returns the command that splits a region at `cuts`, with new ids; `None` if the scheduler refuses.
-    pub(super) fn split_at(&mut self, region: &Region, cuts: Vec<Bytes>) -> Option<Command> {
-        let count = u32::try_from(cuts.len()).expect("a few");
+    /// Returns the command that splits a region at `split_keys`, with new ids, or `None` if the scheduler refuses.
+    pub(super) fn split_at(&mut self, region: &Region, split_keys: Vec<Bytes>) -> Option<Command> {
+        let count = u32::try_from(split_keys.len()).expect("the count is small");
         if count == 0 || !self.startup.is_time_settled {
             return None;
         }
-        let asked = self.cluster.ask_split(Some(region.clone()), count);
-        let Decision { response, changes } = asked.ok()?;
+
+        let decision = self.cluster.ask_split(Some(region.clone()), count);
+        let Decision { response, changes } = decision.ok()?;
         self.install(changes);
         if self.controls_placement {
             self.invariants.check_split_ids(region, &response);
         }
-        let request = |(split_key, ids): (Bytes, skerry_proto::pdpb::SplitId)| SplitRequest {
+
+        let request = |(split_key, ids): (Bytes, SplitId)| SplitRequest {
             split_key,
             new_region_id: ids.new_region_id,
             new_peer_ids: ids.new_peer_ids,
         };
-        let requests = cuts.into_iter().zip(response).map(request).collect();
+        let requests = split_keys.into_iter().zip(response).map(request).collect();
         Some(Command::Splits(BatchSplitRequest { requests, right_derive: self.rng.percent(50) }))
     }
 
-    /// The same without the scheduler's consent, so that the store alone decides.
-    pub(super) fn split_unchecked(&mut self, region: &Region, cuts: Vec<Bytes>) -> Command {
+    /// Returns a split command that the scheduler has not validated, so that the store alone decides on it.
+    pub(super) fn split_unchecked(&mut self, region: &Region, split_keys: Vec<Bytes>) -> Command {
         let request = |split_key| SplitRequest {
             split_key,
             new_region_id: *self.allocate_ids(1).end(),
             new_peer_ids: self.allocate_ids(region.peers.len()).collect(),
         };
         Command::Splits(BatchSplitRequest {
-            requests: cuts.into_iter().map(request).collect(),
+            requests: split_keys.into_iter().map(request).collect(),
             right_derive: false,
         })
     }
@@ -461,13 +494,14 @@ impl Scheduler {
         decide: impl FnOnce(&mut Cluster) -> skerry_scheduler::Result<Decision<T>>,
     ) -> T {
         let Decision { response, changes } =
-            decide(&mut self.cluster).expect("the request is sound");
+            decide(&mut self.cluster).expect("the request is valid");
         self.install(changes);
         response
     }
 
+    /// Syncs changes to disk, and then applies them to the in-memory state.
     fn install(&mut self, changes: Vec<Change>) {
-        self.storage().write(&changes, Durability::Synced).expect("memory takes everything");
+        self.storage().write(&changes, Durability::Synced).expect("in-memory writes succeed");
         self.cluster.install(changes, Reading::default());
     }
 
@@ -475,30 +509,38 @@ impl Scheduler {
         Storage::new(Arc::clone(&self.engine) as Arc<_>)
     }
 
+    /// Returns a command that transfers leadership to a random other peer.
     fn transfer(&mut self, region: &Region, leader: Peer) -> Option<Command> {
-        let heir = self.pick_except(&region.peers, leader)?;
-        Some(Command::TransferLeader(TransferLeaderRequest { peer: Some(heir), peers: Vec::new() }))
+        let target = self.pick_except(&region.peers, leader)?;
+        Some(Command::TransferLeader(TransferLeaderRequest {
+            peer: Some(target),
+            peers: Vec::new(),
+        }))
     }
 
-    fn pick_except(&mut self, peers: &[Peer], but: Peer) -> Option<Peer> {
-        let others: Vec<Peer> = peers.iter().filter(|peer| peer.id != but.id).copied().collect();
+    fn pick_except(&mut self, peers: &[Peer], excluded: Peer) -> Option<Peer> {
+        let others: Vec<Peer> =
+            peers.iter().filter(|peer| peer.id != excluded.id).copied().collect();
         self.rng.choose(&others)
     }
 }
 
-fn step_from_instruction(record: &RegionRecord, told: Instruction) -> Option<Step> {
-    let Instruction { leader, command: order, .. } = told;
-    let known = |change: ChangePeer| ChangePeerRequest {
+/// Converts a scheduler instruction to the admin command that the leader proposes for it.
+fn step_from_instruction(record: &RegionRecord, instruction: Instruction) -> Option<Step> {
+    let Instruction { leader, command, .. } = instruction;
+    let to_request = |change: ChangePeer| ChangePeerRequest {
         change_type: change.change_type,
         peer: change.peer,
     };
-    let command = match order {
-        StepCommand::ChangePeer(change) => Command::ChangePeerV2(peer_changes(vec![known(change)])),
-        StepCommand::ChangePeerV2(changes) => {
-            Command::ChangePeerV2(peer_changes(changes.into_iter().map(known).collect()))
+    let command = match command {
+        StepCommand::ChangePeer(change) => {
+            Command::ChangePeerV2(peer_changes(vec![to_request(change)]))
         }
-        StepCommand::TransferLeader(heir) => {
-            Command::TransferLeader(TransferLeaderRequest { peer: Some(heir), peers: vec![] })
+        StepCommand::ChangePeerV2(changes) => {
+            Command::ChangePeerV2(peer_changes(changes.into_iter().map(to_request).collect()))
+        }
+        StepCommand::TransferLeader(target) => {
+            Command::TransferLeader(TransferLeaderRequest { peer: Some(target), peers: vec![] })
         }
         StepCommand::Merge(target) => freeze_command(target),
         // No run asks the scheduler to order a split.
@@ -507,6 +549,7 @@ fn step_from_instruction(record: &RegionRecord, told: Instruction) -> Option<Ste
     Some(Step { region: record.region.clone(), leader, command })
 }
 
+/// Returns the command that starts a merge into `target` by freezing the source region.
 pub(crate) fn freeze_command(target: Region) -> Command {
     Command::Merge(mergepb::Step::new(mergepb::step::Kind::Freeze, target))
 }
@@ -526,10 +569,12 @@ fn store_record(id: u64) -> metapb::Store {
     }
 }
 
+/// Whether the region has three voters and no other peers.
 fn has_three_voters(region: &Region) -> bool {
     region.peers.len() == REPLICAS && region.peers.iter().all(|peer| peer.role() == PeerRole::Voter)
 }
 
+/// Returns a change of `peer`, with its role set to match `kind`.
 fn change(kind: ConfChangeType, peer: Peer) -> ChangePeerRequest {
     let role = match kind {
         ConfChangeType::AddLearnerNode => PeerRole::Learner,
@@ -543,7 +588,7 @@ fn voter(id: u64, store_id: u64) -> Peer {
     Peer { id, store_id, role: PeerRole::Voter.into() }
 }
 
-/// A change of one peer.
+/// Returns a request that changes one peer.
 pub(crate) fn single_peer_change(kind: ConfChangeType, peer: Peer) -> ChangePeerV2Request {
     peer_changes(vec![change(kind, peer)])
 }

@@ -1,17 +1,17 @@
-//! Runs that the scheduler governs: its checkers and balancers decide where replicas are, while stores and the
-//! scheduler itself come and go. The operator only splits regions.
+//! Scheduler-driven runs: the scheduler's checkers and balancers decide where replicas are, while stores and the
+//! scheduler itself fail and restart. The operator only splits regions.
 //!
 //! 1. Ten times a second the scheduler ticks ([`Cluster::tick`]) and sends its decisions to leaders; in between it
 //!    responds to reports. Stores send a heartbeat about once a second, unless they are paused.
-//! 2. Stores count as down after seconds. Occasionally one stays away for longer, and comes back with replicas that
-//!    have been replaced.
+//! 2. A store counts as down after a few seconds of silence. Occasionally one is down for longer, and restarts with
+//!    replicas that have been replaced.
 //! 3. Occasionally the scheduler loses power. Synced state survives; region records may be lost. It issues timestamps
 //!    from a clock that jumps.
 //! 4. In a third of the seeds replicas and leaders are shuffled as well.
-//! 5. In half of the seeds a store leaves and another joins ([`super::replacement`]).
+//! 5. In half of the seeds a store leaves and another joins ([`super::store_replacement`]).
 //! 6. Once everything has healed, the scheduler finishes its operators and goes idle.
 //!
-//! [`SchedulerInvariants`](super::super::invariants::scheduler::SchedulerInvariants) checks it throughout.
+//! [`SchedulerInvariants`] checks the scheduler throughout.
 
 use std::sync::Arc;
 
@@ -44,22 +44,24 @@ const SAVE_LIMIT_PERCENT: u64 = 20;
 /// The percentage of ticks in which the scheduler's clock jumps, and its maximum skew in milliseconds. It may also jump
 /// during a power loss.
 const CLOCK_JUMP_PERCENT: u64 = 5;
-const CLOCK_JUMP_MAX: u64 = 20_000;
+const CLOCK_JUMP_MAX_MS: u64 = 20_000;
 
-/// Silence after which a store counts as down.
+/// How long a store must be silent to count as down.
 pub(super) const STORE_DOWN_AFTER: Duration = Duration::from_secs(6);
 
-/// How far timestamps are saved ahead.
+/// How far the saved timestamp limit is ahead of the clock.
 const WINDOW_MS: u64 = 3_000;
 
-pub(super) fn config(is_governing: bool, merges: bool) -> SchedulerConfig {
+/// Returns the scheduler's configuration. Scheduler-driven runs use timeouts short enough to expire within a run.
+pub(super) fn config(controls_placement: bool, merges: bool) -> SchedulerConfig {
     let defaults = SchedulerConfig::default();
-    if !is_governing {
+    if !controls_placement {
         return defaults;
     }
+
     SchedulerConfig {
         store_disconnected_ms: 3_000,
-        store_down_ms: u64::try_from(STORE_DOWN_AFTER.as_millis()).expect("seconds"),
+        store_down_ms: u64::try_from(STORE_DOWN_AFTER.as_millis()).expect("the timeout is short"),
         id_batch: 50,
         split_merge_interval_ms: 2_000,
         merge_schedule_limit: if merges { defaults.merge_schedule_limit } else { 0 },
@@ -68,7 +70,7 @@ pub(super) fn config(is_governing: bool, merges: bool) -> SchedulerConfig {
 }
 
 impl Scheduler {
-    /// Begins to govern.
+    /// Plans a store replacement and adds the shuffling balancers, in the seeds that have them.
     fn start_scheduling(&mut self, seed: u64) {
         self.replacement = StoreReplacement::from_seed(seed);
         if seed.is_multiple_of(3) {
@@ -78,7 +80,8 @@ impl Scheduler {
         }
     }
 
-    /// Removes the shuffling balancers, which would never go idle. Nor would merges, since stores split at a few keys.
+    /// Lets the scheduler go idle. The shuffling balancers never stop by themselves, and neither do merges, because
+    /// stores split a region again as soon as it has a few keys.
     fn stop_shuffling_and_merging(&mut self) {
         let no_merges = [("merge-schedule-limit".to_string(), 0.into())].into_iter().collect();
         if self.merges
@@ -87,6 +90,7 @@ impl Scheduler {
         {
             self.install(changes);
         }
+
         for name in [BalancerName::ShuffleLeader, BalancerName::ShuffleRegion] {
             if let Ok(Decision { changes, .. }) = self.cluster.remove_balancer(name, None) {
                 self.install(changes);
@@ -104,45 +108,53 @@ impl Scheduler {
         self.down_until = end;
     }
 
-    /// How many operators run.
+    /// Returns the number of operators in progress.
     pub(crate) fn running_operators(&self) -> usize {
         self.cluster.operators().expect("the cluster is bootstrapped").count()
     }
 
-    /// Loses power, and is away for a while. Returns its former state.
-    pub(crate) fn crash(&mut self, now: Moment, lasts: Moment) -> Cluster {
-        let surviving = self.rng.below(self.engine.unsynced_batches() as u64 + 1) as usize;
-        self.engine = Arc::new(self.engine.crash(surviving));
-        self.down_until = now + lasts;
+    /// Simulates a power loss: restores the scheduler from the data that survives, and makes it unavailable for
+    /// `downtime`. Returns the in-memory state from before the crash.
+    pub(crate) fn crash(&mut self, now: Moment, downtime: Moment) -> Cluster {
+        let surviving_batches = self.rng.below(self.engine.unsynced_batches() as u64 + 1) as usize;
+        self.engine = Arc::new(self.engine.crash(surviving_batches));
+        self.down_until = now + downtime;
         self.startup.restart();
         if self.rng.percent(50) {
-            self.skew_ms = self.rng.below(CLOCK_JUMP_MAX);
+            self.jump_clock();
         }
-        let rows = self.storage().load().expect("memory is read");
+
+        let rows = self.storage().load().expect("in-memory reads succeed");
         let limit = rows.iter().find_map(|row| match row {
             Change::TimestampLimit(limit) => Some(*limit),
             _ => None,
         });
-        let begins = clock_reading(self.down_until);
-        self.oracle = Oracle::restore(limit.unwrap_or(0), WINDOW_MS, begins);
+        let restart_time = clock_reading(self.down_until);
+        self.oracle = Oracle::restore(limit.unwrap_or(0), WINDOW_MS, restart_time);
+
         let config = config(self.controls_placement, self.merges);
-        // `StaleHeartbeat` is a bug of heartbeats, but stored regions pass through the same check.
-        let suspended = plant(&skerry_scheduler::planted::SWITCH, None);
-        let restored = Cluster::restore(ClusterId::new(1), &config, rows, begins);
-        drop(suspended);
+        // Disable planted bugs: `StaleHeartbeat` is meant for heartbeats, but stored regions pass the same check.
+        let no_planted_bug = plant(&skerry_scheduler::planted::SWITCH, None);
+        let restored = Cluster::restore(ClusterId::new(1), &config, rows, restart_time);
+        drop(no_planted_bug);
+
         self.invariants.on_restart();
         std::mem::replace(&mut self.cluster, restored)
     }
 
     /// Ticks, and returns the steps to send to leaders without waiting for their reports.
     fn tick(&mut self, now: Moment) -> Vec<Step> {
-        let saved = self.cluster.take_region_changes();
-        if !saved.is_empty() {
-            self.storage().write(&saved, Durability::Buffered).expect("memory takes everything");
+        let region_changes = self.cluster.take_region_changes();
+        if !region_changes.is_empty() {
+            self.storage()
+                .write(&region_changes, Durability::Buffered)
+                .expect("in-memory writes succeed");
         }
+
         self.exercise_tso(now);
         self.decide(|cluster| cluster.tick(clock_reading(now)));
         self.invariants.check_operators(&self.cluster);
+
         let mut steps = Vec::new();
         for store in self.stores.clone() {
             for region in self.cluster.take_queued_steps(store, usize::MAX) {
@@ -166,53 +178,52 @@ impl Scheduler {
 
     /// Allocates `count` timestamps and returns the last. Saves the limit, so that a failed attempt can succeed soon.
     pub(super) fn allocate_timestamps(&mut self, count: u32, now: Moment) -> Option<Ts> {
-        let granted = self.try_allocate_timestamps(count, now);
+        let last = self.try_allocate_timestamps(count, now);
         self.save_limit(now);
-        granted
+        last
     }
 
     fn try_allocate_timestamps(&mut self, count: u32, now: Moment) -> Option<Ts> {
         match self.oracle.allocate(count, self.skewed_time(now)) {
             Allocation::Granted(last) => {
                 self.invariants.check_timestamps(last, count);
-                self.invariants.record_result(check_time(
-                    last,
-                    self.startup.time(now).wall_ms,
-                    now,
-                ));
+                let wall_ms = self.startup.time(now).wall_ms;
+                self.invariants.record_result(check_time(last, wall_ms, now));
                 Some(last)
             }
             Allocation::NeedsWindow | Allocation::NeedsTime => None,
         }
     }
 
-    /// Saves a new timestamp limit if the oracle wants one.
+    /// Saves a new timestamp limit if the oracle needs one.
     pub(super) fn save_limit(&mut self, now: Moment) {
         let now = self.skewed_time(now);
         if let Some(limit) = self.oracle.next_limit(now) {
             let row = vec![Change::TimestampLimit(limit)];
-            self.storage().write(&row, Durability::Synced).expect("memory takes everything");
+            self.storage().write(&row, Durability::Synced).expect("in-memory writes succeed");
             self.cluster.install(row, now);
             self.oracle.on_limit_saved(limit);
         }
     }
 
+    /// Returns the time that the timestamp oracle sees: the cluster's time plus the current skew.
     pub(super) fn skewed_time(&self, now: Moment) -> Reading {
         Reading { wall_ms: self.startup.time(now).wall_ms + self.skew_ms, ..clock_reading(now) }
     }
 
     /// Gives the wall clock a new random skew.
     pub(crate) fn jump_clock(&mut self) {
-        self.skew_ms = self.rng.below(CLOCK_JUMP_MAX);
+        self.skew_ms = self.rng.below(CLOCK_JUMP_MAX_MS);
     }
 
-    /// Sometimes splits a region. This is all the operator does in governed runs.
+    /// Sometimes splits a region. This is all that the operator does in scheduler-driven runs.
     pub(super) fn maybe_split(&mut self) -> Option<Step> {
         let regions = self.regions();
         let record = self.rng.choose(&regions)?;
         if regions.len() >= REGIONS_MAX || !self.rng.percent(30) {
             return None;
         }
+
         let region = record.region.clone();
         let leader = record.leader?;
         let command = self.split(&region)?;
@@ -221,7 +232,7 @@ impl Scheduler {
 }
 
 impl World {
-    /// The scheduler governs from now on.
+    /// Sets up a scheduler-driven run, and schedules the first tick.
     pub(crate) fn start_scheduling(&mut self) {
         self.scheduler.start_scheduling(self.settings.seed);
         if self.settings.zones {
@@ -241,15 +252,17 @@ impl World {
         if self.scheduler.is_unavailable(self.now) {
             return Ok(());
         }
+
         if self.is_fault_phase {
             self.tick_store_replacement();
+            if self.settings.zones {
+                self.inject_zone_faults();
+            }
+            if self.settings.merges {
+                self.tick_corruption();
+            }
         }
-        if self.is_fault_phase && self.settings.zones {
-            self.inject_zone_faults();
-        }
-        if self.is_fault_phase && self.settings.merges {
-            self.tick_corruption();
-        }
+
         for step in self.scheduler.tick(self.now) {
             self.trace.count("step by the scheduler, unasked");
             self.schedule_step(step);
@@ -258,27 +271,30 @@ impl World {
             self.trace.count("step by a deposed scheduler");
             self.schedule_step(step);
         }
+
         self.check_tombstoned_store()?;
         self.scheduler.invariants.take_violation()
     }
 
-    /// Injects the extra faults of governed runs.
+    /// Sometimes crashes or deposes the scheduler, or stops a store for long enough that it counts as down.
     fn inject_scheduling_faults(&mut self) {
         if self.rng.below(1_000) < CRASH_PER_MILLE && !self.scheduler.is_unavailable(self.now) {
-            let lasts = self.rng.between(100 * MILLISECOND, 3 * SECOND);
-            self.scheduler.crash(self.now, lasts);
+            let downtime = self.rng.between(100 * MILLISECOND, 3 * SECOND);
+            self.scheduler.crash(self.now, downtime);
             self.trace.count("fault: scheduler crash");
             self.trace.log(self.now, "scheduler", || "loses power".to_string());
         }
+
         if self.rng.below(1_000) < FAILOVER_PER_MILLE && !self.scheduler.is_unavailable(self.now) {
             self.scheduler.depose(self.now, self.now + self.rng.between(SECOND, 2 * SECOND));
             self.trace.count("fault: scheduler deposed");
         }
-        let all_live = self.nodes.iter().all(|node| node.is_active(self.now));
-        if self.rng.below(1_000) < STORE_OUTAGE_PER_MILLE && all_live {
+
+        let all_active = self.nodes.iter().all(|node| node.is_active(self.now));
+        if self.rng.below(1_000) < STORE_OUTAGE_PER_MILLE && all_active {
             let node = self.rng.index(self.nodes.len());
-            let lasts = self.rng.between(8 * SECOND, 15 * SECOND);
-            self.lose_power_until(node, self.now + lasts);
+            let downtime = self.rng.between(8 * SECOND, 15 * SECOND);
+            self.lose_power_until(node, self.now + downtime);
             self.trace.count("fault: store loss");
         }
     }

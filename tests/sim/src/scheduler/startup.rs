@@ -1,12 +1,14 @@
-//! The heartbeats of stores, and the two faults of the scheduler that they reveal. The counterpart of
+//! Store heartbeats, and the two scheduler faults that they reveal. This is the simulator's counterpart of
 //! `scheduler/src/leader_state/startup.rs`.
 //!
-//! * Its machine's clock leaps by hours or years, and may still be wrong at the next start.
-//! * It starts from an old copy of its disk, once in a governed run without merges whose stores stay the same.
+//! * The clock of the scheduler's machine jumps by hours or years, and may still be wrong at the next start.
+//! * The scheduler starts from an old copy of its disk. This happens at most once, and only in scheduler-driven runs
+//!   without merges or a store replacement.
 //!
-//! After a start it counts as away until heartbeats have settled its time.
+//! After a start, the scheduler is unavailable until the clock readings in heartbeats have established the time.
 //!
-//! What it does not do: it puts a copy back only while every store has a recent watermark, and never that of a store.
+//! What it does not do: it restores the copy only while every store has a recent watermark, and it never rolls back a
+//! store's disk.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -26,27 +28,32 @@ use crate::world::World;
 
 const ADDRESS: &str = "scheduler";
 
+/// The time between rounds of heartbeats and fault injection.
 const INTERVAL: Moment = 100 * MILLISECOND;
 /// The percentage of intervals in which a store sends a heartbeat. Without faults, it also sends one each second.
 const HEARTBEAT_PERCENT: u64 = 15;
 
 /// When the disk is copied. The faults begin after that.
 const COPIED_AT: Moment = 5 * SECOND;
-/// Leaps of the clock, and attempts to put the copy back, per thousand intervals.
+/// Clock jumps, and attempts to restore the disk copy, per thousand intervals.
 const CLOCK_JUMP_PER_MILLE: u64 = 4;
 const ROLLBACK_PER_MILLE: u64 = 15;
-/// A recent watermark is no further behind the limit of timestamps.
+/// A watermark counts as recent if it is at most this far behind the scheduler's timestamp limit.
 const RECENT_MS: u64 = 6_000;
 
+/// The scheduler's clocks, and the state needed to roll back its disk.
 pub(super) struct Startup {
+    /// The machine's own clock, which may be wrong.
     wall_clock: Arc<WallClock>,
+    /// The cluster's time, in which the stores' clocks can outvote the machine's.
     clock: Arc<MajorityClock>,
+    /// Whether the cluster's time has been established since the last start.
     pub(super) is_time_settled: bool,
-    /// The last watermark that each store has heard.
+    /// The last watermark that each store has received.
     watermarks: BTreeMap<StoreId, Watermark>,
-    /// A copy of the disk, with its limit of timestamps.
+    /// A copy of the scheduler's disk, and the timestamp limit saved in it, in milliseconds.
     disk_copy: Option<(MemoryEngine, u64)>,
-    /// Whether it has started from that copy, and heard no store yet.
+    /// Whether the scheduler has started from the disk copy, and has received no heartbeat since.
     is_old_copy: bool,
     rng: Rng,
 }
@@ -65,9 +72,10 @@ impl Startup {
         }
     }
 
+    /// Forgets the stores' clock readings, as a new scheduler process would.
     pub(super) fn restart(&mut self) {
-        (self.clock, self.is_time_settled) =
-            (MajorityClock::new(self.wall_clock.clone(), ADDRESS, 0), false);
+        self.clock = MajorityClock::new(self.wall_clock.clone(), ADDRESS, 0);
+        self.is_time_settled = false;
     }
 
     /// Moves the clock to `now`, and returns the cluster's time.
@@ -78,17 +86,20 @@ impl Startup {
 }
 
 impl Scheduler {
-    /// Returns the facts for a verdict, but for those on backups.
+    /// Returns the inputs of the cluster's health check, except those about backups.
     pub(crate) fn health_inputs(&self, now: Moment) -> HealthInputs {
         let now = self.startup.time(now);
-        let survey =
+        let classifier =
             RegionClassifier::new(&self.cluster, now).expect("the cluster is bootstrapped");
-        let mut facts = HealthInputs::new(&self.cluster, survey.classify_all(self.regions()), now);
-        facts.nodes.push((ADDRESS.to_string(), self.startup.clock.own_report(&Default::default())));
-        facts
+        let mut inputs =
+            HealthInputs::new(&self.cluster, classifier.classify_all(self.regions()), now);
+        inputs
+            .nodes
+            .push((ADDRESS.to_string(), self.startup.clock.own_report(&Default::default())));
+        inputs
     }
 
-    /// Handles the heartbeat of a store. Those of tombstoned stores are ignored.
+    /// Handles a store's heartbeat. Heartbeats of tombstone stores are ignored.
     fn on_store_heartbeat(&mut self, node: &Node, now: Moment) {
         let report = store_report(node, self.startup.watermarks.get(&node.id).copied());
         if self.cluster.is_stale_copy(&report) {
@@ -96,10 +107,11 @@ impl Scheduler {
             self.oracle.raise_above(floor, clock_reading(now));
             self.decide(|cluster| cluster.recover_from_stale_copy(node.id, &report));
         }
+
         let replicas = node.store.as_ref().map_or(0, |store| store.handle().regions().len());
         let stats = StoreStats {
             store_id: node.id.get(),
-            region_count: u32::try_from(replicas).expect("a few"),
+            region_count: u32::try_from(replicas).expect("the count is small"),
             disk_usage: node.disk_usage.into(),
             report: Some(report),
             ..StoreStats::default()
@@ -109,13 +121,15 @@ impl Scheduler {
             Err(Error::StoreTombstone(_)) => return,
             Err(error) => panic!("all stores have registered: {error}"),
         }
+
         self.record_store_clock(node.id, now);
-        // The response waits for the time.
+        // The response, which carries the watermark, is sent only once the cluster's time is established.
         if self.startup.is_time_settled {
             self.startup.watermarks.insert(node.id, self.cluster.watermark());
         }
     }
 
+    /// Records a store's clock reading, which is always correct, and tries to establish the time after a restart.
     fn record_store_clock(&mut self, store: StoreId, now: Moment) {
         self.startup.time(now);
         let address = |store: &StoreId| store_record(store.get()).address;
@@ -126,6 +140,7 @@ impl Scheduler {
         if self.startup.is_time_settled {
             return;
         }
+
         let expected: Vec<_> = self.stores.iter().map(address).collect();
         let expected: Vec<_> = expected.iter().map(String::as_str).collect();
         clock.settle(&expected, self.cluster.saved_time_ms());
@@ -135,34 +150,40 @@ impl Scheduler {
         }
     }
 
-    /// Restarts from the copy, if every store can tell that it is old. Returns whether it did.
+    /// Restarts from the disk copy if every store's watermark would reveal it as old. Returns whether it restarted.
     fn roll_back(&mut self, now: Moment) -> bool {
         let Startup { disk_copy, watermarks, rng, .. } = &mut self.startup;
-        let heard = |store| watermarks.get(store).map_or(0, |it| it.timestamp_limit_ms);
-        let heard_ms = self.stores.iter().map(heard).min().unwrap_or(0);
-        let is_recent = heard_ms + RECENT_MS >= self.cluster.watermark().timestamp_limit_ms;
+        let store_limit_ms =
+            |store| watermarks.get(store).map_or(0, |watermark| watermark.timestamp_limit_ms);
+        let oldest_ms = self.stores.iter().map(store_limit_ms).min().unwrap_or(0);
+        let is_recent = oldest_ms + RECENT_MS >= self.cluster.watermark().timestamp_limit_ms;
         let Some((engine, _)) =
-            disk_copy.take_if(|(_, limit_ms)| is_recent && *limit_ms < heard_ms)
+            disk_copy.take_if(|(_, limit_ms)| is_recent && *limit_ms < oldest_ms)
         else {
             return false;
         };
-        let lasts = rng.between(INTERVAL, 3 * SECOND);
-        (self.engine, self.startup.is_old_copy) = (Arc::new(engine), true);
-        self.crash(now, lasts);
+
+        let downtime = rng.between(INTERVAL, 3 * SECOND);
+        self.engine = Arc::new(engine);
+        self.startup.is_old_copy = true;
+        self.crash(now, downtime);
         true
     }
 }
 
-/// As in `kv/server/src/node/report.rs`.
+/// Builds the report in a store's heartbeat, as `kv/server/src/node/report.rs` does in production.
 fn store_report(node: &Node, watermark: Option<Watermark>) -> StoreReport {
-    let store = node.store.as_ref().expect("it is awake").handle();
+    let store = node.store.as_ref().expect("the store is running").handle();
     let regions = store.regions();
-    let ids = regions.iter().flat_map(|it| it.peers.iter().map(|peer| peer.id).chain([it.id]));
-    let led = regions.iter().filter(|region| store.local_leader(region.region_id()).is_some());
+    let ids = regions
+        .iter()
+        .flat_map(|region| region.peers.iter().map(|peer| peer.id).chain([region.id]));
+    let led_regions =
+        regions.iter().filter(|region| store.local_leader(region.region_id()).is_some());
     StoreReport {
         watermark,
         id_max: ids.max().unwrap_or(0),
-        led_regions: led.map(|region| region.id).collect(),
+        led_regions: led_regions.map(|region| region.id).collect(),
         ..StoreReport::default()
     }
 }
@@ -181,12 +202,13 @@ impl World {
         if self.now < self.scheduler.down_until {
             return Ok(());
         }
+
         let is_due = !self.is_fault_phase && self.now.is_multiple_of(SECOND);
         for number in 0..self.nodes.len() {
-            let is_heard =
+            let can_send =
                 self.nodes[number].is_active(self.now) && self.network.reaches_scheduler(number);
             let Startup { rng, is_time_settled, wall_clock, .. } = &mut self.scheduler.startup;
-            if is_heard && (is_due || rng.percent(HEARTBEAT_PERCENT)) {
+            if can_send && (is_due || rng.percent(HEARTBEAT_PERCENT)) {
                 if !*is_time_settled && wall_clock.is_wrong() {
                     self.trace.count("clock: wrong from the start");
                 }
@@ -197,27 +219,30 @@ impl World {
         Ok(())
     }
 
+    /// Copies the scheduler's disk when that is due. Sometimes makes its clock jump, or restarts it from the copy.
     fn inject_startup_faults(&mut self) {
         let Scheduler { startup, engine, cluster, replacement, .. } = &mut self.scheduler;
-        let is_steady =
+        let may_roll_back =
             self.settings.scheduler_driven && !self.settings.merges && replacement.is_none();
-        if is_steady && self.now == COPIED_AT {
+        if may_roll_back && self.now == COPIED_AT {
             startup.disk_copy = Some((engine.reopen(), cluster.watermark().timestamp_limit_ms));
         }
-        let event = match startup.rng.below(1_000) {
-            0..CLOCK_JUMP_PER_MILLE => startup.wall_clock.jump(&mut startup.rng),
-            draw if draw < CLOCK_JUMP_PER_MILLE + ROLLBACK_PER_MILLE
-                && self.scheduler.roll_back(self.now) =>
-            {
-                "fault: old copy of the scheduler"
-            }
-            _ => return,
+
+        let draw = startup.rng.below(1_000);
+        let event = if draw < CLOCK_JUMP_PER_MILLE {
+            startup.wall_clock.jump(&mut startup.rng)
+        } else if draw < CLOCK_JUMP_PER_MILLE + ROLLBACK_PER_MILLE
+            && self.scheduler.roll_back(self.now)
+        {
+            "fault: old copy of the scheduler"
+        } else {
+            return;
         };
         self.trace.count(event);
         self.trace.log(self.now, "scheduler", || event.to_string());
     }
 
-    /// Checks the alarms after a heartbeat, and disarms them.
+    /// Checks that a heartbeat has raised an alarm if and only if the scheduler started from the old copy. Disarms it.
     fn check_alarms(&mut self) -> Result<(), InvariantViolation> {
         let is_old_copy = std::mem::take(&mut self.scheduler.startup.is_old_copy);
         let now = self.scheduler.skewed_time(self.now);

@@ -1,8 +1,8 @@
-//! Governed runs whose stores are in zones, which are mostly of unequal size.
+//! Scheduler-driven runs whose stores are in zones, which are mostly of unequal size.
 //!
 //! 1. Amid the usual faults, store limits are tight, and now and then a whole zone loses power. In some seeds a
 //!    placement rule applies. Every operator is checked when it starts (`crate::invariants::zones`).
-//! 2. After everything has healed, every region must come to have its voters in three zones.
+//! 2. After everything has healed, every region must eventually have its voters in three zones.
 //! 3. Then a store is drained, and meanwhile another zone is lost. Every key must be served without that zone.
 
 use serde_json::{Map, Value, json};
@@ -15,7 +15,7 @@ use crate::invariants::{InvariantViolation, ZONE_LOSS_SURVIVED, ensure};
 use crate::trace::SECOND;
 use crate::world::World;
 
-/// The zones of the stores, in order. Further stores begin again at the first.
+/// The possible assignments of zones to stores, in store order. A layout repeats if there are more stores.
 const LAYOUTS: [&[&str]; 4] = [
     &["a", "b", "c"],
     &["a", "b", "c", "a", "a", "b"],
@@ -23,17 +23,17 @@ const LAYOUTS: [&[&str]; 4] = [
     &["a", "b", "c", "d"],
 ];
 
-/// The zone of a store that joins. The one that leaves may have been the last of its own.
+/// The zone of a store that joins. It is a fourth zone, because the leaving store may be the last one in its zone.
 pub(super) const NEW_ZONE: &str = "d";
 
-/// Replicas that a store takes in a minute, while limits are tight and otherwise.
+/// Values of `store-limit`, the number of replicas that a store may receive per minute.
 const TIGHT_LIMIT: u32 = 4;
 const LOOSE_LIMIT: u32 = 600;
 
-/// A region of this size counts fully against those limits.
+/// A region of this size counts fully against the store limit.
 const REGION_BYTES: u64 = 20 << 20;
 
-/// Until then the first region gets its replicas.
+/// When zone faults begin. The time before lets the first region get its replicas.
 const BEGINS_AT: Moment = 5 * SECOND;
 
 /// Losses of a zone per thousand ticks.
@@ -52,12 +52,17 @@ impl Scheduler {
     }
 
     fn zone_of(&self, store: StoreId) -> &str {
-        self.cluster.store(store).expect("it has registered").label(LABEL).expect("it has a zone")
+        self.cluster
+            .store(store)
+            .expect("the store is registered")
+            .label(LABEL)
+            .expect("every store has a zone")
     }
 
     fn change_setting(&mut self, name: &str, value: Value) {
-        let setting = Map::from_iter([(name.to_string(), value)]);
-        let Decision { changes, .. } = self.cluster.change_settings(&setting).expect("it is valid");
+        let setting: Map<_, _> = [(name.to_string(), value)].into_iter().collect();
+        let Decision { changes, .. } =
+            self.cluster.change_settings(&setting).expect("the setting is valid");
         // Even an empty write would sync the region records that a crash should lose.
         if !changes.is_empty() {
             self.install(changes);
@@ -78,10 +83,10 @@ impl Scheduler {
             && self.regions().iter().all(is_spread)
     }
 
-    /// Returns a store whose zone has another one, and a store of a different zone.
+    /// Returns a store to drain, which is not alone in its zone, and a store in a different zone that is to fail.
     fn pick_drained_and_lost(&mut self) -> (StoreId, StoreId) {
-        let all = self.cluster.stores().expect("the cluster is bootstrapped");
-        let mut stores: Vec<_> = all
+        let records = self.cluster.stores().expect("the cluster is bootstrapped");
+        let mut stores: Vec<_> = records
             .filter(|record| record.store.state() == StoreState::Up)
             .map(|record| record.id())
             .collect();
@@ -98,10 +103,10 @@ impl Scheduler {
 }
 
 impl World {
-    /// Labels the stores, and tells the scheduler to keep replicas apart.
+    /// Labels the stores, and configures the scheduler to keep replicas in different zones.
     pub(super) fn assign_zones(&mut self) {
         let scheduler = &mut self.scheduler;
-        let layout = self.rng.choose(&LAYOUTS).expect("there are several");
+        let layout = self.rng.choose(&LAYOUTS).expect("there are layouts");
         for (store, zone) in scheduler.stores.clone().into_iter().zip(layout.iter().cycle()) {
             scheduler.set_zone(store, zone);
         }
@@ -114,13 +119,14 @@ impl World {
                 "group_id": "pd", "id": "zones", "index": 1, "override": true, "role": "voter", "count": REPLICAS,
                 "location_labels": [LABEL], "label_constraints": [{ "key": LABEL, "op": "exists" }],
             });
-            let edit = RuleEdit::Put(serde_json::from_value(rule).expect("it is a rule"));
+            let edit = RuleEdit::Put(serde_json::from_value(rule).expect("the rule is valid"));
             scheduler.decide(|cluster| cluster.edit_rules(vec![edit]));
             self.trace.count("zones: placement rule");
         }
     }
 
-    /// Step 1. Runs at each tick, because an old copy of the scheduler's disk may lack the limit.
+    /// Tightens the store limit, and sometimes cuts the power of a whole zone. The limit is set at every tick, because
+    /// an old copy of the scheduler's disk may lack it.
     pub(super) fn inject_zone_faults(&mut self) {
         if self.now < BEGINS_AT {
             return;
@@ -139,7 +145,8 @@ impl World {
         }
     }
 
-    /// Steps 2 and 3.
+    /// Checks that regions spread over three zones, and that every key is still served when one zone fails while a
+    /// store in another is being drained.
     pub(crate) fn must_survive_zone_loss(&mut self) -> Result<(), InvariantViolation> {
         self.scheduler.change_setting("store-limit", json!(LOOSE_LIMIT));
         // Faults that `heal` has ended still have starts queued, which would bring the lost zone back.
@@ -147,7 +154,7 @@ impl World {
         self.must_spread()?;
 
         let (drained, lost) = self.scheduler.pick_drained_and_lost();
-        self.trace.log(self.now, "operator", || format!("has {drained} emptied"));
+        self.trace.log(self.now, "operator", || format!("drains {drained}"));
         self.scheduler.change_setting("store-limit", json!(TIGHT_LIMIT));
         self.scheduler.drain(drained, self.now);
         let pause = self.rng.below(5 * SECOND);
@@ -161,9 +168,9 @@ impl World {
         }
         let lost_at = self.now;
         self.last_fault_at = lost_at;
-        let serves = self
+        let is_serving = self
             .run_until_true(FAILOVER_TIMEOUT, |world| world.health.has_served_all_since(lost_at))?;
-        ensure(serves, ZONE_LOSS_SURVIVED, || self.describe_cluster())?;
+        ensure(is_serving, ZONE_LOSS_SURVIVED, || self.describe_cluster())?;
         self.must_progress()?;
 
         self.scheduler.change_setting("store-limit", json!(LOOSE_LIMIT));
@@ -171,6 +178,7 @@ impl World {
         self.must_spread()
     }
 
+    /// Runs until every region is spread over three zones. Fails after [`SPREAD_TIMEOUT`].
     fn must_spread(&mut self) -> Result<(), InvariantViolation> {
         let is_spread =
             self.run_until_true(SPREAD_TIMEOUT, |world| world.scheduler.is_spread(world.now))?;
