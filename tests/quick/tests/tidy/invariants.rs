@@ -12,19 +12,21 @@ const CHECKED: &str = "Checked by ";
 fn every_invariant_names_its_check() {
     assert_no_violations(
         "an invariant ends with \"Asserted in `function`.\" or \"Checked by `test`.\"",
-        flaws(&files("")),
+        invariant_violations(&files("")),
     );
 }
 
-fn flaws(all: &[SourceFile]) -> Vec<String> {
-    let mut broken = Vec::new();
-    for file in all.iter().filter(|file| is_product(file)) {
+/// Describes each invariant that names no check, and each named check that does not exist.
+fn invariant_violations(sources: &[SourceFile]) -> Vec<String> {
+    let mut violations = Vec::new();
+    for file in sources.iter().filter(|file| is_product(file)) {
         for text in invariants(&file.text) {
             let sentences: Vec<_> = text.split(". ").collect();
             if !sentences.last().is_some_and(|last| is_check(last) && last.contains('`')) {
-                broken.push(format!("{} names no check: {text:.60}", file.path));
+                violations.push(format!("{} names no check: {text:.60}", file.path));
             }
-            for sentence in sentences.into_iter().filter(|it| is_check(it)) {
+
+            for sentence in sentences.into_iter().filter(|sentence| is_check(sentence)) {
                 for name in sentence.split('`').skip(1).step_by(2) {
                     let exists = |other: &SourceFile| {
                         if sentence.starts_with(ASSERTED) {
@@ -33,14 +35,14 @@ fn flaws(all: &[SourceFile]) -> Vec<String> {
                             has_test(other, name)
                         }
                     };
-                    if !all.iter().any(exists) {
-                        broken.push(format!("{}: `{name}` is no such check", file.path));
+                    if !sources.iter().any(exists) {
+                        violations.push(format!("{}: no assertion or test `{name}`", file.path));
                     }
                 }
             }
         }
     }
-    broken
+    violations
 }
 
 fn is_product(file: &SourceFile) -> bool {
@@ -54,11 +56,14 @@ fn is_check(sentence: &str) -> bool {
 /// Returns the invariants in a file's header, each as one line.
 fn invariants(text: &str) -> Vec<String> {
     let header: Vec<_> =
-        text.lines().map_while(|it| it.strip_prefix("//!")).map(str::trim).collect();
-    let mut paragraphs = header.split(|line| line.is_empty()).map(|it| it.join(" ")).peekable();
-    let continues =
-        |next: &String| is_check(next) || ["1. ", "* ", "- "].iter().any(|it| next.starts_with(it));
-    let mut found = Vec::new();
+        text.lines().map_while(|line| line.strip_prefix("//!")).map(str::trim).collect();
+    let mut paragraphs =
+        header.split(|line| line.is_empty()).map(|lines| lines.join(" ")).peekable();
+    let continues = |next: &String| {
+        is_check(next) || ["1. ", "* ", "- "].iter().any(|marker| next.starts_with(marker))
+    };
+
+    let mut invariants = Vec::new();
     while let Some(mut text) = paragraphs.next() {
         if text.starts_with("# Invariant") {
             text = format!("**Invariants.** {}", paragraphs.next().unwrap_or_default());
@@ -66,27 +71,29 @@ fn invariants(text: &str) -> Vec<String> {
         while let Some(next) = paragraphs.next_if(continues) {
             text = format!("{text} {next}");
         }
-        found.extend(
-            text.split("**Invariant").skip(1).map(|it| format!("**Invariant{}", it.trim_end())),
-        );
+        for rest in text.split("**Invariant").skip(1) {
+            invariants.push(format!("**Invariant{}", rest.trim_end()));
+        }
     }
-    found
+    invariants
 }
 
-/// Whether `file` has a function `name` that asserts. Without its type or module, it must be in the crate of `header`.
+/// Whether `file` has a function `name` that contains an assertion. Unless `name` is qualified by a type or a module,
+/// the function must be in the same crate as `header`, the file that states the invariant.
 fn has_assertion(file: &SourceFile, name: &str, header: &SourceFile) -> bool {
     let mut parts = name.rsplit("::");
     let name = parts.next().unwrap_or(name);
-    let is_meant = match parts.next() {
+    let is_in_scope = match parts.next() {
         Some(owner) => file.path.contains(owner) || file.text.contains(owner),
         None => file.path.split("/src/").next() == header.path.split("/src/").next(),
     };
-    if !is_meant || !is_product(file) || !file.text.contains(&format!("fn {name}")) {
+    if !is_in_scope || !is_product(file) || !file.text.contains(&format!("fn {name}")) {
         return false;
     }
-    functions(file.code()).iter().filter(|it| it.1 == name).any(|&(first, _, length)| {
-        let mut body =
-            file.code_lines().filter(|(line, _)| (first + 1..first + length).contains(line));
+
+    functions(file.code()).iter().filter(|function| function.name == name).any(|function| {
+        let body_lines = function.first_line + 1..function.first_line + function.length;
+        let mut body = file.code_lines().filter(|(line, _)| body_lines.contains(line));
         body.any(|(_, text)| {
             text.replace("debug_assert", "").contains("assert") || text.contains("panic!")
         })
@@ -98,11 +105,12 @@ fn has_test(file: &SourceFile, name: &str) -> bool {
     if file.path == name || file.path.ends_with(&format!("/{name}")) {
         return !is_product(file);
     }
+
     let signature = format!("fn {name}(");
     file.text.contains(&signature)
-        && file.text.match_indices(&signature).any(|(at, _)| {
-            let before = file.text[..=at].lines().rev().skip(1).map(str::trim);
-            before
+        && file.text.match_indices(&signature).any(|(position, _)| {
+            let preceding_lines = file.text[..=position].lines().rev().skip(1).map(str::trim);
+            preceding_lines
                 .take_while(|line| line.starts_with("#["))
                 .any(|line| line == "#[test]" || line.starts_with("#[tokio::test"))
         })
@@ -123,7 +131,8 @@ fn an_invariant_without_a_check_is_found() {
     ] {
         let text = format!("//! {}\n{code}", header.replace('\n', "\n//! "));
         let script = SourceFile { path: "kv/src/scripts/golden".to_string(), text: String::new() };
-        let found = flaws(&[SourceFile { path: "kv/src/a.rs".to_string(), text }, script]);
-        assert_eq!(found.len(), count, "{header}: {found:?}");
+        let violations =
+            invariant_violations(&[SourceFile { path: "kv/src/a.rs".to_string(), text }, script]);
+        assert_eq!(violations.len(), count, "{header}: {violations:?}");
     }
 }

@@ -1,5 +1,5 @@
 //! Checks each crate against the table of layers in its `lib.rs`: every root module has a row, and uses only the
-//! modules of earlier rows. Tests may use all.
+//! modules of earlier rows. Tests may use any module.
 
 use std::collections::BTreeMap;
 
@@ -8,47 +8,67 @@ use super::{SourceFile, assert_no_violations, rust_files};
 #[test]
 fn modules_keep_to_the_layers_of_their_crate() {
     let files = rust_files();
-    let libraries = files.iter().filter(|it| it.path.ends_with("/src/lib.rs") && !it.is_test());
-    let broken = libraries.flat_map(|library| violations(library, &files));
+    let libraries =
+        files.iter().filter(|file| file.path.ends_with("/src/lib.rs") && !file.is_test());
+    let violations = libraries.flat_map(|library| layer_violations(library, &files));
     assert_no_violations(
         "a module uses only those before it in the table of its lib.rs",
-        broken.collect(),
+        violations.collect(),
     );
 }
 
-fn violations(library: &SourceFile, files: &[SourceFile]) -> Vec<String> {
-    let folder = library.path.trim_end_matches("lib.rs");
+/// Describes every violation in the crate whose `lib.rs` is `library`.
+fn layer_violations(library: &SourceFile, files: &[SourceFile]) -> Vec<String> {
+    let directory = library.path.trim_end_matches("lib.rs");
     let layers = layers(library);
-    // An item that the root exports again belongs to the module that defines it.
-    let mut homes: BTreeMap<_, _> = layers.keys().map(|module| (*module, *module)).collect();
-    for export in library.code().split("use ").skip(1).filter_map(|it| it.split(';').next()) {
-        let mut names = words(export).skip_while(|it| ["self", "crate"].contains(it));
-        if let Some(module) = names.next().filter(|it| layers.contains_key(it)) {
-            homes.extend(names.filter(|it| !layers.contains_key(it)).map(|name| (name, module)));
+    let owners = owning_modules(library, &layers);
+    let mut violations = Vec::new();
+
+    for module in layers.keys() {
+        if !library.text.contains(&format!("mod {module}")) {
+            violations.push(format!("{} does not declare {module}", library.path));
         }
     }
-    let absent = layers.keys().filter(|it| !library.text.contains(&format!("mod {it}")));
-    let mut broken: Vec<_> =
-        absent.map(|it| format!("{} has no {it}", library.path)).into_iter().collect();
+
     for file in files.iter().filter(|file| !file.is_test()) {
-        let Some(path) = file.path.strip_prefix(folder) else { continue };
-        let path: Vec<_> =
-            words(path).filter(|it| !["mod", "rs"].contains(it)).into_iter().collect();
-        let Some(own) = layers.get(path[0]) else {
-            if !["lib", "main"].contains(&path[0]) {
-                broken.push(format!("{} is in no layer", file.path));
+        let Some(path) = file.path.strip_prefix(directory) else { continue };
+        let module_path: Vec<_> =
+            words(path).filter(|word| !["mod", "rs"].contains(word)).collect();
+        let root_module = module_path[0];
+        let Some(layer) = layers.get(root_module) else {
+            if !["lib", "main"].contains(&root_module) {
+                violations.push(format!("{} is in no layer", file.path));
             }
             continue;
         };
+
+        // A chain of `super::` that reaches the crate root is another way to write `crate::`.
         let code: String = file.code_lines().flat_map(|(_, line)| [line, "\n"]).collect();
-        let code = code.replace(&"super::".repeat(path.len()), "crate::");
-        for used in root_names(&code).into_iter().filter_map(|name| homes.get(name)) {
-            if *used != path[0] && layers[used] >= *own {
-                broken.push(format!("{} uses {used}", file.path));
+        let code = code.replace(&"super::".repeat(module_path.len()), "crate::");
+        for dependency in root_names(&code).into_iter().filter_map(|name| owners.get(name)) {
+            if *dependency != root_module && layers[dependency] >= *layer {
+                violations.push(format!("{} uses {dependency}", file.path));
             }
         }
     }
-    broken
+    violations
+}
+
+/// Maps each name in the crate root to its module. A re-exported item belongs to the module that defines it.
+fn owning_modules<'a>(
+    library: &'a SourceFile,
+    layers: &BTreeMap<&'a str, usize>,
+) -> BTreeMap<&'a str, &'a str> {
+    let mut owners: BTreeMap<_, _> = layers.keys().map(|module| (*module, *module)).collect();
+    for export in library.code().split("use ").skip(1).filter_map(|rest| rest.split(';').next()) {
+        let mut names = words(export).skip_while(|word| ["self", "crate"].contains(word));
+        if let Some(module) = names.next().filter(|name| layers.contains_key(name)) {
+            for item in names.filter(|name| !layers.contains_key(name)) {
+                owners.insert(item, module);
+            }
+        }
+    }
+    owners
 }
 
 /// Returns the row of each module in the table.
@@ -56,7 +76,7 @@ fn layers(library: &SourceFile) -> BTreeMap<&str, usize> {
     let table = library.text.lines().skip_while(|line| !line.contains("| module |"));
     let cells = table.map_while(|line| line.split('|').nth(1)).enumerate();
     cells
-        .flat_map(|(row, cell)| cell.split('`').skip(1).step_by(2).map(move |it| (it, row)))
+        .flat_map(|(row, cell)| cell.split('`').skip(1).step_by(2).map(move |module| (module, row)))
         .collect()
 }
 
@@ -66,11 +86,11 @@ fn root_names(code: &str) -> Vec<&str> {
     for path in code.split("crate::").skip(1) {
         names.extend(words(path).next());
         let mut depth = 0;
-        for (at, character) in path.char_indices() {
+        for (position, character) in path.char_indices() {
             match character {
                 '{' => depth += 1,
                 '}' => depth -= 1,
-                ',' if depth == 1 => names.extend(words(&path[at..]).next()),
+                ',' if depth == 1 => names.extend(words(&path[position..]).next()),
                 _ if depth == 0 => break,
                 _ => {}
             }
@@ -80,7 +100,8 @@ fn root_names(code: &str) -> Vec<&str> {
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|it: char| !it.is_alphanumeric() && it != '_').filter(|word| !word.is_empty())
+    text.split(|character: char| !character.is_alphanumeric() && character != '_')
+        .filter(|word| !word.is_empty())
 }
 
 #[test]
@@ -102,6 +123,10 @@ fn a_use_of_a_higher_layer_is_found_however_it_is_spelled() {
         ("low/inner.rs", "use super::super::high;", 1),
         ("new.rs", "", 1),
     ] {
-        assert_eq!(violations(&library, &[source(path, text)]).len(), expected, "{path}: {text}");
+        assert_eq!(
+            layer_violations(&library, &[source(path, text)]).len(),
+            expected,
+            "{path}: {text}"
+        );
     }
 }

@@ -7,7 +7,7 @@ use super::{assert_no_violations, root, rust_files};
 
 /// Returns the patterns of a profile's filter, such as `gc::a_round` for `test(gc::a_round)`.
 fn patterns(profile: &str) -> Vec<String> {
-    let config = fs::read_to_string(root().join(".config/nextest.toml")).expect("it exists");
+    let config = fs::read_to_string(root().join(".config/nextest.toml")).expect("the file exists");
     let (_, section) = config.split_once(&format!("[profile.{profile}]")).expect("a profile");
     let filter = section.split(r#"""""#).nth(1).expect("the profile has a filter");
     let arguments = filter.split("test(").skip(1).filter_map(|rest| rest.split(')').next());
@@ -17,7 +17,7 @@ fn patterns(profile: &str) -> Vec<String> {
 #[test]
 fn every_test_is_in_a_tier() {
     let slow = patterns("slow");
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
 
     // `make test-all` runs all tests that are not ignored.
     for file in rust_files() {
@@ -30,13 +30,14 @@ fn every_test_is_in_a_tier() {
                 _ => reason.starts_with(r#" = "ends its process"#),
             };
             if !is_run {
-                broken.push(format!("{}: {}", file.path, next_line.trim()));
+                violations.push(format!("{}: {}", file.path, next_line.trim()));
             }
         }
     }
+
     assert_no_violations(
         "an ignored test is nightly, or in the profile `slow` of .config/nextest.toml",
-        broken,
+        violations,
     );
 }
 
@@ -50,15 +51,16 @@ fn the_tiers_name_only_tests_that_exist() {
         files.iter().any(|file| file.path.contains(&path) && file.text.contains(&signature))
     };
 
-    let all = ["gate", "slow", "faults"].into_iter().flat_map(patterns);
-    let missing = all.filter(|pattern| !exists(pattern));
+    let all_patterns = ["gate", "slow", "faults"].into_iter().flat_map(patterns);
+    let missing = all_patterns.filter(|pattern| !exists(pattern));
     assert_no_violations("a test in .config/nextest.toml exists", missing.collect());
 }
 
 #[test]
 fn the_gate_covers_every_subject() {
     let gate = patterns("gate");
-    let main = fs::read_to_string(root().join("tests/tests/processes/main.rs")).expect("it exists");
+    let main =
+        fs::read_to_string(root().join("tests/tests/processes/main.rs")).expect("the file exists");
     let subjects = main.lines().filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';'));
 
     let missing = subjects
