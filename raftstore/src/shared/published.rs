@@ -12,10 +12,10 @@ use dashmap::DashMap;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::{StoreId, Term};
 
-use crate::engine::View;
+use crate::engine::{Engine, View};
 use crate::message::RegionView;
 use crate::region::policy::RangeId;
-use crate::shared::store_context::StoreContext;
+use crate::region::size::FlowCounter;
 
 /// Receives the changes of published replicas. It is called on the store's threads with no lock held, and must not
 /// block.
@@ -84,7 +84,12 @@ impl PublishedReplicas {
     }
 
     /// Takes a view of a range. Returns `None` if it is not published here, or a snapshot is replacing its data.
-    pub(crate) fn view(&self, range: RangeId, environment: &StoreContext) -> Option<RegionView> {
+    pub(crate) fn view(
+        &self,
+        range: RangeId,
+        engine: &dyn Engine,
+        reads: &Arc<FlowCounter>,
+    ) -> Option<RegionView> {
         let (replica, _) = &*self.replicas.get(&range)?;
         if replica.is_installing {
             return None;
@@ -92,10 +97,10 @@ impl PublishedReplicas {
 
         // The entry is still locked, so the raft worker cannot start to replace or remove the data.
         Some(RegionView {
-            view: environment.engine.view(),
+            view: engine.view(),
             region: replica.region.clone(),
             term: replica.term,
-            reads: environment.follower_reads.clone(),
+            reads: reads.clone(),
         })
     }
 

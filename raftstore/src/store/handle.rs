@@ -129,7 +129,8 @@ impl StoreHandle {
     /// Returns a view of the data that the range's replica has applied, without waking the replica. Returns `None` if
     /// the range is not published here, or a snapshot is replacing its data.
     pub fn published_view(&self, range: RangeId) -> Option<RegionView> {
-        self.published().view(range, &self.router.environment)
+        let context = &self.router.environment;
+        self.published().view(range, &*context.engine, &context.follower_reads)
     }
 
     /// Sets the guard with which leaders here prepare transactional follower reads. Only the first call has effect.

@@ -6,8 +6,7 @@
 use skerry_proto::boundary;
 use skerry_proto::nodepb::RawBoundaries;
 
-use super::findings::count_phrase;
-use super::{Finding, HealthInputs, suggest};
+use super::{Finding, HealthInputs, count_phrase, suggest};
 use crate::schedule::checkers::boundary::violates_policy;
 use crate::state::region_tree::RegionRecord;
 

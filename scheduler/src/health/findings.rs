@@ -9,7 +9,9 @@ use skerry_proto::quota_scope::QuotaScope;
 use skerry_proto::types::Ts;
 use skerry_raftstore::region::has_quorum;
 
-use super::{Finding, FindingLevel, HealthInputs, RegionCondition, SuggestedCommand, suggest};
+use super::{
+    Finding, FindingLevel, HealthInputs, RegionCondition, SuggestedCommand, count_phrase, suggest,
+};
 use crate::cluster::corruption::HealingState;
 use crate::cluster::explain::format_short_duration;
 use crate::cluster::quotas::QuotaUsage;
@@ -602,13 +604,4 @@ fn unreported(inputs: &HealthInputs) -> Option<Finding> {
         Finding::new(level, title, advice)
             .with_regions("unreported", inputs.region_ids(RegionCondition::Unreported)),
     )
-}
-
-/// Returns a title such as "2 regions have no leader", unless the count is 0.
-pub(super) fn count_phrase(count: usize, singular: &str, plural: &str) -> Option<String> {
-    match count {
-        0 => None,
-        1 => Some(format!("1 {singular}")),
-        count => Some(format!("{count} {plural}")),
-    }
 }

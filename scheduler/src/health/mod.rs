@@ -92,6 +92,15 @@ pub(crate) fn suggest(purpose: impl Into<String>, words: impl Into<String>) -> S
     SuggestedCommand { purpose: purpose.into(), words: words.into() }
 }
 
+/// Returns a title such as "2 regions have no leader", unless the count is 0.
+fn count_phrase(count: usize, singular: &str, plural: &str) -> Option<String> {
+    match count {
+        0 => None,
+        1 => Some(format!("1 {singular}")),
+        count => Some(format!("{count} {plural}")),
+    }
+}
+
 /// A copy of all state that the verdict depends on.
 pub struct HealthInputs {
     /// All regions in key order, each with its condition.

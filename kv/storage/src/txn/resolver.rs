@@ -26,12 +26,13 @@ use skerry_proto::types::Ts;
 
 use super::TxnStore;
 use super::error::{Error, Result, lock_info};
-use super::executor::STEP_BYTES;
 use crate::error::Refusal;
 use crate::mvcc::{Key, Lock, MvccReader, ReadRules};
 use crate::planted::planted;
 use crate::storage::{RegionView, RequestContext, account, check_key};
-use crate::txn::commands::resolve_lock::{COMMAND_LOCKS_MAX, LockSearch, ResolveCheckedLocks};
+use crate::txn::commands::resolve_lock::{
+    COMMAND_LOCKS_MAX, LockSearch, ResolveCheckedLocks, STEP_BYTES,
+};
 
 /// Give up after this many failed status checks, because each may last a whole timeout.
 const FAILED_LOOKUPS_MAX: usize = 8;

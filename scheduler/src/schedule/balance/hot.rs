@@ -26,7 +26,7 @@ use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::leader::transfer_plan;
-use super::region::plan_move;
+use super::region::{keeps_writes_even, plan_move};
 use super::{BalancerReport, is_schedulable, stores_up};
 use crate::schedule::checkers::replica::is_stable;
 use crate::schedule::cluster_view::ClusterView;
@@ -150,17 +150,6 @@ pub(super) fn plan(
         .or_else(|| {
             persistently_hot().find_map(|record| split(view, record, &leader_loads, splits, report))
         })
-}
-
-/// Whether the move does not widen the gap in write load between the two stores.
-pub(super) fn keeps_writes_even(
-    view: &ClusterView<'_>,
-    record: &RegionRecord,
-    from: StoreId,
-    to: StoreId,
-) -> bool {
-    let rate = i64::try_from(record.write_rate()).unwrap_or(i64::MAX);
-    rate == 0 || view.write_score(to).saturating_add(rate) <= view.write_score(from)
 }
 
 /// The busiest regions that have neither an operator nor a cooldown.

@@ -18,7 +18,6 @@
 use skerry_base::random::Rng;
 use skerry_proto::types::{RegionId, StoreId};
 
-use super::hot::keeps_writes_even;
 use super::{
     BALANCED_SOON_MESSAGE, BalancerReport, Hysteresis, SAMPLES_PER_STORE, describe_distribution,
     has_no_operator, mean, sort_by_score, stores_up,
@@ -161,6 +160,17 @@ fn preserves_hot_balance(
 ) -> bool {
     !view.is_persistently_hot(record)
         || (!record.has_leader_on(from) && keeps_writes_even(view, record, from, to))
+}
+
+/// Whether the move does not widen the gap in write load between the two stores.
+pub(super) fn keeps_writes_even(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    from: StoreId,
+    to: StoreId,
+) -> bool {
+    let rate = i64::try_from(record.write_rate()).unwrap_or(i64::MAX);
+    rate == 0 || view.write_score(to).saturating_add(rate) <= view.write_score(from)
 }
 
 /// The average contribution of one replica to a store's score.

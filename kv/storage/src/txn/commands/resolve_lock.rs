@@ -22,6 +22,9 @@ use crate::txn::{RegionCommand, WriteCommand, WriteEffect, range_in_region};
 
 /// The most locks that one command resolves, to keep its latches few and its write small.
 pub(crate) const COMMAND_LOCKS_MAX: usize = 256;
+
+/// Permit size for one step of a region-wide command: roughly the size of its keys and records.
+pub(crate) const STEP_BYTES: usize = 64 << 10;
 /// The most locks that a search examines with one view.
 const SEARCH_LOCKS_MAX: usize = 4_096;
 /// The most bytes of primary and secondary keys in the locks that a search examines with one view. The command reads

@@ -80,12 +80,10 @@ use crate::txn::commands::mvcc_info;
 use crate::txn::commands::pessimistic_lock::{
     KeyLockResult, PessimisticLock, PessimisticLockResult,
 };
+use crate::txn::commands::resolve_lock::STEP_BYTES;
 use crate::txn::{LockAdmission, SafePoints};
 
 mod range_deletions;
-
-/// Permit size for one step of a region-wide command: roughly the size of its keys and records.
-pub(super) const STEP_BYTES: usize = 64 << 10;
 
 /// A write with more keys takes over a millisecond to compute, so it runs on the read pool.
 const INLINE_KEYS_MAX: usize = 256;
