@@ -21,8 +21,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue, Deserializer, ValueDeserializer};
 
 use super::Config;
-use super::keys::{TICK_WIRE_KEY, wire_key};
-use super::suggest::suggestion;
+use super::keys::{TICK_WIRE_KEY, suggestion, wire_key};
 use crate::error::{Error, Result};
 
 /// A configuration and the keys that its file set.

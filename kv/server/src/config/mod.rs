@@ -32,7 +32,6 @@ pub mod online;
 pub mod reference;
 pub mod sections;
 mod sizing;
-mod suggest;
 #[cfg(test)]
 mod tests;
 

@@ -12,8 +12,8 @@ use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::config::names::{ALIASES, SettingAlias, to_online_name};
 
 use super::Config;
+use super::keys::suggestion;
 use super::online::is_online;
-use super::suggest::suggestion;
 
 /// A key that names neither a setting nor a section.
 #[derive(Debug, thiserror::Error)]
