@@ -356,7 +356,7 @@ impl Peer {
     }
 
     /// Handles a command from a client or the scheduler.
-    pub fn handle_command(&mut self, command: Command, _effects: &mut Effects) {
+    pub fn handle_command(&mut self, command: Command) {
         let Command { context, kind } = command;
         match kind {
             CommandKind::Write { batch, reply } => self.write(&context, batch, reply),

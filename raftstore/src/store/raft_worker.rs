@@ -469,7 +469,7 @@ impl RaftWorker {
         let region_id = command.context.region_id;
         match self.visit_peer(region_id, effects) {
             Some(peer) if peer.is_initialised() && !peer.is_destroying() => {
-                peer.handle_command(command, effects)
+                peer.handle_command(command)
             }
             _ => refuse(command.kind, Refusal::RegionNotFound(region_id)),
         }

@@ -60,7 +60,7 @@ use skerry_net::Dialer;
 
 pub(crate) use self::events::record_events;
 use self::handler::{Api, Refusal};
-pub(crate) use self::metrics::follower_metrics as metrics_of_follower;
+pub(crate) use self::metrics::follower_metrics;
 use self::paths::{KEYSPACES_PREFIX, PREFIX};
 use self::routing::get;
 pub(crate) use self::settings::overridden_settings;

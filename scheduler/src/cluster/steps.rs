@@ -30,7 +30,7 @@ use crate::planted::planted;
 use crate::schedule::balance;
 use crate::schedule::checkers::learner::REMOVE_STARVED_LEARNER;
 use crate::schedule::checkers::{self, BlockedRepair, CheckResult};
-use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::cluster_view::{ClusterView, operator_limit};
 use crate::schedule::operator::limits::StoreLimitKind;
 use crate::schedule::operator::{EndStatus, OperatorKind, OperatorTask, Plan, StepCommand};
 use crate::schedule::repair_queue::Slot;
@@ -351,7 +351,7 @@ impl Cluster {
 /// Whether the concurrency limits allow `plan` to start.
 fn has_slot(view: &ClusterView<'_>, plan: &Plan, record: &RegionRecord) -> bool {
     let running = view.operators.count(plan.kind);
-    let limit = balance::operator_limit(plan.kind, view);
+    let limit = operator_limit(plan.kind, view);
     if plan.kind != OperatorKind::Replica {
         return running < limit;
     }

@@ -290,7 +290,7 @@ impl Gateway {
                 };
                 forward_stream(channel, request, until).await.unwrap_or_else(Status::into_http)
             }
-            _ if path == "/metrics" => crate::api::metrics_of_follower(),
+            _ if path == "/metrics" => crate::api::follower_metrics(),
             _ if is_local => error_response(no_leader(), is_grpc, was_forwarded),
             _ => self
                 .handle_at_leader(request)

@@ -17,7 +17,7 @@ use skerry_client::{Client, Pair, Scan, Swapped, Transaction};
 use skerry_client_core::ClientExt as _;
 use skerry_client_core::keys::KeyCodec;
 use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
-use skerry_storage::storage::account::PAIR_BYTES;
+use skerry_storage::account::PAIR_BYTES;
 
 use super::reply::{JsonBytes, Refusal, Reply, Result};
 use super::txn_plan::TxnPlan;

@@ -23,7 +23,7 @@ use skerry_base::metrics::{process, render};
 use skerry_client_core::grpc::scheduler_client::CallOutcome;
 use skerry_proto::kvrpcpb::KeyError;
 
-mod hot_keys;
+pub(crate) mod hot_keys;
 pub(crate) mod requests;
 pub(crate) mod slow_score;
 

@@ -25,8 +25,7 @@ use skerry_raftstore::shared::latencies::BUCKETS;
 use skerry_storage::storage::stages::{Stage, StageTimes};
 use slog::{Logger, info};
 
-pub use super::hot_keys::Access;
-use super::hot_keys::HotKeys;
+use super::hot_keys::{Access, HotKeys};
 use crate::logging::Redacted;
 
 /// One request in this many is counted for hot keys.

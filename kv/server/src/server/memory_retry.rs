@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 
 use skerry_net::admission::Reservation;
-use skerry_storage::storage::account::RequestAccount;
+use skerry_storage::account::RequestAccount;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 
@@ -65,7 +65,7 @@ mod tests {
     use skerry_base::time::{Clock as _, SystemClock};
     use skerry_net::admission::{Budget, ResourceGroup};
     use skerry_storage::Error;
-    use skerry_storage::storage::account;
+    use skerry_storage::account;
 
     use super::*;
 

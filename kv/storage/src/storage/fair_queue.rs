@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::account::ResourceGroup;
+use crate::account::ResourceGroup;
 
 /// Multiplies the cost of background work, which thus gets one turn while each busy resource group gets this many.
 const BACKGROUND_COST_FACTOR: u128 = 4;

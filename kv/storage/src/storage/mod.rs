@@ -65,7 +65,6 @@ pub(crate) mod tests;
 
 pub use skerry_raftstore::message::{RegionView, RequestContext};
 
-pub use crate::account;
 pub use api_version::ApiVersion;
 pub use future::StorageFuture;
 pub use latches::{Latch, Latches};

@@ -22,9 +22,9 @@ use futures_util::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use skerry_raftstore::message::WriteReceipt;
 
-use super::account;
 use super::fair_queue::{FairQueue, Ticket};
 use super::stages::{Stage, SubmitFlag, wait_in_stage};
+use crate::account;
 
 /// A write of at least this size counts as large.
 const LARGE_WRITE_BYTES: usize = 32 << 10;

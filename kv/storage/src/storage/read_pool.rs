@@ -21,11 +21,11 @@ use parking_lot::{Condvar, Mutex};
 use skerry_base::time;
 use skerry_raftstore::engine::cache_only;
 
-use super::account::{self, RequestAccount, ResourceGroup};
 use super::fair_queue::FairQueue;
 use super::future::{ResultSender, StorageFuture};
 use super::permits::{Permit, Permits};
 use super::stages::{Stage, wait_in_stage};
+use crate::account::{self, RequestAccount, ResourceGroup};
 use crate::error::{Error, Result};
 
 /// The most keys that one slice looks up.

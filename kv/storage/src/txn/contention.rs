@@ -27,8 +27,8 @@ use skerry_proto::backuppb::ExportResponse;
 use skerry_proto::types::Ts;
 
 use super::{Error, Result, TimestampSource};
+use crate::account;
 use crate::mvcc::Key;
-use crate::storage::account;
 use crate::storage::stages::{Stage, wait_in_stage};
 use crate::txn::commands::get::{GetResult, PairsResult};
 use crate::txn::commands::prewrite::PrewriteResult;

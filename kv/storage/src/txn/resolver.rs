@@ -26,10 +26,11 @@ use skerry_proto::types::Ts;
 
 use super::TxnStore;
 use super::error::{Error, Result, lock_info};
+use crate::account;
 use crate::error::Refusal;
 use crate::mvcc::{Key, Lock, MvccReader, ReadRules};
 use crate::planted::planted;
-use crate::storage::{RegionView, RequestContext, account, check_key};
+use crate::storage::{RegionView, RequestContext, check_key};
 use crate::txn::commands::resolve_lock::{
     COMMAND_LOCKS_MAX, LockSearch, ResolveCheckedLocks, STEP_BYTES,
 };

@@ -30,7 +30,7 @@ use skerry_base::random::Rng;
 use skerry_proto::types::{RegionId, StoreId};
 
 use crate::schedule::checkers::replica::{is_fully_replicated, is_stable};
-use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::cluster_view::{ClusterView, operator_limit};
 use crate::schedule::operator::{OperatorKind, OperatorTask, Plan};
 use crate::state::moment::Moment;
 use crate::state::region_tree::{HOT_RATE, RegionRecord};
@@ -42,8 +42,6 @@ mod leader;
 mod region;
 mod shuffle;
 mod slow;
-
-pub(crate) use crate::schedule::cluster_view::operator_limit;
 
 /// How many random regions of a store a balancer tries for one plan.
 const SAMPLES_PER_STORE: usize = 10;

@@ -88,7 +88,7 @@ mod kv {
     pub use skerry_storage::*;
 
     pub mod storage {
-        pub use skerry_storage::storage::{account, fair_queue, stages};
+        pub use skerry_storage::storage::{fair_queue, stages};
 
         pub use self::latches::Latches;
 

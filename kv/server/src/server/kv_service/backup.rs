@@ -11,7 +11,8 @@ use skerry_proto::backuppb::{
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Ts;
 use skerry_raftstore::shared::changes::ChangeLog;
-use skerry_storage::storage::{account, check_store};
+use skerry_storage::account;
+use skerry_storage::storage::check_store;
 use skerry_storage::txn;
 use skerry_storage::txn::commands::export::Export;
 use tonic::{Request, Response, Status};

@@ -18,10 +18,10 @@ use skerry_base::time::{Clock as _, SystemClock};
 use skerry_net::Peer;
 use skerry_proto::codec::is_decodable;
 use skerry_proto::{REPLACED_REFUSAL, errorpb, kvrpcpb};
+use skerry_storage::account::{self, ResourceGroup};
 use skerry_storage::error::{Error, WireError};
 use skerry_storage::raw::RawStore;
 use skerry_storage::raw::cut::HOLD_TIMEOUT;
-use skerry_storage::storage::account::{self, ResourceGroup};
 use skerry_storage::storage::stages::StageTimer;
 use skerry_storage::storage::{Permit, Permits, Quotas, RequestContext, Storage, SubmitFlag};
 use skerry_storage::txn;
@@ -31,7 +31,8 @@ use tonic::{Request, Response, Status};
 use super::client_request::ClientRequest;
 use super::scope::{self, Keyed};
 use crate::metrics::Metrics;
-use crate::metrics::requests::{Access, RequestInfo};
+use crate::metrics::hot_keys::Access;
+use crate::metrics::requests::RequestInfo;
 use crate::scheduler_client::Fence;
 
 /// The time limit of a call without a deadline, so that calls do not pile up forever behind a stuck disk.

@@ -7,7 +7,7 @@ use skerry_proto::watchpb::{
     DeletionsRequest, LocksRequest, LogRequest, PageRequest, RegionsRequest,
 };
 
-use crate::metrics::requests::Access;
+use crate::metrics::hot_keys::Access;
 
 /// The properties that every request of a client has.
 pub(super) trait ClientRequest {

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use skerry_proto::kvrpcpb::CheckSecondaryLocksResponse;
 use skerry_proto::types::Ts;
 
+use crate::account;
 use crate::mvcc::{Key, Lock, Mvcc, MvccReader, RollbackRetention, TxnKeyState};
-use crate::storage::{RegionView, account};
+use crate::storage::RegionView;
 use crate::txn::error::{Result, lock_infos};
 use crate::txn::timestamps::concurrency::ConcurrencyManager;
 use crate::txn::{WriteCommand, WriteEffect};

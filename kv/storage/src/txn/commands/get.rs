@@ -5,8 +5,8 @@
 
 use skerry_proto::types::Ts;
 
+use crate::account::{self, ResponseSize};
 use crate::mvcc::{Key, Mvcc, MvccReader, ReadRules, Statistics, Version};
-use crate::storage::account::{self, ResponseSize};
 use crate::storage::read_pool::{SLICE_BYTES, SLICE_KEYS};
 use crate::storage::{RegionView, check_key};
 use crate::txn::ReadCommand;

@@ -6,9 +6,10 @@ use skerry_proto::kvrpcpb::{MvccInfo, MvccLock, MvccValue, MvccWrite, Op};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, Cursor};
 
+use crate::account;
 use crate::mvcc::key::split_version;
 use crate::mvcc::{Key, Lock, RecordKind, RecordRef};
-use crate::storage::{RegionView, account, check_key};
+use crate::storage::{RegionView, check_key};
 use crate::txn::error::{Result, lock_op};
 use crate::txn::range_in_region;
 

@@ -24,8 +24,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use skerry_proto::types::Ts;
 
+use crate::account;
 use crate::mvcc::{Key, Lock, LockKind, Mvcc, MvccReader, RecordKind, WriteRecord};
-use crate::storage::{RegionView, account};
+use crate::storage::RegionView;
 use crate::txn::error::{Error, Reason, Result, WriteConflict};
 use crate::txn::lock_waits::LockWaits;
 use crate::txn::timestamps::concurrency::ConcurrencyManager;

@@ -13,8 +13,8 @@
 use bytes::Bytes;
 use skerry_proto::types::Ts;
 
+use crate::account::ResponseSize;
 use crate::mvcc::{Key, Lock, MvccReader};
-use crate::storage::account::ResponseSize;
 use crate::storage::{RegionView, check_key};
 use crate::txn::ReadCommand;
 use crate::txn::error::Result;

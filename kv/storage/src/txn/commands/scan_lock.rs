@@ -13,8 +13,9 @@ use bytes::Bytes;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::ColumnFamily;
 
+use crate::account;
 use crate::mvcc::{Key, Lock};
-use crate::storage::{RegionView, account};
+use crate::storage::RegionView;
 use crate::txn::error::Result;
 use crate::txn::timestamps::concurrency::ConcurrencyManager;
 use crate::txn::{ReadCommand, encode_range, range_in_region};

@@ -68,12 +68,13 @@ use super::timestamps::concurrency::{ConcurrencyManager, MemoryLockGuard};
 use super::timestamps::horizon::{TimestampSource, TsHorizon};
 use super::timestamps::max_ts_sync::{LeaderTerm, MaxTsSync};
 use super::{ReadCommand, RegionCommand, ReleasedLock, WriteCommand, WriteEffect};
+use crate::account;
 use crate::mvcc::{Isolation, Key};
 use crate::planted::planted;
 use crate::storage::read_pool::{FnReadJob, ReadJob, try_read_cached};
 use crate::storage::{
     ApiVersion, Latch, Latches, Permit, Permits, ReadPool, RegionView, RequestContext, Storage,
-    account, check_not_reserved,
+    check_not_reserved,
 };
 use crate::txn::commands::delete_range::DeletionLog;
 use crate::txn::commands::mvcc_info;

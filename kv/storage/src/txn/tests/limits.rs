@@ -4,8 +4,8 @@ use skerry_proto::kvrpcpb::CheckTxnStatusRequest;
 
 use super::requests::{prewrite, reserve};
 use super::*;
+use crate::account::with_keyspace_account;
 use crate::mvcc::Lock;
-use crate::storage::account::with_keyspace_account;
 use crate::storage::read_pool::{SLICE_BYTES, SLICE_KEYS, SLICE_PAIRS};
 use crate::txn::commands::export::Export;
 

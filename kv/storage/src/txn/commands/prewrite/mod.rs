@@ -30,8 +30,9 @@ use skerry_proto::kvrpcpb::{Assertion, AssertionLevel};
 use skerry_proto::types::Ts;
 
 use self::checks::KeyCheck;
+use crate::account;
 use crate::mvcc::{Key, Lock, LockKind, Mvcc, MvccReader, TxnKeyState, WriteRecord};
-use crate::storage::{RegionView, account};
+use crate::storage::RegionView;
 use crate::txn::error::{Error, Result};
 use crate::txn::timestamps::concurrency::{ConcurrencyManager, MemoryLockGuard};
 use crate::txn::{WriteCommand, WriteEffect};
