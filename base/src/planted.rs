@@ -1,6 +1,6 @@
 //! Bugs that a test plants, to show that the simulator would find them.
 //!
-//! Each is one `planted!` line where the real mistake would be made. **Skip those lines when reading**: the code around
+//! Each is one `planted_bug!` line where the real mistake would be made. **Skip those lines when reading**: the code around
 //! them is complete and correct.
 //!
 //! Every site is type-checked, but becomes code only if [`ENABLED`] is true. That is so in development builds of this
@@ -8,9 +8,9 @@
 //! `packaging/dist` refuses a program that has the bugs.
 //!
 //! ```text
-//! planted!(CacheKept, return);                                        runs a statement
-//! planted!(SkipFsync, let must_sync = false);                         shadows a variable
-//! planted!(CommitForgotten if !must_sync, let hard_state = None);     either, under a condition
+//! planted_bug!(CacheKept, return);                                        runs a statement
+//! planted_bug!(SkipFsync, let must_sync = false);                         shadows a variable
+//! planted_bug!(CommitForgotten if !must_sync, let hard_state = None);     either, under a condition
 //! ```
 //!
 //! The stores, the scheduler, backups and the transaction executor each have a list of bugs and a thread-local switch,
@@ -24,7 +24,7 @@ use std::thread::LocalKey;
 /// Whether this build contains the planted bugs.
 pub const ENABLED: bool = cfg!(planted_bugs);
 
-/// The expansion of every crate's `planted!`.
+/// The expansion of every crate's `planted_bug!`.
 #[macro_export]
 macro_rules! planted_site {
     ($switch:expr, $bugs:ty, $bug:ident $(if $condition:expr)?, let $name:ident = $wrong:expr) => {

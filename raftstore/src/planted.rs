@@ -5,14 +5,14 @@ thread_local! {
     pub static SWITCH: std::cell::Cell<Option<Planted>> = const { std::cell::Cell::new(None) };
 }
 
-/// Marks the site of a planted bug. Imported as `planted!`.
+/// Marks the site of a planted bug. Imported as `planted_bug!`.
 #[macro_export]
 macro_rules! planted_in_store {
     ($($site:tt)+) => {
         skerry_base::planted_site!($crate::planted::SWITCH, $crate::planted::Planted, $($site)+);
     };
 }
-pub use planted_in_store as planted;
+pub use planted_in_store as planted_bug;
 
 /// A bug that a test can turn on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -20,7 +20,7 @@ use crate::manifest::{
     ClusterMetadata, EtcdTenant, FORMAT_WITHOUT_ETCD, Gap, MANIFEST_FORMAT, Manifest, Piece, is_raw,
 };
 use crate::meter::ProgressMeter;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::repository::Repository;
 use crate::verify::verify_incrementally;
 
@@ -111,7 +111,7 @@ impl Draft {
         cycle_backups: u64,
         meter: &ProgressMeter<'_>,
     ) -> Result<()> {
-        planted!(LostFileOverlooked, return Ok(()));
+        planted_bug!(LostFileOverlooked, return Ok(()));
 
         let files = self.pieces.values().chain(&self.retired).flat_map(Piece::files);
         let files = files.chain(self.etcd_tenants.values().flat_map(EtcdTenant::files)).collect();

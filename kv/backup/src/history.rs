@@ -11,7 +11,7 @@ use skerry_scheduler::state::history::HistoryStamp;
 
 use crate::error::{Error, Result};
 use crate::manifest::Manifest;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::repository::Repository;
 
 pub(crate) const OWNER_FILE: &str = "owner";
@@ -39,7 +39,7 @@ pub struct Promotion {
 impl Origin {
     /// Fails if the two objects come from different clusters, or from diverged copies of one cluster.
     pub(crate) fn check_same_history(&self, other: &Origin) -> Result<()> {
-        planted!(OwnerUnchecked, return Ok(()));
+        planted_bug!(OwnerUnchecked, return Ok(()));
 
         let stamps = self.stamp.as_ref().zip(other.stamp.as_ref());
         let has_forked =

@@ -22,7 +22,7 @@ use crate::cluster::CallFuture;
 use crate::error::{Error, Result};
 use crate::log::{Replay, SegmentHeader, referenced_files};
 use crate::manifest::{ClusterMetadata, DataFile, Manifest};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::repository::{FileMeta, Listing, Repository};
 
 /// How many files are read concurrently.
@@ -123,7 +123,7 @@ impl Inspector<'_> {
         };
         let listing = repository.list_segments(replay.from.first..=replay.last).await?;
         let first = self.skip_verified(replay.from.first, &listing, files).await?;
-        planted!(GapOverlooked, let first = replay.last);
+        planted_bug!(GapOverlooked, let first = replay.last);
 
         let mut segments = repository.segments(first..=replay.last);
         let mut previous: Option<SegmentHeader> = None;

@@ -22,7 +22,7 @@ use skerry_scheduler::state::history::HistoryStamp;
 use crate::cluster::{Cluster, sleep};
 use crate::error::{Error, OwnershipError, Result};
 use crate::history::{OWNER_FILE, Origin};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::repository::Repository;
 
 /// How often to poll a new scheduler that is waiting for the stores. The polls outlast their first heartbeats.
@@ -174,7 +174,7 @@ impl<'a> Ownership<'a> {
     /// Has the scheduler confirm that the cluster's history contains all `origins`. Waits if too few stores have
     /// reported for it to decide.
     async fn request_grant(&self, origins: &[Origin], wants_stamp: bool) -> Result<OwnerGrant> {
-        planted!(OwnerUnchecked, let origins = &origins[..0]);
+        planted_bug!(OwnerUnchecked, let origins = &origins[..0]);
         let mut objects = Vec::new();
         for origin in origins {
             self.check_cluster(origin.cluster_id)?;

@@ -11,7 +11,7 @@
 use skerry_proto::etcdpb::Tenant;
 
 use crate::error::Result;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::reader::TenantReader;
 use crate::rows::{KeyVersion, LogPosition, LogRow, RevisionSample, RowKind, TenantState, stop_if};
 use crate::writer::BatchWriter;
@@ -114,11 +114,11 @@ fn remove_superseded(
     }
 
     let is_past = position.revision < state.removing;
-    planted!(DeleteAtCompactionRemoved, let is_past = true);
+    planted_bug!(DeleteAtCompactionRemoved, let is_past = true);
     if is_past && !row.version.is_put() {
         rows.delete(RowKind::Log, &position.key());
         let is_newest = rows.get::<KeyVersion>(RowKind::Head, &row.key)? == Some(row.version);
-        planted!(NewerHeadRemoved, let is_newest = true);
+        planted_bug!(NewerHeadRemoved, let is_newest = true);
         if is_newest {
             rows.delete(RowKind::Head, &row.key);
             last_head.take();

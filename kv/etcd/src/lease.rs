@@ -17,7 +17,7 @@ use std::time::Duration;
 use skerry_proto::types::Term;
 
 use crate::host::Config;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::rows::LeaseRow;
 
 /// The memory of a lease in [`LeaseDeadlines`].
@@ -126,7 +126,7 @@ impl LeaseDeadlines {
 
         // A long lease is renewed here too, or it could expire while its keep-alive waits for the sequencer.
         self.renew(id, ttl_s, now);
-        planted!(LongKeepAliveNotSaved, return Some(ttl_s));
+        planted_bug!(LongKeepAliveNotSaved, return Some(ttl_s));
         if config.is_long_lease(ttl_s) { None } else { Some(ttl_s) }
     }
 

@@ -14,7 +14,7 @@ use skerry_proto::etcdserverpb::{Event, KeyValue};
 use skerry_raftstore::engine::{KeyRange, View};
 
 use crate::error::{Error, Result};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::rows::{
     CONTINUE, KeyVersion, LeaseRow, LogKey, LogPosition, LogRow, RowKind, TenantRows, TenantState,
     VisitResult, attachment_key,
@@ -192,7 +192,7 @@ impl TenantReader {
         revision: i64,
         mut visit: impl FnMut(&[u8], Entry) -> VisitResult,
     ) -> Result<()> {
-        planted!(StateRowIgnored if revision == self.state.revision, let revision = revision + 1);
+        planted_bug!(StateRowIgnored if revision == self.state.revision, let revision = revision + 1);
         self.scan_heads(range, revision, |key, head| {
             self.entry_at(head, revision)?.map_or(CONTINUE, |entry| visit(key, entry))
         })

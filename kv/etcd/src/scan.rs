@@ -9,7 +9,7 @@ use bytes::Bytes;
 use skerry_raftstore::engine::KeyRange;
 
 use crate::error::Result;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::reader::{Entry, TenantReader};
 use crate::rows::{CONTINUE, KeyVersion, STOP, VisitResult};
 use crate::validate::RangeSet;
@@ -113,7 +113,7 @@ impl Scan {
     ) -> Result<()> {
         let Some(range) = self.remaining.take() else { return Ok(()) };
         let revision = self.revision;
-        planted!(StateRowIgnored if revision == reader.state.revision, let revision = revision + 1);
+        planted_bug!(StateRowIgnored if revision == reader.state.revision, let revision = revision + 1);
 
         let mut has_visited = false;
         let mut visit_or_pause = |key: &[u8], candidate: Candidate| {

@@ -25,7 +25,7 @@ use crate::error::{Error, Result, require};
 use crate::host::{Consistency, Host, Lane, MemoryAllowance, READ_TIME_MAX};
 use crate::large_response::{Outcome, ResponseMemory};
 use crate::listing::{CountCache, has_filters, needs_sorting};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::read_index::ReadIndexBatcher;
 use crate::reader::{TenantReader, key_after};
 use crate::reads::{self, ReadTask};
@@ -182,7 +182,7 @@ impl Etcd {
                 **request,
                 Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_)
             );
-        planted!(UnknownWriteRetried if matches!(**request, Request::Put(_)), let may_repeat = true);
+        planted_bug!(UnknownWriteRetried if matches!(**request, Request::Put(_)), let may_repeat = true);
 
         let mut deadline = host.runtime.now() + host.config.request_timeout;
         while host.runtime.now() < deadline {
@@ -321,7 +321,7 @@ impl Etcd {
     ) -> Result<Option<LeaseKeepAliveResponse>> {
         let host = &self.host;
         let consistency = Consistency::Leader;
-        planted!(KeepAliveAtDeposedLeader, let consistency = Consistency::Serializable);
+        planted_bug!(KeepAliveAtDeposedLeader, let consistency = Consistency::Serializable);
         let Some(deadlines) = self.sequencers.deadlines(tenant) else { return Ok(None) };
 
         // Confirm leadership first: a new leader would not know of a renewal at a deposed one.

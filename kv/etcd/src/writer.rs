@@ -19,7 +19,7 @@ use skerry_raftstore::engine::KeyRange;
 
 use crate::error::Result;
 use crate::host::Config;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::reader::{Entry, TenantReader, key_range};
 use crate::rows::{
     KeyVersion, LeaseRow, LogPosition, LogRow, OVERHEAD_BYTES, PendingSteps, RowKind, STOP,
@@ -49,7 +49,7 @@ impl BatchWriter {
         let TenantReader { rows, state, .. } = &mut self.reader;
         let pending: Option<PendingSteps> = rows.get(RowKind::Pending, &[])?;
         let pending = pending.ok_or_else(|| rows.corrupted("the pending row is missing".into()))?;
-        planted!(PendingStepsForgotten if self.resume_key.is_empty(), let pending = PendingSteps::default());
+        planted_bug!(PendingStepsForgotten if self.resume_key.is_empty(), let pending = PendingSteps::default());
 
         state.has_pending = false;
         self.write(pending.steps.into_iter().flat_map(|stored| stored.step).collect())?;
@@ -198,7 +198,7 @@ impl BatchWriter {
             .config
             .is_long_lease(ttl_s)
             .then_some(self.reader.state.clock_ms + 1000 * remaining_s);
-        planted!(LeaseDeadlineNotSaved, let deadline_ms = None);
+        planted_bug!(LeaseDeadlineNotSaved, let deadline_ms = None);
 
         self.reader.rows.put(
             RowKind::Lease,
@@ -239,7 +239,7 @@ impl BatchWriter {
         let head = head.unwrap_or_default();
 
         let old_lease = head.lease;
-        planted!(KeyStaysAttached if version.is_put(), let old_lease = 0);
+        planted_bug!(KeyStaysAttached if version.is_put(), let old_lease = 0);
         if old_lease != version.lease && old_lease != 0 {
             rows.delete(RowKind::Attachment, &attachment_key(old_lease, &key));
         }

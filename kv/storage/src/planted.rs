@@ -8,14 +8,14 @@ thread_local! {
     pub static SWITCH: std::cell::Cell<Option<Planted>> = const { std::cell::Cell::new(None) };
 }
 
-/// Marks the site of a planted bug. Imported as `planted!`.
+/// Marks the site of a planted bug. Imported as `planted_bug!`.
 #[macro_export]
 macro_rules! planted_in_txn {
     ($($site:tt)+) => {
         skerry_base::planted_site!($crate::planted::SWITCH, $crate::planted::Planted, $($site)+);
     };
 }
-pub use planted_in_txn as planted;
+pub use planted_in_txn as planted_bug;
 
 /// A bug that can be planted. Each variant describes the faulty behaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

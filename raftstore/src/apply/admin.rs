@@ -18,7 +18,7 @@ use super::applier::{Applier, EntryResult};
 use crate::engine::WriteBatch;
 use crate::message::RegionChange;
 use crate::message::reply::Refusal;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region;
 use crate::region::state::{
     normal_state, put_new_region, put_region_state, region_state, tombstone_state,
@@ -40,8 +40,8 @@ impl Applier {
         }
 
         let region = region::change_peers(&self.region, request)?;
-        planted!(ConfChangeTwice if !batch.is_empty(), let region = super::planted::count_again(region));
-        planted!(JointLeftEarly if region::is_joint(&region), let region = super::planted::leave_joint(&region));
+        planted_bug!(ConfChangeTwice if !batch.is_empty(), let region = super::planted::count_again(region));
+        planted_bug!(JointLeftEarly if region::is_joint(&region), let region = super::planted::leave_joint(&region));
         let region = self.set_region(region);
 
         if self.is_removed() {

@@ -13,7 +13,7 @@ use super::decode::{corrupted, decode};
 use crate::engine::{ColumnFamily, KeyRange, Operation, WriteBatch};
 use crate::message::reply::Refusal;
 use crate::message::{ApplyRegistration, ApplyResult, ApplyTask, PeerSerial, RegionChange};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region::size::RegionSize;
 use crate::region::state::to_conf_change;
 use crate::shared::store_context::StoreContext;
@@ -152,7 +152,7 @@ impl Applier {
         report: &mut ApplyResult,
     ) -> EntryResult {
         let epoch = header.region_epoch.unwrap_or_default();
-        planted!(IgnoreEpochAtApply, let epoch = self.region.epoch());
+        planted_bug!(IgnoreEpochAtApply, let epoch = self.region.epoch());
         // The keys were checked when they were proposed. If the version is unchanged, so is the range.
         if epoch.version != self.region.epoch().version {
             return Err(Refusal::EpochNotMatch(vec![self.region.clone()]));

@@ -15,7 +15,7 @@ use super::applier::{Applier, EntryResult};
 use crate::engine::WriteBatch;
 use crate::message::RegionChange;
 use crate::message::reply::Refusal;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region::state::{
     newest_commit, normal_state, put_region_state, region_gone_state, region_state,
 };
@@ -67,7 +67,7 @@ impl Applier {
 
         // The merged region's newest commit timestamp is known only if both regions know theirs.
         let source_commit = newest_commit(&*context.engine, source.region_id())?;
-        planted!(NewestCommitLostInMerge, let source_commit = Some(0));
+        planted_bug!(NewestCommitLostInMerge, let source_commit = Some(0));
         self.state.newest_commit = match (self.state.newest_commit, source_commit) {
             (Some(target_ts), Some(source_ts)) => Some(target_ts.max(source_ts)),
             _ => None,

@@ -41,7 +41,7 @@ use crate::message::{
     AdminResult, ApplyMessage, ApplyRegistration, ApplyResult, ApplyTask, PeerSerial, RegionChange,
     SnapshotBuildTask,
 };
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region::state::INITIAL_INDEX;
 use crate::shared::changes::ChangeLog;
 use crate::shared::replica_table::{ApplyUpdate, LastWriteIndexes, space_of};
@@ -165,7 +165,7 @@ impl ApplyWorker {
         for entry in &task.entries {
             self.apply_entry(region_id, entry, task.committed_at, effects)?;
         }
-        planted!(
+        planted_bug!(
             ApplyTwice,
             self.appliers[&region_id].apply_again(&task.entries[0], &mut self.batch)
         );
@@ -238,7 +238,7 @@ impl ApplyWorker {
     }
 
     fn flush_before_ingest(&mut self, effects: &mut Effects) -> Result<()> {
-        planted!(IngestOvertakesBatch, return Ok(()));
+        planted_bug!(IngestOvertakesBatch, return Ok(()));
         self.flush(effects)
     }
 
@@ -277,7 +277,7 @@ impl ApplyWorker {
             self.publish_applied(report);
         }
         let update_count = self.updates.len();
-        planted!(PublishedAfterAnswer, let update_count = update_count.saturating_sub(1));
+        planted_bug!(PublishedAfterAnswer, let update_count = update_count.saturating_sub(1));
         self.context.replicas.publish(self.updates.drain(..update_count));
 
         self.pending_replies.send();

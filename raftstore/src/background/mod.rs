@@ -31,7 +31,7 @@ use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use crate::message::effects::Effects;
 use crate::message::{BackgroundTask, LogTask, PeerSerial, WorkerMessage};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region::size::SizeEstimate;
 use crate::region::state::{normal_state, put_region_state, region_state};
 use crate::shared::store_context::StoreContext;
@@ -221,7 +221,7 @@ impl BackgroundWorker {
 
     /// Makes all earlier writes to the data engine durable.
     fn sync_data(&self) -> Result<()> {
-        planted!(TruncatePastDurable, return Ok(()));
+        planted_bug!(TruncatePastDurable, return Ok(()));
         self.context.engine.write(WriteBatch::new(), Durability::Synced)
     }
 

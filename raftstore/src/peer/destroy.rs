@@ -25,7 +25,7 @@ use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, WriteBatch, keys};
 use crate::message::effects::{Effects, OrphanedPeer};
 use crate::message::{ApplyMessage, BackgroundTask, LogTask};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region::state::{put_new_region, put_region_state, region_gone_state, tombstone_state};
 
 /// How many times a replica asks its peers about its membership before it asks the scheduler.
@@ -144,7 +144,7 @@ impl Peer {
             put_new_region(&mut batch, region, None);
         }
         put_region_state(&mut batch, &state);
-        planted!(TombstoneForgotten, batch = super::planted::delete_state(id));
+        planted_bug!(TombstoneForgotten, batch = super::planted::delete_state(id));
         batch.delete(ColumnFamily::Raft, keys::apply_state(id));
         batch.delete(ColumnFamily::Raft, keys::snapshot_raft_state(id));
 

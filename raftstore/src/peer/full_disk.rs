@@ -34,7 +34,7 @@ use skerry_proto::types::PeerId;
 use super::Peer;
 use crate::message::effects::Effects;
 use crate::message::reply::Refusal;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region::has_quorum;
 
 /// The pending snapshot index that marks a paused follower.
@@ -166,7 +166,7 @@ impl Peer {
 
     /// Transfers leadership to a voter with more disk space, if this store's disk is full (step 1).
     pub fn transfer_leader_off_full_disk(&mut self) {
-        planted!(FullLeaderStays, return);
+        planted_bug!(FullLeaderStays, return);
         if self.is_active() && self.raft_group.raft.lead_transferee.is_none() {
             self.try_transfer_leader(
                 &self.voters_with_more_space(),
@@ -201,7 +201,7 @@ impl Peer {
         if !is_relevant || !self.is_leader() {
             return;
         }
-        planted!(FullFollowerReplicated, return);
+        planted_bug!(FullFollowerReplicated, return);
 
         let quorum = self.quorum_with_most_space();
         let region = self.region().clone();

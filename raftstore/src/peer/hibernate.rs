@@ -36,7 +36,7 @@ use skerry_proto::types::{PeerId, StoreId};
 
 use super::Peer;
 use crate::message::effects::Effects;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region::size::RegionSize;
 
 /// If nothing has changed, a hibernating leader reports to the scheduler only once in this many report intervals.
@@ -90,7 +90,7 @@ impl Peer {
         let leader = self.leader().filter(|_| !self.is_leader());
         let silent_ticks = leader.map_or(0, |leader| ticks_since_heard(leader.store()));
         let silent_ticks = usize::try_from(silent_ticks).unwrap_or(timeout).min(timeout);
-        planted!(WokenImpatient, let silent_ticks = timeout);
+        planted_bug!(WokenImpatient, let silent_ticks = timeout);
         self.raft_group.raft.election_elapsed = silent_ticks;
     }
 

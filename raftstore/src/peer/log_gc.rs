@@ -32,7 +32,7 @@ use super::Peer;
 use super::full_disk::is_receiving_snapshot;
 use crate::message::reply::{Refusal, Reply};
 use crate::message::{AdminResult, Waiters};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::shared::lag::{self, Lag, Lags};
 use crate::shared::store_context::StoreContext;
 
@@ -206,7 +206,7 @@ impl Peer {
     fn exceeds_log_limits(&self, from: u64, to: u64) -> bool {
         let config = &self.environment.config;
         let storage = self.raft_group.store();
-        planted!(LogKept, return to.saturating_sub(from) > config.log_gc_count_max);
+        planted_bug!(LogKept, return to.saturating_sub(from) > config.log_gc_count_max);
         let bytes = || storage.bytes_after(from).saturating_sub(storage.bytes_after(to));
         let scale = self.log_limit_factor();
         to.saturating_sub(from) > config.log_gc_count_max * scale.min(COUNT_SCALE_MAX)
@@ -237,7 +237,7 @@ impl Peer {
         let store_cached_bytes = counters.cached_bytes.load(Ordering::Relaxed);
         let keeps_applied =
             self.is_leader() && store_cached_bytes <= config.entry_caches_size_max.bytes();
-        planted!(CacheKept, return);
+        planted_bug!(CacheKept, return);
         let bytes_max = config.entry_cache_size.as_usize();
         let log = &mut self.raft_group.mut_store().log;
 

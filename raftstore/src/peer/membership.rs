@@ -22,7 +22,7 @@ use super::{Peer, assert_same_configuration, epoch_not_match};
 use crate::message::effects::Effects;
 use crate::message::reply::{Refusal, Reply};
 use crate::message::{AdminResult, Waiters};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region::state::to_conf_change;
 use crate::region::{are_changes_supported, change_peers};
 
@@ -179,7 +179,7 @@ impl Peer {
     /// Updates raft's configuration to match the region, which already includes `change`.
     fn apply_conf_change(&mut self, change: &ConfChangeV2) {
         self.raft_group.apply_conf_change(change).expect("the apply worker validated the change");
-        planted!(JointLeftEarly if change.changes.len() > 1, super::planted::leave_joint(self));
+        planted_bug!(JointLeftEarly if change.changes.len() > 1, super::planted::leave_joint(self));
         assert_same_configuration(self);
     }
 

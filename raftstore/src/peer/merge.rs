@@ -38,7 +38,7 @@ use super::{Peer, epoch_not_match};
 use crate::message::effects::Effects;
 use crate::message::reply::{Refusal, Reply};
 use crate::message::{AdminResult, Waiters, WorkerMessage};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region::check_merge;
 use crate::region::size::SizeEstimate;
 use crate::region::state::region_state;
@@ -140,7 +140,7 @@ impl Peer {
         let timeout = self.environment.config.election_ticks as u64;
         let is_overdue = self.ticks - self.merge.since.max(self.leader_since) > timeout;
         let state = self.local_target_state(&target);
-        planted!(ThawUnasked if is_overdue && state == TargetState::Ready, let state = TargetState::MovedOn);
+        planted_bug!(ThawUnasked if is_overdue && state == TargetState::Ready, let state = TargetState::MovedOn);
 
         match state {
             TargetState::HasAbsorbed => self.destroy_with_region("its region was merged", effects),
@@ -148,7 +148,7 @@ impl Peer {
                 self.merge.is_done = true;
                 let all_are_done =
                     self.region().peers.iter().all(|peer| self.is_merge_step_done_by(peer));
-                planted!(AbsorbBeforeAll, let all_are_done = self.is_merge_step_done_by_majority());
+                planted_bug!(AbsorbBeforeAll, let all_are_done = self.is_merge_step_done_by_majority());
                 if all_are_done {
                     self.request_target_step(target, Kind::Absorb, effects);
                 } else if is_overdue {
@@ -219,7 +219,7 @@ impl Peer {
     /// this replica.
     pub(super) fn on_region_gone(&mut self, from: metapb::Peer, effects: &mut Effects) {
         let must_stay = self.may_be_absorbed_here();
-        planted!(SourceDroppedEarly, let must_stay = false);
+        planted_bug!(SourceDroppedEarly, let must_stay = false);
         if must_stay {
             return;
         }
@@ -252,7 +252,7 @@ impl Peer {
     /// Whether merges allow reads. A frozen replica serves none, because the target may already accept writes for its
     /// range on another store.
     pub(super) fn may_serve_reads(&self) -> bool {
-        planted!(FrozenServesReads, return true);
+        planted_bug!(FrozenServesReads, return true);
         !self.is_frozen()
     }
 
@@ -288,7 +288,7 @@ impl Peer {
     /// source repeats it.
     pub(super) fn decide_merge(&mut self, epoch: RegionEpoch, step: Step) {
         let is_current = epoch == self.region().epoch();
-        planted!(AbsorbAtAnyEpoch, let is_current = true);
+        planted_bug!(AbsorbAtAnyEpoch, let is_current = true);
         let is_valid = matches!(step.kind(), Kind::Absorb | Kind::Decline)
             && step.other.as_ref().is_some_and(|source| check_merge(source, self.region()).is_ok());
 

@@ -52,7 +52,7 @@ use crate::message::{
     ApplyMessage, ApplyRegistration, ApplyResult, BackgroundTask, Command, CommandKind, NewPeer,
     PeerOrigin, PeerSerial, Proposal, RegionChange, RequestContext,
 };
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region::policy::RangeId;
 use crate::region::size::{FlowCounter, RegionSize, SizeEstimate};
 use crate::region::state::conf_state;
@@ -508,7 +508,7 @@ impl Peer {
         self.refuse_unproposed_writes();
         self.reset_reads_on_role_change();
         self.stop_catch_up();
-        planted!(AnswersAtStepDown if role != StateRole::Leader, planted::refuse_proposals(self));
+        planted_bug!(AnswersAtStepDown if role != StateRole::Leader, planted::refuse_proposals(self));
 
         if role == StateRole::Leader {
             self.leader_since = self.ticks;
@@ -624,7 +624,7 @@ fn no_vote_ticks(environment: &StoreContext, origin: &PeerOrigin) -> usize {
     let since_start = environment.clock.monotonic().saturating_sub(environment.started_at);
     let elapsed_ticks = since_start.as_millis() / u128::from(config.tick_ms);
 
-    planted!(VoteAfterRestart, return 0);
+    planted_bug!(VoteAfterRestart, return 0);
     match origin {
         PeerOrigin::Disk => timeout,
         PeerOrigin::Message => {

@@ -26,7 +26,7 @@ use super::{Peer, check_context, epoch_not_match};
 use crate::engine::{ColumnFamily, Operation, WriteBatch, keys};
 use crate::message::reply::{Refusal, Reply};
 use crate::message::{AdminResult, Proposal, RequestContext, Waiters, WriteReceipt};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// The approximate overhead of an entry.
 const HEADER_BYTES: usize = 128;
@@ -102,7 +102,7 @@ impl Peer {
         }
 
         let is_frozen = self.is_frozen();
-        planted!(FrozenTakesWrites, let is_frozen = false);
+        planted_bug!(FrozenTakesWrites, let is_frozen = false);
         if is_frozen {
             return Err(self.frozen_refusal());
         }

@@ -36,7 +36,7 @@ use skerry_proto::types::Term;
 use super::{Peer, check_context, epoch_not_match};
 use crate::message::reply::{Refusal, Reply};
 use crate::message::{Consistency, RegionView, RequestContext};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// Bytes of a round's context without a timestamp.
 const CONTEXT_BYTES: usize = 32;
@@ -171,7 +171,7 @@ impl Peer {
 
         // The context must be unique across replicas, restarts and rounds (invariant 1).
         self.reads.rounds_started += 1;
-        planted!(ReusedReadContext, self.reads.rounds_started -= 1);
+        planted_bug!(ReusedReadContext, self.reads.rounds_started -= 1);
         let parts =
             [self.peer.id, self.environment.incarnation, self.serial.0, self.reads.rounds_started];
         let reads = self.reads.queued.iter();

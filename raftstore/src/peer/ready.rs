@@ -33,7 +33,7 @@ use skerry_proto::types::PeerId;
 use super::Peer;
 use crate::message::effects::Effects;
 use crate::message::{ApplyMessage, ApplyTask, LogTask, Proposal};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// A log task in flight, and the messages that wait for it.
 #[derive(Debug)]
@@ -141,8 +141,8 @@ impl Peer {
         self.schedule_apply(ready.take_committed_entries(), last_retained, effects);
 
         let hard_state = ready.hs().cloned();
-        planted!(VoteNotPersisted if ready.entries().is_empty() && ready.snapshot().is_empty(), let hard_state = None);
-        planted!(CommitForgotten if !ready.must_sync(), let hard_state = None);
+        planted_bug!(VoteNotPersisted if ready.entries().is_empty() && ready.snapshot().is_empty(), let hard_state = None);
+        planted_bug!(CommitForgotten if !ready.must_sync(), let hard_state = None);
         let ready_number = ready.number();
         let task = self.next_task();
 
@@ -153,7 +153,10 @@ impl Peer {
         // These messages promise that something is durable, so they must wait for the write.
         let must_sync = ready.must_sync();
         let mut messages = ready.take_persisted_messages();
-        planted!(AcknowledgeBeforePersist, self.send_all(std::mem::take(&mut messages), effects));
+        planted_bug!(
+            AcknowledgeBeforePersist,
+            self.send_all(std::mem::take(&mut messages), effects)
+        );
 
         // Heartbeat and vote responses acknowledge no entries, so a large append must not delay them.
         let responses = messages.extract_if(.., |message| is_urgent_response(message)).collect();

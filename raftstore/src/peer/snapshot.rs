@@ -34,7 +34,7 @@ use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, WriteBatch, keys};
 use crate::message::effects::Effects;
 use crate::message::{ApplyMessage, BackgroundTask, StoreMessage, WorkerMessage};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region::size::SizeEstimate;
 use crate::region::state::{
     conf_state, local_state, normal_state, put_region_state, region_gone_state,
@@ -183,7 +183,7 @@ impl Peer {
         }
 
         let conflict = meta.snapshot_conflict(&region);
-        planted!(SnapshotOverRegion, let conflict = None);
+        planted_bug!(SnapshotOverRegion, let conflict = None);
         if let Some(other) = conflict {
             drop(meta);
             info!(self.environment.logger, "a snapshot has to wait for its range";
@@ -262,7 +262,7 @@ impl Peer {
 
         // The snapshot overwrites the data of neighbours that were absorbed meanwhile, so they must never start again.
         let absorbed = self.environment.meta.lock().absorbed_by(&region);
-        planted!(SourceSurvivesSnapshot, let absorbed = None);
+        planted_bug!(SourceSurvivesSnapshot, let absorbed = None);
         for source in absorbed.iter() {
             put_region_state(&mut batch, &region_gone_state(source));
         }

@@ -15,7 +15,7 @@ use skerry_proto::region::is_before_end;
 use skerry_proto::types::StoreId;
 
 pub use self::error::InvalidChange;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 mod error;
 pub mod policy;
@@ -131,7 +131,7 @@ pub fn merge(source: &metapb::Region, target: &metapb::Region) -> metapb::Region
     }
 
     let version = source.epoch().version.max(target.epoch().version);
-    planted!(MergedVersionTooLow, let version = target.epoch().version);
+    planted_bug!(MergedVersionTooLow, let version = target.epoch().version);
     merged.region_epoch = Some(metapb::RegionEpoch { version, ..target.epoch() });
     next_version(&merged)
 }

@@ -18,7 +18,7 @@ use skerry_proto::types::RegionId;
 
 use crate::engine::keys::DataSpace;
 use crate::engine::{ColumnFamily, KeyRange, Operation};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region::state::INITIAL_INDEX;
 
 /// The memory limit for the keys of one region, which are searched linearly. The oldest keys are dropped first.
@@ -162,7 +162,7 @@ impl ChangeLog {
                     (*family, Some(key))
                 }
                 Operation::DeleteRange(family, _) => {
-                    planted!(RangeDeletionNotLogged, continue);
+                    planted_bug!(RangeDeletionNotLogged, continue);
                     (*family, None)
                 }
                 _ => continue,

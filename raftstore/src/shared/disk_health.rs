@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::message::credits::Credits;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// Each sync has a weight of `1 / SMOOTHING_DIVISOR` in the moving average.
 const SMOOTHING_DIVISOR: u64 = 8;
@@ -99,7 +99,7 @@ pub(crate) struct ProgressMonitor {
 impl ProgressMonitor {
     /// Checks for progress, and publishes the result in `disk`.
     pub(crate) fn tick(&mut self, worker: usize, credits: &Credits, disk: &DiskHealth) {
-        planted!(HangOverlooked, return);
+        planted_bug!(HangOverlooked, return);
 
         for (stage, (has_work, completed)) in credits.progress().into_iter().enumerate() {
             if has_work && completed == self.completed[stage] {

@@ -32,7 +32,7 @@ use skerry_proto::types::{RegionId, StoreId};
 
 use crate::config::RaftConfig;
 use crate::message::reply::Refusal;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region::has_quorum;
 
 /// A store counts as silent after this many election timeouts without a report.
@@ -304,7 +304,7 @@ impl DiskSpace {
         let can_store =
             |peer: &Peer| !full.contains(&peer.store_id) && !silent.contains(&peer.store_id);
         let is_admitted = full.is_empty() || has_quorum(region, can_store);
-        planted!(OneFullDiskRefuses, let is_admitted = full.is_empty());
+        planted_bug!(OneFullDiskRefuses, let is_admitted = full.is_empty());
         if is_admitted { None } else { Some(Shortage { full, silent }) }
     }
 

@@ -29,7 +29,7 @@ use crate::Result as EngineResult;
 use crate::engine::{ColumnFamily, Engine, View, keys};
 use crate::message::reply::Refusal;
 use crate::message::{RegionView, RequestContext};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region::size::FlowCounter;
 use crate::shared::changes::ChangeLog;
 
@@ -108,8 +108,8 @@ impl ReadDelegate {
     pub fn can_serve(&self, now: Duration, applied: u64) -> bool {
         let lease = Duration::from_nanos(self.lease.load(Ordering::SeqCst));
         let read_floor = self.read_floor.load(Ordering::SeqCst);
-        planted!(StaleLease if !lease.is_zero(), let lease = lease + Duration::from_secs(10));
-        planted!(ReadFloorIgnored, let read_floor = 0);
+        planted_bug!(StaleLease if !lease.is_zero(), let lease = lease + Duration::from_secs(10));
+        planted_bug!(ReadFloorIgnored, let read_floor = 0);
 
         self.valid.load(Ordering::SeqCst) && now < lease && applied >= read_floor
     }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use skerry_proto::types::Ts;
 
 use crate::engine::{ColumnFamily, Operation};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// The memory limit of one table, about 8,000 locks. A region with more is part of a large transaction, and gets no
 /// table.
@@ -57,7 +57,7 @@ impl LockTable {
 
     /// Adds the locks of a view at `index`, which was taken after the table was created.
     pub(super) fn add_scan(&mut self, index: u64, scanned: Locks) {
-        planted!(LockTableUnscanned, let scanned = Locks::new());
+        planted_bug!(LockTableUnscanned, let scanned = Locks::new());
         let applied = std::mem::take(&mut self.locks);
         self.scanned_at = Some(index);
         self.bytes = 0;

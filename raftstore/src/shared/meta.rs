@@ -23,7 +23,7 @@ use skerry_proto::region::{EndKey, KeyBounds, is_before_end};
 use skerry_proto::types::{PeerId, RegionId};
 
 use crate::engine::KeyRange;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// The most messages to park for regions that do not exist yet. Beyond that, the oldest is dropped.
 const PARKED_MAX: usize = 100;
@@ -189,7 +189,7 @@ impl StoreMeta {
     pub fn snapshot_conflict(&self, region: &metapb::Region) -> Option<Arc<metapb::Region>> {
         let region_id = region.region_id();
         let absorbed = self.absorbed_by(region).filter(|_| self.regions.contains_key(&region_id));
-        planted!(MergedSnapshotRefused, let absorbed = None);
+        planted_bug!(MergedSnapshotRefused, let absorbed = None);
 
         let absorbed_id = absorbed.map_or(region_id, |source| source.region_id());
         self.conflict_except(&region.bounds(), &[region_id, absorbed_id])

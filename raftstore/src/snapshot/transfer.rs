@@ -11,7 +11,7 @@ use skerry_proto::raft_serverpb::RaftSnapshotData;
 use super::error::InvalidSnapshot;
 use super::format::{self, StoredSnapshot, TableMeta};
 use super::{Side, SnapshotId, disk};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::{Error, Result};
 
 /// The maximum size of a chunk: well below the message size limit, but large enough to make the overhead negligible.
@@ -204,7 +204,7 @@ impl SnapshotWriter {
             }
 
             let verified = progress.verify(&table);
-            planted!(SnapshotUnchecked, let verified = Ok::<(), InvalidSnapshot>(()));
+            planted_bug!(SnapshotUnchecked, let verified = Ok::<(), InvalidSnapshot>(()));
             verified.map_err(|reason| refused(file_name(&path), reason))?;
             disk::sync(&path, &file)?;
             self.position += 1;

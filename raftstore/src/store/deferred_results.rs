@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skerry_proto::types::RegionId;
 
 use crate::message::{ApplyResult, Persisted};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// A result of the log writer or of an apply worker.
 pub(super) enum DeferredResult {
@@ -38,7 +38,7 @@ impl DeferredResults {
         let is_significant =
             matches!(&result, DeferredResult::Applied(applied) if applied.is_significant());
         let is_due = is_significant || self.awaiting.contains(&region_id);
-        planted!(DeferredResultLost if !is_due, return false);
+        planted_bug!(DeferredResultLost if !is_due, return false);
 
         self.results.entry(region_id).or_default().push(result);
         is_due

@@ -23,7 +23,7 @@ use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
 use skerry_proto::types::StoreId;
 use slog::warn;
 
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::shared::store_context::{StoreContext, StoreCounters};
 
 /// The sync latency that a store reports while its disk hangs.
@@ -165,7 +165,7 @@ impl LivenessTracker {
         self.ticks += 1;
         let now = self.environment.clock.monotonic();
         self.environment.worker_ticks.record_tick(self.worker, now);
-        planted!(SilenceOverheard, return Vec::new());
+        planted_bug!(SilenceOverheard, return Vec::new());
 
         // Wait one tick beyond the election timeout, so that a replica that campaigns at once is rarely rejected by
         // voters that heard from the store slightly later.

@@ -15,7 +15,7 @@ use crate::Result;
 use crate::engine::Durability;
 use crate::message::effects::Effects;
 use crate::message::{LogTask, Persisted};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::shared::store_context::{StoreContext, StoreCounters};
 
 /// Persists the tasks in one write.
@@ -43,7 +43,7 @@ pub(super) fn handle_batch(
     }
 
     if !operations.is_empty() {
-        planted!(SkipFsync, let must_sync = false);
+        planted_bug!(SkipFsync, let must_sync = false);
         let durability = if must_sync { Durability::Synced } else { Durability::Buffered };
         let StoreContext { clock, disk_health, counters, .. } = environment;
         let started_at = clock.monotonic();

@@ -39,7 +39,7 @@ use crate::message::credits::Credits;
 use crate::message::effects::{AskSplit, Effects, OrphanedPeer, RegionReport};
 use crate::message::{Command, WorkerMessage};
 use crate::peer::PeerStatus;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region::policy::RegionPolicies;
 use crate::shared::disk_health::DiskHealth;
 use crate::shared::disk_space::DiskSpace;
@@ -263,7 +263,7 @@ impl Store {
     /// Queues a tick.
     pub fn tick(&mut self) {
         self.handle.router.tick();
-        planted!(TicksMadeUp, planted::replay_missed_ticks(self));
+        planted_bug!(TicksMadeUp, planted::replay_missed_ticks(self));
     }
 
     /// The handle for commands, messages and reads. It wakes actors by the same rules as with threads.

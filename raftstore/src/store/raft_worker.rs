@@ -40,7 +40,7 @@ use crate::message::{
     Command, CommandKind, LogTask, NewPeer, PeerOrigin, PeerSerial, StoreMessage, WorkerMessage,
 };
 use crate::peer::{Peer, PeerStatus};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region::state::{
     INITIAL_INDEX, INITIAL_TERM, hard_state, initial_apply_state, initial_hard_state, local_state,
     newest_commit,
@@ -552,7 +552,7 @@ impl RaftWorker {
             Some(stored) if stored.term > former_state.term => stored,
             _ => former_state.clone(),
         };
-        planted!(ChildForgetsVote, let newest = HardState::default());
+        planted_bug!(ChildForgetsVote, let newest = HardState::default());
 
         let state = initial_hard_state(&newest);
         let operation = LogOperation::State(region_id.get(), local_state(&state, INITIAL_INDEX));

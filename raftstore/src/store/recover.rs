@@ -21,7 +21,7 @@ use crate::background::{clean_range, install_snapshot};
 use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch, keys};
 use crate::message::{NewPeer, PeerOrigin};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::region::state::hard_state;
 use crate::shared::store_context::StoreContext;
 use crate::snapshot::{Side, SnapshotId};
@@ -121,7 +121,7 @@ fn new_peer(
         )
     })?;
 
-    planted!(FreezeForgotten, let merge = None);
+    planted_bug!(FreezeForgotten, let merge = None);
     Ok(NewPeer {
         region: Arc::new(region),
         peer,

@@ -28,7 +28,7 @@ use skerry_proto::region::{KeyBounds, compare_ends, is_before_end};
 use super::{Cluster, Decision, invalid, limits};
 use crate::Result;
 use crate::persist::Change;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// When the total [`weight`] of all records exceeds this, old records are merged.
 const WEIGHT_MAX: usize = 10_000;
@@ -94,7 +94,7 @@ impl Cluster {
             return Err(invalid("a range deletion without keys"));
         }
         limits::RANGE_DELETION_BYTES.check(deletion.start_key.len() + deletion.end_key.len())?;
-        planted!(RangeDeletionForgotten, return Ok(Decision { response: (), changes: vec![] }));
+        planted_bug!(RangeDeletionForgotten, return Ok(Decision { response: (), changes: vec![] }));
 
         // Readers assume a deletion of all keys at the safe point, which covers these records.
         let expired = self.range_deletions.range(..=self.gc_safe_point()?);

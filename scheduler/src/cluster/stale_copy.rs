@@ -21,7 +21,7 @@ use skerry_proto::types::StoreId;
 use super::alarms::Alarm;
 use super::{Cluster, Decision};
 use crate::persist::Change;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::recovery::rebuild::{ID_MARGIN, assume_deleted_before, lost_keyspace};
 use crate::state::ids::ID_MAX;
 use crate::state::moment::{Moment, WALL_MS_MAX};
@@ -55,7 +55,7 @@ impl Cluster {
 
     /// Whether a store has seen more of this scheduler's state than the scheduler has.
     pub fn is_stale_copy(&self, report: &StoreReport) -> bool {
-        planted!(OldCopyBelieved, return false);
+        planted_bug!(OldCopyBelieved, return false);
         let current = self.watermark();
         let reported = report.watermark.unwrap_or_default();
 

@@ -26,7 +26,7 @@ use skerry_proto::types::{RegionId, StoreId};
 use super::{Cluster, Decision};
 use crate::Result;
 use crate::persist::Change;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::schedule::balance;
 use crate::schedule::checkers::learner::REMOVE_STARVED_LEARNER;
 use crate::schedule::checkers::{self, BlockedRepair, CheckResult};
@@ -272,7 +272,7 @@ impl Cluster {
         self.is_prepared = self.is_prepared
             || (has_enough_regions && self.stores.most_have_reported())
             || now.since(self.started_at) >= PREPARE_TIMEOUT;
-        planted!(BalanceUnprepared, self.is_prepared = true);
+        planted_bug!(BalanceUnprepared, self.is_prepared = true);
     }
 
     /// Runs all balancers.

@@ -23,7 +23,7 @@ use skerry_proto::types::StoreId;
 
 use super::{Cluster, Decision, invalid, limits};
 use crate::persist::Change;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::schedule::checkers::CheckResult;
 use crate::schedule::operator::limits::StoreLimitKind;
 use crate::state::moment::Moment;
@@ -322,7 +322,7 @@ impl Cluster {
             record.heartbeat.as_ref().map(|heartbeat| heartbeat.stats.region_count);
         let is_lost = record.store.physically_destroyed
             || record.heartbeat_age(now) > self.store_timeouts().down;
-        planted!(BuriedEarly, return true);
+        planted_bug!(BuriedEarly, return true);
 
         // A running operator may be adding a replica that no heartbeat shows yet.
         self.regions.replica_count(id) == 0

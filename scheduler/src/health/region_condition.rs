@@ -10,7 +10,7 @@ use skerry_proto::types::{RegionId, StoreId};
 use crate::Result;
 use crate::cluster::Cluster;
 use crate::cluster::summaries::{FaultCheck, RegionFault};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 
@@ -81,7 +81,7 @@ impl RegionClassifier {
         let has_stepped_down = record
             .leader
             .is_some_and(|leader| self.lost_leaders.contains(&(record.id(), leader.store())));
-        planted!(LostLeaderOverlooked, let has_stepped_down = false);
+        planted_bug!(LostLeaderOverlooked, let has_stepped_down = false);
 
         if !has_majority
             || has_stepped_down

@@ -37,7 +37,7 @@ use crate::config::SchedulerConfig;
 use crate::members::SchedulerGroup;
 use crate::members::clock::MajorityClock;
 use crate::persist::{self, Change, Storage};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::state::activity::ActivityHistory;
 use crate::state::moment::Moment;
 use crate::tso::Oracle;
@@ -148,7 +148,10 @@ impl LeaderState {
     /// The group and this leader state's term in it; `None` for a single scheduler.
     pub fn group(&self) -> Option<(&SchedulerGroup, Term)> {
         let StorageBackend::Group(group, term) = &self.backend else { return None };
-        planted!(LeaderStateSurvives, return Some((group, group.leader_term().unwrap_or(*term))));
+        planted_bug!(
+            LeaderStateSurvives,
+            return Some((group, group.leader_term().unwrap_or(*term)))
+        );
         Some((group, *term))
     }
 
@@ -169,7 +172,7 @@ impl LeaderState {
     }
 
     fn end(&self) {
-        planted!(LeaderStateSurvives, return);
+        planted_bug!(LeaderStateSurvives, return);
         self.has_ended.send_replace(true);
         self.stop.send_replace(true);
     }
@@ -231,7 +234,7 @@ impl LeaderState {
         store: StoreId,
     ) -> Result<Option<Instruction>> {
         let instruction = self.decide(|cluster, now| cluster.next_step(region, store, now)).await?;
-        planted!(InstructionUnconfirmed, return Ok(instruction));
+        planted_bug!(InstructionUnconfirmed, return Ok(instruction));
 
         // A deposed leader still receives heartbeats with epochs that its successor created, but its unused ids are
         // lower. A store would consider a peer with such an id older than one that the successor has added and removed.

@@ -17,7 +17,7 @@ use skerry_raftstore::engine::Durability;
 
 use crate::leader_state::{LeaderState, interval_timer};
 use crate::persist::Change;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::tso::{Allocation, Oracle};
 use crate::{Error, Result};
 
@@ -43,7 +43,7 @@ impl LeaderState {
             }
         }
 
-        planted!(ConfirmedFirst, return Ok(timestamps));
+        planted_bug!(ConfirmedFirst, return Ok(timestamps));
         // Confirm after allocating: a newer leader may have issued higher timestamps in the meantime.
         self.confirm_leadership().await?;
         Ok(timestamps)

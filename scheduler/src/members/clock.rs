@@ -32,7 +32,7 @@ use skerry_proto::memberpb::HelloMessage;
 use skerry_proto::nodepb::{NodeReport, ProcessStats};
 
 use crate::cluster::saved_time::{CLOCK_CONFLICT_MS, ClockConflict, is_behind};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// How long to wait for the remaining votes after the first one has arrived.
 const VOTING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -499,7 +499,7 @@ impl Clock for MajorityClock {
     }
 
     fn wall_ms(&self) -> u64 {
-        planted!(WallClockBelieved, return self.clock.machine_ms());
+        planted_bug!(WallClockBelieved, return self.clock.machine_ms());
         self.clock.wall_ms()
     }
 }

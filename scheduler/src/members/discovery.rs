@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skerry_base::time::CLOCK_TOLERANCE_MS;
 use skerry_proto::memberpb::HelloMessage;
 
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// What a scheduler without data does after a round of probes.
 #[derive(Debug, PartialEq, Eq)]
@@ -95,7 +95,7 @@ impl KnownSchedulers {
             .all()
             .into_iter()
             .find(|address| *address != own_address && !responses.contains_key(address));
-        planted!(FoundedTwice, let unresponsive = None);
+        planted_bug!(FoundedTwice, let unresponsive = None);
         if let Some(unresponsive) = unresponsive {
             return DiscoveryDecision::Wait(format!(
                 "{unresponsive} is not responding, and may have a cluster already; if that address was a mistake, \

@@ -18,7 +18,7 @@ use skerry_raftstore::shared::local_reader::LocalReader;
 use skerry_raftstore::store::threads::StoreHandle;
 
 use crate::persist::{Change, Layout};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::{Error, Result};
 
 /// The id of the group's only region.
@@ -85,7 +85,7 @@ impl SchedulerGroup {
     /// Returns the term in which this member leads, and all rows that were committed before this call.
     pub async fn read_as_leader(&self) -> Result<(Term, Vec<Change>)> {
         let term = Term::new(self.report().ok_or(Error::NotLeader)?.term);
-        planted!(OpenedEarly, return Ok((term, self.applied_rows()?)));
+        planted_bug!(OpenedEarly, return Ok((term, self.applied_rows()?)));
 
         // Read through raft: a new leader may not have applied all that its predecessor committed.
         let region_view = self.view(term).await?;

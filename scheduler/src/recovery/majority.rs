@@ -28,7 +28,7 @@ use skerry_proto::repairpb::{Inventory, Order, Replacement, Replica, order};
 use skerry_proto::types::{RegionId, StoreId};
 use skerry_raftstore::engine::KeyRange;
 
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// How far new regions are above the highest known version. The lost stores may have split further.
 const VERSION_MARGIN: u64 = 100_000;
@@ -165,7 +165,7 @@ impl<'a> RecoveryPlanner<'a> {
                 entry.replica.last_index,
             ))
         });
-        planted!(OldestReplicaChosen, replicas.reverse());
+        planted_bug!(OldestReplicaChosen, replicas.reverse());
 
         for entry in replicas {
             let StoreReplica { store, replica, region } = entry;

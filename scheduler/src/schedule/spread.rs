@@ -13,7 +13,7 @@
 use skerry_proto::metapb::Peer;
 use skerry_proto::types::StoreId;
 
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::schedule::cluster_view::{ClusterView, crowding};
 use crate::schedule::filter::{FilterReason, StoreRefusal};
 use crate::schedule::operator::{TargetPlacement, VoterSwap};
@@ -40,7 +40,7 @@ pub(crate) fn choose_store<L: Ord>(
     current: Option<&L>,
 ) -> Result<StoreId, Vec<StoreRefusal>> {
     let worst_accepted = worst_acceptable_location(candidates, current);
-    planted!(ThrottledZoneSkipped, let worst_accepted = best_location(candidates, |_| false));
+    planted_bug!(ThrottledZoneSkipped, let worst_accepted = best_location(candidates, |_| false));
 
     let mut refusals = Vec::new();
     let mut eligible = Vec::new();

@@ -1,7 +1,7 @@
 //! Ids of stores, regions and peers: one sequence that never repeats, even after a crash.
 //! The cluster hands them out; their upper bound is made durable in batches, not one by one.
 
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// The highest plausible id. No cluster gets this far, and rejecting higher ids keeps the sequence from overflowing.
 pub(crate) const ID_MAX: u64 = 1 << 63;
@@ -41,7 +41,7 @@ impl IdAllocator {
         self.last = self.last.checked_add(count).expect("2^64 ids outlast every cluster");
 
         let exceeds_bound = self.last > self.durable_bound;
-        planted!(IdBoundNotSaved if self.durable_bound > 0, let exceeds_bound = false);
+        planted_bug!(IdBoundNotSaved if self.durable_bound > 0, let exceeds_bound = false);
         // Reserve a batch ahead, so that most requests need no write.
         let bound = exceeds_bound.then(|| self.last.saturating_add(self.batch_size));
         AllocatedIds { last: self.last, bound }

@@ -22,7 +22,7 @@ use skerry_proto::types::PeerId;
 use skerry_raftstore::message::effects::RegionReport;
 use skerry_raftstore::region::is_joint;
 
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::state::host::host_name;
 use crate::{Error, Result};
 
@@ -69,7 +69,7 @@ impl MemberList {
             Some((old_id, old)) if old.process == process => return old_id,
             // Another process at this address has lost the disk, and with it the votes of the old id.
             Some((old_id, old)) => {
-                planted!(MemberIdReused, return old_id);
+                planted_bug!(MemberIdReused, return old_id);
                 self.members.remove(&old_id);
                 Member { process, ..old }
             }
@@ -157,7 +157,7 @@ impl MemberList {
 
         let learners = || peers.iter().filter(|peer| peer.is_learner()).map(|peer| peer.id);
         let ready: Vec<u64> = learners().filter(|id| is_healthy(report, *id)).collect();
-        planted!(VoteBeforeData, let ready = learners().collect());
+        planted_bug!(VoteBeforeData, let ready = learners().collect());
 
         let voters = self.voters(report).count();
         if voters >= VOTERS_MAX {

@@ -34,7 +34,7 @@ use std::time::Duration;
 
 use skerry_proto::types::Ts;
 
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::state::moment::Moment;
 
 /// The largest counter, and so the most timestamps one request can get. Counter 0 is never handed out:
@@ -81,11 +81,11 @@ impl Oracle {
     /// timestamp until a new limit is saved.
     pub fn restore(limit_ms: u64, window_ms: u64, now: Moment) -> Oracle {
         assert!(window_ms > 0, "without a window every timestamp would need a disk write");
-        planted!(WindowForgotten, let limit_ms = 0);
+        planted_bug!(WindowForgotten, let limit_ms = 0);
 
         // The previous oracle may have used any millisecond below the limit.
         let physical_ms = limit_ms;
-        planted!(LimitOfOldTerm, let physical_ms = limit_ms.saturating_sub(window_ms));
+        planted_bug!(LimitOfOldTerm, let physical_ms = limit_ms.saturating_sub(window_ms));
         Oracle {
             window_ms,
             physical_ms,
@@ -117,7 +117,7 @@ impl Oracle {
 
         // A restart begins at the saved limit, and would issue a timestamp at or above it again.
         let has_reached_limit = self.physical_ms >= self.limit_ms;
-        planted!(BeyondWindow, let has_reached_limit = false);
+        planted_bug!(BeyondWindow, let has_reached_limit = false);
         if has_reached_limit {
             return Allocation::NeedsWindow;
         }

@@ -22,7 +22,7 @@ use crate::error::{Error, Result};
 use crate::etcd::{ReportedTenant, reported_revisions};
 use crate::manifest::{ClusterMetadata, is_raw, spaces};
 use crate::owner::Ownership;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::repository::{FileMeta, Repository};
 
 /// The name of the GC barrier that protects the versions which the log has not stored yet.
@@ -328,7 +328,7 @@ impl<'a> Recorder<'a> {
         self.complete_header().await?;
         // Tenants keep their own history, so their checkpoint does not hold the barrier back.
         let checkpoint = self.header.ts.min(self.header.raw_ts);
-        planted!(
+        planted_bug!(
             BarrierBeforeSegment,
             self.cluster.set_barrier(LOG_BARRIER.into(), checkpoint, BARRIER_TTL).await?
         );

@@ -22,7 +22,7 @@ use crate::etcd::{finish_tenant_load, live_tenants};
 use crate::history::Promotion;
 use crate::log::FlushPolicy;
 use crate::meter::ProgressMeter;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::repository::Repository;
 use crate::restore::prepare::{become_successor, restore_settings};
 use crate::service::OpenRepository;
@@ -197,7 +197,7 @@ async fn catch_up(
     options: &PromoteOptions,
     meter: &ProgressMeter<'_>,
 ) -> Result<()> {
-    planted!(
+    planted_bug!(
         JournalIgnored,
         if writer.progress.pending.take().is_some() {
             writer.progress.stage = Stage::AtCheckpoint
@@ -271,7 +271,7 @@ async fn close_location(
     repository: &Repository,
     options: &PromoteOptions,
 ) -> Result<()> {
-    planted!(PromotionUnrecorded, {
+    planted_bug!(PromotionUnrecorded, {
         writer.progress.has_closed_location = true;
         return Ok(());
     });

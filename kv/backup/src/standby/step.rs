@@ -22,7 +22,7 @@ use crate::log::{
 use crate::manifest::{ClusterMetadata, EtcdPart, KeyspaceSettings, Manifest};
 use crate::meter::ProgressMeter;
 use crate::moment::Moment;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::range::{Keyspace, split_keyspace_prefix};
 use crate::repository::{Repository, size_of_record};
 use crate::restore::pieces::KeyspaceSummary;
@@ -322,7 +322,7 @@ impl<'a> StepReader<'a> {
         // The backup may have another tenant of this name. The one with the higher id was created later.
         match self.applied.tenants_ahead.get(&entry.name) {
             Some((id, _)) if entry.id < *id => {
-                planted!(TenantIdIgnored, self.add_tenant(&entry, entry.change.clone()).await?);
+                planted_bug!(TenantIdIgnored, self.add_tenant(&entry, entry.change.clone()).await?);
                 return Ok(());
             }
             Some((id, _)) if entry.id > *id => self.delete_tenant_of_backup(&entry.name).await?,

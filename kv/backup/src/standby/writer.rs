@@ -20,7 +20,7 @@ use crate::cluster::{Admin, sleep};
 use crate::error::{Error, Result};
 use crate::etcd::live_tenants;
 use crate::meter::ProgressMeter;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::repository::Repository;
 use crate::restore::prepare::is_cluster_empty;
 use crate::text::format_ts;
@@ -222,7 +222,7 @@ impl StandbyWriter {
         url: String,
         meter: &ProgressMeter<'_>,
     ) -> Result<()> {
-        planted!(
+        planted_bug!(
             EraseBeforeVerify,
             Mirror::open(&*self.cluster).await?.erase_all(&[], &Default::default()).await?
         );

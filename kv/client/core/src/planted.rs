@@ -8,12 +8,12 @@ thread_local! {
 }
 
 /// Marks the site of a planted bug.
-macro_rules! planted {
+macro_rules! planted_bug {
     ($($site:tt)+) => {
         skerry_base::planted_site!($crate::planted::SWITCH, $crate::planted::Planted, $($site)+);
     };
 }
-pub(crate) use planted;
+pub(crate) use planted_bug;
 
 /// A bug that a test can plant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -27,7 +27,7 @@ use crate::call::RegionTarget;
 use crate::client::{Client, ClientExt as _};
 use crate::error::{Error, Result};
 use crate::locks::{check_key_error, lock_details};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::scan::PAGE_SHRINK_FACTOR;
 
 /// How long a backup waits for a transaction before aborting it. A continuous backup lags by up to twice this time,
@@ -118,7 +118,7 @@ impl<'a> RangeResolver<'a> {
                 }
             }
 
-            planted!(LockDroppedOnAnswer, let has_ended = false);
+            planted_bug!(LockDroppedOnAnswer, let has_ended = false);
             self.needs_new_position |= has_ended || is_blocked || !page.next.is_empty();
             if self.blocking_bytes > BLOCKING_BYTES_MAX {
                 self.wait_and_abort().await?;

@@ -38,7 +38,7 @@ use crate::error::{Error, Result, require};
 use crate::host::{CLOCK_INTERVAL_MAX, Consistency, Host, Lane};
 use crate::large_response::{Outcome, ResponseMemory};
 use crate::lease::{LeaseDeadlines, LeaseQuota};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::reader::TenantReader;
 use crate::rows::TenantState;
 
@@ -246,9 +246,9 @@ impl Sequencer {
         let tenant = self.tenant;
         require(host.is_leader(tenant), Error::REFUSED)?;
         let view = host.replicas.view(tenant, Consistency::Leader).await?;
-        planted!(SecondBatchInFlight, self.unknown_outcome_term = None);
+        planted_bug!(SecondBatchInFlight, self.unknown_outcome_term = None);
         require(self.unknown_outcome_term != Some(view.term), Error::REFUSED)?;
-        planted!(DeadlinesSurviveTerm, self.keep_leadership(view.term));
+        planted_bug!(DeadlinesSurviveTerm, self.keep_leadership(view.term));
 
         // The leader state is put back only on success, so after any failure it is reloaded from the rows.
         let mut leadership = match self.leadership.take() {
@@ -264,7 +264,7 @@ impl Sequencer {
         if leadership.can_start_leases(&record) {
             self.start_leases(&mut leadership, &view).await?;
         }
-        planted!(ViewOlderThanRequests, self.take_jobs(BATCH_REQUESTS_MAX));
+        planted_bug!(ViewOlderThanRequests, self.take_jobs(BATCH_REQUESTS_MAX));
 
         let region = view.region.clone();
         let input = self.batch_input(&mut leadership, view, record.clone());
@@ -281,7 +281,7 @@ impl Sequencer {
             output.expired_count <= leadership.expired_leases.len(),
             "a batch revokes more leases than have expired"
         );
-        planted!(FailedCompareAnsweredEarly, self.respond_to_failed_compares(&output));
+        planted_bug!(FailedCompareAnsweredEarly, self.respond_to_failed_compares(&output));
 
         // From here on, no keep-alive may succeed for a lease that the batch revokes.
         for (id, _) in output.lease_updates.iter().filter(|(_, ttl_s)| ttl_s.is_none()) {
@@ -397,13 +397,16 @@ impl Sequencer {
         }
 
         let term = Some(term);
-        planted!(BatchWithoutTerm, let term = None);
+        planted_bug!(BatchWithoutTerm, let term = None);
 
         // A busy store refuses writes for a moment. Giving up at once would drop the leader state, and so restart the
         // TTLs of all short leases each time.
         for _ in 0..WRITE_RETRIES {
             let writing = self.host.replicas.write(region, term, batch.clone());
-            planted!(SecondBatchInFlight, return planted::wait_briefly(&self.host, writing).await);
+            planted_bug!(
+                SecondBatchInFlight,
+                return planted::wait_briefly(&self.host, writing).await
+            );
             let result = writing.await;
             if result != Err(Error::REFUSED) || !self.host.is_leader(self.tenant) {
                 return result;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::spec::WatchSpec;
 use crate::Result;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::reader::TenantReader;
 use crate::rows::{CONTINUE, LogKey, LogPosition, STOP};
 
@@ -64,7 +64,7 @@ impl Segment {
                 return STOP;
             }
             if bytes > bytes_max || value_bytes > VALUES_FACTOR * bytes_max {
-                planted!(SegmentEndsLate, let position = position.successor());
+                planted_bug!(SegmentEndsLate, let position = position.successor());
                 positions.end = position;
                 return STOP;
             }

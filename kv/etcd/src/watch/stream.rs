@@ -19,7 +19,7 @@ use super::output::{ResponsePart, StreamMemory, field_len};
 use super::spec::{StreamId, WatchSpec, watch_spec};
 use super::{NO_REPLICA, PART_COMPACTED, Watches, sleep_before_retry, yield_now};
 use crate::host::{Consistency, Lane};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::reader::TenantReader;
 use crate::rows::{LogPosition, TenantState};
 use crate::{Error, Result, TenantId};
@@ -220,7 +220,7 @@ impl WatchStream {
         }
 
         let oldest = group.first_unsynced(self.id, 0..=revision);
-        planted!(ProgressOvertakesEvents if self.progress_revision == Some(revision), let oldest = None);
+        planted_bug!(ProgressOvertakesEvents if self.progress_revision == Some(revision), let oldest = None);
         if oldest.is_some() {
             // A watcher far in the past must not hold up the others, neither with its events nor while it awaits a
             // scan.
@@ -326,7 +326,7 @@ impl WatchStream {
     ) -> Result<Work> {
         match step {
             BatchStep::Finish(end) => {
-                planted!(WatcherRejoinsLate if end == BatchEnd::Complete, let batch = {
+                planted_bug!(WatcherRejoinsLate if end == BatchEnd::Complete, let batch = {
                     let mut batch = batch;
                     batch.rows.start = LogPosition::revision_start(batch.revision + 2);
                     batch

@@ -11,7 +11,7 @@ use std::future::Future;
 
 use skerry_proto::types::Ts;
 
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::storage::RequestContext;
 use crate::txn::TxnStore;
 use crate::txn::commands::gc::GcRegion;
@@ -37,7 +37,7 @@ where
         safe_point <= enforced,
         "collecting up to {safe_point} would break reads at {enforced}"
     );
-    planted!(CollectAboveSafePoint, let safe_point = safe_point.max(store.max_ts()));
+    planted_bug!(CollectAboveSafePoint, let safe_point = safe_point.max(store.max_ts()));
 
     let mut scan = GcRegion::new(safe_point);
     loop {

@@ -28,7 +28,7 @@ use skerry_proto::types::{StoreId, Ts};
 
 use super::collect::collect_region;
 use super::resolve::resolve_region;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::storage::RequestContext;
 use crate::txn::TxnStore;
 
@@ -312,8 +312,8 @@ impl GcWorker {
 
         let last_scan = self.progress.lock().region_states[&region.id].last_clean_scan;
         if let Some(CleanScan { applied_index, next_garbage_ts }) = last_scan {
-            planted!(LaterGarbageOverlooked, let next_garbage_ts = Ts::MAX);
-            planted!(WriteAfterSearchOverlooked, let current_index = Some(applied_index));
+            planted_bug!(LaterGarbageOverlooked, let next_garbage_ts = Ts::MAX);
+            planted_bug!(WriteAfterSearchOverlooked, let current_index = Some(applied_index));
             if current_index == Some(applied_index) && up_to < next_garbage_ts {
                 return Ok(last_scan);
             }

@@ -19,7 +19,7 @@ use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 
 use super::{Key, Lock, MvccReader, WriteRecord};
 use crate::error::Result;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// The longest value that is stored inline in its lock and record. Longer ones would slow down scans over records, and
 /// this length fits in a byte.
@@ -109,7 +109,7 @@ impl Changes {
     /// Like [`Changes::delete_lock`], for a transaction that has committed the key at `commit_ts`.
     pub fn delete_committed_lock(&mut self, key: &Key, lock: &Lock, commit_ts: Ts) {
         let Lock { start_ts, is_shared, .. } = *lock;
-        planted!(SharersForgotten, let is_shared = false);
+        planted_bug!(SharersForgotten, let is_shared = false);
 
         self.released.push(ReleasedLock { key: key.clone(), start_ts, commit_ts });
         if is_shared {
@@ -121,8 +121,8 @@ impl Changes {
 
     /// Sets the record of `key` at `ts`.
     pub fn put_record(&mut self, key: &Key, ts: Ts, record: &WriteRecord) {
-        planted!(RollbackForgotten if record.kind == super::RecordKind::Rollback, return);
-        planted!(RollbackUnprotected if record.protected, let record = &WriteRecord::rollback(ts, false));
+        planted_bug!(RollbackForgotten if record.kind == super::RecordKind::Rollback, return);
+        planted_bug!(RollbackUnprotected if record.protected, let record = &WriteRecord::rollback(ts, false));
         self.batch.put(ColumnFamily::Write, key.with_ts(ts), record.encode());
     }
 

@@ -46,7 +46,7 @@ use skerry_raftstore::shared::local_reader::UnconfirmedView;
 
 use super::RawStore;
 use crate::error::{Error, Result};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::storage::{RegionView, RequestContext};
 
 /// The longest that a write waits for a cut.
@@ -135,7 +135,7 @@ impl PinnedViews {
             .remove(&read.region.id)
             .filter(|view| term_and_version(view) == term_and_version(&read));
         let is_unchanged = self.sequence.is_some_and(|sequence| raw_sequence <= sequence);
-        planted!(CutTakesLateView, let held_view = Some(read.clone()));
+        planted_bug!(CutTakesLateView, let held_view = Some(read.clone()));
         let Some(view) = held_view.or(is_unchanged.then_some(read)) else { return };
 
         // A merged region replaces its parts. No key may lose its view, because the backup may count on it.

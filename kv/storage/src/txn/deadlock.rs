@@ -29,7 +29,7 @@ use skerry_proto::types::Ts;
 
 pub use super::error::WaitEdge;
 use super::error::key_hash;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// An edge expires if it is not reported again within this time.
 pub const EDGE_TTL: Duration = Duration::from_secs(3);
@@ -86,7 +86,7 @@ impl Detector {
     /// Adds an edge. If it would close a cycle, returns the path from its holder back to its waiter instead.
     pub fn detect(&mut self, edge: WaitEdge, now: Duration) -> Option<Vec<WaitEdge>> {
         let edge_id = (edge.waiter, edge.key.clone());
-        planted!(DetectorEdgeForgotten,
+        planted_bug!(DetectorEdgeForgotten,
             let edge = self.live_edge(&edge_id, now).map_or(edge, |reported| reported.edge.clone()));
         let is_known = self
             .live_edge(&edge_id, now)

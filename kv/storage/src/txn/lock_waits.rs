@@ -40,7 +40,7 @@ use skerry_proto::types::Ts;
 
 use super::error::{self, Error, WaitEdge};
 use crate::mvcc::Key;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// All wait queues of a store.
 #[derive(Default)]
@@ -234,7 +234,7 @@ impl WaitQueues {
         while let Some(waiter) = frontier.pop_front() {
             for (_id, (key, tag)) in self.waits.range((waiter, 0)..=(waiter, u64::MAX)) {
                 let queue = &self.by_key[key];
-                planted!(DeadlockEdgeForgotten if queue.waiters.keys().next() != Some(_id), continue);
+                planted_bug!(DeadlockEdgeForgotten if queue.waiters.keys().next() != Some(_id), continue);
                 let holder = queue.holder;
                 if queue.clients != clients || holder == from || reached.contains_key(&holder) {
                     continue;

@@ -29,7 +29,7 @@ use super::error::{Error, Result, lock_info};
 use crate::account;
 use crate::error::Refusal;
 use crate::mvcc::{Key, Lock, MvccReader, ReadRules};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::storage::{RegionView, RequestContext, check_key};
 use crate::txn::commands::resolve_lock::{
     COMMAND_LOCKS_MAX, LockSearch, ResolveCheckedLocks, STEP_BYTES,
@@ -214,7 +214,7 @@ impl<'a> LockResolver<'a> {
 
     /// Returns the status of the transaction that holds `lock`. If that is unknown, it counts as alive.
     async fn status(&mut self, lock: &Lock, read_ts: Ts) -> TxnStatus {
-        planted!(ResolveUnasked, return TxnStatus::Ended(Ts::ZERO));
+        planted_bug!(ResolveUnasked, return TxnStatus::Ended(Ts::ZERO));
         let now = match self.now {
             Some(now) => now,
             None => *self.now.insert(self.store.fetch_ts().await),

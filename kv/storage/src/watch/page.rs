@@ -16,7 +16,7 @@ use crate::mvcc::cursor::SteppingCursor;
 use crate::mvcc::key::split_version;
 use crate::mvcc::reader::{load_long_value, seek_change};
 use crate::mvcc::{Key, RecordKind, RecordRef};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::raw::value;
 use crate::txn::Result;
 
@@ -41,7 +41,7 @@ pub fn read(
 
     let bounds = KeyBounds::new(bounds.start, next_key.as_deref().map_or(bounds.end, to_boundary));
     let position = Position::new(region, replica.applied_index);
-    planted!(EntryAfterPageSkipped, let position = Position { index: position.index + 1, ..position });
+    planted_bug!(EntryAfterPageSkipped, let position = Position { index: position.index + 1, ..position });
     let cursor = Cursor::new(bounds, Some(position));
     Ok(PageResponse { cursor: Some(cursor), ..reader.response })
 }

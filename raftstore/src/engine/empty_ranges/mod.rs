@@ -34,7 +34,7 @@ use parking_lot::Mutex;
 
 pub use self::cursor::SkippingCursor;
 use super::{ColumnFamily, KeyRange, Operation, TIMESTAMP_BYTES, WriteBatch};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 mod cursor;
 #[cfg(test)]
@@ -168,7 +168,7 @@ impl EmptyRangeCache {
         let mut state = self.state.lock();
         for operation in batch.operations() {
             let Operation::Put(family, key, _) = operation else { continue };
-            planted!(PutInEmptyRange, continue);
+            planted_bug!(PutInEmptyRange, continue);
             for target in ScanTarget::for_family(*family) {
                 exclude_key(&mut state.entries[target.index()], target, key);
             }
@@ -220,7 +220,7 @@ impl EmptyRangeView {
         time: u64,
         reverse: bool,
     ) -> Option<(Vec<KeyRange>, u64)> {
-        planted!(EmptyRangeAtAnyTime if time > 0, let time = u64::MAX);
+        planted_bug!(EmptyRangeAtAnyTime if time > 0, let time = u64::MAX);
         let State { last_sequence, entries, .. } = &mut *self.cache.state.lock();
         let entries = &mut entries[target.index()];
         let overlap = overlapping(entries, &range.start, range.end_or_max());

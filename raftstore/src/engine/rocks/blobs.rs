@@ -27,7 +27,7 @@ use rocksdb::properties::LIVE_SST_FILES_SIZE;
 use super::RocksEngine;
 use super::view::{family_handle, int_property};
 use crate::engine::{ColumnFamily, Engine, KEYS_END, KeyRange, Operation, WriteBatch};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::{Error, Result};
 
 /// The only family with blob files. Its keys have a timestamp, so a short value never overwrites a long one.
@@ -85,7 +85,7 @@ impl RocksEngine {
             .database
             .get_cf(sizes, KEYS_END)
             .map_err(|error| self.engine_error("get", error))?;
-        planted!(DeletedBlobsForgotten if stored.is_some(), return Ok(()));
+        planted_bug!(DeletedBlobsForgotten if stored.is_some(), return Ok(()));
 
         match stored.as_ref().and_then(|bytes| bytes.first_chunk()) {
             Some(count) => self.blobs.deleted_bytes.store(u64::from_be_bytes(*count), Relaxed),
@@ -201,7 +201,7 @@ impl RocksEngine {
         let bytes_to_move =
             table_bytes.min(live_bytes / divisor).max(self.config.level_base_size.bytes());
         let has_garbage = garbage_bytes > (table_bytes + blob_bytes) / divisor;
-        planted!(LiveBlobsNeverMoved, let has_garbage = false);
+        planted_bug!(LiveBlobsNeverMoved, let has_garbage = false);
         let age_cutoff =
             if has_garbage { age_cutoff_for(self.database.path(), bytes_to_move)? } else { 0.0 };
 

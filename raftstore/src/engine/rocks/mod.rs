@@ -43,7 +43,7 @@ use super::{
 };
 use crate::config::RocksConfig;
 use crate::engine::disk::DiskStats;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::{Error, Result};
 
 mod blobs;
@@ -332,7 +332,7 @@ impl Engine for RocksEngine {
         let last = key_below(range.end_or_max());
         // RocksDB would not count the blobs of a dropped table as garbage.
         let has_blobs = self.blob_sizes(family).is_some();
-        planted!(TableWithBlobsDropped, let has_blobs = false);
+        planted_bug!(TableWithBlobsDropped, let has_blobs = false);
         if range.start[..] <= last[..] && !has_blobs {
             let handle = family_handle(&self.database, family);
             self.database
@@ -371,7 +371,7 @@ impl Engine for RocksEngine {
         let _write_guard = self.empty_ranges.begin_ingest(family, ranges);
         table::ingest(&self.database, family, tables)?;
 
-        planted!(IngestedBlobsNotSized, return Ok(()));
+        planted_bug!(IngestedBlobsNotSized, return Ok(()));
         for range in ranges {
             self.record_range_blobs(family, range)?;
         }

@@ -21,7 +21,7 @@ use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::region::is_joint;
 
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{FilterReason, StoreRefusal};
 use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, Step};
@@ -177,7 +177,7 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
 /// Leaves joint configurations left behind by a scheduler restart or a cancelled operator. Members of the new
 /// configuration may be waiting for this, and no other change is possible until then.
 fn check_joint(_: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
-    planted!(JointNeverLeft, return CheckResult::Healthy);
+    planted_bug!(JointNeverLeft, return CheckResult::Healthy);
     if !is_joint(&record.region) {
         return CheckResult::Healthy;
     }

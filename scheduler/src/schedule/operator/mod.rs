@@ -28,7 +28,7 @@ use std::time::Duration;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{RegionId, StoreId};
 
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 
@@ -269,11 +269,11 @@ impl Operator {
 
     /// Whether the region's peers are neither those from before `step` nor those from after it.
     fn has_external_change(&self, step: &Step, record: &RegionRecord) -> bool {
-        planted!(ForeignChangeIgnored, return false);
+        planted_bug!(ForeignChangeIgnored, return false);
         let current = sorted_peers(&record.region.peers);
         // Equal peers are not enough: a deposed scheduler may have removed the learner that the step added.
         let is_untouched = record.region.epoch().conf_ver == self.conf_ver;
-        planted!(LearnerAddedTwice, let is_untouched = true);
+        planted_bug!(LearnerAddedTwice, let is_untouched = true);
 
         let is_before_step = is_untouched && current == self.peers;
         !is_before_step && current != step.apply_to(&self.peers)
@@ -292,8 +292,8 @@ impl Operator {
 
     /// Whether `step` is only waiting for a replica to catch up.
     fn is_waiting_for(&self, step: &Step, record: &RegionRecord) -> bool {
-        planted!(PromoteBeforeData if !matches!(step, Step::AddLearner(_)), return false);
-        planted!(LearnerPromotedUnseen if !matches!(step, Step::AddLearner(_)), return false);
+        planted_bug!(PromoteBeforeData if !matches!(step, Step::AddLearner(_)), return false);
+        planted_bug!(LearnerPromotedUnseen if !matches!(step, Step::AddLearner(_)), return false);
         step.is_waiting(record)
     }
 
@@ -302,7 +302,7 @@ impl Operator {
         // One report may complete several steps.
         while let Some(step) = self.steps.get(self.steps_done) {
             let is_done = step.is_done(record, &self.peers, self.version);
-            planted!(PromoteBeforeData if self.is_waiting_for(step, record), let is_done = true);
+            planted_bug!(PromoteBeforeData if self.is_waiting_for(step, record), let is_done = true);
             if !is_done {
                 break;
             }
@@ -316,7 +316,7 @@ impl Operator {
 
         self.influence = self.remaining_influence(record);
         let Some(step) = self.steps.get(self.steps_done) else {
-            planted!(DoneStays, return Progress::Running);
+            planted_bug!(DoneStays, return Progress::Running);
             return Progress::Finished(EndStatus::Done);
         };
 

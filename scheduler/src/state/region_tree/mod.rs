@@ -29,7 +29,7 @@ use skerry_proto::pdpb::{PeerStats, RegionHeartbeatRequest, TimeInterval};
 use skerry_proto::region::{KeyBounds, is_before_end};
 use skerry_proto::types::{RegionId, StoreId};
 
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::state::moment::Moment;
 use crate::{Error, Result};
 
@@ -305,7 +305,7 @@ impl RegionTree {
     /// rules.
     fn is_unchanged(&self, record: &RegionRecord) -> bool {
         let Some(known) = self.by_id.get(&record.id()) else { return false };
-        planted!(OldTermBelieved, return known.region == record.region);
+        planted_bug!(OldTermBelieved, return known.region == record.region);
         known.region == record.region && (record.term == 0 || record.term >= known.term)
     }
 
@@ -325,7 +325,7 @@ impl RegionTree {
     pub fn set_last_leader(&mut self, id: RegionId, store: Option<StoreId>) {
         let Some(record) = self.by_id.get_mut(&id).map(Arc::make_mut) else { return };
         record.last_leader = store.and_then(|store| record.region.peer_on_store(store)).copied();
-        planted!(HintCountsAsReport, record.leader = record.last_leader);
+        planted_bug!(HintCountsAsReport, record.leader = record.last_leader);
     }
 
     /// Removes a region, if it is known.
@@ -437,7 +437,7 @@ impl RegionTree {
     /// Refuses a record that is older than the tree's knowledge of its region or its keys, or that contradicts a
     /// leader's report of the same version. These are rules 1 and 2 of the module docs.
     fn check_epoch(&self, record: &RegionRecord) -> Result<()> {
-        planted!(StaleHeartbeat, return Ok(()));
+        planted_bug!(StaleHeartbeat, return Ok(()));
         let id = record.id();
         let epoch = record.region.epoch();
 

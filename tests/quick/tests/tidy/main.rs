@@ -437,7 +437,7 @@ fn every_planted_bug_is_looked_for() {
         for ((line, text), (_, next)) in file.code_lines().zip(file.code_lines().skip(1)) {
             // The bug's name may be on the line after the macro's.
             let text = [text.trim(), next.trim()].join(" ");
-            let site = text.strip_prefix("planted!(").map(str::trim_start);
+            let site = text.strip_prefix("planted_bug!(").map(str::trim_start);
             let bug = site.and_then(|rest| rest.split([' ', ',']).next());
             if bug.is_some_and(|bug| !table.contains(&format!("({bug}),"))) {
                 violations.push(format!("{}:{line}", file.path));

@@ -41,7 +41,7 @@ use self::subject::WatchSubject;
 use crate::backoff::Backoff;
 use crate::client::{Client, ClientExt as _};
 use crate::error::{Error, Result};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 mod barrier;
 mod event;
@@ -502,7 +502,7 @@ impl Watch {
                 self.sorter.mark_unverified(None);
             } else if state.ts_max.is_none() && self.requests.is_free(RequestSlot::Scan(store)) {
                 let ts = self.sorter.buffered_ts_max.get();
-                planted!(ScanEndsAtReadState, let ts = ts.min(confirmed_ts.get()));
+                planted_bug!(ScanEndsAtReadState, let ts = ts.min(confirmed_ts.get()));
                 let request = PageRequest {
                     start: cursor.start.clone(),
                     end: cursor.end.clone(),

@@ -28,7 +28,7 @@ use crate::call::RegionTarget;
 use crate::client::{Client, ClientExt as _, Options};
 use crate::error::{Error, Result};
 use crate::locks::check_key_error;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::range_locks::OnBlocking;
 
 /// The pause after a failure, and between two lookups.
@@ -242,7 +242,7 @@ impl InFlightRequests {
         Cursor { start, end, .. }: Cursor,
         ts: Ts,
     ) {
-        planted!(OldLocksNotPushed, return);
+        planted_bug!(OldLocksNotPushed, return);
         let (context, subject) = self.header();
         let request = LocksRequest { context, subject, start, end, ts: ts.get(), is_paged: true };
         let on_blocking = if self.subject.options.is_bulk {

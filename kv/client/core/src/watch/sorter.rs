@@ -27,7 +27,7 @@ use skerry_proto::watchpb::{self, Cursor, DeletionsResponse};
 use super::subject::WatchSubject;
 use super::{Change, Event, WatchOptions};
 use crate::error::{Error, Result};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// The memory of a waiting change, besides its key and value.
 const CHANGE_BYTES: usize = 128;
@@ -132,7 +132,7 @@ impl EventSorter {
         }
 
         if self.deletions.get(&ts).is_some_and(|deletion| deletion.replaces_commit) {
-            planted!(LargeCommitPartlyReloaded, return);
+            planted_bug!(LargeCommitPartlyReloaded, return);
             self.upsert_deletion(ts, self.subject.wire_key_range(&change.key).bounds());
             return;
         }
@@ -324,7 +324,7 @@ impl EventSorter {
         };
 
         let delivered_ts = self.delivered_ts;
-        planted!(SafePointCheckedOnce if self.checkpoint > Ts::ZERO, let safe_point = 0);
+        planted_bug!(SafePointCheckedOnce if self.checkpoint > Ts::ZERO, let safe_point = 0);
         if safe_point > delivered_ts.get() && !self.subject.options.is_raw() {
             let message = format!(
                 "the changes after {delivered_ts} are gone: garbage collection has reached {safe_point}; begin again \
@@ -340,8 +340,8 @@ impl EventSorter {
 
             // The deletion may have removed versions before a scan could read them.
             let is_lossy = scanned.iter().any(|range| range.bounds().overlaps(&deletion.bounds()));
-            planted!(SkippedDeletionOverlooked if !is_lossy, continue);
-            planted!(LossOfHistoryOverlooked, let is_lossy = false);
+            planted_bug!(SkippedDeletionOverlooked if !is_lossy, continue);
+            planted_bug!(LossOfHistoryOverlooked, let is_lossy = false);
             self.upsert_deletion(deletion.ts.into(), deletion.bounds()).is_lossy |= is_lossy;
         }
 
@@ -365,7 +365,7 @@ impl EventSorter {
         if self.rescans > self.subject.options.rescans_max && resolved > self.delivered_ts {
             self.rescans = 0;
             self.skipped_ts = resolved;
-            planted!(SkippedBacklogNotReloaded, return);
+            planted_bug!(SkippedBacklogNotReloaded, return);
             self.plan_reload(resolved, self.subject.range.clone().bounds());
         }
     }
@@ -403,7 +403,7 @@ impl EventSorter {
                 assert!(self.commits.is_empty(), "the buffer must be drained before a rescan");
                 self.buffered_ts_max = Ts::MAX;
                 self.reset_verified_ts(limit);
-                planted!(DroppedCommitsNotReread, break);
+                planted_bug!(DroppedCommitsNotReread, break);
                 rewound.push(self.subject.range.clone());
                 self.count_rescan(resolved);
             }

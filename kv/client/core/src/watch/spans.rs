@@ -17,7 +17,7 @@ use skerry_proto::region::{KeyBounds, is_before_end};
 use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::watchpb::{Cursor, Position, RegionState, RegionsResponse};
 
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// All spans of a watch, and the stores that report on them.
 #[derive(Default)]
@@ -248,7 +248,7 @@ impl Spans {
                 store.settled_spans += 1;
                 return false;
             }
-            planted!(FrontierIgnoresGap if lowest < Ts::MAX && span.is_leaderless(), return true);
+            planted_bug!(FrontierIgnoresGap if lowest < Ts::MAX && span.is_leaderless(), return true);
             lowest = lowest.min(span.resolved.ts);
             true
         });

@@ -22,7 +22,7 @@ use crate::mvcc::cursor::SteppingCursor;
 use crate::mvcc::key::split_version;
 use crate::mvcc::reader::{load_long_value, seek_change};
 use crate::mvcc::{Key, Lock, LockCheck, ReadRules, RecordKind, WriteRecord};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::storage::export_page::{ExportPage, pair_checksum};
 use crate::storage::incremental::IncrementalExport;
 use crate::storage::{RegionView, check_key};
@@ -104,7 +104,7 @@ impl ReadCommand for Export {
 
         // Locks are checked last, when it is known how far the page reaches.
         let locks = self.blocking_locks(&*view.view, &range)?;
-        planted!(ExportIgnoresLocks, let locks = Vec::new());
+        planted_bug!(ExportIgnoresLocks, let locks = Vec::new());
         if !locks.is_empty() {
             return Ok(ExportResponse { locks: lock_infos(&locks)?, ..Default::default() });
         }
@@ -160,7 +160,7 @@ impl Export {
             }
             page.count_read(version.len());
 
-            planted!(NewerVersionSkipped, let newest_ts = Ts::ZERO);
+            planted_bug!(NewerVersionSkipped, let newest_ts = Ts::ZERO);
             if newest_ts > self.rules.ts {
                 // The next backup needs this version, though no later entry writes it.
                 *position = None;

@@ -14,7 +14,7 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 
 use crate::mvcc::{Key, Lock, Mvcc, MvccReader, RecordKind, RollbackRetention};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::storage::RegionView;
 use crate::txn::error::{Error, Result};
 use crate::txn::timestamps::concurrency::ConcurrencyManager;
@@ -171,7 +171,7 @@ impl WriteCommand for ResolveCheckedLocks {
 /// Such a lock must still be resolved: it commits at its `min_commit_ts` at the earliest, and is rolled back (the
 /// result is 0) if another commit already has that timestamp.
 fn valid_commit_ts(mvcc: &Mvcc<'_>, key: &Key, lock: &Lock, commit_ts: Ts) -> Result<Ts> {
-    planted!(FaultyLockStays, return Ok(commit_ts));
+    planted_bug!(FaultyLockStays, return Ok(commit_ts));
     if commit_ts == Ts::ZERO {
         return Ok(Ts::ZERO);
     }

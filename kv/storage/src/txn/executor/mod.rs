@@ -70,7 +70,7 @@ use super::timestamps::max_ts_sync::{LeaderTerm, MaxTsSync};
 use super::{ReadCommand, RegionCommand, ReleasedLock, WriteCommand, WriteEffect};
 use crate::account;
 use crate::mvcc::{Isolation, Key};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::storage::read_pool::{FnReadJob, ReadJob, try_read_cached};
 use crate::storage::{
     ApiVersion, Latch, Latches, Permit, Permits, ReadPool, RegionView, RequestContext, Storage,
@@ -550,7 +550,7 @@ impl TxnStore {
 
     /// Rejects a timestamp that the scheduler cannot have issued.
     async fn check_issued(&self, ts: Ts) -> Result<()> {
-        planted!(HorizonForgotten, return Ok(()));
+        planted_bug!(HorizonForgotten, return Ok(()));
         self.horizon.check(ts).await
     }
 
@@ -572,7 +572,7 @@ impl TxnStore {
 
         let wake = WakeOnDrop { waits: Arc::clone(&self.waits), released: released_locks };
         let latch = Some(latch);
-        planted!(LatchReleasedEarly if memory_locks.is_none(), let latch = latch.and(None));
+        planted_bug!(LatchReleasedEarly if memory_locks.is_none(), let latch = latch.and(None));
         let guards = WriteGuards {
             _memory_locks: memory_locks,
             _latch: latch,
@@ -604,12 +604,12 @@ impl TxnStore {
         // Latches are local to this store. The term rejects the write if another leader may have changed the keys since
         // the view was taken.
         let context = RequestContext { term: Some(term), ..*context };
-        planted!(StaleTerm, let context = RequestContext { term: None, ..context });
+        planted_bug!(StaleTerm, let context = RequestContext { term: None, ..context });
         Ok(self.storage.async_write(&context, batch, permit).await?)
     }
 
     fn is_max_ts_synced(&self, leader_term: LeaderTerm) -> bool {
-        planted!(MaxTsNotFresh, return true);
+        planted_bug!(MaxTsNotFresh, return true);
         self.max_ts_sync.is_synced(leader_term)
     }
 
@@ -712,13 +712,13 @@ impl TxnStore {
 
     /// Whether the cluster has limited clients, whose locks may have the start timestamps of others.
     pub fn has_limited_clients(&self) -> bool {
-        planted!(OutcomeBelieved, return false);
+        planted_bug!(OutcomeBelieved, return false);
         self.limited_clients.get().is_some_and(|scopes| scopes.count() > 0)
     }
 
     /// Rejects a timestamp that is ahead of the scheduler, however slightly. Usually waits for the scheduler.
     pub async fn check_issued_strictly(&self, ts: Ts) -> Result<()> {
-        planted!(ReadAheadAllowed, return Ok(()));
+        planted_bug!(ReadAheadAllowed, return Ok(()));
         self.horizon.check_strictly(ts).await
     }
 }

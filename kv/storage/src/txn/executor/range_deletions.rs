@@ -13,7 +13,7 @@ use skerry_raftstore::shared::disk_space::EXHAUSTED_DELETION_BYTES_MAX;
 use super::TxnStore;
 use crate::error::Refusal;
 use crate::mvcc::{Key, Lock};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::storage::{Permit, RequestContext};
 use crate::txn::commands::delete_range::step::{DeletionPlanner, DeletionStep};
 use crate::txn::commands::delete_range::{DeleteRange, DeletionLog, append_deletion_ts};
@@ -226,7 +226,7 @@ impl TxnStore {
             .resolved_ts
             .as_ref()
             .map(|resolved_ts| resolved_ts.hold(KeyBounds::new(start, end)));
-        planted!(ResolvedPastDeletion, let hold = hold.and(None));
+        planted_bug!(ResolvedPastDeletion, let hold = hold.and(None));
 
         let mut ts = Ts::ZERO;
         if let Some(log) = &self.deletion_log

@@ -14,7 +14,7 @@ use skerry_proto::kvrpcpb::{CheckLeaderRequest, CheckLeaderResponse, LeaderInfo,
 use skerry_proto::types::{RegionId, Ts};
 use skerry_raftstore::shared::replica_table::ReplicaTable;
 
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// The claims on this store's replicas, and the read states that the replicas have reached.
 #[derive(Default)]
@@ -55,7 +55,7 @@ struct ReadProgress {
 impl ReadProgress {
     /// Records a read state for `version` of the region, and adopts the newest state that `applied_index` has reached.
     fn update(&mut self, version: u64, state: ReadState, applied_index: u64) {
-        planted!(ResolvedAcrossMerge, self.version = version);
+        planted_bug!(ResolvedAcrossMerge, self.version = version);
         match version.cmp(&self.version) {
             Ordering::Less => return,
             Ordering::Equal => {}
@@ -147,13 +147,13 @@ impl Followers {
             let Some(claim) = session.claims.get(&id) else { continue };
             let epoch = claim.region_epoch.unwrap_or_default();
             let state = claim.read_state.unwrap_or_default();
-            planted!(ResolvedUnapplied, let state = ReadState { applied_index: 0, ..state });
+            planted_bug!(ResolvedUnapplied, let state = ReadState { applied_index: 0, ..state });
             let safe_ts = if claim.follows_store { session.ts } else { state.safe_ts };
             progress.update(epoch.version, ReadState { safe_ts, ..state }, applied_index);
 
             // Compare the epoch too: keys that were split off may have another leader although the term is unchanged.
             let agrees = role.is_some_and(|role| (role.term, role.epoch) == (claim.term, epoch));
-            planted!(NewTermOverlooked, let agrees = role.is_some_and(|role| role.epoch == epoch));
+            planted_bug!(NewTermOverlooked, let agrees = role.is_some_and(|role| role.epoch == epoch));
             let follows = agrees && claim.follows_store && applied_index >= state.applied_index;
             set_membership(&mut session.rejected, id, !agrees);
             set_membership(&mut session.settled, id, follows);
@@ -166,7 +166,7 @@ impl Followers {
             return None;
         };
         let version = applied.region.epoch().version;
-        planted!(ResolvedAcrossMerge, progress.version = version);
+        planted_bug!(ResolvedAcrossMerge, progress.version = version);
         let state =
             if progress.version == version { progress.reached } else { ReadState::default() };
         Some((version, state))

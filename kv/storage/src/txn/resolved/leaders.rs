@@ -31,7 +31,7 @@ use skerry_raftstore::shared::lock_table::Locks;
 use skerry_raftstore::shared::replica_table::PublishedLeader;
 
 use super::ResolvedTsHold;
-use crate::planted::planted;
+use crate::planted::planted_bug;
 
 /// The number of removed leaders that are remembered. A request for older changes gets all regions instead.
 pub(super) const REMOVALS_MAX: usize = 1_024;
@@ -224,7 +224,7 @@ impl Leaders {
             }
         }
 
-        planted!(RemovalForgotten, return);
+        planted_bug!(RemovalForgotten, return);
         self.removals.push_back((self.sequence, led.region().clone()));
         if self.removals.len() > REMOVALS_MAX {
             let (sequence, _) = self.removals.pop_front().expect("the list of removals is full");
@@ -496,7 +496,7 @@ fn lock_ts(leader: &PublishedLeader, limits: &Limits, range: KeyBounds<'_>) -> O
 
 /// Whether a majority of the voters confirms. Joint consensus needs a majority of both the old and the new voters.
 fn has_majority(members: &Members, confirms: impl Fn(StoreId) -> bool) -> bool {
-    planted!(ResolvedUnconfirmed, return true);
+    planted_bug!(ResolvedUnconfirmed, return true);
     [PeerRole::DemotingVoter, PeerRole::IncomingVoter].into_iter().all(|joint_role| {
         let voters =
             members.iter().filter(|(_, role)| [PeerRole::Voter, joint_role].contains(role));

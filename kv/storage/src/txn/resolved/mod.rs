@@ -53,7 +53,7 @@ use super::encode_bound;
 use super::error::Result;
 use super::timestamps::concurrency::ConcurrencyManager;
 use crate::mvcc::{Key, Lock};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::storage::{RegionView, RequestContext};
 
 mod followers;
@@ -364,7 +364,7 @@ pub(crate) fn resolved_ts_limit(lock: &Lock) -> Option<Ts> {
 
 /// Returns the [`resolved_ts_limit`] of an encoded lock. A lock that cannot be decoded holds the timestamp at 0.
 fn stored_resolved_ts_limit(lock: &[u8]) -> Option<Ts> {
-    planted!(ResolvedPastLocks, return None);
+    planted_bug!(ResolvedPastLocks, return None);
     Lock::decode(lock).map_or(Some(Ts::ZERO), |lock| resolved_ts_limit(&lock))
 }
 

@@ -32,7 +32,7 @@ use skerry_raftstore::engine::keys::data_range;
 use skerry_raftstore::message::external::ReadGuard;
 
 use crate::mvcc::{Key, Lock, LockCheck, ReadRules};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::txn::error::{Error, Result};
 
 /// `max_ts` and the in-memory lock table. One per store.
@@ -59,7 +59,7 @@ impl ConcurrencyManager {
     /// Makes all later async and one-phase commits choose a timestamp above `ts`. [`Ts::MAX`] means "newest" and raises
     /// nothing: such a read is blocked by every lock that may already be committed.
     pub fn raise_max_ts(&self, ts: Ts) {
-        planted!(MaxTsNotRaised, return);
+        planted_bug!(MaxTsNotRaised, return);
         if ts != Ts::MAX {
             self.max_ts.fetch_max(ts.get(), Ordering::SeqCst);
         }
@@ -120,7 +120,7 @@ impl ConcurrencyManager {
         self.lock_count.fetch_add(locks.len(), Ordering::SeqCst);
 
         let above_reads = self.max_ts().next();
-        planted!(CommitAtRead, let above_reads = self.max_ts());
+        planted_bug!(CommitAtRead, let above_reads = self.max_ts());
         let floor = above_reads.max(at_least);
         let min_commit_ts = locks.iter().map(|(_, lock)| lock.min_commit_ts).fold(floor, Ts::max);
         if max_commit_ts != Ts::ZERO && min_commit_ts > max_commit_ts {

@@ -25,7 +25,7 @@ use skerry_proto::metapb::{Peer, PeerRole};
 use skerry_proto::types::StoreId;
 
 use super::{BlockedRepair, CheckResult};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::schedule::cluster_view::{ClusterView, crowding_after};
 use crate::schedule::filter::{
     FilterReason, StoreRefusal, check_leader_target, check_replica_target, check_snapshot_sender,
@@ -70,7 +70,7 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
     // Dead voters go before those on a store that is being emptied, which still count for the quorum.
     let dead = record.voters().find(|peer| view.is_dead(record, peer));
     if let Some(peer) = dead {
-        planted!(DeadReplicaDropped, return planted::drop_replica(record, peer));
+        planted_bug!(DeadReplicaDropped, return planted::drop_replica(record, peer));
         return replace(view, record, peer, REPLACE_DOWN);
     }
     if let Some(peer) = leaving_voter() {
@@ -134,7 +134,7 @@ fn remove_voter(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
 
     let goal =
         TargetPlacement::from_region(record).without(peer.store()).with_transferees(transferees);
-    planted!(TwoRemovals, let goal = planted::remove_another(goal, record, peer.id, leader_id));
+    planted_bug!(TwoRemovals, let goal = planted::remove_another(goal, record, peer.id, leader_id));
     repair_plan(record, "remove-extra-replica", goal)
 }
 

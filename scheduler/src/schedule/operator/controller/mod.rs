@@ -12,7 +12,7 @@ use super::build::build_steps;
 use super::{
     EndStatus, Operator, OperatorKind, OperatorTask, Plan, Priority, Progress, Step, StoreInfluence,
 };
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::state::moment::Moment;
 use crate::state::region_tree::{RegionRecord, RegionTree};
 
@@ -260,7 +260,7 @@ impl OperatorController {
             self.history.pop_front();
         }
         let mut finished = FinishedOperator { operator, status, finished_at: now };
-        planted!(CancelledGoesOn, planted::resume_if_cancelled(self, region, &finished));
+        planted_bug!(CancelledGoesOn, planted::resume_if_cancelled(self, region, &finished));
 
         // The history shows only the number of split keys, which can take a megabyte in each operator.
         for step in &mut finished.operator.steps {

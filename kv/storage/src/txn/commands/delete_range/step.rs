@@ -24,7 +24,7 @@ use skerry_raftstore::engine::{ColumnFamily, KeyRange, View, WriteBatch};
 
 use crate::mvcc::key::split_version;
 use crate::mvcc::{Key, Lock, LockKind, RecordKind, RecordRef};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::txn::Result;
 
 /// A step ends after the key at which it has read this many locks or records, because it blocks writes to the range.
@@ -98,11 +98,11 @@ impl DeletionPlanner<'_> {
         // The scan of records may have shortened the range.
         locks.retain(|(key, _)| range.contains(key));
         let rewrites_locks = !locks.is_empty();
-        planted!(DeletionDropsLocks, let rewrites_locks = false);
+        planted_bug!(DeletionDropsLocks, let rewrites_locks = false);
         for (key, lock) in locks {
             batch.put(ColumnFamily::Lock, key, lock);
         }
-        planted!(DeletionDropsLocks, batch.delete_range(ColumnFamily::Lock, range.clone()));
+        planted_bug!(DeletionDropsLocks, batch.delete_range(ColumnFamily::Lock, range.clone()));
 
         // Last, because watches recognize the deletion by this operation and the timestamp that follows it.
         batch.delete_range(ColumnFamily::Default, range.clone());
@@ -197,7 +197,7 @@ impl DeletionPlanner<'_> {
 
     /// Whether a lock or a delayed request may still depend on a record at `ts`.
     fn is_needed(&self, ts: Ts) -> bool {
-        planted!(DeletionDropsOutcomes, return false);
+        planted_bug!(DeletionDropsOutcomes, return false);
         ts > self.gc_safe_point
     }
 }

@@ -23,7 +23,7 @@ use skerry_proto::types::Ts;
 
 use super::{Mutation, MutationOp, Prewrite};
 use crate::mvcc::{Key, Lock, LockKind, Mvcc, MvccReader, RecordKind, TxnKeyState, WriteRecord};
-use crate::planted::planted;
+use crate::planted::planted_bug;
 use crate::txn::error::{AssertionFailed, Error, Reason, Result};
 
 /// The result for a key that passed the checks.
@@ -79,7 +79,7 @@ impl Prewrite {
         }
 
         let lock_check = mvcc.check_lock(key, &requested_lock);
-        planted!(OnePhaseIgnoresLock
+        planted_bug!(OnePhaseIgnoresLock
             if matches!(lock_check, Err(Error::Locked { .. })) && self.commit_mode == super::CommitMode::OnePhase,
             let lock_check = self.check_unchanged(&mut mvcc.reader, mutation).map(drop));
         lock_check?;
@@ -94,7 +94,7 @@ impl Prewrite {
     fn check_pessimistic(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<KeyCheck> {
         let reader = &mut mvcc.reader;
         let (own_lock, other_locks) = reader.own_and_other_locks(&mutation.key, self.start_ts)?;
-        planted!(OnePhaseIgnoresLock if own_lock.is_none() && self.commit_mode == super::CommitMode::OnePhase,
+        planted_bug!(OnePhaseIgnoresLock if own_lock.is_none() && self.commit_mode == super::CommitMode::OnePhase,
             let other_locks = Vec::new());
         let pessimistic_lock = match own_lock {
             Some(lock) if !lock.is_pessimistic() => {
@@ -154,7 +154,7 @@ impl Prewrite {
         other_locks: &[Lock],
     ) -> Result<KeyCheck> {
         let is_later_flush = self.generation() > lock.generation;
-        planted!(GenerationIgnored, let is_later_flush = self.generation() != lock.generation);
+        planted_bug!(GenerationIgnored, let is_later_flush = self.generation() != lock.generation);
         if !is_later_flush {
             return Ok(KeyCheck::AlreadyPrewritten(lock));
         }
