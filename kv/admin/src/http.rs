@@ -29,7 +29,7 @@ const HEDGE_DELAY: Duration = Duration::from_secs(1);
 pub struct WithJson<T> {
     /// The decoded response.
     #[serde(skip)]
-    pub shape: T,
+    pub decoded: T,
     /// The response as it was received.
     pub json: Value,
 }
@@ -37,7 +37,7 @@ pub struct WithJson<T> {
 impl<'de, T: DeserializeOwned> Deserialize<'de> for WithJson<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
         let json = Value::deserialize(deserializer)?;
-        Ok(WithJson { shape: decode_json(json.clone()).map_err(de::Error::custom)?, json })
+        Ok(WithJson { decoded: decode_json(json.clone()).map_err(de::Error::custom)?, json })
     }
 }
 
@@ -283,7 +283,7 @@ mod tests {
         let store = json!({ "store": { "id": 4, "labels": null, "new": 1 } });
         let list: StoreList<WithJson<StoreInfo>> =
             decode_json(json!({ "stores": [store] })).unwrap();
-        assert_eq!((list.count, list.stores[0].shape.store.id), (0, 4));
+        assert_eq!((list.count, list.stores[0].decoded.store.id), (0, 4));
         assert_eq!(json!(list.stores), json!([store]));
     }
 

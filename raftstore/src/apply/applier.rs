@@ -14,7 +14,7 @@ use crate::engine::{ColumnFamily, KeyRange, Operation, WriteBatch};
 use crate::message::reply::Refusal;
 use crate::message::{ApplyRegistration, ApplyResult, ApplyTask, PeerSerial, RegionChange};
 use crate::planted::planted_bug;
-use crate::region::size::RegionSize;
+use crate::region::size::DataAmount;
 use crate::region::state::to_conf_change;
 use crate::shared::store_context::StoreContext;
 use crate::{Error, Result};
@@ -171,7 +171,7 @@ impl Applier {
 
             report.has_deletes |= !is_put && family != ColumnFamily::Lock;
             report.written +=
-                RegionSize::from_pair(family, (batch.byte_size() - size_before) as u64);
+                DataAmount::from_pair(family, (batch.byte_size() - size_before) as u64);
         }
         Ok(None)
     }

@@ -16,7 +16,7 @@ use crate::engine::keys::DataSpace;
 use crate::engine::{ColumnFamily, KeyRange};
 use crate::message::WorkerMessage;
 use crate::message::effects::Effects;
-use crate::region::size::RegionSize;
+use crate::region::size::DataAmount;
 use crate::shared::store_context::{StoreContext, StoreCounters};
 
 /// The minimum bytes that a measurement is charged, because even an empty region costs a dozen seeks.
@@ -45,7 +45,7 @@ impl MeasurementQueue {
         if policies.for_region(&region).is_sized_by_engine && !context.is_range_deleted(&region) {
             let (start, end) = DataSpace::Reserved.range(&region.start_key, &region.end_key);
             let bytes = engine.approximate_size(ColumnFamily::Raw, &KeyRange { start, end })?;
-            let size = RegionSize { bytes, ..RegionSize::default() };
+            let size = DataAmount { bytes, ..DataAmount::default() };
             effects.workers.push(WorkerMessage::Measured { region, size });
             return Ok(());
         }

@@ -14,7 +14,7 @@ use crate::message::{
     ApplyMessage, ApplyResult, BackgroundTask, LogTask, Persisted, SnapshotBuildTask, StoreMessage,
     WorkerMessage,
 };
-use crate::region::size::{RegionSize, SizeEstimate};
+use crate::region::size::{DataAmount, SizeEstimate};
 
 /// The effects of one round, in the order they arose.
 #[derive(Debug, Default)]
@@ -122,9 +122,9 @@ pub struct RegionReport {
     /// The region's approximate size, or `None` if the leader does not know it yet.
     pub size: Option<SizeEstimate>,
     /// Data written since the last report.
-    pub written: RegionSize,
+    pub written: DataAmount,
     /// Data read at the leader since the last report.
-    pub read: RegionSize,
+    pub read: DataAmount,
     /// The period that `written` and `read` cover, on the monotonic clock.
     pub interval: Range<Duration>,
 }

@@ -30,7 +30,7 @@ use self::reply::{Refusal, Reply};
 use crate::config::RaftConfig;
 use crate::engine::log::LogOperation;
 use crate::engine::{KeyRange, View, WriteBatch};
-use crate::region::size::{FlowCounter, RegionSize, SizeEstimate};
+use crate::region::size::{DataAmount, FlowCounter, SizeEstimate};
 use crate::snapshot::{self, BuildError, SnapshotId};
 
 pub(crate) mod context;
@@ -102,7 +102,7 @@ pub enum WorkerMessage {
         size: SizeEstimate,
     },
     /// The region size that a [`BackgroundTask::Measure`] found.
-    Measured { region: Arc<metapb::Region>, size: RegionSize },
+    Measured { region: Arc<metapb::Region>, size: DataAmount },
     /// A frozen neighbour asks `target` to absorb or decline it.
     Merge { target: Box<metapb::Region>, step: mergepb::Step },
     /// Replaces a replica whose region has lost its majority.
@@ -374,7 +374,7 @@ pub struct ApplyResult {
     pub proposed_at: Option<Duration>,
     /// Changes of the region, in order.
     pub changes: Vec<RegionChange>,
-    pub written: RegionSize,
+    pub written: DataAmount,
     /// Whether anything but locks was deleted, so that the region may have shrunk.
     pub has_deletes: bool,
     /// The worker has stopped for this replica and will not touch its data again.
@@ -396,7 +396,7 @@ impl ApplyResult {
             term: 0,
             proposed_at: None,
             changes: Vec::new(),
-            written: RegionSize::default(),
+            written: DataAmount::default(),
             has_deletes: false,
             removed: false,
         }

@@ -31,7 +31,7 @@ impl Peer {
     /// Releases the credit of acknowledged and timed-out batches, then retries deferred reads.
     pub(super) fn continue_catch_up(&mut self) {
         let raft = &self.raft_group.raft;
-        let timeout = self.environment.config.election_ticks as u64;
+        let timeout = self.store_context.config.election_ticks as u64;
         self.catch_up.retain(|batch| {
             let progress = raft.prs().get(batch.to);
             let is_unacknowledged =
@@ -44,7 +44,7 @@ impl Peer {
             self.raft_group.mut_store().catch_up.release_unsent();
         }
 
-        if self.awaits_catch_up_credit() && self.environment.credits.may_catch_up() {
+        if self.awaits_catch_up_credit() && self.store_context.credits.may_catch_up() {
             for context in self.raft_group.mut_store().catch_up.take_deferred() {
                 self.raft_group.on_entries_fetched(context);
             }

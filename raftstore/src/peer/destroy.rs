@@ -65,11 +65,11 @@ impl Peer {
         if self.lifecycle != Lifecycle::Alive {
             return;
         }
-        info!(self.environment.logger, "destroying replica"; "region" => self.region().id, "peer" => self.peer.id,
+        info!(self.store_context.logger, "destroying replica"; "region" => self.region().id, "peer" => self.peer.id,
             "reason" => reason);
 
         self.drop_delegate();
-        self.environment.lag_tracker.remove(self.region_id());
+        self.store_context.lag_tracker.remove(self.region_id());
         self.refuse_unproposed_writes();
         self.refuse_pending_reads();
         for proposal in std::mem::take(&mut self.proposals) {
@@ -177,7 +177,7 @@ impl Peer {
     pub(super) fn finish_destroy(&mut self, effects: &mut Effects) {
         self.lifecycle = Lifecycle::Destroyed;
 
-        let mut meta = self.environment.meta.lock();
+        let mut meta = self.store_context.meta.lock();
         let former_region = meta.region(self.region_id()).cloned();
         meta.remove(self.region_id(), self.peer.peer_id());
 
@@ -212,7 +212,7 @@ impl Peer {
     pub(super) fn tick_stale_peer_check(&mut self, effects: &mut Effects) {
         self.leaderless_ticks =
             if self.has_recent_leader() { 0 } else { self.leaderless_ticks + 1 };
-        let timeout = self.environment.config.stale_peer_ticks;
+        let timeout = self.store_context.config.stale_peer_ticks;
         if self.leaderless_ticks == 0 || !self.leaderless_ticks.is_multiple_of(timeout) {
             return;
         }
@@ -220,7 +220,7 @@ impl Peer {
         let members = self.region().peers.iter().copied();
         let others: Vec<metapb::Peer> = members
             .chain(self.peer_cache.values().copied())
-            .filter(|peer| peer.store() != self.environment.store_id)
+            .filter(|peer| peer.store() != self.store_context.store_id)
             .collect();
         for other in others {
             self.send_extra(other, ExtraMessageType::MsgCheckStalePeer, None, effects);

@@ -142,7 +142,7 @@ impl Peer {
     /// Returns the usage of a replica's disk for comparisons. A disk that is only short of space ranks like one with
     /// enough.
     fn disk_usage_rank(&self, peer: &metapb::Peer) -> DiskUsage {
-        self.environment.disk_space.usage_of(peer.store()).max(DiskUsage::Short)
+        self.store_context.disk_space.usage_of(peer.store()).max(DiskUsage::Short)
     }
 
     pub(super) fn has_fuller_disk(&self, peer: &metapb::Peer) -> bool {
@@ -178,7 +178,7 @@ impl Peer {
     /// Whether this is a follower that its leader may have paused. A follower is not notified of a pause, so it refuses
     /// all reads while its disk is full.
     pub(super) fn may_be_paused(&self) -> bool {
-        self.environment.disk_space.local_usage() >= DiskUsage::Full && !self.is_leader()
+        self.store_context.disk_space.local_usage() >= DiskUsage::Full && !self.is_leader()
     }
 
     // ---- Replication --------------------------------------------------------------------------------
@@ -197,7 +197,7 @@ impl Peer {
     /// Pauses and resumes followers (steps 2 to 6).
     pub(super) fn update_paused_followers(&mut self) {
         let is_relevant =
-            self.full_disks.has_paused || self.environment.disk_space.is_any_other_full();
+            self.full_disks.has_paused || self.store_context.disk_space.is_any_other_full();
         if !is_relevant || !self.is_leader() {
             return;
         }
@@ -295,7 +295,7 @@ impl Peer {
 
     /// Charges the entries that an append would add to a full disk. Returns `false` if it must be dropped.
     pub(super) fn charge_append(&self, message: &Message) -> bool {
-        let space = &self.environment.disk_space;
+        let space = &self.store_context.disk_space;
         if space.local_usage() < DiskUsage::Full {
             return true;
         }
@@ -329,8 +329,9 @@ impl Peer {
 
     /// Pauses a follower that has dropped an append, for [`BACKOFF_TIMEOUTS`] election timeouts.
     fn back_off(&mut self, peer_id: u64) {
-        let now = self.environment.clock.monotonic();
-        let pause = Duration::from_millis(BACKOFF_TIMEOUTS * self.environment.config.election_ms());
+        let now = self.store_context.clock.monotonic();
+        let pause =
+            Duration::from_millis(BACKOFF_TIMEOUTS * self.store_context.config.election_ms());
         let followers = self.raft_group.raft.prs();
         let Some(progress) = followers.get(peer_id) else { return };
         let dropped = DroppedAppend { backoff_until: now + pause, matched: progress.matched };
@@ -342,14 +343,14 @@ impl Peer {
 
     fn is_backing_off(&self, peer_id: u64) -> bool {
         let dropped = self.full_disks.dropped.get(&peer_id);
-        dropped.is_some_and(|dropped| self.environment.clock.monotonic() < dropped.backoff_until)
+        dropped.is_some_and(|dropped| self.store_context.clock.monotonic() < dropped.backoff_until)
     }
 
     // ---- Refusing writes that cannot commit (step 7) ------------------------------------------------
 
     /// Refuses a write that would wait for a follower that has no space to catch up.
     pub(super) fn check_followers_have_space(&self) -> Result<(), Refusal> {
-        let space = &self.environment.disk_space;
+        let space = &self.store_context.disk_space;
         if !space.is_any_other_full() {
             return Ok(());
         }
@@ -376,7 +377,7 @@ impl Peer {
 
     /// Periodically asks the paused followers how small the region must be for them to catch up.
     pub(super) fn tick_paused_followers(&mut self, effects: &mut Effects) {
-        if !self.is_leader() || !self.ticks.is_multiple_of(self.environment.config.log_gc_ticks) {
+        if !self.is_leader() || !self.ticks.is_multiple_of(self.store_context.config.log_gc_ticks) {
             return;
         }
 
@@ -408,7 +409,7 @@ impl Peer {
 
         // The snapshot must also fit in the free space, because the old copy stays until it is installed.
         let local_bytes = self.size.region_size.bytes;
-        let free_bytes = self.environment.disk_space.snapshot_bytes_max();
+        let free_bytes = self.store_context.disk_space.snapshot_bytes_max();
         let bytes_max = (local_bytes - local_bytes / SAVING_DIVISOR).min(free_bytes);
         self.send_extra_message(leader, SpaceReport::CatchUpLimit(bytes_max).encode(), effects);
     }

@@ -37,7 +37,7 @@ use skerry_proto::types::{PeerId, StoreId};
 use super::Peer;
 use crate::message::effects::Effects;
 use crate::planted::planted_bug;
-use crate::region::size::RegionSize;
+use crate::region::size::DataAmount;
 
 /// If nothing has changed, a hibernating leader reports to the scheduler only once in this many report intervals.
 const IDLE_REPORT_EVERY: u32 = 5;
@@ -86,7 +86,7 @@ impl Peer {
 
         // Resume the election timer from the last sign of the leader's store (invariant 2). Starting at zero would
         // delay a failover; starting expired could break a live leader's lease.
-        let timeout = self.environment.config.election_ticks;
+        let timeout = self.store_context.config.election_ticks;
         let leader = self.leader().filter(|_| !self.is_leader());
         let silent_ticks = leader.map_or(0, |leader| ticks_since_heard(leader.store()));
         let silent_ticks = usize::try_from(silent_ticks).unwrap_or(timeout).min(timeout);
@@ -109,13 +109,13 @@ impl Peer {
     /// membership.
     pub fn on_sweep(&mut self, effects: &mut Effects) -> bool {
         self.hibernation.sweeps += 1;
-        let config = &self.environment.config;
+        let config = &self.store_context.config;
         let interval = Duration::from_millis(config.report_ticks * config.tick_ms);
-        let age = self.environment.clock.monotonic().saturating_sub(self.reported_at);
+        let age = self.store_context.clock.monotonic().saturating_sub(self.reported_at);
 
         // A hibernating leader still reports: promptly if it has unreported traffic, otherwise rarely.
         let has_traffic =
-            self.written_since_report != RegionSize::default() || self.read_flow.keys() > 0;
+            self.written_since_report != DataAmount::default() || self.read_flow.keys() > 0;
         let intervals = if has_traffic { 1 } else { IDLE_REPORT_EVERY };
 
         // A sweep may come a tick early. Half an interval of slack keeps it from skipping a report.
@@ -134,7 +134,7 @@ impl Peer {
             return self.wake_leader(effects);
         }
 
-        let idle_ticks_min = self.environment.config.hibernate_after_ticks;
+        let idle_ticks_min = self.store_context.config.hibernate_after_ticks;
 
         // Lease reads bypass this worker, so only the read counter reveals them.
         let activity = (self.raft_group.raft.raft_log.last_index(), self.read_flow.keys());
@@ -156,7 +156,7 @@ impl Peer {
     /// Asks the leader to wake after every two missed heartbeats. This follower may have been woken alone, and would
     /// otherwise time out and campaign against a hibernating leader.
     fn wake_leader(&mut self, effects: &mut Effects) {
-        let two_heartbeats = 2 * self.environment.config.heartbeat_ticks as u64;
+        let two_heartbeats = 2 * self.store_context.config.heartbeat_ticks as u64;
         let Some(leader) = self.leader() else { return };
         let silent_ticks =
             self.last_heard.get(&leader.peer_id()).map_or(0, |tick| self.ticks - tick);
@@ -248,7 +248,7 @@ impl Peer {
     fn hibernate(&mut self) {
         // While the replica hibernates, no tick will free the cache, or notice that a follower has caught up.
         self.evict_applied_entries();
-        self.environment.lag_tracker.remove(self.region_id());
+        self.store_context.lag_tracker.remove(self.region_id());
         self.hibernation = HibernateState { is_hibernating: true, ..HibernateState::default() };
     }
 

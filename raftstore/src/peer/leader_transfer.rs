@@ -20,8 +20,8 @@ const TIMEOUTS_WITHOUT_LEASE: u64 = 5;
 impl Peer {
     /// Whether this store's disk has been stalled for at least `hang_ticks`.
     pub(super) fn is_disk_hanging(&self) -> bool {
-        let environment = &self.environment;
-        environment.disk_health.stalled_ticks() >= environment.config.hang_ticks
+        let store_context = &self.store_context;
+        store_context.disk_health.stalled_ticks() >= store_context.config.hang_ticks
     }
 
     /// Transfers leadership away from a slow or hung disk, to a store that `is_better`.
@@ -33,21 +33,22 @@ impl Peer {
         let members = self.region().peers.iter().copied();
         let candidates: Vec<_> = members.filter(|peer| is_better(peer.store())).collect();
         if self.try_transfer_leader(&candidates, "the disk of this store is slow or hangs") {
-            StoreCounters::add(&self.environment.counters.leaders_evicted, 1);
+            StoreCounters::add(&self.store_context.counters.leaders_evicted, 1);
         }
     }
 
     /// Starts another transfer if a failed one has left this leader without a lease.
     pub(super) fn tick_transfer_retry(&mut self) {
         let raft = &self.raft_group.raft;
-        let retry_interval = TIMEOUTS_WITHOUT_LEASE * self.environment.config.election_ticks as u64;
+        let retry_interval =
+            TIMEOUTS_WITHOUT_LEASE * self.store_context.config.election_ticks as u64;
         let has_failed = self.is_leader()
             && self.lease.is_revoked(raft.term)
             && raft.lead_transferee.is_none()
             && self.ticks - self.transfer_started_at >= retry_interval;
 
         if has_failed {
-            StoreCounters::add(&self.environment.counters.transfers_failed, 1);
+            StoreCounters::add(&self.store_context.counters.transfers_failed, 1);
             let members = self.region().peers.clone();
             self.try_transfer_leader(&members, "an earlier transfer failed");
             self.transfer_started_at = self.ticks;
@@ -61,7 +62,7 @@ impl Peer {
         reason: &'static str,
     ) -> bool {
         let Some(transferee) = self.best_transferee(candidates) else { return false };
-        info!(self.environment.logger, "transferring leadership"; "region" => self.region().id, "to" => %transferee,
+        info!(self.store_context.logger, "transferring leadership"; "region" => self.region().id, "to" => %transferee,
             "reason" => reason);
         self.begin_transfer(transferee);
         true

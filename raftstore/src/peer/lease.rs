@@ -62,7 +62,7 @@ impl Peer {
     /// Extends the lease after a majority has acknowledged a message sent at `sent_at`.
     pub(super) fn renew_lease(&mut self, sent_at: Duration) {
         if !self.is_leader()
-            || !self.environment.config.lease_reads
+            || !self.store_context.config.lease_reads
             || self.is_splitting()
             || !self.may_serve_reads()
             || self.applied_term != self.raft_group.raft.term
@@ -70,7 +70,7 @@ impl Peer {
             return;
         }
 
-        self.lease.renew(self.raft_group.raft.term, sent_at + self.environment.config.lease());
+        self.lease.renew(self.raft_group.raft.term, sent_at + self.store_context.config.lease());
         if let (Some(delegate), Some(until)) = (&self.delegate, self.lease.expires_at()) {
             delegate.set_lease(until);
         }
@@ -112,7 +112,7 @@ impl Peer {
             delegate.raise_read_floor(self.reads.floor());
             delegate.set_lease(self.lease.expires_at().unwrap_or_default());
             delegate.set_applied(self.applied.applied_index);
-            self.environment.read_delegates.set(delegate.clone());
+            self.store_context.read_delegates.set(delegate.clone());
             self.delegate = Some(delegate);
         }
 
@@ -123,7 +123,7 @@ impl Peer {
     /// Stops reads on callers' threads, so that they go through the worker again.
     pub(super) fn drop_delegate(&mut self) {
         if self.delegate.take().is_some() {
-            self.environment.read_delegates.remove(self.region_id());
+            self.store_context.read_delegates.remove(self.region_id());
 
             // Withdraw the role now, not at the end of the round: proposals may get the reply *unknown* next, which
             // releases their in-memory locks.
@@ -146,7 +146,7 @@ impl Peer {
     pub(super) fn set_published_role(&mut self, role: Option<ReplicaRole>) {
         if self.published_role != role {
             self.published_role = role;
-            self.environment.replicas.set_role(self.region_id(), role);
+            self.store_context.replicas.set_role(self.region_id(), role);
         }
     }
 }

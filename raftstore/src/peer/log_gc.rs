@@ -85,7 +85,7 @@ impl Peer {
 
     /// Returns the factor by which this region's log limits are scaled. It is 1 for an ordinary region.
     pub(super) fn log_limit_factor(&self) -> u64 {
-        let region_bytes_max = self.environment.config.region_size_max.bytes();
+        let region_bytes_max = self.store_context.config.region_size_max.bytes();
         if self.policy().scales_log_limits {
             (self.size.region_size.bytes / region_bytes_max).max(1)
         } else {
@@ -95,7 +95,7 @@ impl Peer {
 
     /// Periodically frees an idle cache and, on a leader, proposes compaction if it is due.
     pub(super) fn tick_log_gc(&mut self) {
-        if !self.ticks.is_multiple_of(self.environment.config.log_gc_ticks) {
+        if !self.ticks.is_multiple_of(self.store_context.config.log_gc_ticks) {
             return;
         }
 
@@ -128,7 +128,7 @@ impl Peer {
     /// Samples the applied index, and expires the samples that are older than [`RETENTION`].
     fn record_applied_index(&mut self) {
         let index = self.applied.applied_index;
-        let now = self.environment.clock.monotonic();
+        let now = self.store_context.clock.monotonic();
         let LogRetention { recent, expired, .. } = &mut self.log_retention;
         if recent.back().map_or(*expired, |(index, _)| *index) < index {
             recent.push_back((index, now));
@@ -145,7 +145,7 @@ impl Peer {
     /// Returns the highest index that watches allow to be truncated. If `is_forced`, that covers at least the older
     /// half of the applied entries.
     fn retention_limit(&self, is_forced: bool) -> u64 {
-        let StoreContext { replicas, clock, .. } = &self.environment;
+        let StoreContext { replicas, clock, .. } = &self.store_context;
         if self.policy().skips_change_feed || !replicas.is_watched(clock.monotonic()) {
             return u64::MAX;
         }
@@ -178,10 +178,10 @@ impl Peer {
             }
         }
 
-        self.environment.lag_tracker.record(
+        self.store_context.lag_tracker.record(
             self.region_id(),
             lags,
-            self.environment.clock.monotonic(),
+            self.store_context.clock.monotonic(),
         );
     }
 
@@ -196,7 +196,7 @@ impl Peer {
         }
 
         let index = replicated.min(self.retention_limit(false));
-        let threshold = self.environment.config.log_gc_threshold;
+        let threshold = self.store_context.config.log_gc_threshold;
         let is_due = index.saturating_sub(truncated) >= threshold
             || self.exceeds_log_limits(truncated, replicated);
         is_due.then_some(index)
@@ -204,7 +204,7 @@ impl Peer {
 
     /// Whether the entries in `from + 1..=to` are too many or too large to keep for a follower.
     fn exceeds_log_limits(&self, from: u64, to: u64) -> bool {
-        let config = &self.environment.config;
+        let config = &self.store_context.config;
         let storage = self.raft_group.store();
         planted_bug!(LogKept, return to.saturating_sub(from) > config.log_gc_count_max);
         let bytes = || storage.bytes_after(from).saturating_sub(storage.bytes_after(to));
@@ -233,7 +233,7 @@ impl Peer {
 
     /// Evicts cached entries that are no longer needed.
     pub(super) fn trim_cache(&mut self) {
-        let StoreContext { config, counters, .. } = &self.environment;
+        let StoreContext { config, counters, .. } = &self.store_context;
         let store_cached_bytes = counters.cached_bytes.load(Ordering::Relaxed);
         let keeps_applied =
             self.is_leader() && store_cached_bytes <= config.entry_caches_size_max.bytes();

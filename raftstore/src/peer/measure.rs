@@ -14,7 +14,7 @@ use skerry_proto::metapb;
 use super::Peer;
 use crate::message::BackgroundTask;
 use crate::message::effects::Effects;
-use crate::region::size::{RegionSize, SizeEstimate};
+use crate::region::size::{DataAmount, SizeEstimate};
 
 /// The age at which a measurement is repeated.
 const AGE_MAX: Duration = Duration::from_secs(3_600);
@@ -27,14 +27,14 @@ pub(super) struct MeasurementState {
     /// When the last request was made.
     requested_at: Duration,
     /// The data written since the request, or `None` if no measurement is in progress.
-    pub(super) written: Option<RegionSize>,
+    pub(super) written: Option<DataAmount>,
 }
 
 impl Peer {
     /// Makes a new leader measure its region at once, if the size is unknown or the log's limits depend on it.
     pub(super) fn measure_if_unknown(&mut self, effects: &mut Effects) {
         // A follower counts every overwrite as growth and runs no split checks, so a large estimate is unreliable.
-        if self.size.region_size.needs_split(&self.environment.config) {
+        if self.size.region_size.needs_split(&self.store_context.config) {
             self.size.is_known = false;
         }
 
@@ -50,14 +50,14 @@ impl Peer {
     }
 
     fn is_measuring_enabled(&self) -> bool {
-        self.environment.config.measure_bytes_per_second.bytes() > 0
+        self.store_context.config.measure_bytes_per_second.bytes() > 0
             || self.policy().is_sized_by_engine
     }
 
     /// Makes a leader measure its region if the estimate may be out of date. Called once per report interval, and after
     /// a merge.
     pub(super) fn measure_if_due(&mut self, effects: &mut Effects) {
-        let now = self.environment.clock.monotonic();
+        let now = self.store_context.clock.monotonic();
         let is_old = now.saturating_sub(self.measurement.requested_at) > AGE_MAX;
         let is_due = !self.size.is_upper_bound || self.measurement.has_deletes || is_old;
         if is_due && self.is_leader() {
@@ -70,8 +70,8 @@ impl Peer {
         if self.is_measuring_enabled() && self.measurement.written.is_none() {
             self.measurement = MeasurementState {
                 has_deletes: false,
-                requested_at: self.environment.clock.monotonic(),
-                written: Some(RegionSize::default()),
+                requested_at: self.store_context.clock.monotonic(),
+                written: Some(DataAmount::default()),
             };
             effects.background.push(BackgroundTask::Measure(self.region().clone()));
         }
@@ -81,7 +81,7 @@ impl Peer {
     pub fn on_measured(
         &mut self,
         region: &metapb::Region,
-        size: RegionSize,
+        size: DataAmount,
         effects: &mut Effects,
     ) {
         let Some(written) = self.measurement.written.take() else { return };

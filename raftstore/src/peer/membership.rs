@@ -114,7 +114,7 @@ impl Peer {
 
     /// Checks that a majority of the resulting voters has been heard from recently.
     fn check_quorum_after(&self, new_region: &metapb::Region) -> std::result::Result<(), Refusal> {
-        let timeout = 2 * self.environment.config.election_ticks as u64;
+        let timeout = 2 * self.store_context.config.election_ticks as u64;
         let voters = new_region
             .peers
             .iter()
@@ -145,7 +145,7 @@ impl Peer {
         change: &ConfChangeV2,
         effects: &mut Effects,
     ) {
-        info!(self.environment.logger, "peers have changed: {}", region);
+        info!(self.store_context.logger, "peers have changed: {}", region);
         let Some(local_peer) = region.peer_by_id(self.peer.peer_id()).copied() else {
             return self.on_removed(region, effects);
         };
@@ -170,7 +170,7 @@ impl Peer {
         }
         self.step_down_if_demoted();
 
-        self.environment.meta.lock().set_region(region, local_peer.peer_id());
+        self.store_context.meta.lock().set_region(region, local_peer.peer_id());
 
         self.update_delegate();
         self.report(effects);

@@ -102,7 +102,7 @@ impl Peer {
         self.check_policy_allows_merge(self.region())?;
         self.check_policy_allows_merge(target)?;
 
-        let meta = self.environment.meta.lock();
+        let meta = self.store_context.meta.lock();
         let is_current = meta.region(target.region_id()).is_some_and(|local| **local == *target);
         if !is_current || meta.is_frozen(target.region_id()) {
             return Err(Refusal::Busy("the target of the merge is changing"));
@@ -137,7 +137,7 @@ impl Peer {
         }
 
         let target = self.merge_target().expect("a frozen replica has a target").clone();
-        let timeout = self.environment.config.election_ticks as u64;
+        let timeout = self.store_context.config.election_ticks as u64;
         let is_overdue = self.ticks - self.merge.since.max(self.leader_since) > timeout;
         let state = self.local_target_state(&target);
         planted_bug!(ThawUnasked if is_overdue && state == TargetState::Ready, let state = TargetState::MovedOn);
@@ -170,7 +170,7 @@ impl Peer {
     }
 
     fn local_target_state(&self, target: &Region) -> TargetState {
-        let meta = self.environment.meta.lock();
+        let meta = self.store_context.meta.lock();
         // An absorb removes the source from the store's meta.
         if meta.region(self.region_id()).is_none() {
             return TargetState::HasAbsorbed;
@@ -184,12 +184,12 @@ impl Peer {
         }
 
         // This store has no replica of the target. The stored state shows whether it is yet to come or was removed.
-        let state = region_state(&*self.environment.engine, target.region_id());
+        let state = region_state(&*self.store_context.engine, target.region_id());
         let state = state
             .unwrap_or_else(|error| crate::corruption::exit_on_error(&error))
             .unwrap_or_default();
         let local_peer_id =
-            |region: &Region| region.peer_on_store(self.environment.store_id).map(|peer| peer.id);
+            |region: &Region| region.peer_on_store(self.store_context.store_id).map(|peer| peer.id);
         let has_left = state.region.as_ref().and_then(local_peer_id) >= local_peer_id(target);
         if state.is_region_gone || (state.state() == PeerState::Tombstone && has_left) {
             TargetState::MovedOn
@@ -331,11 +331,11 @@ impl Peer {
     ) {
         let kind = step.kind();
         let other = step.other.clone().unwrap_or_default();
-        info!(self.environment.logger, "merge step applied"; "step" => ?kind, "region" => region.id,
+        info!(self.store_context.logger, "merge step applied"; "step" => ?kind, "region" => region.id,
             "other" => %other);
 
         self.raft_group.mut_store().set_region(region.clone());
-        self.environment.meta.lock().set_merged_region(region, self.peer.peer_id());
+        self.store_context.meta.lock().set_merged_region(region, self.peer.peer_id());
         self.set_merge(matches!(kind, Kind::Freeze | Kind::Absorb).then_some(step));
 
         // Wake the other region, because its next step depends on the state of this one.
@@ -365,7 +365,7 @@ impl Peer {
             MergeState { step, since: self.ticks, is_done, done_versions, last_request: None };
 
         let target = self.merge_target().map(Region::region_id);
-        self.environment.meta.lock().set_frozen(self.region_id(), target);
+        self.store_context.meta.lock().set_frozen(self.region_id(), target);
         if !self.may_serve_reads() {
             self.lease.expire();
             self.drop_delegate();

@@ -54,7 +54,7 @@ use crate::message::{
 };
 use crate::planted::planted_bug;
 use crate::region::policy::RangeId;
-use crate::region::size::{FlowCounter, RegionSize, SizeEstimate};
+use crate::region::size::{DataAmount, FlowCounter, SizeEstimate};
 use crate::region::state::conf_state;
 use crate::shared::local_reader::ReadDelegate;
 use crate::shared::published::PublishedReplica;
@@ -95,7 +95,7 @@ const UNCOMMITTED_BYTES_MAX: u64 = 256 << 20;
 
 /// One replica of one region.
 pub struct Peer {
-    environment: StoreContext,
+    store_context: StoreContext,
     /// Distinguishes this instance from earlier replicas of the region on this store.
     serial: PeerSerial,
     peer: metapb::Peer,
@@ -157,12 +157,12 @@ pub struct Peer {
     /// Replicas that the last report listed as pending or down.
     reported_unhealthy: Vec<PeerId>,
     /// Data written since the last split check.
-    written_since_split_check: RegionSize,
+    written_since_split_check: DataAmount,
     /// The region's size.
     size: SizeEstimate,
     measurement: measure::MeasurementState,
     /// Data written since the last report.
-    written_since_report: RegionSize,
+    written_since_report: DataAmount,
     /// Data read since the last report. Shared with reader threads.
     read_flow: Arc<FlowCounter>,
     /// When `written_since_report` and `read_flow` were last reset.
@@ -209,7 +209,7 @@ impl Peer {
     /// Creates a replica. `applied` is its apply state in the data engine. `split_hard_state` is the hard state of a
     /// replica just created by a split, which is still being written.
     pub fn new(
-        environment: &StoreContext,
+        store_context: &StoreContext,
         serial: PeerSerial,
         new: &NewPeer,
         (applied, applied_term): (RaftApplyState, u64),
@@ -217,14 +217,14 @@ impl Peer {
         effects: &mut Effects,
     ) -> Result<Peer> {
         let region_id = new.region.region_id();
-        let engine = environment.log.clone();
-        let cache = EntryCache::new(&environment.counters);
+        let engine = store_context.log.clone();
+        let cache = EntryCache::new(&store_context.counters);
         let log = ReplicaLog::open(region_id, engine, &applied, split_hard_state, cache)?;
-        let storage = PeerStorage::new(new.region.clone(), log, environment.credits.clone());
-        let raft_group = new_raft_group(environment, new, storage, applied.applied_index)?;
+        let storage = PeerStorage::new(new.region.clone(), log, store_context.credits.clone());
+        let raft_group = new_raft_group(store_context, new, storage, applied.applied_index)?;
 
         let mut peer = Peer {
-            environment: environment.clone(),
+            store_context: store_context.clone(),
             serial,
             peer: new.peer,
             applied,
@@ -250,7 +250,7 @@ impl Peer {
             merge: merge::MergeState::default(),
             role: StateRole::Follower,
             term: raft_group.raft.term,
-            no_vote_ticks: no_vote_ticks(environment, &new.origin),
+            no_vote_ticks: no_vote_ticks(store_context, &new.origin),
             ticks: 0,
             leaderless_ticks: 0,
             peer_cache: BTreeMap::new(),
@@ -259,12 +259,12 @@ impl Peer {
             transfer_started_at: 0,
             last_heard: BTreeMap::new(),
             reported_unhealthy: Vec::new(),
-            written_since_split_check: RegionSize::default(),
+            written_since_split_check: DataAmount::default(),
             size: new.origin.size_estimate(),
             measurement: measure::MeasurementState::default(),
-            written_since_report: RegionSize::default(),
+            written_since_report: DataAmount::default(),
             read_flow: Arc::default(),
-            reported_at: environment.clock.monotonic(),
+            reported_at: store_context.clock.monotonic(),
             hibernation: hibernate::HibernateState::default(),
             published: None,
             published_role: None,
@@ -274,7 +274,7 @@ impl Peer {
         peer.seed_election_timeout();
         peer.set_merge(new.merge.clone());
         peer.register_applier(effects);
-        debug!(environment.logger, "replica started"; "region" => %new.region, "peer" => %new.peer,
+        debug!(store_context.logger, "replica started"; "region" => %new.region, "peer" => %new.peer,
             "applied" => applied.applied_index, "origin" => ?new.origin);
         Ok(peer)
     }
@@ -478,8 +478,8 @@ impl Peer {
         let raft = &self.raft_group.raft;
         let random = [self.peer.id, raft.term, raft.state as u64]
             .iter()
-            .fold(splitmix64(self.environment.seed), |mixed, part| splitmix64(mixed ^ part));
-        let ticks_min = self.environment.config.election_ticks;
+            .fold(splitmix64(self.store_context.seed), |mixed, part| splitmix64(mixed ^ part));
+        let ticks_min = self.store_context.config.election_ticks;
         let timeout = election_slots::election_timeout(
             self.region(),
             self.peer.id,
@@ -512,8 +512,8 @@ impl Peer {
 
         if role == StateRole::Leader {
             self.leader_since = self.ticks;
-            StoreCounters::add(&self.environment.counters.elections_won, 1);
-            info!(self.environment.logger, "became leader of {}", self.region_id(); "term" => term);
+            StoreCounters::add(&self.store_context.counters.elections_won, 1);
+            info!(self.store_context.logger, "became leader of {}", self.region_id(); "term" => term);
 
             self.last_heard =
                 self.region().peers.iter().map(|peer| (peer.peer_id(), self.ticks)).collect();
@@ -527,8 +527,8 @@ impl Peer {
             self.reset_flow();
             self.report(effects);
         } else if was_leader {
-            self.environment.lag_tracker.remove(self.region_id());
-            info!(self.environment.logger, "lost leadership of {}", self.region_id(); "term" => term);
+            self.store_context.lag_tracker.remove(self.region_id());
+            info!(self.store_context.logger, "lost leadership of {}", self.region_id(); "term" => term);
         }
     }
 
@@ -558,26 +558,26 @@ impl Peer {
 }
 
 fn new_raft_group(
-    environment: &StoreContext,
+    store_context: &StoreContext,
     new: &NewPeer,
     storage: PeerStorage,
     applied_index: u64,
 ) -> Result<RawNode<PeerStorage>> {
-    let config = raft_config(environment, new.peer.id, applied_index);
-    let logger = raft_logger(environment, new);
+    let config = raft_config(store_context, new.peer.id, applied_index);
+    let logger = raft_logger(store_context, new);
     RawNode::new(&config, storage, &logger)
         .map_err(|error| crate::Error::Config(format!("raft: {error}")))
 }
 
 /// The raft crate's logger, limited to warnings and errors. This crate logs leader and membership changes itself.
-fn raft_logger(environment: &StoreContext, new: &NewPeer) -> Logger {
-    let warnings = LevelFilter::new(environment.logger.clone(), Level::Warning);
+fn raft_logger(store_context: &StoreContext, new: &NewPeer) -> Logger {
+    let warnings = LevelFilter::new(store_context.logger.clone(), Level::Warning);
     let fields = slog::o!("region" => new.region.id, "peer" => new.peer.id);
     Logger::root(warnings.ignore_res(), fields)
 }
 
-fn raft_config(environment: &StoreContext, id: u64, applied: u64) -> raft::Config {
-    let config = &environment.config;
+fn raft_config(store_context: &StoreContext, id: u64, applied: u64) -> raft::Config {
+    let config = &store_context.config;
     raft::Config {
         id,
         election_tick: config.election_ticks,
@@ -618,10 +618,10 @@ fn check_context(peer: &Peer, context: &RequestContext) -> std::result::Result<(
 
 /// Returns for how many ticks a new replica must not vote: a lease may rely on heartbeats that it acknowledged before
 /// the store restarted. A replica created by a message soon after startup may also have existed, without a trace.
-fn no_vote_ticks(environment: &StoreContext, origin: &PeerOrigin) -> usize {
-    let config = &environment.config;
+fn no_vote_ticks(store_context: &StoreContext, origin: &PeerOrigin) -> usize {
+    let config = &store_context.config;
     let timeout = config.election_ticks;
-    let since_start = environment.clock.monotonic().saturating_sub(environment.started_at);
+    let since_start = store_context.clock.monotonic().saturating_sub(store_context.started_at);
     let elapsed_ticks = since_start.as_millis() / u128::from(config.tick_ms);
 
     planted_bug!(VoteAfterRestart, return 0);

@@ -13,16 +13,16 @@ use crate::shared::published::PublishedReplica;
 
 impl Peer {
     pub(crate) fn policy(&self) -> RegionPolicy {
-        self.environment.policies.for_region(self.region())
+        self.store_context.policies.for_region(self.region())
     }
 
     /// Updates or withdraws this replica's published entry. Called last in a round, and so before the round's effects
     /// can replace or remove the data.
     pub fn publish_replica(&mut self) {
-        let range = self.environment.policies.published_range(self.region());
+        let range = self.store_context.policies.published_range(self.region());
         let range = range.filter(|_| self.may_be_published());
         if let Some((former, _)) = self.published.take_if(|(former, _)| Some(*former) != range) {
-            self.environment.published.remove(former);
+            self.store_context.published.remove(former);
         }
         let Some(range) = range else { return };
 
@@ -31,7 +31,7 @@ impl Peer {
 
         // After an election timeout raft votes for a new leader. That is one tick before `leader` becomes `None`.
         let has_timed_out =
-            self.raft_group.raft.election_elapsed >= self.environment.config.election_ticks;
+            self.raft_group.raft.election_elapsed >= self.store_context.config.election_ticks;
         let leaders_lost = self.published.as_ref().map_or(0, |(_, former)| {
             let is_lost = former.leader.is_some()
                 && (leader.is_none() || has_timed_out)
@@ -47,7 +47,7 @@ impl Peer {
             is_installing: self.installing.is_some(),
         };
         if self.published.as_ref().is_none_or(|(_, former)| *former != replica) {
-            self.environment.published.set(range, &replica, self.applied.applied_index);
+            self.store_context.published.set(range, &replica, self.applied.applied_index);
             self.published = Some((range, replica));
         }
     }
@@ -62,8 +62,8 @@ impl Peer {
     /// Refuses to merge a region whose policy requires its range to be deleted first. A deleted range stays deleted, so
     /// the result holds until the merge is done.
     pub(super) fn check_policy_allows_merge(&self, region: &Region) -> Result<(), Refusal> {
-        let policy = self.environment.policies.for_region(region);
-        if policy.merges_only_when_deleted && !self.environment.is_range_deleted(region) {
+        let policy = self.store_context.policies.for_region(region);
+        if policy.merges_only_when_deleted && !self.store_context.is_range_deleted(region) {
             let id = region.region_id();
             return Err(Refusal::Admin(format!("the range of {id} needs a region of its own")));
         }

@@ -78,7 +78,7 @@ impl Peer {
             return reply.refuse(refusal);
         }
 
-        let batch_bytes_max = self.environment.config.entry_size_max.as_usize() / 2;
+        let batch_bytes_max = self.store_context.config.entry_size_max.as_usize() / 2;
         let bytes = entry_bytes(&batch);
         if self.pending_writes.bytes + bytes > batch_bytes_max {
             self.propose_writes();
@@ -112,7 +112,7 @@ impl Peer {
         }
 
         let bytes = bytes_against_limit(batch);
-        let bytes_max = self.environment.config.entry_size_max.as_usize();
+        let bytes_max = self.store_context.config.entry_size_max.as_usize();
         if bytes > bytes_max {
             let region_id = self.region_id();
             return Err(Refusal::EntryTooLarge { region_id, bytes, bytes_max });
@@ -179,7 +179,7 @@ impl Peer {
         self.proposals.push_back(Proposal {
             index: raft.raft_log.last_index(),
             term: raft.term,
-            proposed_at: self.environment.clock.monotonic(),
+            proposed_at: self.store_context.clock.monotonic(),
             waiters,
         });
     }
@@ -187,9 +187,9 @@ impl Peer {
     /// Replies *unknown* to proposals that are still undecided long after leadership was lost. A new leader would have
     /// settled them quickly, so there probably is none. Their entries may still be applied later.
     pub(super) fn tick_proposals(&mut self) {
-        let config = &self.environment.config;
+        let config = &self.store_context.config;
         let timeout = Duration::from_millis(config.tick_ms * config.unknown_after_ticks);
-        let now = self.environment.clock.monotonic();
+        let now = self.store_context.clock.monotonic();
         let leader_term = self.is_leader().then_some(self.raft_group.raft.term);
         let has_timed_out = |proposal: &Proposal| {
             Some(proposal.term) != leader_term

@@ -121,8 +121,8 @@ impl Peer {
 
         // Read the applied index before taking the view. An apply worker may raise it, and the view must include it.
         let applied = self.delegate.as_ref().map_or(0, |delegate| delegate.applied());
-        let view = self.environment.engine.view();
-        let now = self.environment.clock.monotonic();
+        let view = self.store_context.engine.view();
+        let now = self.store_context.clock.monotonic();
         if consistency == Consistency::Leader && self.has_lease(now, applied) {
             return reply.done(RegionView {
                 view,
@@ -172,8 +172,12 @@ impl Peer {
         // The context must be unique across replicas, restarts and rounds (invariant 1).
         self.reads.rounds_started += 1;
         planted_bug!(ReusedReadContext, self.reads.rounds_started -= 1);
-        let parts =
-            [self.peer.id, self.environment.incarnation, self.serial.0, self.reads.rounds_started];
+        let parts = [
+            self.peer.id,
+            self.store_context.incarnation,
+            self.serial.0,
+            self.reads.rounds_started,
+        ];
         let reads = self.reads.queued.iter();
         let timestamp = reads.filter_map(|read| timestamp_of(read.consistency)).max();
         let parts = parts.into_iter().chain(timestamp);
@@ -181,7 +185,7 @@ impl Peer {
 
         let round = ReadIndexRound {
             context: context.clone(),
-            sent_at: self.environment.clock.monotonic(),
+            sent_at: self.store_context.clock.monotonic(),
             ticks: 0,
             index: None,
             reads: std::mem::take(&mut self.reads.queued),
@@ -208,7 +212,7 @@ impl Peer {
         } else if !self.can_request_read_index() {
             false
         } else if let Some(timestamp) = timestamp {
-            let guard = self.environment.read_guard.get();
+            let guard = self.store_context.read_guard.get();
             guard.is_some_and(|guard| guard.prepare(self.region(), timestamp))
         } else {
             // A round without transactional reads needs no guard.
@@ -262,11 +266,11 @@ impl Peer {
         }
 
         let rounds = std::mem::take(&mut self.reads.rounds);
-        let view = self.environment.engine.view();
+        let view = self.store_context.engine.view();
         let region = self.region().clone();
 
         // Read the clock after taking the view: the leader's read floor no longer covers late rounds (invariant 3).
-        let now = self.environment.clock.monotonic();
+        let now = self.store_context.clock.monotonic();
         let is_late = |round: &ReadIndexRound| now.saturating_sub(round.sent_at) > ROUND_AGE_MAX;
         let (late, rounds): (VecDeque<ReadIndexRound>, VecDeque<ReadIndexRound>) =
             rounds.into_iter().partition(is_late);
@@ -303,7 +307,8 @@ impl Peer {
             return;
         }
 
-        let since_grant = self.environment.clock.monotonic().saturating_sub(self.reads.granted_at);
+        let since_grant =
+            self.store_context.clock.monotonic().saturating_sub(self.reads.granted_at);
 
         // Allow 20% for clock drift.
         if since_grant <= ROUND_AGE_MAX * 6 / 5 {
@@ -313,7 +318,7 @@ impl Peer {
 
     /// Called just before a read index is sent to a follower.
     pub(super) fn grant_follower_read(&mut self) {
-        self.reads.granted_at = self.environment.clock.monotonic();
+        self.reads.granted_at = self.store_context.clock.monotonic();
         self.raise_read_floor(self.raft_group.raft.raft_log.committed);
     }
 
@@ -328,7 +333,7 @@ impl Peer {
     /// Retries unconfirmed rounds, and refuses reads that have waited too long.
     pub(super) fn tick_reads(&mut self) {
         self.retry_deferred_reads();
-        let config = &self.environment.config;
+        let config = &self.store_context.config;
         let round_timeout = config.election_ticks;
         let read_timeout = config.read_wait_ticks;
 

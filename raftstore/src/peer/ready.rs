@@ -120,7 +120,7 @@ impl Peer {
             self.unpersisted.is_empty() && self.last_applying_index == self.applied.applied_index;
         self.installing.is_none()
             && (self.raft_group.snap().is_none() || is_idle)
-            && (self.environment.credits.has_capacity() || self.is_next_ready_without_entries())
+            && (self.store_context.credits.has_capacity() || self.is_next_ready_without_entries())
     }
 
     /// Allocates the number of the next log task.
@@ -172,7 +172,7 @@ impl Peer {
             messages.clear();
         }
 
-        let credit = self.environment.credits.for_log(ready.entries());
+        let credit = self.store_context.credits.for_log(ready.entries());
 
         // A snapshot may be followed by entries that arrived while it was waiting.
         let entries = ready.take_entries();
@@ -317,11 +317,11 @@ impl Peer {
         let commit_index = raft_log.committed.min(durable).max(last_index);
         let commit_term = raft_log.term(commit_index).unwrap_or(last_term);
 
-        let committed_at = self.environment.clock.monotonic();
+        let committed_at = self.store_context.clock.monotonic();
         let proposals = self.take_proposals(last_index, last_term);
         for proposal in &proposals {
             let latency = committed_at.saturating_sub(proposal.proposed_at);
-            self.environment.counters.latencies.commit.observe(latency.as_secs_f64());
+            self.store_context.counters.latencies.commit.observe(latency.as_secs_f64());
         }
 
         effects.apply.push(ApplyMessage::Apply(Box::new(ApplyTask {
@@ -331,7 +331,7 @@ impl Peer {
             commit_term,
             committed_at,
             proposals,
-            credit: self.environment.credits.for_apply(&entries),
+            credit: self.store_context.credits.for_apply(&entries),
             entries,
         })));
     }

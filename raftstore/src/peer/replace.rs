@@ -42,7 +42,7 @@ impl Peer {
         }
 
         for successor in &successors {
-            warn!(self.environment.logger, "rebuilding a region that has lost its majority";
+            warn!(self.store_context.logger, "rebuilding a region that has lost its majority";
                 "region" => self.region().id, "as" => %successor);
         }
         self.destroy_plan.successors = successors.into_iter().map(Arc::new).collect();
@@ -64,8 +64,8 @@ impl Peer {
     /// Whether `successors` are newer regions of this store alone, in order and within the replica's range.
     fn are_valid_successors(&self, successors: &[Region]) -> bool {
         let next = next_version(self.region());
-        let store_id = self.environment.store_id;
-        let meta = self.environment.meta.lock();
+        let store_id = self.store_context.store_id;
+        let meta = self.store_context.meta.lock();
         let is_valid = |region: &Region| {
             self.is_initialised()
                 && crate::region::has_sole_voter_on(region, store_id)

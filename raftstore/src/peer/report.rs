@@ -10,7 +10,7 @@ use skerry_proto::types::PeerId;
 
 use super::Peer;
 use crate::message::effects::{Effects, RegionReport};
-use crate::region::size::RegionSize;
+use crate::region::size::DataAmount;
 
 /// Ticks between reports during a membership change, whose next step may be waiting for one.
 const CONF_CHANGE_REPORT_TICKS: u64 = 10;
@@ -27,7 +27,7 @@ impl Peer {
         }
 
         let is_settled = self.region().peers.iter().all(|peer| peer.role() == PeerRole::Voter);
-        let report_ticks = self.environment.config.report_ticks;
+        let report_ticks = self.store_context.config.report_ticks;
         let interval =
             if is_settled { report_ticks } else { report_ticks.min(CONF_CHANGE_REPORT_TICKS) };
         if self.ticks.is_multiple_of(interval) {
@@ -54,7 +54,7 @@ impl Peer {
             return;
         }
 
-        let now = self.environment.clock.monotonic();
+        let now = self.store_context.clock.monotonic();
         let pending = self.pending_peers();
         let down = self.down_peers();
         self.reported_unhealthy =
@@ -76,18 +76,18 @@ impl Peer {
     /// Periodically adds a follower's reads to the store's load. A region's report covers only reads at its leader.
     fn tick_follower_reads(&self) {
         if self.ticks.is_multiple_of(FOLLOWER_READS_TICKS) {
-            let RegionSize { keys, bytes, .. } = self.read_flow.take();
-            self.environment.follower_reads.record(keys, bytes);
+            let DataAmount { keys, bytes, .. } = self.read_flow.take();
+            self.store_context.follower_reads.record(keys, bytes);
         }
     }
 
     /// Resets the traffic counters of a new leader. The previous leader has reported the writes so far, and the reads
     /// so far were follower reads.
     pub(super) fn reset_flow(&mut self) {
-        self.written_since_report = RegionSize::default();
-        let RegionSize { keys, bytes, .. } = self.read_flow.take();
-        self.environment.follower_reads.record(keys, bytes);
-        self.reported_at = self.environment.clock.monotonic();
+        self.written_since_report = DataAmount::default();
+        let DataAmount { keys, bytes, .. } = self.read_flow.take();
+        self.store_context.follower_reads.record(keys, bytes);
+        self.reported_at = self.store_context.clock.monotonic();
     }
 
     /// Whether a replica that was reported as pending or down is neither any more.
@@ -119,7 +119,7 @@ impl Peer {
         let raft = &self.raft_group.raft;
         let storage = self.raft_group.store();
         let truncated = storage.log.truncated().index;
-        let unscaled_bytes_max = self.environment.config.log_gc_size_max.bytes();
+        let unscaled_bytes_max = self.store_context.config.log_gc_size_max.bytes();
         let is_far_behind = |matched| {
             // Uncommitted entries do not count as lag.
             self.log_limit_factor() > 1
@@ -142,7 +142,7 @@ impl Peer {
 
     /// Replicas that have been silent for more than an election timeout, and for how many ticks.
     fn down_peers(&self) -> Vec<(PeerId, u64)> {
-        let timeout = self.environment.config.election_ticks as u64;
+        let timeout = self.store_context.config.election_ticks as u64;
         let others = self.last_heard.iter().filter(|(id, _)| id.get() != self.peer.id);
         let silences = others.map(|(id, tick)| (*id, self.ticks - tick));
         silences.filter(|(_, ticks)| *ticks > timeout).collect()

@@ -83,7 +83,7 @@ impl Peer {
         result: std::result::Result<Box<raft::eraftpb::Snapshot>, BuildError>,
     ) {
         if let Err(reason) = &result {
-            warn!(self.environment.logger, "a snapshot could not be built";
+            warn!(self.store_context.logger, "a snapshot could not be built";
                 "region" => self.region().id, "reason" => %reason);
         }
         let succeeded = result.is_ok();
@@ -114,7 +114,7 @@ impl Peer {
         // Retry with the same files if possible, to avoid another build.
         if !arrived {
             let region_id = self.region_id().get();
-            let snapshots = &self.environment.snapshots;
+            let snapshots = &self.store_context.snapshots;
             let storage = self.raft_group.store();
             storage.outgoing.offer_again(self.log_limit_factor() > 1, |snapshot| {
                 let metadata = snapshot.get_metadata();
@@ -173,7 +173,7 @@ impl Peer {
             return false;
         }
 
-        let mut meta = self.environment.meta.lock();
+        let mut meta = self.store_context.meta.lock();
         let region_id = self.region_id();
         let region_exists =
             meta.region(region_id).is_some() || meta.reserved_child(region_id).is_some();
@@ -186,7 +186,7 @@ impl Peer {
         planted_bug!(SnapshotOverRegion, let conflict = None);
         if let Some(other) = conflict {
             drop(meta);
-            info!(self.environment.logger, "a snapshot has to wait for its range";
+            info!(self.store_context.logger, "a snapshot has to wait for its range";
                 "region" => region.id, "held by" => %other);
             effects.store.push(StoreMessage::Unpark(region.region_id()));
 
@@ -200,10 +200,10 @@ impl Peer {
         drop(meta);
 
         // The reservation protects the files from now on. If they were already removed, raft resends them.
-        let has_files = self.environment.snapshots.contains(id, Side::Receiver);
+        let has_files = self.store_context.snapshots.contains(id, Side::Receiver);
         if !has_files {
-            info!(self.environment.logger, "the files of a snapshot are gone"; "snapshot" => %id);
-            let mut meta = self.environment.meta.lock();
+            info!(self.store_context.logger, "the files of a snapshot are gone"; "snapshot" => %id);
+            let mut meta = self.store_context.meta.lock();
             meta.release_snapshot(self.region_id());
         }
         has_files
@@ -213,7 +213,7 @@ impl Peer {
     pub(super) fn release_refused_snapshot(&mut self) {
         // Raft also ignores a duplicate of the snapshot being installed, whose range must stay reserved.
         if self.raft_group.snap().is_none() && self.installing.is_none() {
-            let mut meta = self.environment.meta.lock();
+            let mut meta = self.store_context.meta.lock();
             meta.release_snapshot(self.region_id());
         }
     }
@@ -261,7 +261,7 @@ impl Peer {
         put_region_state(&mut batch, &region_state);
 
         // The snapshot overwrites the data of neighbours that were absorbed meanwhile, so they must never start again.
-        let absorbed = self.environment.meta.lock().absorbed_by(&region);
+        let absorbed = self.store_context.meta.lock().absorbed_by(&region);
         planted_bug!(SourceSurvivesSnapshot, let absorbed = None);
         for source in absorbed.iter() {
             put_region_state(&mut batch, &region_gone_state(source));
@@ -309,7 +309,7 @@ impl Peer {
     /// Restarts an installation that a shutdown interrupted (step 4), if the store's recovery has left it to the
     /// replica.
     pub(super) fn resume_installation(&mut self, effects: &mut Effects) {
-        if !self.environment.meta.lock().has_accepted_snapshot(self.region_id()) {
+        if !self.store_context.meta.lock().has_accepted_snapshot(self.region_id()) {
             return;
         }
 
@@ -330,9 +330,9 @@ impl Peer {
     pub fn on_snapshot_installed(&mut self, effects: &mut Effects) {
         let installing = self.installing.take().expect("an installation was in progress");
         let InstallingSnapshot { region, merge, state, .. } = installing;
-        info!(self.environment.logger, "snapshot installed"; "region" => region.id, "index" => state.applied_index);
+        info!(self.store_context.logger, "snapshot installed"; "region" => region.id, "index" => state.applied_index);
 
-        let mut meta = self.environment.meta.lock();
+        let mut meta = self.store_context.meta.lock();
         let former = meta.region(region.region_id()).cloned();
         meta.release_snapshot(region.region_id());
         let absorbed = meta.set_merged_region(region.clone(), self.peer.peer_id());

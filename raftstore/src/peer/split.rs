@@ -23,7 +23,7 @@ use crate::config::RaftConfig;
 use crate::message::effects::{AskSplit, Effects};
 use crate::message::reply::{Refusal, Reply};
 use crate::message::{AdminResult, BackgroundTask, NewPeer, PeerOrigin, Waiters, WorkerMessage};
-use crate::region::size::{RegionSize, SizeEstimate};
+use crate::region::size::{DataAmount, SizeEstimate};
 
 impl Peer {
     /// Validates and proposes a split.
@@ -58,13 +58,13 @@ impl Peer {
         self.check_region_change_allowed()?;
 
         // This also protects a range that is not in use yet, which could otherwise never get its region.
-        let policies = self.environment.policies;
+        let policies = self.store_context.policies;
         if !request.requests.iter().all(|split| policies.allows_split_at(&split.split_key)) {
             return Err(Refusal::Admin("a reserved range is never split".to_string()));
         }
 
         // Every split passes here. The apply worker must not repeat this check, because settings differ among stores.
-        let policy = self.environment.config.raw_boundaries.into();
+        let policy = self.store_context.config.raw_boundaries.into();
         for split in &request.requests {
             boundary::check(&split.split_key, region.bounds(), policy)
                 .map_err(|error| Refusal::Admin(error.to_string()))?;
@@ -80,9 +80,9 @@ impl Peer {
         skipped_ids: &[RegionId],
         effects: &mut Effects,
     ) {
-        info!(self.environment.logger, "region split"; "region" => region.id, "into" => children.len() + 1);
+        info!(self.store_context.logger, "region split"; "region" => region.id, "into" => children.len() + 1);
 
-        let store = self.environment.store_id;
+        let store = self.store_context.store_id;
         let mut parts = vec![(region.clone(), self.peer.peer_id())];
         let (skipped, created): (Vec<_>, Vec<_>) =
             children.iter().partition(|child| skipped_ids.contains(&child.region_id()));
@@ -92,7 +92,7 @@ impl Peer {
         }
         let parent_id = self.region().region_id();
         self.raft_group.mut_store().set_region(region);
-        self.environment.meta.lock().split(&parts, parent_id);
+        self.store_context.meta.lock().split(&parts, parent_id);
 
         let is_leader = self.is_active() && self.is_leader();
         let campaign = is_leader && self.applied_term == self.raft_group.raft.term;
@@ -120,7 +120,7 @@ impl Peer {
         }
 
         self.size = size;
-        self.written_since_split_check = RegionSize::default();
+        self.written_since_split_check = DataAmount::default();
         if self.is_active() {
             self.check_split_if_large(effects);
             self.update_delegate();
@@ -129,7 +129,7 @@ impl Peer {
     }
 
     /// Accounts for written data, and requests a split check once enough has accumulated.
-    pub(super) fn record_written(&mut self, written: RegionSize, effects: &mut Effects) {
+    pub(super) fn record_written(&mut self, written: DataAmount, effects: &mut Effects) {
         self.written_since_split_check += written;
         self.size.region_size += written;
         self.written_since_report += written;
@@ -137,7 +137,7 @@ impl Peer {
             *written_since_request += written;
         }
 
-        let threshold = self.environment.config.split_check_size.bytes();
+        let threshold = self.store_context.config.split_check_size.bytes();
         if self.is_leader() && self.written_since_split_check.bytes >= threshold {
             self.request_split_check(effects);
         }
@@ -146,19 +146,19 @@ impl Peer {
     /// Requests a split check if the region is estimated to be too large. One check yields only a few parts, and a
     /// previous leader may not have completed its split.
     pub(super) fn check_split_if_large(&mut self, effects: &mut Effects) {
-        if self.is_leader() && self.size.region_size.needs_split(&self.environment.config) {
+        if self.is_leader() && self.size.region_size.needs_split(&self.store_context.config) {
             self.request_split_check(effects);
         }
     }
 
     /// Adopts new settings, and checks whether the region is too large under them.
     pub fn reconfigure(&mut self, config: Arc<RaftConfig>, effects: &mut Effects) {
-        self.environment.config = config;
+        self.store_context.config = config;
         self.check_split_if_large(effects);
     }
 
     fn request_split_check(&mut self, effects: &mut Effects) {
-        self.written_since_split_check = RegionSize::default();
+        self.written_since_split_check = DataAmount::default();
         if self.policy().never_splits {
             // This makes the next periodic report measure the region instead.
             self.size.is_upper_bound = false;

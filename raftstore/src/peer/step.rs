@@ -117,7 +117,7 @@ impl Peer {
 
     /// Whether a replica has been heard from within an election timeout.
     pub(super) fn is_recently_active(&self, from: PeerId) -> bool {
-        let timeout = self.environment.config.election_ticks as u64;
+        let timeout = self.store_context.config.election_ticks as u64;
         self.last_heard.get(&from).is_some_and(|tick| tick + timeout >= self.ticks)
     }
 
@@ -134,8 +134,8 @@ impl Peer {
 
     /// Logs and counts a dropped message.
     fn refuse_message(&self, reason: &'static str) {
-        debug!(self.environment.logger, "dropped a raft message"; "region" => self.region().id, "reason" => reason);
-        StoreCounters::add(&self.environment.counters.messages_refused, 1);
+        debug!(self.store_context.logger, "dropped a raft message"; "region" => self.region().id, "reason" => reason);
+        StoreCounters::add(&self.store_context.counters.messages_refused, 1);
     }
 
     /// Whether the sender was removed from the region and does not know it.
@@ -170,7 +170,7 @@ impl Peer {
             }
             // The sender asks whether it is still a member. It is, so there is no reply: its leader will reach it.
             ExtraMessageType::MsgCheckStalePeer => {
-                debug!(self.environment.logger, "received a stale-peer check"; "from" => %from);
+                debug!(self.store_context.logger, "received a stale-peer check"; "from" => %from);
             }
             _ => {}
         }
@@ -311,7 +311,7 @@ impl Peer {
         }
 
         if let Err(error) = self.raft_group.step(message) {
-            debug!(self.environment.logger, "raft rejected a message"; "kind" => ?kind, "error" => %error);
+            debug!(self.store_context.logger, "raft rejected a message"; "kind" => ?kind, "error" => %error);
         }
 
         // Raft may have drawn a random timeout. Replace it to keep runs reproducible.
@@ -340,7 +340,7 @@ impl Peer {
         }
 
         let Some((received_at, message)) = self.deferred_transfer.take() else { return };
-        let age_max = self.environment.config.election_ticks as u64;
+        let age_max = self.store_context.config.election_ticks as u64;
         if self.ticks - received_at < age_max {
             self.step_raft(message, effects);
         }

@@ -38,9 +38,9 @@ impl Peer {
 
     /// Whether incoming entries must be dropped (step 3).
     pub(super) fn is_append_backlog_full(&self) -> bool {
-        let message_bytes_max = self.environment.config.message_size_max.as_usize();
+        let message_bytes_max = self.store_context.config.message_size_max.as_usize();
         let waiting_bytes = self.raft_group.raft.raft_log.unstable().entries_size;
-        !self.environment.credits.has_capacity()
+        !self.store_context.credits.has_capacity()
             && waiting_bytes >= MESSAGES_WAITING_MAX * message_bytes_max
     }
 

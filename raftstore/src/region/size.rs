@@ -9,7 +9,7 @@ use crate::engine::ColumnFamily;
 /// A region's estimated size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SizeEstimate {
-    pub region_size: RegionSize,
+    pub region_size: DataAmount,
     /// Whether this is a measurement plus all later writes, and so an approximate upper bound.
     pub is_upper_bound: bool,
     /// Whether the estimate covers the whole region. After a restart or a snapshot, it counts only the later writes.
@@ -18,14 +18,14 @@ pub struct SizeEstimate {
 
 impl SizeEstimate {
     /// Returns the estimate for a region that was just measured.
-    pub fn measured(region_size: RegionSize) -> SizeEstimate {
+    pub fn measured(region_size: DataAmount) -> SizeEstimate {
         SizeEstimate { region_size, is_upper_bound: true, is_known: true }
     }
 }
 
 /// An amount of data. For a region it is an estimate: writes are added as they happen, and split checks correct it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RegionSize {
+pub struct DataAmount {
     /// Bytes of keys and values.
     pub bytes: u64,
     pub keys: u64,
@@ -33,10 +33,10 @@ pub struct RegionSize {
     pub commit_records: u64,
 }
 
-impl RegionSize {
+impl DataAmount {
     /// The size of one put or delete. A delete counts too, because it is not known whether the key existed.
-    pub fn from_pair(family: ColumnFamily, bytes: u64) -> RegionSize {
-        RegionSize { bytes, keys: 1, commit_records: u64::from(family == ColumnFamily::Write) }
+    pub fn from_pair(family: ColumnFamily, bytes: u64) -> DataAmount {
+        DataAmount { bytes, keys: 1, commit_records: u64::from(family == ColumnFamily::Write) }
     }
 
     /// Whether a region of this size should be split.
@@ -45,9 +45,9 @@ impl RegionSize {
     }
 
     /// Scales the size to `bytes`, keeping the mean pair size.
-    pub fn with_bytes(self, bytes: u64) -> RegionSize {
+    pub fn with_bytes(self, bytes: u64) -> DataAmount {
         let scaled = |count| scale(count, bytes, self.bytes);
-        RegionSize { bytes, keys: scaled(self.keys), commit_records: scaled(self.commit_records) }
+        DataAmount { bytes, keys: scaled(self.keys), commit_records: scaled(self.commit_records) }
     }
 }
 
@@ -77,36 +77,36 @@ impl FlowCounter {
     }
 
     /// Returns the counts and resets them.
-    pub fn take(&self) -> RegionSize {
+    pub fn take(&self) -> DataAmount {
         let bytes = self.bytes.swap(0, Ordering::Relaxed);
         let keys = self.keys.swap(0, Ordering::Relaxed);
-        RegionSize { bytes, keys, commit_records: 0 }
+        DataAmount { bytes, keys, commit_records: 0 }
     }
 }
 
-impl AddAssign for RegionSize {
-    fn add_assign(&mut self, other: RegionSize) {
+impl AddAssign for DataAmount {
+    fn add_assign(&mut self, other: DataAmount) {
         self.bytes += other.bytes;
         self.keys += other.keys;
         self.commit_records += other.commit_records;
     }
 }
 
-impl Add for RegionSize {
-    type Output = RegionSize;
+impl Add for DataAmount {
+    type Output = DataAmount;
 
-    fn add(mut self, other: RegionSize) -> RegionSize {
+    fn add(mut self, other: DataAmount) -> DataAmount {
         self += other;
         self
     }
 }
 
-impl Div<u64> for RegionSize {
-    type Output = RegionSize;
+impl Div<u64> for DataAmount {
+    type Output = DataAmount;
 
-    fn div(self, parts: u64) -> RegionSize {
-        let RegionSize { bytes, keys, commit_records } = self;
-        RegionSize {
+    fn div(self, parts: u64) -> DataAmount {
+        let DataAmount { bytes, keys, commit_records } = self;
+        DataAmount {
             bytes: bytes / parts,
             keys: keys / parts,
             commit_records: commit_records / parts,

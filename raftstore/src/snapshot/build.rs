@@ -16,7 +16,7 @@ use crate::{Error, Result};
 const PROGRESS_BYTES: u64 = 64 << 10;
 
 /// Writes snapshot `id` of `region` into `directory`, from a view at the applied index of `id`. Returns the file list
-/// that raft sends to the receiver. An existing valid snapshot is reused; other leftovers are replaced. `limit` is
+/// that raft sends to the receiver. An existing valid snapshot is reused; other leftovers are replaced. `throttle` is
 /// called periodically with the key and value bytes written since its last call, and may block.
 pub fn build(
     directory: &Path,
@@ -24,9 +24,9 @@ pub fn build(
     view: &dyn View,
     region: &metapb::Region,
     engine: &dyn Engine,
-    limit: &mut dyn FnMut(u64),
+    throttle: &mut dyn FnMut(u64),
 ) -> Result<RaftSnapshotData> {
-    let data = SnapshotBuild::new(u64::MAX).step(directory, id, view, region, engine, limit)?;
+    let data = SnapshotBuild::new(u64::MAX).step(directory, id, view, region, engine, throttle)?;
     Ok(data.expect("a build without a table size limit takes one step"))
 }
 
@@ -60,7 +60,7 @@ impl SnapshotBuild {
         view: &dyn View,
         region: &metapb::Region,
         engine: &dyn Engine,
-        limit: &mut dyn FnMut(u64),
+        throttle: &mut dyn FnMut(u64),
     ) -> Result<Option<RaftSnapshotData>> {
         assert_eq!(id.region_id, region.id, "snapshot {id} belongs to another region");
 
@@ -88,7 +88,7 @@ impl SnapshotBuild {
                 deleted_range: (number <= RESERVED_PART).then_some(&range),
                 bytes_max: if number >= RESERVED_PART { self.table_bytes } else { u64::MAX },
             };
-            let (size, checksum) = source.write(&path, limit)?;
+            let (size, checksum) = source.write(&path, throttle)?;
             self.tables.push(TableMeta { family, number, size, checksum });
 
             if source.is_valid {
@@ -125,9 +125,9 @@ struct TableSource<'a> {
 
 impl TableSource<'_> {
     /// Writes and syncs the table at `path`. Reads it back and returns its size and checksum.
-    fn write(&mut self, path: &Path, limit: &mut dyn FnMut(u64)) -> Result<(u64, u32)> {
+    fn write(&mut self, path: &Path, throttle: &mut dyn FnMut(u64)) -> Result<(u64, u32)> {
         let temporary = temporary_path(path);
-        disk::step(FileOperation::Write, path)?;
+        disk::fault_point(FileOperation::Write, path)?;
         let mut table = self.engine.table_writer(self.family, &temporary)?;
         if let Some(range) = self.deleted_range {
             table.delete_range(range)?;
@@ -143,15 +143,15 @@ impl TableSource<'_> {
             unreported_bytes += (key.len() + value.len()) as u64;
             if unreported_bytes >= PROGRESS_BYTES {
                 reported_bytes += unreported_bytes;
-                limit(std::mem::take(&mut unreported_bytes));
+                throttle(std::mem::take(&mut unreported_bytes));
             }
             self.is_valid = cursor.next()?;
         }
         if unreported_bytes > 0 {
-            limit(unreported_bytes);
+            throttle(unreported_bytes);
         }
 
-        disk::step(FileOperation::Sync, path)?;
+        disk::fault_point(FileOperation::Sync, path)?;
         let written_bytes = table.finish()?;
         let (size, checksum) = disk::size_and_checksum(&temporary)?;
         if size != written_bytes {

@@ -49,46 +49,46 @@ pub(super) enum FileOperation {
 
 /// The fault injection hook, which is called before each file operation. It does nothing in production.
 #[cfg(not(test))]
-pub(super) fn step(_: FileOperation, _: &Path) -> Result<()> {
+pub(super) fn fault_point(_: FileOperation, _: &Path) -> Result<()> {
     Ok(())
 }
 
 #[cfg(test)]
-pub(super) use self::power::step;
+pub(super) use self::power::fault_point;
 
 /// Renames a written and synced file from its [`temporary_path`] name to `path`.
 pub(super) fn rename_to_final(path: &Path) -> Result<()> {
-    step(FileOperation::Rename, path)?;
+    fault_point(FileOperation::Rename, path)?;
     fs::rename(temporary_path(path), path).map_err(|error| io_error(path, error))
 }
 
 /// Makes all names in `directory` durable.
 pub(super) fn sync_directory(directory: &Path) -> Result<()> {
-    step(FileOperation::SyncDirectory, directory)?;
+    fault_point(FileOperation::SyncDirectory, directory)?;
     files::sync_directory(directory).map_err(|error| io_error(directory, error))
 }
 
 /// Creates the temporary file for `path`.
 pub(super) fn create_temporary(path: &Path) -> Result<File> {
-    step(FileOperation::Write, path)?;
+    fault_point(FileOperation::Write, path)?;
     File::create(temporary_path(path)).map_err(|error| io_error(path, error))
 }
 
 /// Appends to `file`, the temporary file for `path`.
 pub(super) fn append(path: &Path, file: &mut File, bytes: &[u8]) -> Result<()> {
-    step(FileOperation::Write, path)?;
+    fault_point(FileOperation::Write, path)?;
     file.write_all(bytes).map_err(|error| io_error(path, error))
 }
 
 /// Makes the content of `file` durable.
 pub(super) fn sync(path: &Path, file: &File) -> Result<()> {
-    step(FileOperation::Sync, path)?;
+    fault_point(FileOperation::Sync, path)?;
     file.sync_all().map_err(|error| io_error(path, error))
 }
 
 /// Removes a file, if it exists.
 pub(super) fn remove(path: &Path) -> Result<()> {
-    step(FileOperation::Remove, path)?;
+    fault_point(FileOperation::Remove, path)?;
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(io_error(path, error)),
         _ => Ok(()),
@@ -168,7 +168,7 @@ pub(super) mod power {
     }
 
     /// Fails if power is cut, and otherwise records the operation.
-    pub(crate) fn step(operation: FileOperation, path: &Path) -> Result<()> {
+    pub(crate) fn fault_point(operation: FileOperation, path: &Path) -> Result<()> {
         match STEPS_LEFT.get() {
             None => {}
             Some(0) => {

@@ -17,7 +17,7 @@ use crate::message::external::ReadGuard;
 use crate::message::reply::Refusal;
 use crate::message::{BackgroundTask, Command, CommandKind, RegionView, WorkerMessage};
 use crate::region::policy::RangeId;
-use crate::region::size::{RegionSize, SizeEstimate};
+use crate::region::size::{DataAmount, SizeEstimate};
 use crate::shared::disk_space::DiskSpace;
 use crate::shared::lag::LagTracker;
 use crate::shared::local_reader::LocalReader;
@@ -53,7 +53,7 @@ impl StoreHandle {
     /// Submits a command from a client or the scheduler, or refuses it if the queue is full. Its bytes count against
     /// its permit, not the queue.
     pub fn send_command(&self, command: Command) {
-        let owner = self.router.environment.worker_of(command.context.region_id);
+        let owner = self.router.store_context.worker_of(command.context.region_id);
         // Only one log write runs at a time, so proposals that arrive during one can wait and share the next.
         let urgency = match command.kind {
             CommandKind::Write { .. } => Urgency::Deferrable,
@@ -70,7 +70,7 @@ impl StoreHandle {
     /// Delivers messages from another store, waking each worker once. Messages that don't fit in the queue are dropped
     /// and counted; raft retransmits them.
     pub fn receive(&self, messages: impl IntoIterator<Item = RaftMessage>) {
-        let Router { environment, workers, .. } = &*self.router;
+        let Router { store_context, workers, .. } = &*self.router;
         let mut batches: Vec<Vec<_>> = workers.iter().map(|_| Vec::new()).collect();
         for message in messages {
             // Each worker tracks the liveness of other stores itself, so all of them get the heartbeat.
@@ -83,7 +83,7 @@ impl StoreHandle {
                 continue;
             }
 
-            let owner = environment.worker_of(RegionId::new(message.region_id));
+            let owner = store_context.worker_of(RegionId::new(message.region_id));
             let bytes = queued_message_bytes(&message);
             batches[owner].push((WorkerMessage::Raft(Box::new(message)), bytes));
         }
@@ -98,49 +98,49 @@ impl StoreHandle {
 
     /// Reports that a message to a peer could not be sent. The report is dropped if the worker's queue is full.
     pub fn report_unreachable(&self, region_id: RegionId, to_peer: PeerId) {
-        let owner = self.router.environment.worker_of(region_id);
+        let owner = self.router.store_context.worker_of(region_id);
         let message = WorkerMessage::Unreachable { region_id, to_peer };
         let _ = self.router.workers[owner].offer(message, 0, Urgency::Urgent);
     }
 
     /// Reports whether a snapshot reached its destination.
     pub fn report_snapshot_sent(&self, region_id: RegionId, to_peer: PeerId, delivered: bool) {
-        let owner = self.router.environment.worker_of(region_id);
+        let owner = self.router.store_context.worker_of(region_id);
         let message = WorkerMessage::SnapshotSent { region_id, to_peer, delivered };
         self.router.workers[owner].push([message]);
     }
 
     /// Returns a reader that serves reads on the caller's thread.
     pub fn reader(&self) -> LocalReader {
-        let StoreContext { read_delegates, engine, clock, .. } = &self.router.environment;
+        let StoreContext { read_delegates, engine, clock, .. } = &self.router.store_context;
         LocalReader::new(read_delegates.clone(), engine.clone(), clock.clone())
     }
 
     /// The replicas' state as stored in the engines.
     pub fn stored_replicas(&self) -> Arc<dyn StoredReplicas> {
-        Arc::new(self.router.environment.clone())
+        Arc::new(self.router.store_context.clone())
     }
 
     /// Returns this store's replicas of reserved ranges.
     pub fn published(&self) -> &PublishedReplicas {
-        &self.router.environment.published
+        &self.router.store_context.published
     }
 
     /// Returns a view of the data that the range's replica has applied, without waking the replica. Returns `None` if
     /// the range is not published here, or a snapshot is replacing its data.
     pub fn published_view(&self, range: RangeId) -> Option<RegionView> {
-        let context = &self.router.environment;
+        let context = &self.router.store_context;
         self.published().view(range, &*context.engine, &context.follower_reads)
     }
 
     /// Sets the guard with which leaders here prepare transactional follower reads. Only the first call has effect.
     pub fn set_read_guard(&self, guard: Arc<dyn ReadGuard>) {
-        let _ = self.router.environment.read_guard.set(guard);
+        let _ = self.router.store_context.read_guard.set(guard);
     }
 
     /// Starts a search for the region's middle key, to split it there. Ignores a region that never splits.
     pub fn split_in_half(&self, region: Arc<metapb::Region>) {
-        if self.router.environment.policies.for_region(&region).never_splits {
+        if self.router.store_context.policies.for_region(&region).never_splits {
             return;
         }
 
@@ -157,11 +157,11 @@ impl StoreHandle {
 
     /// Applies the settings of `new_config` that are listed in [`RaftConfig::ONLINE`]. `new_config` must be valid.
     pub fn reconfigure(&self, new_config: &RaftConfig) {
-        let Router { environment, workers, background, .. } = &*self.router;
-        let config = Arc::new(environment.config.with_online(new_config));
+        let Router { store_context, workers, background, .. } = &*self.router;
+        let config = Arc::new(store_context.config.with_online(new_config));
 
-        environment.snapshots.set_limits(super::snapshot_limits(&config));
-        environment.snapshot_rates.set_rate(config.snapshot_bytes_per_second.bytes());
+        store_context.snapshots.set_limits(super::snapshot_limits(&config));
+        store_context.snapshot_rates.set_rate(config.snapshot_bytes_per_second.bytes());
         *self.router.raw_boundaries.lock() = config.raw_boundaries;
 
         // The background worker comes first, so that it has the new sizes when replicas request split checks.
@@ -177,17 +177,17 @@ impl StoreHandle {
     }
 
     pub fn snapshots(&self) -> Arc<snapshot::SnapManager> {
-        self.router.environment.snapshots.clone()
+        self.router.store_context.snapshots.clone()
     }
 
     /// Decides whether to receive the files of a snapshot that another store offers.
     pub fn precheck_snapshot(&self, offered: &RaftMessage) -> crate::Result<SnapshotPrecheck> {
-        snapshot_precheck::precheck(&self.router.environment, offered)
+        snapshot_precheck::precheck(&self.router.store_context, offered)
     }
 
     /// The rate limits for building, sending and receiving snapshots.
     pub fn snapshot_rates(&self) -> Arc<snapshot::RateLimits> {
-        self.router.environment.snapshot_rates.clone()
+        self.router.store_context.snapshot_rates.clone()
     }
 
     /// Sleeps on the caller's thread, for [`StoreHandle::snapshot_rates`]. Returns false if the store stops first.
@@ -196,49 +196,49 @@ impl StoreHandle {
     }
 
     /// Returns the amount read from followers since the last call.
-    pub fn take_follower_reads(&self) -> RegionSize {
-        self.router.environment.follower_reads.take()
+    pub fn take_follower_reads(&self) -> DataAmount {
+        self.router.store_context.follower_reads.take()
     }
 
     /// Remote replicas that lag far behind leaders on this store.
     pub fn lag_tracker(&self) -> Arc<LagTracker> {
-        self.router.environment.lag_tracker.clone()
+        self.router.store_context.lag_tracker.clone()
     }
 
     /// The disk states on which the replicas act. The caller keeps them up to date.
     pub fn disk_space(&self) -> &Arc<DiskSpace> {
-        &self.router.environment.disk_space
+        &self.router.store_context.disk_space
     }
 
     /// How long the disk has had pending work without completing any.
     pub fn disk_stall_duration(&self) -> Duration {
-        let StoreContext { disk_health, config, .. } = &self.router.environment;
+        let StoreContext { disk_health, config, .. } = &self.router.store_context;
         Duration::from_millis(disk_health.stalled_ticks() * config.tick_ms)
     }
 
     /// The average latency of recent log syncs.
     pub fn sync_latency(&self) -> Duration {
-        self.router.environment.disk_health.sync_latency()
+        self.router.store_context.disk_health.sync_latency()
     }
 
     pub fn counters(&self) -> Arc<StoreCounters> {
-        self.router.environment.counters.clone()
+        self.router.store_context.counters.clone()
     }
 
     /// Returns the local replica and its term, if it leads the region.
     pub fn local_leader(&self, region_id: RegionId) -> Option<(metapb::Peer, Term)> {
-        let delegate = self.router.environment.read_delegates.get(region_id)?;
+        let delegate = self.router.store_context.read_delegates.get(region_id)?;
         Some((delegate.peer, Term::new(delegate.term)))
     }
 
     /// The number of replicas here that lead their regions.
     pub fn leader_count(&self) -> usize {
-        self.router.environment.read_delegates.count()
+        self.router.store_context.read_delegates.count()
     }
 
     /// The regions with a replica on this store.
     pub fn regions(&self) -> Vec<Arc<metapb::Region>> {
-        let meta = self.router.environment.meta.lock();
+        let meta = self.router.store_context.meta.lock();
         meta.regions().cloned().collect()
     }
 }

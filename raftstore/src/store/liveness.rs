@@ -46,7 +46,7 @@ struct RemoteStore {
 
 /// One raft worker's knowledge of which other stores are alive.
 pub(super) struct LivenessTracker {
-    environment: StoreContext,
+    store_context: StoreContext,
     /// The index of the raft worker that owns this tracker.
     worker: usize,
     ticks: u64,
@@ -55,9 +55,9 @@ pub(super) struct LivenessTracker {
 }
 
 impl LivenessTracker {
-    pub(super) fn new(environment: &StoreContext, worker: usize) -> LivenessTracker {
+    pub(super) fn new(store_context: &StoreContext, worker: usize) -> LivenessTracker {
         LivenessTracker {
-            environment: environment.clone(),
+            store_context: store_context.clone(),
             worker,
             ticks: 0,
             stores: BTreeMap::new(),
@@ -72,7 +72,7 @@ impl LivenessTracker {
     /// Starts tracking the other stores that hold a replica of `region`.
     pub(super) fn track(&mut self, region: &metapb::Region) {
         for store in region.peers.iter().map(metapb::Peer::store) {
-            if store != self.environment.store_id {
+            if store != self.store_context.store_id {
                 let remote = RemoteStore {
                     last_message_tick: self.ticks,
                     last_heartbeat_tick: self.ticks,
@@ -134,12 +134,12 @@ impl LivenessTracker {
         let has_changed = remote.election_ms != election_ms;
         remote.election_ms = election_ms;
 
-        let local_ms = self.environment.config.election_ms();
+        let local_ms = self.store_context.config.election_ms();
         if has_changed && election_ms != 0 && election_ms != local_ms {
-            warn!(self.environment.logger, "another store has a different election timeout: a leader may \
+            warn!(self.store_context.logger, "another store has a different election timeout: a leader may \
                 serve reads after it was replaced; give all stores the same tick-interval and election-ticks";
                 "store" => store.get(), "its_ms" => election_ms, "own_ms" => local_ms);
-            StoreCounters::add(&self.environment.counters.election_timeout_mismatches, 1);
+            StoreCounters::add(&self.store_context.counters.election_timeout_mismatches, 1);
         }
     }
 
@@ -147,7 +147,7 @@ impl LivenessTracker {
     pub(super) fn sync_latency(&self, store: StoreId) -> Duration {
         let Some(remote) = self.stores.get(&store) else { return Duration::MAX };
 
-        let timeout = self.environment.config.election_ticks as u64;
+        let timeout = self.store_context.config.election_ticks as u64;
         let is_silent = self.ticks >= remote.last_heartbeat_tick + timeout;
         if is_silent || remote.sync_us == HUNG_DISK_SYNC_US {
             return Duration::MAX;
@@ -163,13 +163,13 @@ impl LivenessTracker {
     /// Advances time. Returns the stores that became silent at this tick.
     pub(super) fn tick(&mut self) -> Vec<StoreId> {
         self.ticks += 1;
-        let now = self.environment.clock.monotonic();
-        self.environment.worker_ticks.record_tick(self.worker, now);
+        let now = self.store_context.clock.monotonic();
+        self.store_context.worker_ticks.record_tick(self.worker, now);
         planted_bug!(SilenceOverheard, return Vec::new());
 
         // Wait one tick beyond the election timeout, so that a replica that campaigns at once is rarely rejected by
         // voters that heard from the store slightly later.
-        let timeout = self.environment.config.election_ticks as u64 + 1;
+        let timeout = self.store_context.config.election_ticks as u64 + 1;
         self.stores
             .iter()
             .filter(|(_, remote)| self.ticks == remote.last_heartbeat_tick + timeout)
@@ -179,7 +179,7 @@ impl LivenessTracker {
 
     /// Returns the liveness heartbeats to send at this tick, if any.
     pub(super) fn liveness_heartbeats(&self) -> Vec<RaftMessage> {
-        let StoreContext { config, clock, worker_ticks, .. } = &self.environment;
+        let StoreContext { config, clock, worker_ticks, .. } = &self.store_context;
         if !self.ticks.is_multiple_of(config.heartbeat_ticks as u64) {
             return Vec::new();
         }
@@ -196,7 +196,7 @@ impl LivenessTracker {
 
     /// Builds a liveness heartbeat. It belongs to no region, so its peers have only a store id.
     fn heartbeat_to(&self, recipient: StoreId) -> RaftMessage {
-        let StoreContext { config, disk_health, store_id, incarnation, .. } = &self.environment;
+        let StoreContext { config, disk_health, store_id, incarnation, .. } = &self.store_context;
         let sync_us = if disk_health.stalled_ticks() >= config.hang_ticks {
             HUNG_DISK_SYNC_US
         } else {

@@ -20,7 +20,7 @@ use crate::shared::store_context::{StoreContext, StoreCounters};
 
 /// Persists the tasks in one write.
 pub(super) fn handle_batch(
-    environment: &StoreContext,
+    store_context: &StoreContext,
     tasks: Vec<LogTask>,
     effects: &mut Effects,
 ) -> Result<()> {
@@ -45,9 +45,9 @@ pub(super) fn handle_batch(
     if !operations.is_empty() {
         planted_bug!(SkipFsync, let must_sync = false);
         let durability = if must_sync { Durability::Synced } else { Durability::Buffered };
-        let StoreContext { clock, disk_health, counters, .. } = environment;
+        let StoreContext { clock, disk_health, counters, .. } = store_context;
         let started_at = clock.monotonic();
-        let bytes = environment.log.write(operations, durability)?;
+        let bytes = store_context.log.write(operations, durability)?;
 
         if must_sync {
             let latency = clock.monotonic() - started_at;

@@ -117,7 +117,7 @@ impl Store {
         let rate = config.snapshot_bytes_per_second.bytes();
         let snapshot_rates = snapshot::RateLimits::new(&options.clock, rate);
 
-        let environment = StoreContext {
+        let store_context = StoreContext {
             store_id: options.store_id,
             incarnation,
             seed: options.seed,
@@ -144,20 +144,20 @@ impl Store {
             read_guard: Arc::default(),
         };
 
-        let recovered_peers = recover::recover(&environment)?;
+        let recovered_peers = recover::recover(&store_context)?;
 
-        let worker_count = environment.config.workers;
+        let worker_count = store_context.config.workers;
         let (stop_ticking, stopping) = bounded(1);
         let outbox = Arc::new(Outbox::default());
-        let router = Arc::new(Router::new(&environment, stopping, outbox.clone()));
+        let router = Arc::new(Router::new(&store_context, stopping, outbox.clone()));
         let store = Store {
             workers: (0..worker_count)
-                .map(|index| RaftWorker::new(&environment, index, worker_count))
+                .map(|index| RaftWorker::new(&store_context, index, worker_count))
                 .collect(),
-            appliers: router.appliers.iter().map(|_| ApplyWorker::new(&environment)).collect(),
-            store_worker: StoreWorker::new(&environment),
-            background: BackgroundWorker::new(&environment),
-            ticked_at: environment.clock.monotonic(),
+            appliers: router.appliers.iter().map(|_| ApplyWorker::new(&store_context)).collect(),
+            store_worker: StoreWorker::new(&store_context),
+            background: BackgroundWorker::new(&store_context),
+            ticked_at: store_context.clock.monotonic(),
             handle: StoreHandle { router },
             outbox,
             stop_ticking,
@@ -202,7 +202,7 @@ impl Store {
     pub fn run_actor(&mut self, actor: usize) -> Result<()> {
         let actor = self.actor_at(actor);
         let router = &self.handle.router;
-        let batch_size = router.environment.config.batch_messages_max;
+        let batch_size = router.store_context.config.batch_messages_max;
 
         let mut effects = Effects::default();
         match actor {
@@ -217,7 +217,7 @@ impl Store {
             }
             Actor::LogWriter => {
                 let tasks = router.log.take_now(usize::MAX);
-                log_writer::handle_batch(&router.environment, tasks, &mut effects)?;
+                log_writer::handle_batch(&router.store_context, tasks, &mut effects)?;
             }
             Actor::Applier(index) => {
                 let tasks = router.appliers[index].take_now(batch_size);
@@ -235,7 +235,7 @@ impl Store {
             Actor::Builder => {
                 for task in router.snapshot_builds.take_now(1) {
                     // Without a thread of its own, the builder does not pause for the rate limit.
-                    let builder = SnapshotBuilder::new(&router.environment);
+                    let builder = SnapshotBuilder::new(&router.store_context);
                     builder.build(task, &mut |_| {}, &mut effects);
                 }
             }
@@ -272,8 +272,8 @@ impl Store {
     }
 
     #[cfg(test)]
-    fn environment(&self) -> &StoreContext {
-        &self.handle.router.environment
+    fn store_context(&self) -> &StoreContext {
+        &self.handle.router.store_context
     }
 
     /// Delivers a message from another store. A snapshot's files must have arrived already.

@@ -7,12 +7,12 @@ use crate::message::WorkerMessage;
 /// lease is still valid.
 pub(super) fn replay_missed_ticks(store: &mut Store) {
     let router = &store.handle.router;
-    let now = router.environment.clock.monotonic();
+    let now = router.store_context.clock.monotonic();
     let elapsed = now.saturating_sub(store.ticked_at);
     store.ticked_at = now;
 
     // The caller has already queued one tick.
-    let ticks_due = elapsed.as_millis() / u128::from(router.environment.config.tick_ms);
+    let ticks_due = elapsed.as_millis() / u128::from(router.store_context.config.tick_ms);
     if ticks_due > 1 {
         for worker in &router.workers {
             worker.push((1..ticks_due).map(|_| WorkerMessage::Tick));

@@ -50,7 +50,7 @@ use crate::shared::store_context::{StoreContext, StoreCounters};
 
 /// The actor that runs raft for a share of the store's regions.
 pub(super) struct RaftWorker {
-    environment: StoreContext,
+    store_context: StoreContext,
     index: usize,
     peers: BTreeMap<RegionId, Peer>,
     /// The replicas that receive ticks.
@@ -78,14 +78,14 @@ pub(super) struct RaftWorker {
 
 impl RaftWorker {
     /// Creates worker `index` of `count`, with no replicas and its own credits.
-    pub(super) fn new(environment: &StoreContext, index: usize, count: usize) -> RaftWorker {
-        let credits = Arc::new(Credits::new(&environment.config));
+    pub(super) fn new(store_context: &StoreContext, index: usize, count: usize) -> RaftWorker {
+        let credits = Arc::new(Credits::new(&store_context.config));
         RaftWorker {
-            environment: StoreContext { credits, ..environment.clone() },
+            store_context: StoreContext { credits, ..store_context.clone() },
             index,
             peers: BTreeMap::new(),
             awake: BTreeSet::new(),
-            liveness: LivenessTracker::new(environment, index),
+            liveness: LivenessTracker::new(store_context, index),
             sweep_cursor: RegionId::default(),
             visits_due: 0,
             dirty: BTreeSet::new(),
@@ -124,7 +124,7 @@ impl RaftWorker {
             let Some(peer) = self.peers.get_mut(&region_id) else { continue };
 
             // Sample before `ready` spends credit: a replica that uses up the last of it has had its turn.
-            let had_credit = self.environment.credits.has_capacity();
+            let had_credit = self.store_context.credits.has_capacity();
             // Call `ready` even without credit: heartbeats and votes must not wait behind entries.
             peer.ready(effects);
             peer.publish_role();
@@ -132,7 +132,7 @@ impl RaftWorker {
             self.deferred_results.set_awaiting(region_id, peer.awaits_results());
 
             let awaits_catch_up_credit = peer.awaits_catch_up_credit();
-            if awaits_catch_up_credit || !self.environment.credits.has_capacity() {
+            if awaits_catch_up_credit || !self.store_context.credits.has_capacity() {
                 // The replica may have entries left to persist, apply or send to a lagging follower. Retry in the next
                 // round, even if no message arrives for it.
                 self.dirty.insert(region_id);
@@ -147,7 +147,7 @@ impl RaftWorker {
             if peer.is_hibernating() && self.awake.remove(&region_id) {
                 self.liveness.track(peer.region());
                 self.liveness.reset_timeouts(peer.region(), |store| peer.depends_on(store));
-                self.environment.counters.replicas_hibernating.fetch_add(1, Ordering::Relaxed);
+                self.store_context.counters.replicas_hibernating.fetch_add(1, Ordering::Relaxed);
             }
 
             // Once a replica is destroyed, messages parked for the region may create its successor.
@@ -204,7 +204,7 @@ impl RaftWorker {
     }
 
     fn reconfigure(&mut self, config: Arc<RaftConfig>, effects: &mut Effects) {
-        self.environment.credits.set_limits(&config);
+        self.store_context.credits.set_limits(&config);
         for peer in self.peers.values_mut() {
             peer.reconfigure(config.clone(), effects);
         }
@@ -220,7 +220,7 @@ impl RaftWorker {
             }
         }
 
-        self.environment.config = config;
+        self.store_context.config = config;
     }
 
     /// Delivers a notification from another actor, another replica or the transport. None of them can fail.
@@ -296,7 +296,7 @@ impl RaftWorker {
         if peer.is_hibernating() {
             peer.wake(|store| self.liveness.ticks_since_message(store));
             if self.awake.insert(region_id) {
-                self.environment.counters.replicas_hibernating.fetch_sub(1, Ordering::Relaxed);
+                self.store_context.counters.replicas_hibernating.fetch_sub(1, Ordering::Relaxed);
             }
         }
 
@@ -351,7 +351,7 @@ impl RaftWorker {
     /// Transfers leaders to healthier stores when the disk starts to hang, and once per election timeout while it hangs
     /// or is slow. Hibernating leaders move only if it hangs, since their next write would block.
     fn check_disk_health(&mut self, effects: &mut Effects) {
-        let StoreContext { credits, disk_health, config, logger, .. } = &self.environment;
+        let StoreContext { credits, disk_health, config, logger, .. } = &self.store_context;
         self.disk_monitor.tick(self.index, credits, disk_health);
 
         let is_hung = disk_health.stalled_ticks() >= config.hang_ticks;
@@ -384,9 +384,9 @@ impl RaftWorker {
 
     /// Transfers leaders to stores with more space when the disk becomes full, and then once per election timeout.
     fn check_disk_space(&mut self, effects: &mut Effects) {
-        let usage = self.environment.disk_space.local_usage();
+        let usage = self.store_context.disk_space.local_usage();
         let has_changed = std::mem::replace(&mut self.disk_usage, usage) != usage;
-        let interval = self.environment.config.election_ticks as u64;
+        let interval = self.store_context.config.election_ticks as u64;
         let is_due = usage >= DiskUsage::Full && self.liveness.ticks().is_multiple_of(interval);
         if !has_changed && !is_due {
             return;
@@ -419,7 +419,7 @@ impl RaftWorker {
 
     /// Advances the sweep by one tick's share, so that it visits every replica once per report interval.
     fn sweep(&mut self, effects: &mut Effects) {
-        let ticks = usize::try_from(self.environment.config.report_ticks)
+        let ticks = usize::try_from(self.store_context.config.report_ticks)
             .expect("the report interval fits in a usize");
         self.visits_due += self.peers.len().max(1);
         for _ in 0..self.visits_due / ticks {
@@ -451,9 +451,9 @@ impl RaftWorker {
     fn receive(&mut self, message: RaftMessage, effects: &mut Effects) -> Result<()> {
         let region_id = RegionId::new(message.region_id);
         let store = message.to_peer.map(|peer| peer.store());
-        if store != Some(self.environment.store_id) {
-            warn!(self.environment.logger, "dropped a message for another store"; "to" => ?message.to_peer);
-            StoreCounters::add(&self.environment.counters.messages_refused, 1);
+        if store != Some(self.store_context.store_id) {
+            warn!(self.store_context.logger, "dropped a message for another store"; "to" => ?message.to_peer);
+            StoreCounters::add(&self.store_context.counters.messages_refused, 1);
             return Ok(());
         }
 
@@ -524,7 +524,7 @@ impl RaftWorker {
         };
 
         let mut peer =
-            Peer::new(&self.environment, serial, &new_peer, applied, child_hard_state, effects)?;
+            Peer::new(&self.store_context, serial, &new_peer, applied, child_hard_state, effects)?;
         let NewPeer { origin, messages, .. } = new_peer;
         peer.start(origin, messages, effects)?;
 
@@ -546,7 +546,7 @@ impl RaftWorker {
         effects: &mut Effects,
     ) -> Result<HardState> {
         let region_id = new_peer.region.region_id();
-        let stored = self.environment.log.state(region_id.get())?;
+        let stored = self.store_context.log.state(region_id.get())?;
         let stored = stored.map(|state| hard_state(region_id, &state)).transpose()?;
         let newest = match stored {
             Some(stored) if stored.term > former_state.term => stored,
@@ -570,12 +570,12 @@ impl RaftWorker {
 
         if matches!(new_peer.origin, PeerOrigin::Split { .. }) {
             let newest_commit =
-                newest_commit(&*self.environment.engine, new_peer.region.region_id())?;
+                newest_commit(&*self.store_context.engine, new_peer.region.region_id())?;
             let state = RaftApplyState { newest_commit, ..initial_apply_state() };
             return Ok((state, INITIAL_TERM));
         }
 
-        super::recover::stored_apply_state(&self.environment, new_peer.region.region_id())
+        super::recover::stored_apply_state(&self.store_context, new_peer.region.region_id())
     }
 
     /// Returns each replica's status, for invariant checks, status pages and tests.

@@ -47,30 +47,30 @@ pub(crate) fn next_incarnation(engine: &dyn Engine) -> Result<u64> {
 }
 
 /// Completes work that a crash interrupted, and returns the replicas to start.
-pub(crate) fn recover(environment: &StoreContext) -> Result<Vec<NewPeer>> {
+pub(crate) fn recover(store_context: &StoreContext) -> Result<Vec<NewPeer>> {
     let mut peers = Vec::new();
-    for state in region_states(environment.engine.as_ref())? {
+    for state in region_states(store_context.engine.as_ref())? {
         let region = state.region.clone().unwrap_or_default();
-        let policy = environment.policies.for_region(&region);
+        let policy = store_context.policies.for_region(&region);
         match state.state() {
-            PeerState::Tombstone => clean_up_tombstone(environment, &region)?,
+            PeerState::Tombstone => clean_up_tombstone(store_context, &region)?,
             // Installing such a snapshot may take minutes, and the other regions must not wait for it.
             PeerState::Applying if policy.installs_snapshots_in_background => {
-                let (applied, _) = stored_apply_state(environment, region.region_id())?;
-                restore_raft_state(environment, region.region_id(), applied.applied_index)?;
-                let replica = new_peer(environment, region, state.merge)?;
-                environment.meta.lock().accept_snapshot(replica.region.clone());
+                let (applied, _) = stored_apply_state(store_context, region.region_id())?;
+                restore_raft_state(store_context, region.region_id(), applied.applied_index)?;
+                let replica = new_peer(store_context, region, state.merge)?;
+                store_context.meta.lock().accept_snapshot(replica.region.clone());
                 peers.push(replica);
             }
             PeerState::Applying => {
-                reinstall_snapshot(environment, &region)?;
-                peers.push(new_peer(environment, region, state.merge)?);
+                reinstall_snapshot(store_context, &region)?;
+                peers.push(new_peer(store_context, region, state.merge)?);
             }
-            PeerState::Normal => peers.push(new_peer(environment, region, state.merge)?),
+            PeerState::Normal => peers.push(new_peer(store_context, region, state.merge)?),
         }
     }
 
-    let mut meta = environment.meta.lock();
+    let mut meta = store_context.meta.lock();
     for replica in &peers {
         meta.set_region(replica.region.clone(), replica.peer.peer_id());
         // Replicas start in any order, so the target of a merge may absorb the source before that has started.
@@ -80,12 +80,12 @@ pub(crate) fn recover(environment: &StoreContext) -> Result<Vec<NewPeer>> {
     drop(meta);
 
     // This deletes all data that no region in `meta` covers, so the regions must be registered first.
-    clean_range(environment, &KeyRange::default())?;
-    environment.snapshots.gc(&|id, side| {
-        let meta = environment.meta.lock();
+    clean_range(store_context, &KeyRange::default())?;
+    store_context.snapshots.gc(&|id, side| {
+        let meta = store_context.meta.lock();
         side == Side::Receiver && meta.has_accepted_snapshot(RegionId::new(id.region_id))
     })?;
-    crate::apply::ingest::remove_leftovers(environment.snapshots.directory())?;
+    crate::apply::ingest::remove_leftovers(store_context.snapshots.directory())?;
     Ok(peers)
 }
 
@@ -109,15 +109,15 @@ pub(super) fn region_states(engine: &dyn Engine) -> Result<Vec<RegionLocalState>
 
 /// Describes the replica to start for a stored region. A region without a peer on this store is corrupted.
 fn new_peer(
-    environment: &StoreContext,
+    store_context: &StoreContext,
     region: metapb::Region,
     merge: Option<mergepb::Step>,
 ) -> Result<NewPeer> {
-    let peer = region.peer_on_store(environment.store_id).copied().ok_or_else(|| {
+    let peer = region.peer_on_store(store_context.store_id).copied().ok_or_else(|| {
         Error::corrupted(
             CorruptionKind::Record,
             format!("the state of {}", region.region_id()),
-            format!("{region} has no replica on {}", environment.store_id),
+            format!("{region} has no replica on {}", store_context.store_id),
         )
     })?;
 
@@ -132,13 +132,13 @@ fn new_peer(
 }
 
 /// Deletes any apply state and log that a crash left behind after the tombstone was written.
-fn clean_up_tombstone(environment: &StoreContext, region: &metapb::Region) -> Result<()> {
-    let log = environment.log.as_ref();
-    if environment.engine.get(RAFT, &keys::apply_state(region.id))?.is_some() {
+fn clean_up_tombstone(store_context: &StoreContext, region: &metapb::Region) -> Result<()> {
+    let log = store_context.log.as_ref();
+    if store_context.engine.get(RAFT, &keys::apply_state(region.id))?.is_some() {
         let mut batch = WriteBatch::new();
         batch.delete(RAFT, keys::apply_state(region.id));
         batch.delete(RAFT, keys::snapshot_raft_state(region.id));
-        environment.engine.write(batch, Durability::Synced)?;
+        store_context.engine.write(batch, Durability::Synced)?;
     }
 
     if log.state(region.id)?.is_none() && log.bounds(region.id)?.is_none() {
@@ -150,20 +150,20 @@ fn clean_up_tombstone(environment: &StoreContext, region: &metapb::Region) -> Re
 }
 
 /// Installs a snapshot that was accepted but not fully installed before a crash.
-fn reinstall_snapshot(environment: &StoreContext, region: &metapb::Region) -> Result<()> {
+fn reinstall_snapshot(store_context: &StoreContext, region: &metapb::Region) -> Result<()> {
     let region_id = region.region_id();
-    let (applied, _) = stored_apply_state(environment, region_id)?;
-    restore_raft_state(environment, region_id, applied.applied_index)?;
+    let (applied, _) = stored_apply_state(store_context, region_id)?;
+    restore_raft_state(store_context, region_id, applied.applied_index)?;
 
     let truncated = applied.truncated_state.unwrap_or_default();
     let id = SnapshotId { region_id: region.id, term: truncated.term, index: truncated.index };
-    install_snapshot(environment, id, region)
+    install_snapshot(store_context, id, region)
 }
 
 /// Resets the log to the accepted snapshot's raft state, unless that was already done.
-fn restore_raft_state(environment: &StoreContext, region_id: RegionId, index: u64) -> Result<()> {
+fn restore_raft_state(store_context: &StoreContext, region_id: RegionId, index: u64) -> Result<()> {
     // The data engine keeps a copy of the raft state, for a crash before the log is replaced.
-    let copy = environment.engine.get(RAFT, &keys::snapshot_raft_state(region_id.get()))?;
+    let copy = store_context.engine.get(RAFT, &keys::snapshot_raft_state(region_id.get()))?;
     let Some(copy) = copy else { return Ok(()) };
     let copy = RaftLocalState::decode(copy).map_err(|error| {
         Error::corrupted(
@@ -173,14 +173,14 @@ fn restore_raft_state(environment: &StoreContext, region_id: RegionId, index: u6
         )
     })?;
 
-    let stored = environment.log.state(region_id.get())?;
+    let stored = store_context.log.state(region_id.get())?;
     let is_log_replaced = match &stored {
         Some(stored) => {
             let log_term = hard_state(region_id, stored)?.term;
             let copy_term = hard_state(region_id, &copy)?.term;
             stored.last_index >= index
                 && log_term >= copy_term
-                && log_begins_at(environment, region_id, index)?
+                && log_begins_at(store_context, region_id, index)?
         }
         None => false,
     };
@@ -190,22 +190,22 @@ fn restore_raft_state(environment: &StoreContext, region_id: RegionId, index: u6
 
     let batch =
         vec![LogOperation::Clean(region_id.get()), LogOperation::State(region_id.get(), copy)];
-    environment.log.write(batch, Durability::Synced)?;
+    store_context.log.write(batch, Durability::Synced)?;
     Ok(())
 }
 
 /// Whether the log holds no entry at or below the snapshot's `index`.
-fn log_begins_at(environment: &StoreContext, region_id: RegionId, index: u64) -> Result<bool> {
-    let bounds = environment.log.bounds(region_id.get())?;
+fn log_begins_at(store_context: &StoreContext, region_id: RegionId, index: u64) -> Result<bool> {
+    let bounds = store_context.log.bounds(region_id.get())?;
     Ok(bounds.is_none_or(|bounds| bounds.first > index))
 }
 
 /// Returns a region's apply state and the term of its last applied entry.
 pub(crate) fn stored_apply_state(
-    environment: &StoreContext,
+    store_context: &StoreContext,
     region_id: RegionId,
 ) -> Result<(RaftApplyState, u64)> {
-    let stored = environment.engine.get(RAFT, &keys::apply_state(region_id.get()))?;
+    let stored = store_context.engine.get(RAFT, &keys::apply_state(region_id.get()))?;
     let corrupted = |reason: &str| {
         Error::corrupted(CorruptionKind::Record, format!("the apply state of {region_id}"), reason)
     };
@@ -213,7 +213,7 @@ pub(crate) fn stored_apply_state(
     let state = RaftApplyState::decode(stored).map_err(|error| corrupted(&error.to_string()))?;
 
     let truncated = state.truncated_state.unwrap_or_default();
-    let term = match environment.log.entry(region_id.get(), state.applied_index)? {
+    let term = match store_context.log.entry(region_id.get(), state.applied_index)? {
         Some(entry) => entry.term,
         None => truncated.term,
     };

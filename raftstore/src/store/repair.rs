@@ -33,15 +33,15 @@ use crate::shared::store_context::StoreContext;
 impl StoreHandle {
     /// Lists all replicas and tombstones, as the engines have them. Blocks on the disk.
     pub fn inventory(&self) -> Result<Inventory> {
-        let environment = &self.router.environment;
+        let store_context = &self.router.store_context;
         let mut replicas = Vec::new();
-        for state in region_states(&*environment.engine)? {
-            replicas.push(describe(environment, state)?);
+        for state in region_states(&*store_context.engine)? {
+            replicas.push(describe(store_context, state)?);
         }
 
         // Uninitialised replicas have no region state of their own on disk.
-        let store_id = environment.store_id.get();
-        let meta = environment.meta.lock();
+        let store_id = store_context.store_id.get();
+        let meta = store_context.meta.lock();
         replicas.extend(meta.uninitialised().map(|(region_id, peer)| Replica {
             state: State::Empty.into(),
             region: Some(Region { id: region_id.get(), ..Region::default() }),
@@ -53,11 +53,13 @@ impl StoreHandle {
 
     /// Starts to carry out a recovery order. An order that no longer applies is ignored. Blocks on the disk.
     pub fn rebuild(&self, order: Order) -> Result<()> {
-        let environment = &self.router.environment;
+        let store_context = &self.router.store_context;
         let message = match order.kind {
             Some(order::Kind::Replace(order)) => Some(WorkerMessage::Replace(Box::new(order))),
-            Some(order::Kind::Create(region)) => create_empty(environment, Arc::new(region))?,
-            Some(order::Kind::Bury(id)) => return mark_region_gone(environment, RegionId::new(id)),
+            Some(order::Kind::Create(region)) => create_empty(store_context, Arc::new(region))?,
+            Some(order::Kind::Bury(id)) => {
+                return mark_region_gone(store_context, RegionId::new(id));
+            }
             None => None,
         };
 
@@ -74,7 +76,7 @@ impl StoreHandle {
         first: u64,
         bytes_max: u64,
     ) -> Result<Option<(u64, u64)>> {
-        let log = &self.router.environment.log;
+        let log = &self.router.store_context.log;
         let Some(bounds) = log.bounds(region_id.get())? else { return Ok(None) };
         if first > bounds.last {
             return Ok(None);
@@ -92,7 +94,7 @@ impl StoreHandle {
 }
 
 /// Builds the inventory entry for a stored region state. Only a replica with complete data reports its log position.
-fn describe(environment: &StoreContext, stored: RegionLocalState) -> Result<Replica> {
+fn describe(store_context: &StoreContext, stored: RegionLocalState) -> Result<Replica> {
     let state = match stored.state() {
         PeerState::Normal => State::Whole,
         PeerState::Applying => State::Installing,
@@ -101,7 +103,7 @@ fn describe(environment: &StoreContext, stored: RegionLocalState) -> Result<Repl
     };
     let region = stored.region.unwrap_or_default();
     let region_id = region.region_id();
-    let peer = region.peer_on_store(environment.store_id).copied();
+    let peer = region.peer_on_store(store_context.store_id).copied();
     let replica = Replica {
         state: state.into(),
         region: Some(region),
@@ -113,45 +115,48 @@ fn describe(environment: &StoreContext, stored: RegionLocalState) -> Result<Repl
         return Ok(replica);
     }
 
-    let (applied, applied_term) = match stored_apply_state(environment, region_id) {
+    let (applied, applied_term) = match stored_apply_state(store_context, region_id) {
         Ok(state_and_term) => state_and_term,
         // The replica may have been destroyed since its region state was read.
-        Err(error) => match region_state(&*environment.engine, region_id)? {
+        Err(error) => match region_state(&*store_context.engine, region_id)? {
             Some(current) if current.state() == PeerState::Tombstone => {
-                return describe(environment, current);
+                return describe(store_context, current);
             }
             _ => return Err(error),
         },
     };
 
     let last_log_index =
-        environment.log.state(region_id.get())?.map_or(0, |state| state.last_index);
+        store_context.log.state(region_id.get())?.map_or(0, |state| state.last_index);
     let last_index = last_log_index.max(applied.applied_index);
-    let last_entry = environment.log.entry(region_id.get(), last_index)?;
+    let last_entry = store_context.log.entry(region_id.get(), last_index)?;
     Ok(Replica {
         applied_index: applied.applied_index,
         last_index,
         last_term: last_entry.map_or(applied_term, |entry| entry.term),
-        leads: environment.read_delegates.get(region_id).is_some(),
+        leads: store_context.read_delegates.get(region_id).is_some(),
         ..replica
     })
 }
 
 /// Writes a region without data, and returns the message that starts its replica. Returns `None` if the id or the
 /// range is in use here, or if this store is not the region's only voter.
-fn create_empty(environment: &StoreContext, region: Arc<Region>) -> Result<Option<WorkerMessage>> {
+fn create_empty(
+    store_context: &StoreContext,
+    region: Arc<Region>,
+) -> Result<Option<WorkerMessage>> {
     // Check and claim the range under one lock, so that no other replica takes it in between.
-    let mut meta = environment.meta.lock();
+    let mut meta = store_context.meta.lock();
     let is_taken = meta.peer(region.region_id()).is_some()
         || meta.conflict(&region.bounds(), region.region_id()).is_some();
-    if is_taken || !has_sole_voter_on(&region, environment.store_id) {
+    if is_taken || !has_sole_voter_on(&region, store_context.store_id) {
         return Ok(None);
     }
     let peer = region.peers[0];
     meta.set_region(region.clone(), peer.peer_id());
     drop(meta);
 
-    warn!(environment.logger, "creating an empty region for keys that are lost"; "region" => region.id);
+    warn!(store_context.logger, "creating an empty region for keys that are lost"; "region" => region.id);
 
     // An earlier replica's data may not have been cleared yet.
     let mut batch = WriteBatch::new();
@@ -161,7 +166,7 @@ fn create_empty(environment: &StoreContext, region: Arc<Region>) -> Result<Optio
             batch.delete_range(family, KeyRange { start, end });
         }
     }
-    super::bootstrap::write(&*environment.engine, &*environment.log, &region, batch)?;
+    super::bootstrap::write(&*store_context.engine, &*store_context.log, &region, batch)?;
 
     let new_peer =
         NewPeer { region, peer, origin: PeerOrigin::Disk, merge: None, messages: Vec::new() };
@@ -169,8 +174,8 @@ fn create_empty(environment: &StoreContext, region: Arc<Region>) -> Result<Optio
 }
 
 /// Marks a tombstone's region as gone. If a lost store comes back, its replica is destroyed once it contacts this one.
-fn mark_region_gone(environment: &StoreContext, region_id: RegionId) -> Result<()> {
-    let Some(state) = region_state(&*environment.engine, region_id)? else { return Ok(()) };
+fn mark_region_gone(store_context: &StoreContext, region_id: RegionId) -> Result<()> {
+    let Some(state) = region_state(&*store_context.engine, region_id)? else { return Ok(()) };
     if state.state() != PeerState::Tombstone {
         return Ok(());
     }
@@ -178,7 +183,7 @@ fn mark_region_gone(environment: &StoreContext, region_id: RegionId) -> Result<(
 
     let mut batch = WriteBatch::new();
     put_region_state(&mut batch, &region_gone_state(&region));
-    environment.engine.write(batch, Durability::Synced)
+    store_context.engine.write(batch, Durability::Synced)
 }
 
 /// Returns the regions whose replicas a stopped store must discard: the corrupted ones, and their merge targets. The

@@ -33,8 +33,8 @@ pub(super) const MESSAGES_WAITING_MAX: usize = 40_960;
 
 /// The queues of all actors of a store, and its connections to the network and the scheduler.
 pub(super) struct Router {
-    pub(super) environment: StoreContext,
-    /// The current value of this online setting. `environment` keeps the value with which the store was opened.
+    pub(super) store_context: StoreContext,
+    /// The current value of this online setting. `store_context` keeps the value with which the store was opened.
     pub(super) raw_boundaries: Mutex<RawBoundaries>,
     pub(super) workers: Vec<Inbox<WorkerMessage>>,
     /// Whether a tick waits in the queue of each raft worker.
@@ -59,11 +59,11 @@ pub(super) struct Router {
 impl Router {
     /// Creates empty queues. `outside` receives the messages for both other stores and the scheduler.
     pub(super) fn new<O: Transport + ReportSink + 'static>(
-        environment: &StoreContext,
+        store_context: &StoreContext,
         stopping: Receiver<()>,
         outside: Arc<O>,
     ) -> Router {
-        let config = &environment.config;
+        let config = &store_context.config;
         let external_capacity = Capacity {
             messages: MESSAGES_WAITING_MAX,
             bytes: config.messages_waiting_size_max.as_usize(),
@@ -84,7 +84,7 @@ impl Router {
             stopping,
             transport: outside.clone(),
             scheduler: outside,
-            environment: environment.clone(),
+            store_context: store_context.clone(),
         }
     }
 
@@ -105,7 +105,7 @@ impl Router {
         push_all(&self.snapshot_builds, effects.snapshot_builds);
 
         let apply_batches = group_by_owner(effects.apply, self.appliers.len(), |task| {
-            self.environment.apply_worker_of(apply::region_of(task))
+            self.store_context.apply_worker_of(apply::region_of(task))
         });
         for (applier, tasks) in self.appliers.iter().zip(apply_batches) {
             push_all(applier, tasks);
@@ -116,7 +116,7 @@ impl Router {
         for message in effects.workers {
             let region_id = raft_worker::region_of(&message)
                 .expect("a dispatched worker message is for a single region");
-            self.workers[self.environment.worker_of(region_id)].push([message]);
+            self.workers[self.store_context.worker_of(region_id)].push([message]);
         }
 
         if !effects.reports.is_empty() {
@@ -135,7 +135,7 @@ impl Router {
         for (index, worker) in self.workers.iter().enumerate() {
             let count = tasks
                 .iter()
-                .filter(|task| self.environment.worker_of(task.region_id) == index)
+                .filter(|task| self.store_context.worker_of(task.region_id) == index)
                 .count();
             if count > 0 {
                 worker.expect(count);
@@ -146,7 +146,7 @@ impl Router {
     /// Sends the log writer's results to the raft workers that own their regions, one message per worker.
     fn send_persisted(&self, results: Vec<Persisted>) {
         let batches = group_by_owner(results, self.workers.len(), |result| {
-            self.environment.worker_of(result.region_id)
+            self.store_context.worker_of(result.region_id)
         });
 
         for (worker, batch) in self.workers.iter().zip(batches) {
@@ -160,7 +160,7 @@ impl Router {
     /// Sends an apply worker's results to the raft workers that own their regions, one message per worker.
     fn send_applied(&self, results: Vec<ApplyResult>) {
         let batches = group_by_owner(results, self.workers.len(), |result| {
-            self.environment.worker_of(result.region_id)
+            self.store_context.worker_of(result.region_id)
         });
 
         for (worker, batch) in self.workers.iter().zip(batches) {
@@ -192,7 +192,7 @@ impl Router {
 
     /// Counts messages from other stores that were dropped because a queue was full.
     pub(super) fn count_dropped(&self, count: usize) {
-        StoreCounters::add(&self.environment.counters.messages_dropped, count as u64);
+        StoreCounters::add(&self.store_context.counters.messages_dropped, count as u64);
     }
 
     /// Queues a tick for each actor that is due one, unless its previous tick is still queued.
@@ -218,7 +218,7 @@ impl Router {
         guard: &mut Option<ActorGuard<'a, WorkerMessage>>,
     ) -> Option<Vec<WorkerMessage>> {
         let messages =
-            self.workers[index].take(guard, self.environment.config.batch_messages_max)?;
+            self.workers[index].take(guard, self.store_context.config.batch_messages_max)?;
         self.clear_worker_tick(index, &messages);
         Some(messages)
     }

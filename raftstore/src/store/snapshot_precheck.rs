@@ -28,11 +28,11 @@ pub enum SnapshotPrecheck {
 
 /// Compares the snapshot in the `offered` message with the persisted state of the replica that it is for.
 pub(super) fn precheck(
-    environment: &StoreContext,
+    store_context: &StoreContext,
     offered: &RaftMessage,
 ) -> Result<SnapshotPrecheck> {
     let region_id = RegionId::new(offered.region_id);
-    let local_peer = environment.meta.lock().peer(region_id);
+    let local_peer = store_context.meta.lock().peer(region_id);
     let Ok(message) = Message::parse_from_bytes(&offered.message) else {
         return Ok(SnapshotPrecheck::Needed);
     };
@@ -42,19 +42,19 @@ pub(super) fn precheck(
         return Ok(SnapshotPrecheck::Needed);
     }
 
-    let stored = environment.log.state(region_id.get())?;
+    let stored = store_context.log.state(region_id.get())?;
     let stored = stored.map(|state| hard_state(region_id, &state)).transpose()?;
     if stored.is_some_and(|stored| stored.term > message.term) {
         return Ok(SnapshotPrecheck::StaleTerm);
     }
 
     let apply_state_key = keys::apply_state(region_id.get());
-    let is_initialised = environment.engine.get(ColumnFamily::Raft, &apply_state_key)?.is_some();
+    let is_initialised = store_context.engine.get(ColumnFamily::Raft, &apply_state_key)?.is_some();
     if !is_initialised {
         return Ok(SnapshotPrecheck::Needed);
     }
 
-    let (applied, _) = stored_apply_state(environment, region_id)?;
+    let (applied, _) = stored_apply_state(store_context, region_id)?;
     if message.get_snapshot().get_metadata().index <= applied.applied_index {
         Ok(SnapshotPrecheck::AlreadyApplied)
     } else {

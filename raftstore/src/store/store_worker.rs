@@ -28,12 +28,12 @@ use crate::shared::store_context::StoreContext;
 
 /// The actor that decides whether a message for an unknown region creates a replica, is parked, or is dropped.
 pub(super) struct StoreWorker {
-    environment: StoreContext,
+    store_context: StoreContext,
 }
 
 impl StoreWorker {
-    pub(super) fn new(environment: &StoreContext) -> StoreWorker {
-        StoreWorker { environment: environment.clone() }
+    pub(super) fn new(store_context: &StoreContext) -> StoreWorker {
+        StoreWorker { store_context: store_context.clone() }
     }
 
     pub(super) fn handle_batch(
@@ -54,7 +54,7 @@ impl StoreWorker {
 
     /// Redelivers the messages parked for a region.
     fn unpark(&mut self, region_id: RegionId, effects: &mut Effects) {
-        let messages = self.environment.meta.lock().unpark(region_id);
+        let messages = self.store_context.meta.lock().unpark(region_id);
         for message in messages {
             effects.workers.push(WorkerMessage::Raft(Box::new(message)));
         }
@@ -66,7 +66,7 @@ impl StoreWorker {
         let region_id = RegionId::new(message.region_id);
 
         // A stored state means that the region had a replica here, or that one is about to start.
-        if let Some(state) = region_state(&*self.environment.engine, region_id)? {
+        if let Some(state) = region_state(&*self.store_context.engine, region_id)? {
             if state.is_region_gone {
                 reply_region_gone(&message, from, to, effects);
                 return Ok(());
@@ -98,7 +98,7 @@ impl StoreWorker {
     ) -> bool {
         let region = state.region.clone().unwrap_or_default();
         let epoch = message.region_epoch.unwrap_or_default();
-        let former = region.peer_on_store(self.environment.store_id);
+        let former = region.peer_on_store(self.store_context.store_id);
         let is_newer = former.is_none_or(|former| to.id > former.id);
         if is_newer && !message.is_tombstone {
             return true;
@@ -118,7 +118,7 @@ impl StoreWorker {
     /// whole election timeout.
     fn park_for_child(&mut self, message: RaftMessage) {
         let region_id = RegionId::new(message.region_id);
-        let mut meta = self.environment.meta.lock();
+        let mut meta = self.store_context.meta.lock();
         let is_expected =
             meta.reserved_child(region_id).is_some() || meta.region(region_id).is_some();
         if is_expected && may_create(&message) {
@@ -129,7 +129,7 @@ impl StoreWorker {
     /// Creates an uninitialised replica for a message. Parks the message if a split or another region is in the way.
     fn create_or_park(&mut self, message: RaftMessage, to: metapb::Peer, effects: &mut Effects) {
         let region_id = RegionId::new(message.region_id);
-        let mut meta = self.environment.meta.lock();
+        let mut meta = self.store_context.meta.lock();
         if meta.reserved_child(region_id).is_some() {
             // Only the split may create its child.
             meta.park(message);
@@ -147,7 +147,7 @@ impl StoreWorker {
         let bounds = KeyBounds::new(&message.start_key, &message.end_key);
         let knows_range = message.region_epoch.unwrap_or_default().version > 0;
         if knows_range && let Some(other) = meta.conflict(&bounds, region_id) {
-            debug!(self.environment.logger, "parked a message whose range overlaps another region";
+            debug!(self.store_context.logger, "parked a message whose range overlaps another region";
                 "region" => region_id.get(), "held by" => %other);
             // Wake the overlapping replica: it may have been removed while it was hibernating.
             effects.workers.push(WorkerMessage::Wake { region_id: other.region_id() });

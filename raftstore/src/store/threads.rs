@@ -124,14 +124,15 @@ impl Actors {
     }
 
     fn run_applier(&self, index: usize) {
-        let batch_size = self.router.environment.config.batch_messages_max;
+        let batch_size = self.router.store_context.config.batch_messages_max;
         self.router
             .serve(&self.router.appliers[index], batch_size, |tasks| self.apply(index, tasks));
     }
 
     fn write_log(&self, tasks: Vec<LogTask>) -> Effects {
-        self.router
-            .run_turn(|effects| log_writer::handle_batch(&self.router.environment, tasks, effects))
+        self.router.run_turn(|effects| {
+            log_writer::handle_batch(&self.router.store_context, tasks, effects)
+        })
     }
 
     fn apply(&self, index: usize, tasks: Vec<ApplyMessage>) -> Effects {
@@ -175,7 +176,7 @@ impl Actors {
         }
 
         let region_id = apply::region_of(effects.apply.first()?);
-        let index = self.router.environment.apply_worker_of(region_id);
+        let index = self.router.store_context.apply_worker_of(region_id);
         self.router.appliers[index].try_acquire().map(|guard| InlineTurn::Apply(index, guard))
     }
 
@@ -185,7 +186,7 @@ impl Actors {
         inline_turn: InlineTurn<'_>,
         inbox: &'a Inbox<WorkerMessage>,
     ) -> Option<ActorGuard<'a, WorkerMessage>> {
-        let batch_size = self.router.environment.config.batch_messages_max;
+        let batch_size = self.router.store_context.config.batch_messages_max;
         let effects = match &inline_turn {
             InlineTurn::Log(guard) => self.write_log(guard.take(usize::MAX)),
             InlineTurn::Apply(index, guard) => self.apply(*index, guard.take(batch_size)),
@@ -231,7 +232,7 @@ impl Router {
     /// Runs the only actor that may sleep during a round, to rate-limit building a snapshot. Stopping the store
     /// interrupts the sleep.
     fn run_builder(&self) {
-        let builder = SnapshotBuilder::new(&self.environment);
+        let builder = SnapshotBuilder::new(&self.store_context);
         let mut pause = |wait| {
             let _ = self.stopping.recv_timeout(wait);
         };
@@ -255,13 +256,13 @@ impl Router {
 
     /// Ticks the watchdog and the actors until the store stops.
     fn run_ticker(&self) {
-        let config = &self.environment.config;
+        let config = &self.store_context.config;
         let interval = Duration::from_millis(config.tick_ms);
         let mut watchdog = Watchdog::new(config.hang_ticks_max, config.workers);
 
         while self.stopping.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
             let ticks_waiting = self.ticks_waiting.iter().map(|flag| flag.load(Ordering::Relaxed));
-            if let Some(reason) = watchdog.tick(ticks_waiting, &self.environment.disk_health) {
+            if let Some(reason) = watchdog.tick(ticks_waiting, &self.store_context.disk_health) {
                 fatal(reason);
             }
             self.tick();
@@ -324,7 +325,7 @@ mod tests {
         PeerSerial, Persisted, Proposal, RequestContext, StoreMessage, Waiters, WorkerMessage,
         WriteReceipt,
     };
-    use crate::region::size::RegionSize;
+    use crate::region::size::DataAmount;
     use crate::store::StoreOptions;
     use crate::{Error, apply, background};
 
@@ -386,15 +387,16 @@ mod tests {
             logger: Logger::root(slog::Discard, slog::o!()),
         };
         let store = Store::open(parts).expect("the store opens");
-        let environment = &store.handle().router.environment;
-        Arc::new(Router::new(environment, crossbeam_channel::never(), outside.clone()))
+        let store_context = &store.handle().router.store_context;
+        Arc::new(Router::new(store_context, crossbeam_channel::never(), outside.clone()))
     }
 
     /// For each raft worker a region that it owns.
     fn regions(router: &Router) -> [RegionId; WORKERS] {
         std::array::from_fn(|worker| {
             let mut all = (1..).map(RegionId::new);
-            all.find(|region_id| router.environment.worker_of(*region_id) == worker).expect("some")
+            all.find(|region_id| router.store_context.worker_of(*region_id) == worker)
+                .expect("some")
         })
     }
 
@@ -442,8 +444,8 @@ mod tests {
             pending: Vec::new(),
             down: Vec::new(),
             size: Default::default(),
-            written: RegionSize::default(),
-            read: RegionSize::default(),
+            written: DataAmount::default(),
+            read: DataAmount::default(),
             interval: Duration::ZERO..Duration::ZERO,
         };
         let applied = |region_id: &RegionId| ApplyResult::empty(*region_id, serial);
@@ -476,7 +478,7 @@ mod tests {
         let mut snapshots = 0;
         for (number, queue) in router.appliers.iter().enumerate() {
             for task in queue.drain() {
-                assert_eq!(router.environment.apply_worker_of(apply::region_of(&task)), number);
+                assert_eq!(router.store_context.apply_worker_of(apply::region_of(&task)), number);
                 snapshots += 1;
             }
         }
@@ -532,7 +534,7 @@ mod tests {
         let content = vec![0; 1_000].into();
         let message =
             RaftMessage { region_id: region_id.get(), message: content, ..RaftMessage::default() };
-        let dropped = || router.environment.counters.messages_dropped.load(Ordering::Relaxed);
+        let dropped = || router.store_context.counters.messages_dropped.load(Ordering::Relaxed);
         let most = CAPACITY.as_usize() / 1_000;
         handle.receive(vec![message.clone(); 100]);
         let waiting = router.workers[0].drain().len();

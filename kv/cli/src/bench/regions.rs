@@ -73,8 +73,8 @@ async fn split_at(
     let http = http_client(schedulers.to_vec());
     for chunk in split_keys.chunks(SPLIT_KEYS_MAX) {
         loop {
-            let WithJson { shape, json } = http.split_regions(chunk.to_vec()).await?;
-            if shape.processed_percentage == 100 {
+            let WithJson { decoded, json } = http.split_regions(chunk.to_vec()).await?;
+            if decoded.processed_percentage == 100 {
                 break;
             }
             check_timeout(started_at, &format!("not all regions were split: {json}"))?;

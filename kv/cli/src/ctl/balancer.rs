@@ -81,7 +81,7 @@ pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOu
 }
 
 async fn list(http: &HttpClient) -> Result<CommandOutput> {
-    let WithJson::<Vec<BalancerDiagnosis>> { shape: balancers, json } =
+    let WithJson::<Vec<BalancerDiagnosis>> { decoded: balancers, json } =
         http.get(paths::BALANCER_DIAGNOSTICS).await?;
 
     let mut rows = vec![text_row(&["name", "status", "pauses for", "stores", "last decision"])];
@@ -97,7 +97,7 @@ async fn list(http: &HttpClient) -> Result<CommandOutput> {
 }
 
 async fn explain(http: &HttpClient) -> Result<CommandOutput> {
-    let WithJson::<Vec<BalancerDiagnosis>> { shape: balancers, json } =
+    let WithJson::<Vec<BalancerDiagnosis>> { decoded: balancers, json } =
         http.get(paths::BALANCER_DIAGNOSTICS).await?;
 
     let mut text = String::new();

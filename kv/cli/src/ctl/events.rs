@@ -11,7 +11,7 @@ use crate::output::text::table;
 
 /// Lists the events. The scheduler returns the newest first, but the table shows it last, as a log file would.
 pub(super) async fn run(http: &HttpClient) -> Result<CommandOutput> {
-    let WithJson::<Vec<Event>> { shape: events, json } = http.get(paths::EVENTS).await?;
+    let WithJson::<Vec<Event>> { decoded: events, json } = http.get(paths::EVENTS).await?;
 
     let mut rows = vec![text_row(&["time", "level", "event"])];
     for event in events.into_iter().rev() {

@@ -68,7 +68,7 @@ fn format_timestamp(ts: u64) -> String {
 
 /// Returns two tables: the cluster's safe points and barriers, and the progress of each store.
 async fn status(http: &HttpClient) -> Result<CommandOutput> {
-    let WithJson::<GcStatusResponse> { shape: status, json } = http.get(paths::GC_STATUS).await?;
+    let WithJson::<GcStatusResponse> { decoded: status, json } = http.get(paths::GC_STATUS).await?;
 
     let format_seconds = |ms: u64| format!("{} s", ms / 1_000);
     let last_round = match status.last_round {

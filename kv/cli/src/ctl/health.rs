@@ -61,13 +61,13 @@ pub(super) async fn health(http: &HttpClient) -> Result<(CommandOutput, Result<(
         .await
         .ok()
         .map(|list| list.stores);
-    let stores: Vec<_> = store_infos.iter().flatten().map(|info| &info.shape.store).collect();
+    let stores: Vec<_> = store_infos.iter().flatten().map(|info| &info.decoded.store).collect();
     let store_metas: Vec<_> = stores.iter().copied().map(to_store_meta).collect();
     let unreachable = unreachable_stores(&store_metas).await;
     let lags = lag_by_store(&store_metas).await;
 
     let verdict: HealthResponse<WithJson<Finding>> = http.get(paths::VERDICT).await?;
-    let findings: Vec<_> = verdict.findings.iter().map(|finding| &finding.shape).collect();
+    let findings: Vec<_> = verdict.findings.iter().map(|finding| &finding.decoded).collect();
     let mut region_counts = BTreeMap::from([("no-leader", verdict.leaderless_regions)]);
     if !stores.is_empty() {
         for check in REGION_CHECKS {
@@ -87,7 +87,7 @@ pub(super) async fn health(http: &HttpClient) -> Result<(CommandOutput, Result<(
     }
     let seconds_left = certificate_seconds_left(&verdict, &mut warnings);
 
-    let mut rows = status_rows(&members.shape, &stores, &region_counts, &unreachable);
+    let mut rows = status_rows(&members.decoded, &stores, &region_counts, &unreachable);
     // An unreachable store is expected to lag, and its lag cannot be measured.
     for (store, lag) in lags.iter().filter(|(store, _)| !unreachable.contains(store)) {
         rows.push(text_row(&["behind", &format!("store {store}"), &lag.describe()]));

@@ -53,7 +53,7 @@ pub(super) async fn run(command: Option<Command>, http: &HttpClient) -> Result<C
 }
 
 async fn list(http: &HttpClient) -> Result<CommandOutput> {
-    let WithJson::<Vec<MemberHealth>> { shape: members, json } = http.get(paths::HEALTH).await?;
+    let WithJson::<Vec<MemberHealth>> { decoded: members, json } = http.get(paths::HEALTH).await?;
 
     let mut rows = vec![text_row(&["id", "name", "address", "role", "priority", "state"])];
     for member in members {

@@ -214,7 +214,7 @@ pub(super) async fn run(
             Ok(output_from_json(http.delete(&path).await?))
         }
         Command::Explain { region } => {
-            let WithJson::<Explanation> { shape: explanation, json } =
+            let WithJson::<Explanation> { decoded: explanation, json } =
                 http.get(&paths::with_parameter(paths::OPERATOR_EXPLAIN, region)).await?;
             let lines = explanation.lines.into_iter().map(|line| line + "\n");
             Ok(CommandOutput { text: lines.collect(), json })
@@ -223,7 +223,7 @@ pub(super) async fn run(
 }
 
 async fn list(http: &HttpClient) -> Result<CommandOutput> {
-    let WithJson::<Vec<OperatorInfo>> { shape: operators, json } =
+    let WithJson::<Vec<OperatorInfo>> { decoded: operators, json } =
         http.get(&format!("{}?object=true", paths::OPERATORS)).await?;
 
     let mut rows = vec![text_row(&["region", "what", "kind", "seconds", "done", "steps"])];

@@ -39,7 +39,7 @@ pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOu
     Ok(output_from_json(http.post(paths::QUOTAS, &request).await?))
 }
 
-fn format_usages(WithJson { shape: usages, json }: WithJson<Vec<QuotaUsage>>) -> CommandOutput {
+fn format_usages(WithJson { decoded: usages, json }: WithJson<Vec<QuotaUsage>>) -> CommandOutput {
     let mut rows = vec![text_row(&["scope", "stored", "quota", "writes"])];
     for usage in &usages {
         let is_refused = usage.percent() >= Some(100) || usage.raised_alarm.is_some();

@@ -158,7 +158,7 @@ pub(super) async fn run(
 }
 
 async fn list(http: &HttpClient, scheduler: &SchedulerClient) -> Result<CommandOutput> {
-    let WithJson::<Vec<ListedRule>> { shape: rules, json } = http.get(paths::RULES).await?;
+    let WithJson::<Vec<ListedRule>> { decoded: rules, json } = http.get(paths::RULES).await?;
     let formatter = region_keys::formatter(scheduler).await?;
 
     let heading = ["group", "id", "start", "end", "role", "count", "index", "override", "labels"];

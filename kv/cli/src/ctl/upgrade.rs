@@ -64,7 +64,7 @@ async fn finish(status: &Status, http: &HttpClient) -> Result<CommandOutput> {
 /// Returns the state of the upgrade, and its JSON form.
 async fn fetch_status(http: &HttpClient) -> Result<(Status, Value)> {
     let members: Vec<MemberHealth> = http.get(paths::HEALTH).await?;
-    let WithJson::<UpgradeStatus> { shape: cluster, mut json } = http.get(paths::UPGRADE).await?;
+    let WithJson::<UpgradeStatus> { decoded: cluster, mut json } = http.get(paths::UPGRADE).await?;
 
     let mut schedulers = Vec::new();
     let mut processes = Vec::new();

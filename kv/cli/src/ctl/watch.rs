@@ -161,7 +161,7 @@ pub(super) async fn run_watches(
         return Ok(ok_output());
     }
 
-    let WithJson::<GcStatusResponse> { shape: gc_status, mut json } =
+    let WithJson::<GcStatusResponse> { decoded: gc_status, mut json } =
         http.get(paths::GC_STATUS).await?;
     let mut rows = vec![text_row(&["name", "lag", "kept for"])];
     for watch in gc_status.watches {

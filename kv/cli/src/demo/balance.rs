@@ -104,7 +104,7 @@ pub(super) async fn prepare_cluster(
     };
     let split_keys: Vec<String> = (1..regions).map(split_key).collect();
     let outcome = runner.split(split_keys).await?;
-    if outcome.shape.processed_percentage != 100 {
+    if outcome.decoded.processed_percentage != 100 {
         return Err(StopReason::Failed(Error(format!(
             "the region was not split: {}",
             outcome.json

@@ -124,7 +124,7 @@ impl Sequencers {
                 deadlines,
                 lease_quota: LeaseQuota::new(self.lease_count.clone()),
                 jobs: VecDeque::new(),
-                leadership: None,
+                leader_state: None,
                 unknown_outcome_term: None,
             };
             host.runtime.spawn(sequencer.run(self.clone()).boxed());
@@ -147,7 +147,7 @@ struct Sequencer {
     lease_quota: LeaseQuota,
     /// The jobs that were taken from the queue and are in no committed batch yet.
     jobs: VecDeque<Job>,
-    leadership: Option<LeaderState>,
+    leader_state: Option<LeaderState>,
     /// The term of a batch whose outcome is unknown. That batch may still commit, so no other may follow in its term.
     unknown_outcome_term: Option<Term>,
 }
@@ -251,23 +251,23 @@ impl Sequencer {
         planted_bug!(DeadlinesSurviveTerm, self.keep_leadership(view.term));
 
         // The leader state is put back only on success, so after any failure it is reloaded from the rows.
-        let mut leadership = match self.leadership.take() {
-            Some(leadership) if leadership.term == view.term => leadership,
+        let mut leader_state = match self.leader_state.take() {
+            Some(leader_state) if leader_state.term == view.term => leader_state,
             _ => self.load_leader_state(&view).await?,
         };
-        let Some(record) = host.cluster.tenant(tenant).or(leadership.record.clone()) else {
+        let Some(record) = host.cluster.tenant(tenant).or(leader_state.record.clone()) else {
             // The region lies between two tenants, or the tenant's record has not arrived yet.
             let error =
-                if leadership.state.is_deleted { Error::TENANT_DELETED } else { Error::REFUSED };
+                if leader_state.state.is_deleted { Error::TENANT_DELETED } else { Error::REFUSED };
             return if self.jobs.is_empty() { Ok(None) } else { Err(error) };
         };
-        if leadership.can_start_leases(&record) {
-            self.start_leases(&mut leadership, &view).await?;
+        if leader_state.can_start_leases(&record) {
+            self.start_leases(&mut leader_state, &view).await?;
         }
         planted_bug!(ViewOlderThanRequests, self.take_jobs(BATCH_REQUESTS_MAX));
 
         let region = view.region.clone();
-        let input = self.batch_input(&mut leadership, view, record.clone());
+        let input = self.batch_input(&mut leader_state, view, record.clone());
         let mut output = if self.jobs.len() <= INLINE_REQUESTS_MAX {
             host.read(tenant, move || input.compute()).await?
         } else {
@@ -278,7 +278,7 @@ impl Sequencer {
             "a batch has more responses than requests"
         );
         assert!(
-            output.expired_count <= leadership.expired_leases.len(),
+            output.expired_count <= leader_state.expired_leases.len(),
             "a batch revokes more leases than have expired"
         );
         planted_bug!(FailedCompareAnsweredEarly, self.respond_to_failed_compares(&output));
@@ -288,17 +288,18 @@ impl Sequencer {
             self.deadlines.lock().remove(*id);
         }
 
-        let result = self.write(&region, leadership.term, std::mem::take(&mut output.batch)).await;
+        let result =
+            self.write(&region, leader_state.term, std::mem::take(&mut output.batch)).await;
         if result == Err(Error::TIMEOUT) {
             // The batch may still commit. Dropping its jobs reports a timeout, whereas `run` would let them be retried.
-            self.unknown_outcome_term = Some(leadership.term);
+            self.unknown_outcome_term = Some(leader_state.term);
             self.jobs.drain(..output.responses.len());
         }
         result?;
 
-        self.finish_batch(&mut leadership, output);
-        let due = self.next_due(&mut leadership, &record);
-        self.leadership = Some(LeaderState { record: Some(record), ..leadership });
+        self.finish_batch(&mut leader_state, output);
+        let due = self.next_due(&mut leader_state, &record);
+        self.leader_state = Some(LeaderState { record: Some(record), ..leader_state });
         Ok(due)
     }
 
@@ -319,14 +320,14 @@ impl Sequencer {
     /// Loads the lease deadlines, and starts the tenant's clock.
     async fn start_leases(
         &mut self,
-        leadership: &mut LeaderState,
+        leader_state: &mut LeaderState,
         view: &RegionView,
     ) -> Result<()> {
         let host = self.host.clone();
         let tenant = self.tenant;
         let view = view.view.clone();
-        let term = leadership.term;
-        let clock_ms = leadership.state.clock_ms;
+        let term = leader_state.term;
+        let clock_ms = leader_state.state.clock_ms;
         let load = move || {
             let rows = TenantReader::new(view.clone(), tenant)?.lease_rows()?;
             let now = host.runtime.now();
@@ -336,24 +337,24 @@ impl Sequencer {
 
         self.lease_quota.set_count(deadlines.len());
         *self.deadlines.lock() = deadlines;
-        leadership.clock_origin = Some(ClockOrigin { store_time: now, tenant_ms: clock_ms });
+        leader_state.clock_origin = Some(ClockOrigin { store_time: now, tenant_ms: clock_ms });
         Ok(())
     }
 
     /// Expires the leases that are due, and gathers the input of the next batch.
     fn batch_input(
         &self,
-        leadership: &mut LeaderState,
+        leader_state: &mut LeaderState,
         view: RegionView,
         record: Arc<Tenant>,
     ) -> BatchInput {
         let now = self.host.runtime.now();
 
         // No lease can be revoked during a long revision, so all may still be kept alive.
-        if leadership.clock_origin.is_some() && !leadership.state.has_pending {
-            while leadership.expired_leases.len() < BATCH_EXPIRED_MAX {
+        if leader_state.clock_origin.is_some() && !leader_state.state.has_pending {
+            while leader_state.expired_leases.len() < BATCH_EXPIRED_MAX {
                 let Some(id) = self.deadlines.lock().take_expired(now) else { break };
-                leadership.expired_leases.push(id);
+                leader_state.expired_leases.push(id);
             }
         }
 
@@ -362,21 +363,21 @@ impl Sequencer {
             tenant: self.tenant,
             has_space: self.host.replicas.has_space(&view.region),
             view,
-            is_record_new: leadership.record.as_ref() != Some(&record),
+            is_record_new: leader_state.record.as_ref() != Some(&record),
             record,
-            clock_ms: match leadership.clock_origin {
+            clock_ms: match leader_state.clock_origin {
                 Some(origin) => origin.tenant_ms + (now - origin.store_time).as_millis() as u64,
-                None => leadership.state.clock_ms,
+                None => leader_state.state.clock_ms,
             },
-            must_save_clock: self.next_clock_save(leadership).is_some_and(|due| due <= now),
-            removing: match leadership.scheduled_removal {
+            must_save_clock: self.next_clock_save(leader_state).is_some_and(|due| due <= now),
+            removing: match leader_state.scheduled_removal {
                 Some(removal) if removal.due <= now => removal.revision,
                 _ => 0,
             },
-            resume_key: leadership.resume_key.clone(),
+            resume_key: leader_state.resume_key.clone(),
             deadlines: self.deadlines.clone(),
             lease_capacity: self.lease_quota.remaining(&self.host.config),
-            expired_leases: leadership.expired_leases.clone(),
+            expired_leases: leader_state.expired_leases.clone(),
             requests: self
                 .jobs
                 .iter()
@@ -417,7 +418,7 @@ impl Sequencer {
     }
 
     /// Updates the lease deadlines and the leader state after a batch has committed, and sends the responses.
-    fn finish_batch(&mut self, leadership: &mut LeaderState, output: BatchOutput) {
+    fn finish_batch(&mut self, leader_state: &mut LeaderState, output: BatchOutput) {
         let BatchOutput { state, resume_key, expired_count, responses, lease_updates, .. } = output;
 
         // The deadlines come first, so that a client which gets its lease can keep it alive at once.
@@ -428,7 +429,7 @@ impl Sequencer {
             }
         }
 
-        let header = self.host.header(self.tenant, 0, leadership.term);
+        let header = self.host.header(self.tenant, 0, leader_state.term);
         let respond = |reply: Reply, mut response: Result<Outcome>, revision: i64| {
             if let Ok(response) = &mut response {
                 assert!(revision <= state.revision, "a response has an uncommitted revision");
@@ -441,37 +442,37 @@ impl Sequencer {
         // completes them.
         let mut responses = self.jobs.drain(..responses.len()).zip(responses);
         if state.is_deleted {
-            *leadership = LeaderState::default();
+            *leader_state = LeaderState::default();
             *self.deadlines.lock() = LeaseDeadlines::default();
         } else if !state.has_pending
-            && let Some((reply, response)) = leadership.pending_response.take()
+            && let Some((reply, response)) = leader_state.pending_response.take()
         {
             respond(reply, response, state.revision);
         } else if state.has_pending
             && let Some((job, (response, _))) = responses.next_back()
         {
-            leadership.pending_response = Some((job.reply, response));
+            leader_state.pending_response = Some((job.reply, response));
         }
         for (job, (response, revision)) in responses {
             respond(job.reply, response, revision);
         }
 
         self.lease_quota.set_count(self.deadlines.lock().len());
-        leadership.expired_leases.drain(..expired_count);
-        leadership.state = state;
-        leadership.resume_key = resume_key;
+        leader_state.expired_leases.drain(..expired_count);
+        leader_state.state = state;
+        leader_state.resume_key = resume_key;
     }
 
     /// Schedules the removal of newly compacted rows. Returns when background work next needs a batch, if ever.
-    fn next_due(&self, leadership: &mut LeaderState, record: &Tenant) -> Option<Duration> {
-        let state = &leadership.state;
+    fn next_due(&self, leader_state: &mut LeaderState, record: &Tenant) -> Option<Duration> {
+        let state = &leader_state.state;
         let now = self.host.runtime.now();
 
         // Removal is delayed, so that the watches of all replicas can pass the compacted revision first.
         let is_removing = state.removed < state.removing;
-        leadership.scheduled_removal.take_if(|removal| removal.revision <= state.removing);
+        leader_state.scheduled_removal.take_if(|removal| removal.revision <= state.removing);
         if !is_removing && state.removing < state.compacted {
-            leadership.scheduled_removal.get_or_insert(ScheduledRemoval {
+            leader_state.scheduled_removal.get_or_insert(ScheduledRemoval {
                 due: now + self.host.config.removal_delay,
                 revision: state.compacted,
             });
@@ -479,26 +480,26 @@ impl Sequencer {
 
         let has_work_now = state.has_pending
             || is_removing
-            || !leadership.expired_leases.is_empty()
-            || leadership.can_start_leases(record);
+            || !leader_state.expired_leases.is_empty()
+            || leader_state.can_start_leases(record);
         if has_work_now {
             return Some(now);
         }
 
-        let expiry = leadership.clock_origin.and(self.deadlines.lock().earliest());
+        let expiry = leader_state.clock_origin.and(self.deadlines.lock().earliest());
         let retention =
-            retention_due_ms(state, record).and_then(|due_ms| leadership.to_store_time(due_ms));
-        let removal = leadership.scheduled_removal.map(|removal| removal.due);
-        let clock_save = self.next_clock_save(leadership);
+            retention_due_ms(state, record).and_then(|due_ms| leader_state.to_store_time(due_ms));
+        let removal = leader_state.scheduled_removal.map(|removal| removal.due);
+        let clock_save = self.next_clock_save(leader_state);
         [expiry, retention, removal, clock_save].into_iter().flatten().min()
     }
 
     /// Returns when to save the tenant's clock, if leases or retention depend on it. The intervals double, so that the
     /// next leader inherits at least half of the elapsed time, and yet an idle tenant is seldom written to.
-    fn next_clock_save(&self, leadership: &LeaderState) -> Option<Duration> {
-        let started_at = leadership.clock_origin?.store_time;
-        let saved_at = leadership.to_store_time(leadership.state.clock_ms)?;
-        let is_needed = !leadership.state.samples.is_empty() || self.deadlines.lock().len() > 0;
+    fn next_clock_save(&self, leader_state: &LeaderState) -> Option<Duration> {
+        let started_at = leader_state.clock_origin?.store_time;
+        let saved_at = leader_state.to_store_time(leader_state.state.clock_ms)?;
+        let is_needed = !leader_state.state.samples.is_empty() || self.deadlines.lock().len() > 0;
         if !is_needed {
             return None;
         }

@@ -7,8 +7,8 @@ use super::*;
 impl Sequencer {
     /// Carries the leader state over into `term`, instead of reloading it.
     pub(super) fn keep_leadership(&mut self, term: Term) {
-        if let Some(leadership) = &mut self.leadership {
-            leadership.term = term;
+        if let Some(leader_state) = &mut self.leader_state {
+            leader_state.term = term;
         }
     }
 

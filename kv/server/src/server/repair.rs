@@ -6,7 +6,8 @@ use std::sync::Arc;
 use skerry_proto::repairpb::order::Kind;
 use skerry_proto::repairpb::repair_server::Repair;
 use skerry_proto::repairpb::{
-    DigestRequest, DigestResponse, Inventory, Order, RebuildRequest, RebuildResponse, Receiver,
+    DigestRequest, DigestResponse, Inventory, Order, RebuildRequest, RebuildResponse,
+    Receiver as StoreIdentity,
 };
 use skerry_raftstore::store::threads::StoreHandle;
 use tonic::{Request, Response, Status};
@@ -17,14 +18,14 @@ use crate::tasks::scrub::hash;
 /// Serves the `Repair` calls of one store.
 pub struct RepairService {
     /// The ids of this store and its cluster, which every request must name.
-    identity: Receiver,
+    identity: StoreIdentity,
     store: StoreHandle,
     scheduler: Arc<SchedulerClient>,
 }
 
 impl RepairService {
     pub fn new(
-        identity: Receiver,
+        identity: StoreIdentity,
         store: StoreHandle,
         scheduler: Arc<SchedulerClient>,
     ) -> RepairService {
@@ -34,11 +35,11 @@ impl RepairService {
     /// Runs `work`, which blocks on the disk, if the request is meant for this store.
     async fn run<T: Send + 'static>(
         &self,
-        receiver: Option<Receiver>,
+        receiver: Option<StoreIdentity>,
         work: impl FnOnce(&StoreHandle) -> skerry_raftstore::Result<T> + Send + 'static,
     ) -> tonic::Result<Response<T>> {
         if receiver != Some(self.identity) {
-            let Receiver { cluster_id, store_id } = self.identity;
+            let StoreIdentity { cluster_id, store_id } = self.identity;
             return Err(Status::failed_precondition(format!(
                 "this is store {store_id} of cluster {cluster_id}"
             )));
@@ -89,7 +90,7 @@ impl Repair for RepairService {
 
     async fn list_replicas(
         &self,
-        request: Request<Receiver>,
+        request: Request<StoreIdentity>,
     ) -> tonic::Result<Response<Inventory>> {
         self.run(Some(request.into_inner()), StoreHandle::inventory).await
     }

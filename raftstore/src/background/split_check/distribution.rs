@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{FamilyRange, pair_size};
 use crate::Result;
 use crate::engine::View;
-use crate::region::size::RegionSize;
+use crate::region::size::DataAmount;
 
 /// When there are more points than this, they are thinned to half as many.
 const POINTS_MAX: usize = 1024;
@@ -18,7 +18,7 @@ const POINTS_MAX: usize = 1024;
 pub(super) struct SizeDistribution {
     /// The points, sorted by key.
     points: Vec<SizePoint>,
-    total: RegionSize,
+    total: DataAmount,
     /// The minimum bytes between two points.
     spacing: u64,
 }
@@ -28,7 +28,7 @@ pub(super) struct SizePoint {
     /// A data key, which may not exist.
     pub(super) key: Bytes,
     /// The amount of data before the key.
-    pub(super) size_before: RegionSize,
+    pub(super) size_before: DataAmount,
 }
 
 impl SizeDistribution {
@@ -48,7 +48,7 @@ impl SizeDistribution {
     }
 
     /// Adds the data from `key` up to the next key added. Keys must ascend.
-    pub(super) fn add(&mut self, key: &[u8], region_size: RegionSize) {
+    pub(super) fn add(&mut self, key: &[u8], region_size: DataAmount) {
         let needs_point = self
             .points
             .last()
@@ -69,7 +69,7 @@ impl SizeDistribution {
         &self.points
     }
 
-    pub(super) fn total(&self) -> RegionSize {
+    pub(super) fn total(&self) -> DataAmount {
         self.total
     }
 

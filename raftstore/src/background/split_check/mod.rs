@@ -27,7 +27,7 @@ use crate::config::RaftConfig;
 use crate::engine::keys::{self, DataSpace};
 use crate::engine::{ColumnFamily, Cursor, Engine, KeyRange, View};
 use crate::region::policy::RegionPolicies;
-use crate::region::size::{RegionSize, SizeEstimate};
+use crate::region::size::{DataAmount, SizeEstimate};
 use crate::shared::store_context::StoreCounters;
 
 mod distribution;
@@ -91,7 +91,7 @@ impl SplitCheck<'_> {
         let region_size = if previous.is_upper_bound {
             bound
         } else {
-            RegionSize { bytes: engine_bytes, ..previous.region_size }
+            DataAmount { bytes: engine_bytes, ..previous.region_size }
         };
         Ok((Vec::new(), SizeEstimate { region_size, ..previous }))
     }
@@ -102,7 +102,7 @@ impl SplitCheck<'_> {
     }
 
     /// Returns the size of the region's live data.
-    pub(super) fn size(&self) -> Result<RegionSize> {
+    pub(super) fn size(&self) -> Result<DataAmount> {
         Ok(total_size(&self.measure(self.engine.view().as_ref())?))
     }
 
@@ -119,7 +119,7 @@ impl SplitCheck<'_> {
 
         // A region that is within the size limit has too many commit records, and is divided by their number.
         let is_by_record_count = total.bytes <= config.region_size_max.bytes() && !halve;
-        let weigh = |region_size: RegionSize| {
+        let weigh = |region_size: DataAmount| {
             if is_by_record_count { region_size.commit_records } else { region_size.bytes }
         };
         let heaviest =
@@ -183,7 +183,7 @@ impl SplitCheck<'_> {
         family_range: &FamilyRange,
         distribution: &SizeDistribution,
         spacing: SplitSpacing,
-        weigh: impl Fn(RegionSize) -> u64,
+        weigh: impl Fn(DataAmount) -> u64,
     ) -> Result<Vec<Bytes>> {
         let SplitSpacing { step, count_max, may_be_raw } = spacing;
         let mut keys: Vec<Bytes> = Vec::new();
@@ -258,21 +258,21 @@ fn size_distribution(
     }
 }
 
-fn total_size(distributions: &[(FamilyRange, SizeDistribution)]) -> RegionSize {
+fn total_size(distributions: &[(FamilyRange, SizeDistribution)]) -> DataAmount {
     distributions
         .iter()
-        .fold(RegionSize::default(), |sum, (_, distribution)| sum + distribution.total())
+        .fold(DataAmount::default(), |sum, (_, distribution)| sum + distribution.total())
 }
 
 /// Returns an upper bound on the size of a region that takes `engine_bytes` bytes in the engine.
-fn size_upper_bound(engine_bytes: u64, previous: SizeEstimate) -> RegionSize {
+fn size_upper_bound(engine_bytes: u64, previous: SizeEstimate) -> DataAmount {
     let bytes = engine_bytes.saturating_mul(COMPRESSION_RATIO_MAX);
     let keys = bytes / PAIR_BYTES_MIN;
     if !previous.is_upper_bound {
-        return RegionSize { bytes, keys, commit_records: keys };
+        return DataAmount { bytes, keys, commit_records: keys };
     }
 
-    RegionSize {
+    DataAmount {
         bytes: bytes.min(previous.region_size.bytes),
         keys: keys.min(previous.region_size.keys),
         commit_records: keys.min(previous.region_size.commit_records),
@@ -280,8 +280,8 @@ fn size_upper_bound(engine_bytes: u64, previous: SizeEstimate) -> RegionSize {
 }
 
 /// The size of the pair at the cursor.
-fn pair_size(family: ColumnFamily, cursor: &dyn Cursor) -> RegionSize {
-    RegionSize::from_pair(family, (cursor.key().len() + cursor.value().len()) as u64)
+fn pair_size(family: ColumnFamily, cursor: &dyn Cursor) -> DataAmount {
+    DataAmount::from_pair(family, (cursor.key().len() + cursor.value().len()) as u64)
 }
 
 /// The spacing and maximum number of split keys.

@@ -23,7 +23,7 @@ use super::distribution::SizeDistribution;
 use super::{FamilyRange, pair_size};
 use crate::Result;
 use crate::engine::{Cursor, Engine, KeyRange, View};
-use crate::region::size::{RegionSize, scale};
+use crate::region::size::{DataAmount, scale};
 
 /// How many parts of about equal file size a range is divided into.
 const PARTS: u64 = 64;
@@ -77,7 +77,7 @@ fn add_sampled_parts(
         end: boundaries[boundaries.len() - 1].key.clone(),
     };
     let mut cursor = view.uncached_cursor(family_range.family, &range)?;
-    let mut sample = RegionSize::default();
+    let mut sample = DataAmount::default();
     let mut is_valid = cursor.seek_to_first()?;
     while is_valid && (sample.bytes < SAMPLE_BYTES || sample.keys < SAMPLE_PAIRS) {
         sample += pair_size(family_range.family, cursor.as_ref());

@@ -76,7 +76,7 @@ impl Case {
     }
 
     /// Returns the exact size of each part between the split keys.
-    fn parts(&self, family: ColumnFamily, keys: &[Bytes]) -> Vec<RegionSize> {
+    fn parts(&self, family: ColumnFamily, keys: &[Bytes]) -> Vec<DataAmount> {
         let view = self.engine.view();
         let starts = std::iter::once(Bytes::new()).chain(keys.iter().cloned());
         let ends = keys.iter().cloned().chain(std::iter::once(Bytes::new()));
@@ -163,7 +163,7 @@ fn assert_within(part: u64, share: u64, percent: u64, what: &str) {
     assert!(is_near, "{part} is not within {percent}% of {share}: {what}");
 }
 
-fn assert_equal_parts(case: &Case, keys: &[Bytes], weigh: impl Fn(&RegionSize) -> u64, what: &str) {
+fn assert_equal_parts(case: &Case, keys: &[Bytes], weigh: impl Fn(&DataAmount) -> u64, what: &str) {
     let parts: Vec<u64> = case.parts(FAMILY, keys).iter().map(weigh).collect();
     let share = parts.iter().sum::<u64>() / parts.len() as u64;
     for part in parts.iter() {
@@ -377,7 +377,7 @@ fn a_map_with_many_small_pairs_in_front_of_a_few_large_ones_has_marks_between_th
     let mut distribution = SizeDistribution::default();
     let bytes = |number: u64| if number < 100_000 { 20 } else { 100_000 };
     for number in 0..100_100 {
-        distribution.add(&u64::to_be_bytes(number), RegionSize::from_pair(FAMILY, bytes(number)));
+        distribution.add(&u64::to_be_bytes(number), DataAmount::from_pair(FAMILY, bytes(number)));
     }
     assert_eq!(distribution.total().bytes, 100_000 * 20 + 100 * 100_000);
     let points = distribution.points();

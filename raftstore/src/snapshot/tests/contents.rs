@@ -91,8 +91,8 @@ fn a_large_region_travels_in_chunks_and_its_progress_is_told() {
         let view = sender.engine.view();
         let directory = sender.snapshots();
         let region = region("", "");
-        let mut limit = |bytes| told.push(bytes);
-        let data = build(&directory, ID, &*view, &region, sender.engine(), &mut limit);
+        let mut throttle = |bytes| told.push(bytes);
+        let data = build(&directory, ID, &*view, &region, sender.engine(), &mut throttle);
         let data = data.expect("build");
         assert_eq!(told.iter().sum::<u64>(), 700 * (7 + 4_000));
         assert!(
@@ -129,9 +129,9 @@ fn a_complete_snapshot_is_used_again_on_both_sides() {
         let range = region("d", "m");
         let data = sender.build(&range).expect("build");
         let view = sender.engine.view();
-        let mut limit = |_| panic!("nothing is written a second time");
+        let mut throttle = |_| panic!("nothing is written a second time");
         let directory = sender.snapshots();
-        let again = build(&directory, ID, &*view, &range, sender.engine(), &mut limit);
+        let again = build(&directory, ID, &*view, &range, sender.engine(), &mut throttle);
         assert_eq!(again.expect("build"), data);
         receiver.receive(&sender, &data).expect("receive");
         let mut incoming = SnapshotWriter::begin(&receiver.snapshots(), ID, &data).expect("begin");

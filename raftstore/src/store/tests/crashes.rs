@@ -83,7 +83,7 @@ fn no_two_lives_of_a_store_have_the_same_number() {
     let mut cluster = Cluster::new(1, 1);
     let lives = [(); 3].map(|()| {
         cluster.restart(1);
-        cluster.machine(1).store.environment().incarnation
+        cluster.machine(1).store.store_context().incarnation
     });
     assert!(lives[0] < lives[1] && lives[1] < lives[2], "{lives:?}");
 }

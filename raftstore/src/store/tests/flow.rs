@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::*;
-use crate::region::size::RegionSize;
+use crate::region::size::DataAmount;
 
 /// The total (written, read) that a store has reported since the last call.
-fn reported(cluster: &mut Cluster, store: u64) -> (RegionSize, RegionSize) {
+fn reported(cluster: &mut Cluster, store: u64) -> (DataAmount, DataAmount) {
     // Wait for the next report. A sleeping leader with nothing new takes longer.
     let ticks = usize::try_from(config().report_ticks).expect("a small number");
     let mut reports = Vec::new();
@@ -18,8 +18,8 @@ fn reported(cluster: &mut Cluster, store: u64) -> (RegionSize, RegionSize) {
         }
     }
     assert!(!reports.is_empty(), "the leader reports");
-    let sum = |of: fn(&RegionReport) -> RegionSize| {
-        reports.iter().map(of).fold(RegionSize::default(), |sum, region_size| sum + region_size)
+    let sum = |of: fn(&RegionReport) -> DataAmount| {
+        reports.iter().map(of).fold(DataAmount::default(), |sum, region_size| sum + region_size)
     };
     (sum(|report| report.written), sum(|report| report.read))
 }
@@ -42,7 +42,7 @@ fn a_leader_reports_what_was_written_and_read_since_its_last_report() {
     let (written, read) = reported(&mut cluster, leader);
     assert_eq!(written.keys, 1);
     assert_eq!((read.keys, read.bytes), (3, 100 + (key.len() + "value".len()) as u64));
-    assert_eq!(reported(&mut cluster, leader), (RegionSize::default(), RegionSize::default()));
+    assert_eq!(reported(&mut cluster, leader), (DataAmount::default(), DataAmount::default()));
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn what_followers_serve_of_reads_counts_for_their_store_and_not_for_the_region()
         done(cluster.wait(&answers)).reads.record(2, 100);
     };
     let of_followers = |cluster: &mut Cluster| {
-        let read = cluster.machine(heir).store.environment().follower_reads.take();
+        let read = cluster.machine(heir).store.store_context().follower_reads.take();
         (read.keys, read.bytes)
     };
     read_at_follower(&mut cluster);
@@ -82,13 +82,13 @@ fn what_followers_serve_of_reads_counts_for_their_store_and_not_for_the_region()
     cluster.run(10);
     assert_eq!(of_followers(&mut cluster), (4, 200));
     assert_eq!(of_followers(&mut cluster), (0, 0), "each is told once");
-    assert_eq!(reported(&mut cluster, leader).1, RegionSize::default());
+    assert_eq!(reported(&mut cluster, leader).1, DataAmount::default());
 
     // Reads served before the election count as follower reads.
     read_at_follower(&mut cluster);
     cluster.hand_over(1, heir);
     assert_eq!(of_followers(&mut cluster), (2, 100));
-    assert_eq!(reported(&mut cluster, heir).1, RegionSize::default());
+    assert_eq!(reported(&mut cluster, heir).1, DataAmount::default());
 }
 
 /// Regression: a follower accumulated everything it ever applied, so a new leader looked like the busiest of all.
@@ -101,7 +101,7 @@ fn a_new_leader_does_not_report_what_was_written_while_it_followed() {
     cluster.run(4);
     cluster.machine(heir).store.take_reports();
     cluster.hand_over(1, heir);
-    assert_eq!(reported(&mut cluster, heir), (RegionSize::default(), RegionSize::default()));
+    assert_eq!(reported(&mut cluster, heir), (DataAmount::default(), DataAmount::default()));
     done(cluster.put(1, "b", "value"));
     assert_eq!(reported(&mut cluster, heir).0.keys, 1);
 }

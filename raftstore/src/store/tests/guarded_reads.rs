@@ -35,7 +35,7 @@ fn guarded() -> (Cluster, BTreeMap<u64, Arc<Guard>>, u64) {
     let mut guards = BTreeMap::new();
     for store in 1..=3 {
         let guard = Arc::new(Guard::default());
-        let set = cluster.machine(store).store.environment().read_guard.set(guard.clone());
+        let set = cluster.machine(store).store.store_context().read_guard.set(guard.clone());
         assert!(set.is_ok(), "a store has one guard");
         guards.insert(store, guard);
     }

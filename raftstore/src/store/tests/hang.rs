@@ -209,7 +209,7 @@ fn a_read_at_a_follower_is_forgotten_after_a_while() {
 impl Cluster {
     /// Records as many slow syncs on a store as occur between two ticks under load.
     fn was_slow(&self, store: u64) {
-        let disk = &self.machines[&store].store.environment().disk_health;
+        let disk = &self.machines[&store].store.store_context().disk_health;
         for _ in 0..8 {
             disk.record_sync(Duration::from_millis(500));
         }

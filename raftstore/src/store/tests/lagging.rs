@@ -35,7 +35,7 @@ impl Cluster {
 
     /// The stores that the first region's leader has recorded as far behind.
     fn lagging_stores(&self) -> Vec<u64> {
-        let lags = self.machines[&self.leader(1).0].store.environment().lag_tracker.list();
+        let lags = self.machines[&self.leader(1).0].store.store_context().lag_tracker.list();
         lags.iter().map(|(.., lag)| lag.store_id.get()).collect()
     }
 }

@@ -61,7 +61,7 @@ impl LogEngine for SlowLog {
     }
 }
 
-/// A store's environment, but with such a log.
+/// A store's context, but with such a log.
 fn on_slow_log() -> (StoreContext, Arc<SlowLog>) {
     let cluster = Cluster::new(1, 1);
     let log = MemoryLog::new();
@@ -69,8 +69,8 @@ fn on_slow_log() -> (StoreContext, Arc<SlowLog>) {
     let purges = AtomicU64::new(0);
     let is_full = AtomicBool::new(false);
     let log = Arc::new(SlowLog { log, clock, purges, is_full });
-    let environment = cluster.machines[&1].store.environment().clone();
-    (StoreContext { log: log.clone(), ..environment }, log)
+    let store_context = cluster.machines[&1].store.store_context().clone();
+    (StoreContext { log: log.clone(), ..store_context }, log)
 }
 
 /// One entry of a region.
@@ -82,16 +82,17 @@ fn task(region_id: u64, must_sync: bool) -> LogTask {
 
 #[test]
 fn a_batch_is_synced_if_any_of_its_tasks_must_be() {
-    let (environment, log) = on_slow_log();
+    let (store_context, log) = on_slow_log();
     let write = |tasks| {
         let mut effects = Effects::default();
-        log_writer::handle_batch(&environment, tasks, &mut effects).expect("memory does not fail");
+        log_writer::handle_batch(&store_context, tasks, &mut effects)
+            .expect("memory does not fail");
         assert!(!effects.persisted.is_empty());
     };
     write(vec![task(1, false)]);
-    assert_eq!(environment.disk_health.sync_latency(), Duration::ZERO, "nothing was synced");
+    assert_eq!(store_context.disk_health.sync_latency(), Duration::ZERO, "nothing was synced");
     write(vec![task(2, false), task(3, true), task(4, false)]);
-    assert!(environment.disk_health.sync_latency() > Duration::ZERO);
+    assert!(store_context.disk_health.sync_latency() > Duration::ZERO);
     write(vec![task(5, false)]);
     log.log.crash(0);
     assert_eq!(log.regions().expect("it reads"), [1, 2, 3, 4]);
@@ -100,18 +101,18 @@ fn a_batch_is_synced_if_any_of_its_tasks_must_be() {
 /// The error stops the store, and no client gets an acknowledgement.
 #[test]
 fn entries_that_cannot_be_written_are_an_error() {
-    let (environment, log) = on_slow_log();
+    let (store_context, log) = on_slow_log();
     log.is_full.store(true, Ordering::Relaxed);
     let failed =
-        log_writer::handle_batch(&environment, vec![task(1, true)], &mut Effects::default());
+        log_writer::handle_batch(&store_context, vec![task(1, true)], &mut Effects::default());
     failed.expect_err("the disk is full");
 }
 
 /// Otherwise the log would grow forever, however little of it is needed.
 #[test]
 fn files_of_the_log_are_freed_again_and_again_and_regions_that_hold_them_are_asked_to_cut() {
-    let (environment, log) = on_slow_log();
-    let mut background = BackgroundWorker::new(&environment);
+    let (store_context, log) = on_slow_log();
+    let mut background = BackgroundWorker::new(&store_context);
     let config = Arc::new(RaftConfig { log_purge_ticks: 200, ..config() });
     let rounds = 10 * config.log_purge_ticks / background::TICK_INTERVAL;
     let mut effects = Effects::default();

@@ -11,11 +11,11 @@ const OTHER: StoreId = StoreId::new(2);
 
 /// The neighbours of a worker on store 1 that shares a region with store 2.
 fn neighbours() -> (LivenessTracker, StoreContext, metapb::Region) {
-    let environment = Cluster::new(1, 1).machines[&1].store.environment().clone();
+    let store_context = Cluster::new(1, 1).machines[&1].store.store_context().clone();
     let region = metapb::Region { peers: vec![peer(11, 1), peer(12, 2)], ..Default::default() };
-    let mut neighbours = LivenessTracker::new(&environment, 0);
+    let mut neighbours = LivenessTracker::new(&store_context, 0);
     neighbours.track(&region);
-    (neighbours, environment, region)
+    (neighbours, store_context, region)
 }
 
 fn says(incarnation: u64, election_ms: u64) -> ExtraMessage {
@@ -51,11 +51,11 @@ fn a_store_that_was_restarted_is_told_from_what_it_said_in_a_former_life() {
 /// Leases require the same election timeout on all stores.
 #[test]
 fn a_store_that_seeks_election_after_another_time_is_counted_once() {
-    let (mut neighbours, environment, _) = neighbours();
-    let own = environment.config.election_ms();
+    let (mut neighbours, store_context, _) = neighbours();
+    let own = store_context.config.election_ms();
     let counts = [own, own + 100, own + 100, 0, own - 100].map(|election_ms| {
         neighbours.record_heartbeat(OTHER, &says(1, election_ms));
-        environment.counters.election_timeout_mismatches.load(Ordering::Relaxed)
+        store_context.counters.election_timeout_mismatches.load(Ordering::Relaxed)
     });
     assert_eq!(counts, [0, 1, 1, 1, 2]);
 }

@@ -42,7 +42,7 @@ fn a_snapshot_that_a_replica_does_not_need_is_judged_before_its_bytes_come() {
     let applied = replica.applied;
     let judged = |machine: &Machine, to, term, index| {
         let offered = offer(status.peer, to, term, index);
-        snapshot_precheck::precheck(machine.store.environment(), &offered).expect("it reads")
+        snapshot_precheck::precheck(machine.store.store_context(), &offered).expect("it reads")
     };
     let own = replica.peer;
     assert_eq!(judged(machine, own, term, applied + 9), SnapshotPrecheck::Needed);

@@ -75,7 +75,7 @@ fn order(cluster: &mut Cluster) -> SnapshotBuildTask {
         serial: PeerSerial(0),
         id: SnapshotId { region_id: 1, term: leader.term, index: leader.applied },
         region: leader.region,
-        view: cluster.machine(1).store.environment().engine.view(),
+        view: cluster.machine(1).store.store_context().engine.view(),
     }
 }
 
@@ -111,7 +111,7 @@ fn build(cluster: &mut Cluster) -> Duration {
         paused += wait;
         clock.advance_ms(u64::try_from(wait.as_millis()).expect("it fits") + 1);
     };
-    SnapshotBuilder::new(store.environment()).build(order, &mut pause, &mut Effects::default());
+    SnapshotBuilder::new(store.store_context()).build(order, &mut pause, &mut Effects::default());
     let built = store.handle().snapshots().stored().expect("a directory");
     assert_eq!(built, [(id, Side::Sender)].into(), "it is built");
     paused
@@ -126,7 +126,7 @@ fn a_snapshot_is_built_at_the_pace_of_building_whatever_is_sent_and_received_mea
     for number in 0..20 {
         done(cluster.put(1, &format!("k{number}"), &"v".repeat(1_000)));
     }
-    let rates = cluster.machine(1).store.environment().snapshot_rates.clone();
+    let rates = cluster.machine(1).store.store_context().snapshot_rates.clone();
     // Overdraw the sending and receiving limits by months.
     let owed = rates.take(&rates.sending, 1 << 34);
     assert_eq!(rates.take(&rates.receiving, 1 << 34), owed);

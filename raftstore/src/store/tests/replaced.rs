@@ -137,7 +137,7 @@ fn an_answer_for_a_former_replica_is_not_taken_for_the_present_ones() {
     let region_id = RegionId::new(1);
     let serial = PeerSerial(99);
     let store = &mut cluster.machine(1).store;
-    let worker = store.environment().worker_of(region_id);
+    let worker = store.store_context().worker_of(region_id);
     store.run_actor(worker).expect("its entry is on its way to the disk");
     let persisted = Persisted { region_id, serial, number: 1_000 };
     store.handle.router.workers[0].push([WorkerMessage::Persisted(vec![persisted])]);

@@ -34,7 +34,8 @@ impl Cluster {
 
     /// Each store's metric of sleeping replicas.
     fn counted_asleep(&self) -> Vec<u64> {
-        let counters = self.machines.values().map(|machine| &machine.store.environment().counters);
+        let counters =
+            self.machines.values().map(|machine| &machine.store.store_context().counters);
         counters.map(|counters| counters.replicas_hibernating.load(Ordering::Relaxed)).collect()
     }
 
@@ -264,7 +265,7 @@ fn a_store_is_silent_while_one_of_its_workers_hangs() {
     // The other worker shares this region with the same stores, and could keep sending them liveness heartbeats.
     let former = cluster.leader(1).0;
     let worker_of = |cluster: &Cluster, region_id: u64| {
-        cluster.machines[&former].store.environment().worker_of(RegionId::new(region_id))
+        cluster.machines[&former].store.store_context().worker_of(RegionId::new(region_id))
     };
     let worker = worker_of(&cluster, 1);
     let other = (50..).find(|region_id| worker_of(&cluster, *region_id) != worker);

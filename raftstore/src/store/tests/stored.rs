@@ -10,9 +10,9 @@ use crate::store::stored::StoredReplicas as _;
 #[test]
 fn a_stored_replica_agrees_with_its_view() {
     let mut cluster = Cluster::led(1, 1);
-    let environment = cluster.machine(1).store.environment().clone();
+    let store_context = cluster.machine(1).store.store_context().clone();
     let check = || {
-        let replica = environment.replica(RegionId::new(1)).unwrap().unwrap();
+        let replica = store_context.replica(RegionId::new(1)).unwrap().unwrap();
         let get = |key: &[u8]| replica.view.view.get(ColumnFamily::Raft, key).unwrap().unwrap();
         let applied = RaftApplyState::decode(get(&keys::apply_state(1))).unwrap();
         let state = RegionLocalState::decode(get(&keys::region_state(1))).unwrap();
@@ -50,6 +50,6 @@ fn the_newest_commit_survives_a_split_a_snapshot_and_a_restart() {
     cluster.run(30);
     cluster.restart(2);
     cluster.run(1);
-    let replica = cluster.machine(2).store.environment().replicas.get(RegionId::new(2));
+    let replica = cluster.machine(2).store.store_context().replicas.get(RegionId::new(2));
     assert_eq!(replica.unwrap().0.newest_commit, Some(70));
 }

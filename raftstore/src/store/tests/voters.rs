@@ -6,7 +6,7 @@ impl Cluster {
     /// The actor index of a region's apply worker on a store.
     pub(super) fn applier_of(&self, store: u64, region_id: u64) -> usize {
         let store = &self.machines[&store].store;
-        let owner = store.environment().apply_worker_of(RegionId::new(region_id));
+        let owner = store.store_context().apply_worker_of(RegionId::new(region_id));
         let is_owner = |actor: &usize| matches!(store.actor_at(*actor), Actor::Applier(number) if number == owner);
         (0..store.actor_count()).find(is_owner).expect("every region has one")
     }

@@ -89,7 +89,7 @@ pub struct Lab {
 }
 
 /// Runs a script with seed 1, or `LAB_SEED`, or all seeds up to `LAB_SEEDS`, and returns each run's summary.
-/// `LAB_TELLS=1` prints their trace.
+/// `LAB_TRACE=1` prints their trace.
 pub fn run(setup: &Setup, script: impl AsyncFn(Lab)) -> Vec<Summary> {
     let seeds = match number_from_environment("LAB_SEEDS") {
         Some(last) => 1..=last,
@@ -108,7 +108,7 @@ fn run_seed(setup: &Setup, seed: u64, script: impl AsyncFn(Lab)) -> Summary {
         clients: setup.shared_clients,
         fault_duration: 0,
         transactions: setup.has_client,
-        prints_trace: number_from_environment("LAB_TELLS").is_some(),
+        prints_trace: number_from_environment("LAB_TRACE").is_some(),
         planted: setup.planted,
         ..Settings::from_seed(seed)
     };
@@ -126,7 +126,7 @@ fn run_seed(setup: &Setup, seed: u64, script: impl AsyncFn(Lab)) -> Summary {
 fn unwrap_or_report<T>(outcome: Result<T, Failure>) -> T {
     outcome.unwrap_or_else(|failure| {
         let seed = failure.seed;
-        let replay = format!("LAB_TELLS=1 LAB_SEED={seed} make test FILTER=<this test>");
+        let replay = format!("LAB_TRACE=1 LAB_SEED={seed} make test FILTER=<this test>");
         panic!("{failure}\nto replay it with its trace: {replay}")
     })
 }

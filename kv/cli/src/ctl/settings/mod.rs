@@ -103,7 +103,7 @@ fn resolve_store_key(name: &str, store: Option<u64>) -> Result<Option<String>> {
 /// Lists the online settings of the scheduler and all stores, or only those of `store`.
 async fn show(store: Option<u64>, http: &HttpClient) -> Result<CommandOutput> {
     let mut rows = vec![text_row(&["group", "key", "value", "value in file"])];
-    let WithJson::<ConfigResponse> { shape: config, mut json } = match store {
+    let WithJson::<ConfigResponse> { decoded: config, mut json } = match store {
         None => http.get(paths::CONFIG).await?,
         Some(_) => WithJson::default(),
     };

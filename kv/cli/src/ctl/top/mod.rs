@@ -49,7 +49,7 @@ pub(super) async fn run(
     is_json: bool,
 ) -> Result<CommandOutput> {
     let (overview, activity) = fetch(http, &arguments).await?;
-    let report = report::report(&overview.shape, &activity.shape);
+    let report = report::report(&overview.decoded, &activity.decoded);
     let json = json!({ "overview": overview, "activity": activity });
     if arguments.plain || is_json || !stdout().is_terminal() {
         return Ok(CommandOutput { text: format!("{report}\n"), json });
@@ -72,7 +72,7 @@ pub(super) async fn run(
         // Input and signals are handled during the refresh, so that they work even if the scheduler hangs.
         screen.report = tokio::select! {
             result = refresh => match result {
-                Ok((overview, activity)) => report::report(&overview.shape, &activity.shape),
+                Ok((overview, activity)) => report::report(&overview.decoded, &activity.decoded),
                 Err(error) => format!("No contact with the cluster: {error}").red().bold().into(),
             },
             quit = screen.handle_input() => break quit?,

@@ -32,7 +32,7 @@ use skerry_proto::types::{PeerId, RegionId};
 use skerry_raftstore::message::effects::{AskSplit, OrphanedPeer, RegionReport};
 use skerry_raftstore::message::external;
 use skerry_raftstore::message::reply::ReplyTracker;
-use skerry_raftstore::region::size::{FlowCounter, RegionSize};
+use skerry_raftstore::region::size::{DataAmount, FlowCounter};
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
 use skerry_scheduler::recovery::majority::has_live_majority;
 use slog::{Logger, info};
@@ -83,9 +83,9 @@ pub struct ReporterSettings {
 #[derive(Clone, Debug)]
 pub struct StoreFlow {
     /// Data written to the regions that the store leads.
-    pub written: RegionSize,
+    pub written: DataAmount,
     /// Data read from the store's leaders and followers.
-    pub read: RegionSize,
+    pub read: DataAmount,
     /// Lets the scheduler compute rates.
     pub interval: pdpb::TimeInterval,
 }

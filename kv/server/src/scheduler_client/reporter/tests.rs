@@ -17,7 +17,7 @@ use crate::fixtures::{FakeScheduler, NoopCluster, discard_logger, store_parts, w
 #[test]
 fn what_a_store_has_taken_in_and_given_out_is_told_with_its_interval() {
     let interval = pdpb::TimeInterval { start_timestamp: 10, end_timestamp: 20 };
-    let region_size = |bytes, keys| RegionSize { bytes, keys, commit_records: 0 };
+    let region_size = |bytes, keys| DataAmount { bytes, keys, commit_records: 0 };
     let written = region_size(1, 2);
     let read = region_size(3, 4);
     let others = pdpb::StoreStats { capacity: 5, ..Default::default() };
@@ -81,7 +81,7 @@ async fn reporter(
 /// A region with replicas 71 to 74, led by the first, of which the third needs a snapshot and the last is silent.
 fn report() -> RegionReport {
     let peer = |id| metapb::Peer { id, store_id: id - 70, ..Default::default() };
-    let region_size = |bytes, keys| RegionSize { bytes, keys, commit_records: 0 };
+    let region_size = |bytes, keys| DataAmount { bytes, keys, commit_records: 0 };
     RegionReport {
         region: metapb::Region {
             id: 7,
@@ -127,7 +127,7 @@ async fn what_the_leader_of_a_region_knows_the_scheduler_is_told() {
     let flow = reporter.take_flow();
     assert_eq!((flow.written.bytes, flow.written.keys), (300, 15), "of all regions");
     assert_eq!((flow.read.bytes, flow.read.keys), (600, 24));
-    assert_eq!(reporter.take_flow().written, RegionSize::default(), "it is told once");
+    assert_eq!(reporter.take_flow().written, DataAmount::default(), "it is told once");
 }
 
 /// A leader keeps asking until its region is split.

@@ -22,7 +22,7 @@ use skerry_etcd::watch::Watches;
 use skerry_etcd::{Error, Etcd, Host, Result, TenantId, host};
 use skerry_net::admission::{Admission, Budget};
 use skerry_proto::etcdpb::Tenant;
-use skerry_proto::repairpb::Receiver;
+use skerry_proto::repairpb::Receiver as StoreIdentity;
 use skerry_proto::types::StoreId;
 use skerry_storage::storage::ReadPool;
 use skerry_storage::storage::etcd::{EtcdReplicas, Observer, RangeId};
@@ -75,7 +75,7 @@ const STOPPED: Error = Error::new(tonic::Code::Unavailable as i32, "etcdserver: 
 /// The components of a store that the service uses.
 pub(crate) struct EtcdServiceDeps {
     /// The ids of this store and of its cluster.
-    pub(crate) identity: Receiver,
+    pub(crate) identity: StoreIdentity,
     pub(crate) replicas: Arc<EtcdReplicas>,
     pub(crate) scheduler: Arc<SchedulerClient>,
     pub(crate) resolver: Arc<AddressResolver>,

@@ -9,7 +9,7 @@ use skerry_net::DialerExt as _;
 use skerry_net::pool::ConnectionPool;
 use skerry_proto::etcdpb::etcd_client::EtcdClient;
 use skerry_proto::metapb::Store;
-use skerry_proto::repairpb::Receiver;
+use skerry_proto::repairpb::Receiver as StoreIdentity;
 use skerry_proto::types::StoreId;
 use tokio::time::timeout;
 use tonic::Status;
@@ -38,7 +38,7 @@ struct CachedStores {
 /// The addresses of the other stores, and connections to them.
 pub(super) struct StoreClients {
     /// The ids of this store and of its cluster.
-    pub(super) identity: Receiver,
+    pub(super) identity: StoreIdentity,
     pub(super) scheduler: Arc<SchedulerClient>,
     pub(super) resolver: Arc<AddressResolver>,
     /// Locked during a lookup, so that concurrent callers share the result.
@@ -48,7 +48,7 @@ pub(super) struct StoreClients {
 
 impl StoreClients {
     pub(super) fn new(
-        identity: Receiver,
+        identity: StoreIdentity,
         scheduler: Arc<SchedulerClient>,
         resolver: Arc<AddressResolver>,
     ) -> StoreClients {

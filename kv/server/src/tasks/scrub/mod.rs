@@ -20,7 +20,7 @@ use skerry_net::DialerExt as _;
 use skerry_net::pool::ConnectionPool;
 use skerry_proto::metapb::Region;
 use skerry_proto::repairpb::repair_client::RepairClient;
-use skerry_proto::repairpb::{DigestRequest, DigestResponse, Receiver};
+use skerry_proto::repairpb::{DigestRequest, DigestResponse, Receiver as StoreIdentity};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::corruption::raise_alarm;
 use skerry_raftstore::snapshot::SLOWDOWN_FACTOR;
@@ -55,7 +55,7 @@ pub type InconsistentRegions = Arc<Mutex<BTreeSet<u64>>>;
 /// The task that checks a store.
 pub struct Scrubber {
     /// The ids of this store and its cluster.
-    pub identity: Receiver,
+    pub identity: StoreIdentity,
     pub store: StoreHandle,
     pub clock: Arc<dyn Clock>,
     /// The result of the last pass, which is reported to the scheduler.
@@ -228,7 +228,7 @@ impl Scrubber {
         }
 
         let mut client = self.client(store, &pass.channels).await.ok()?;
-        let receiver = Some(Receiver { store_id: store.get(), ..self.identity });
+        let receiver = Some(StoreIdentity { store_id: store.get(), ..self.identity });
         let request = DigestRequest { receiver, ..request.clone() };
         let Ok(Ok(response)) = timeout(RESPONSE_TIMEOUT, client.digest(request)).await else {
             return None;

@@ -194,7 +194,7 @@ fn a_watch_gets_no_write_from_an_entry_that_apply_has_refused() {
     assert!(matches!(refused.try_recv(), Ok(Outcome::Refused(Refusal::EpochNotMatch(_)))));
     done(cluster.put(1, "x", "2"));
 
-    let stored = cluster.machine(leader).store.environment();
+    let stored = cluster.machine(leader).store.store_context();
     let last = stored.replica(RegionId::new(1)).unwrap().unwrap().applied_index;
     let writes = [last - 1, last].map(|index| {
         let position = Position { region_id: 1, version: version + 1, index, offset: 0 };

@@ -180,8 +180,8 @@ fn a_target_may_absorb_its_source_before_that_has_started() {
         let late = cluster.leader(1).0 % 3 + 1;
         let config = RaftConfig { workers: 2, hang_ticks: 1_000, hang_ticks_max: 0, ..config() };
         cluster.reopen(late, config.clone());
-        let environment = cluster.machines[&late].store.environment().clone();
-        let worker_of = |region_id| environment.worker_of(RegionId::new(region_id));
+        let store_context = cluster.machines[&late].store.store_context().clone();
+        let worker_of = |region_id| store_context.worker_of(RegionId::new(region_id));
         let source = (2..).find(|id| worker_of(*id) != worker_of(1)).expect("there are two");
         done(cluster.put(1, "a", "of the source"));
         cluster.split(1, "m", source);
