@@ -365,7 +365,7 @@ impl Wire {
                 match self.submit(&store, &region, remaining, make_command) {
                     Some(Outcome::Done(region_view)) => {
                         let key = keys::data_key(key.as_bytes());
-                        finish_read(region_view.view.get(ColumnFamily::Default, &key))
+                        finish_read(region_view.data.get(ColumnFamily::Default, &key))
                     }
                     Some(Outcome::Refused(refusal)) => Attempt::Retry(refusal.to_string()),
                     // A read changes nothing, so it is safe to retry.

@@ -88,7 +88,7 @@ pub(crate) struct BatchOutput {
 impl BatchInput {
     /// Computes the batch. This may wait for the disk.
     pub(crate) fn compute(&self) -> Result<BatchOutput> {
-        let reader = TenantReader::new(self.view.view.clone(), self.tenant)?;
+        let reader = TenantReader::new(self.view.data.clone(), self.tenant)?;
         let old_state = reader.state.clone();
         let mut output = BatchOutput::default();
         let mut writer =

@@ -103,7 +103,7 @@ impl ReadTask {
         request: &Arc<Request>,
         memory: &ResponseMemory,
     ) -> Result<ReadTask> {
-        let mut reader = TenantReader::new(view.view.clone(), tenant)?;
+        let mut reader = TenantReader::new(view.data.clone(), tenant)?;
         reader.check_open(host.cluster.tenant(tenant).as_deref())?;
 
         // HashKV bypasses the value cache, because it must reflect the data on disk.

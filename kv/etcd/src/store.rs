@@ -330,7 +330,7 @@ impl Etcd {
         let Some(ttl_s) = renewed else { return Ok(None) };
 
         let revision = host
-            .read(tenant, move || Ok(TenantReader::new(view.view.clone(), tenant)?.state.revision))
+            .read(tenant, move || Ok(TenantReader::new(view.data.clone(), tenant)?.state.revision))
             .await?;
         Ok(Some(LeaseKeepAliveResponse {
             header: Some(host.header(tenant, revision, view.term)),
@@ -456,7 +456,7 @@ impl Host {
         let local = self.replicas.view(tenant, Consistency::Serializable).await?;
         let Some((revision, compacted)) = acknowledged else { return Ok(local) };
 
-        let view = local.view.clone();
+        let view = local.data.clone();
         let state =
             self.read(tenant, move || Ok(TenantReader::new(view.clone(), tenant)?.state)).await?;
         if state.revision >= revision && state.compacted >= compacted {

@@ -167,7 +167,7 @@ pub struct AdminResult {
 #[derive(Clone)]
 pub struct RegionView {
     /// Covers the whole engine; the reader must stay within the region.
-    pub view: Arc<dyn View>,
+    pub data: Arc<dyn View>,
     /// The region when the view was taken.
     pub region: Arc<metapb::Region>,
     /// The term in which the view was taken.

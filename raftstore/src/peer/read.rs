@@ -125,7 +125,7 @@ impl Peer {
         let now = self.store_context.clock.monotonic();
         if consistency == Consistency::Leader && self.has_lease(now, applied) {
             return reply.done(RegionView {
-                view,
+                data: view,
                 region: self.region().clone(),
                 term: Term::new(self.raft_group.raft.term),
                 reads: self.read_flow.clone(),
@@ -284,7 +284,7 @@ impl Peer {
             match self.check_read(&read.context, read.consistency) {
                 Ok(()) => {
                     read.reply.done(RegionView {
-                        view: view.clone(),
+                        data: view.clone(),
                         region: region.clone(),
                         term,
                         reads: self.read_flow.clone(),

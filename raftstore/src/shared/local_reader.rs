@@ -117,7 +117,7 @@ impl ReadDelegate {
     /// Combines a view of the engine with this leader's region and term.
     fn region_view(&self, view: Arc<dyn View>) -> RegionView {
         RegionView {
-            view,
+            data: view,
             region: self.region.clone(),
             term: Term::new(self.term),
             reads: self.reads.clone(),

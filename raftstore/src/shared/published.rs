@@ -97,7 +97,7 @@ impl PublishedReplicas {
 
         // The entry is still locked, so the raft worker cannot start to replace or remove the data.
         Some(RegionView {
-            view: engine.view(),
+            data: engine.view(),
             region: replica.region.clone(),
             term: replica.term,
             reads: reads.clone(),

@@ -95,7 +95,7 @@ impl StoredReplicas for StoreContext {
         let Some(applied) = applied else { return Ok(None) };
         Ok(Some(StoredReplica {
             view: RegionView {
-                view,
+                data: view,
                 region: Arc::new(region),
                 term: Term::new(term),
                 reads: self.follower_reads.clone(),

@@ -89,14 +89,14 @@ impl SchedulerGroup {
 
         // Read through raft: a new leader may not have applied all that its predecessor committed.
         let region_view = self.view(term).await?;
-        let rows = Layout::Group.load(&*region_view.view)?;
+        let rows = Layout::Group.load(&*region_view.data)?;
         Ok((term, rows))
     }
 
     /// Returns the rows as far as this member has applied them.
     pub fn applied_rows(&self) -> Result<Vec<Change>> {
         let replica = self.store.stored_replicas().replica(REGION)?.ok_or(Error::NotLeader)?;
-        Layout::Group.load(&*replica.view.view)
+        Layout::Group.load(&*replica.view.data)
     }
 
     /// Succeeds only if no later term had a leader when it was called. Without a lease it needs a round of messages,

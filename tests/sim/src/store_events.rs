@@ -586,7 +586,7 @@ fn read_command(
 /// Reads a key from a view, or refuses if the key is outside the view's region.
 fn read_response(outcome: Outcome<RegionView>, key: &Bytes) -> StoreResponse {
     match outcome {
-        Outcome::Done(RegionView { view, region, .. }) => {
+        Outcome::Done(RegionView { data: view, region, .. }) => {
             if !region.contains_key(key) {
                 return StoreResponse::Refused(Refusal::KeyNotInRegion {
                     key: key.clone(),

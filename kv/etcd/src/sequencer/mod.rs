@@ -306,7 +306,7 @@ impl Sequencer {
     /// Reads the tenant's state from `view`, and discards the lease deadlines of any earlier leadership.
     async fn load_leader_state(&mut self, view: &RegionView) -> Result<LeaderState> {
         let tenant = self.tenant;
-        let RegionView { view, term, .. } = view.clone();
+        let RegionView { data: view, term, .. } = view.clone();
         let read = move || {
             let reader = TenantReader::new(view.clone(), tenant)?;
             let record = reader.tenant_record()?.map(Arc::new);
@@ -325,7 +325,7 @@ impl Sequencer {
     ) -> Result<()> {
         let host = self.host.clone();
         let tenant = self.tenant;
-        let view = view.view.clone();
+        let view = view.data.clone();
         let term = leader_state.term;
         let clock_ms = leader_state.state.clock_ms;
         let load = move || {

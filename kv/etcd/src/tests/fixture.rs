@@ -220,7 +220,7 @@ impl Replicas for Store {
             world.has_no_views || (world.is_follower && consistency == Consistency::Leader);
         let (region, reads) = Default::default();
         let view =
-            RegionView { view: self.engine.view(), region, term: Term::new(world.term), reads };
+            RegionView { data: self.engine.view(), region, term: Term::new(world.term), reads };
         let delay = world.view_delay;
         Box::pin(async move {
             if let Some(delay) = delay {

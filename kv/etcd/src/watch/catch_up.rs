@@ -85,7 +85,7 @@ async fn read(host: &Host, tenant: TenantId, scan: Scan) -> Result<ScanResult> {
     let view = host.replicas.view(tenant, Consistency::Serializable).await?;
 
     let reading = host.read_blocking(tenant, Lane::CatchUp, move || {
-        let reader = TenantReader::new(view.view, tenant)?;
+        let reader = TenantReader::new(view.data, tenant)?;
         reader.check_open(None)?;
 
         // Watchers request only rows that were dispatched. If the log ends before them, the replica has lost revisions.

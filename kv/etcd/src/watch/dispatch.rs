@@ -73,7 +73,7 @@ async fn dispatch_chunk(
     let record = host.cluster.tenant(tenant);
     let bytes_max = host.config.batch_bytes;
     let reading = host.read(tenant, move || {
-        let reader = TenantReader::new(view.view.clone(), tenant)?;
+        let reader = TenantReader::new(view.data.clone(), tenant)?;
         reader.check_open(record.as_deref())?;
         read_chunk(&reader, next, with_prev_kv, bytes_max)
     });

@@ -388,7 +388,7 @@ impl WatchStream {
                 return Ok(Work::Continue(id, batch, step));
             }
 
-            let reader = TenantReader::new(view.view, tenant)?;
+            let reader = TenantReader::new(view.data, tenant)?;
             reader.check_open(None)?;
             let step = batch.fill_from_log(&reader)?;
             group.lock().log_index.cache_events(std::mem::take(&mut batch.newly_read), generation);
@@ -528,7 +528,7 @@ impl WatchStream {
         self.group.lock().header = header;
 
         let reading = host.read(tenant, move || {
-            let reader = TenantReader::new(view.view.clone(), tenant)?;
+            let reader = TenantReader::new(view.data.clone(), tenant)?;
             reader.check_open(record.as_deref())?;
             Ok(reader.state.clone())
         });

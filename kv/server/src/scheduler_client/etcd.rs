@@ -261,7 +261,7 @@ impl EtcdTenants {
 
     /// Reads a tenant's usage and record from the local replica, without waking a hibernating region.
     async fn report(&self, host: &Host, id: TenantId) -> Result<Report> {
-        let view = host.replicas.view(id, Consistency::Serializable).await?.view;
+        let view = host.replicas.view(id, Consistency::Serializable).await?.data;
         let cached_record = self.get(id);
 
         let read = move || {

@@ -455,7 +455,7 @@ mod tests {
             ..Region::default()
         };
         RegionView {
-            view: MemoryEngine::new().view(),
+            data: MemoryEngine::new().view(),
             region: region.into(),
             term: Term::new(term),
             reads: Arc::default(),

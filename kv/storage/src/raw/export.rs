@@ -76,7 +76,7 @@ impl ReadJob for ExportJob {
 
         let (start, end) = self.codec.space.range(bounds.start, bounds.end);
         let mut cursor =
-            self.view.view.uncached_cursor(ColumnFamily::Raw, &KeyRange { start, end })?;
+            self.view.data.uncached_cursor(ColumnFamily::Raw, &KeyRange { start, end })?;
         let mut is_valid = cursor.seek_to_first()?;
         while is_valid && !page.is_full() {
             let key = cursor.key();

@@ -138,7 +138,7 @@ impl ReadJob for BatchGetJob {
         let mut keys_read = 0;
         let mut bytes_read = 0;
         for (key, data_key) in self.keys.by_ref().take(SLICE_KEYS) {
-            let stored = self.view.view.get(ColumnFamily::Raw, &data_key)?;
+            let stored = self.view.data.get(ColumnFamily::Raw, &data_key)?;
             keys_read += 1;
             bytes_read += (data_key.len() + stored.as_ref().map_or(0, Bytes::len)) as u64;
 

@@ -66,7 +66,7 @@ impl RangeScanner {
         }
 
         let mut cursor = SkippingCursor::new(
-            &*view.view,
+            &*view.data,
             ScanTarget::Keys(ColumnFamily::Raw),
             &self.remaining,
             now_seconds,

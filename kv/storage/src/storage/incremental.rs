@@ -106,7 +106,7 @@ fn is_continuation(current: &Position, earlier: &Position, now_seconds: u64) -> 
 /// Returns the position of a view, or `None` if a range may still be being destroyed or the region is not tracked.
 fn view_position(
     log: &ChangeLog,
-    RegionView { view, region, .. }: &RegionView,
+    RegionView { data: view, region, .. }: &RegionView,
 ) -> Result<Option<Position>> {
     let destroyed_at = last_destroyed_at(&**view)?;
     if destroyed_at

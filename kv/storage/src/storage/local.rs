@@ -162,7 +162,7 @@ impl Storage for LocalStorage {
         let view = self.engine.view();
         let reads = self.reads.clone();
         StorageFuture::ready(self.region(context).cloned().map(|region| RegionView {
-            view,
+            data: view,
             region,
             term: TERM,
             reads,
@@ -202,7 +202,7 @@ impl Storage for LocalStorage {
 
     fn unconfirmed_views(&self) -> Vec<UnconfirmedView> {
         let view = |region| RegionView {
-            view: self.engine.view(),
+            data: self.engine.view(),
             region,
             term: TERM,
             reads: self.reads.clone(),

@@ -167,7 +167,7 @@ pub(crate) fn read_key(
     key: &[u8],
 ) -> Result<Option<Bytes>> {
     check_key(&view.region, key)?;
-    let value = view.view.get(family, key)?;
+    let value = view.data.get(family, key)?;
     view.reads.record(1, (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64);
     Ok(value)
 }

@@ -39,7 +39,7 @@ pub fn read(
     request: &LocksRequest,
     in_memory: &[(Key, Arc<Lock>)],
 ) -> Result<LocksResponse> {
-    let view = &replica.view.view;
+    let view = &replica.view.data;
     let region = &replica.view.region;
     let bounds = watch.clamp(region, &request.start, &request.end)?;
     if watch.space != Space::Transactional {

@@ -27,7 +27,7 @@ pub fn read(
     request: &PageRequest,
     now_seconds: u64,
 ) -> Result<PageResponse> {
-    let view = &*replica.view.view;
+    let view = &*replica.view.data;
     let region = &replica.view.region;
     let bounds = watch.clamp(region, &request.start, &request.end)?;
     let range = watch.data_range(bounds);

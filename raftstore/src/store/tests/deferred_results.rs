@@ -81,6 +81,6 @@ fn a_follower_read_is_served_as_soon_as_its_index_is_applied() {
     let read = CommandKind::Read { consistency: Consistency::Replica, reply };
     cluster.send(follower, cluster.context(1), read);
     cluster.settle();
-    let view = done(answers.try_recv().expect("no tick is needed")).view;
+    let view = done(answers.try_recv().expect("no tick is needed")).data;
     assert!(view.get(RAW, &data_key(b"a")).expect("in memory").is_some());
 }

@@ -68,7 +68,7 @@ fn a_read_at_a_follower_waits_until_its_leader_is_prepared() {
     done(cluster.put(1, "a", "2"));
     for answers in [answers, lower] {
         let view = done(cluster.wait(&answers));
-        let value = view.view.get(RAW, &data_key(b"a")).expect("get");
+        let value = view.data.get(RAW, &data_key(b"a")).expect("get");
         assert_eq!(value.as_deref(), Some(&b"2"[..]));
     }
     assert!(guards[&follower].asked().is_empty(), "only the leader knows");

@@ -315,7 +315,7 @@ impl Cluster {
         self.send(store, context, CommandKind::Read { consistency: from, reply });
         match self.wait(&answers) {
             Outcome::Done(view) => {
-                let value = view.view.get(RAW, &data_key(key.as_bytes())).expect("get");
+                let value = view.data.get(RAW, &data_key(key.as_bytes())).expect("get");
                 value.map(|value| String::from_utf8(value.to_vec()).expect("text"))
             }
             other => panic!("{other:?}"),

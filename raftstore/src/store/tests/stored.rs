@@ -13,7 +13,7 @@ fn a_stored_replica_agrees_with_its_view() {
     let store_context = cluster.machine(1).store.store_context().clone();
     let check = || {
         let replica = store_context.replica(RegionId::new(1)).unwrap().unwrap();
-        let get = |key: &[u8]| replica.view.view.get(ColumnFamily::Raft, key).unwrap().unwrap();
+        let get = |key: &[u8]| replica.view.data.get(ColumnFamily::Raft, key).unwrap().unwrap();
         let applied = RaftApplyState::decode(get(&keys::apply_state(1))).unwrap();
         let state = RegionLocalState::decode(get(&keys::region_state(1))).unwrap();
         assert_eq!(applied.applied_index, replica.applied_index);

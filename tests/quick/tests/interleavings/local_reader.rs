@@ -54,7 +54,7 @@ impl Leader {
         let family = ColumnFamily::Raw;
         let key = data_key(b"k");
         let value = if with_view {
-            self.reader.read(&context)?.expect("it leads").view.get(family, &key)
+            self.reader.read(&context)?.expect("it leads").data.get(family, &key)
         } else {
             self.reader.get(&context, family, &key)?.expect("it leads")
         };

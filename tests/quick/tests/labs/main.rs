@@ -308,7 +308,7 @@ async fn test_iter_with_raw_delete_1() {
             lab.set(&[key], &[key + 10]);
         }
         let before = lab.view().await;
-        let mut cursor = before.view.cursor(ColumnFamily::Raw, &KeyRange::default());
+        let mut cursor = before.data.cursor(ColumnFamily::Raw, &KeyRange::default());
         let cursor = cursor.as_mut().expect("a view has cursors");
         let mut stands = cursor.seek_to_first().expect("a cursor moves");
 

@@ -100,7 +100,7 @@ impl Clients<'_> {
                 view
             }
         };
-        let RegionView { view, region, .. } = view;
+        let RegionView { data: view, region, .. } = view;
         let found = || view.get(ColumnFamily::Raw, &data_key(key)).expect("an engine is read");
         region.contains_key(key).then(|| OperationResult::Found(found()))
     }

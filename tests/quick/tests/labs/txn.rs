@@ -35,7 +35,7 @@ impl TxnLab {
 
     pub(crate) fn view(&self) -> RegionView {
         RegionView {
-            view: self.engine.view(),
+            data: self.engine.view(),
             region: Arc::new(Region::default()),
             term: Term::new(6),
             reads: Arc::default(),

@@ -19,7 +19,7 @@ fn operations(changes: Changes) -> Vec<Operation> {
 fn value_at(lab: &TxnLab, user: &[u8], ts: u64) -> Option<Bytes> {
     let view = lab.view();
     let key = Key::from_user_key(user);
-    let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+    let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
     let found = mvcc.get(&key, Ts::from(ts)).expect("memory is read");
     found.map(|Version { value, .. }| value)
 }
@@ -28,13 +28,13 @@ fn value_at(lab: &TxnLab, user: &[u8], ts: u64) -> Option<Bytes> {
 fn record_of(lab: &TxnLab, start: u64) -> TxnKeyState {
     let view = lab.view();
     let key = Key::from_user_key(KEY);
-    Mvcc::new(MvccReader::new(&*view.view)).state(&key, Ts::from(start)).expect("memory is read")
+    Mvcc::new(MvccReader::new(&*view.data)).state(&key, Ts::from(start)).expect("memory is read")
 }
 
 fn newest(lab: &TxnLab, user: &[u8]) -> Option<(u64, WriteRecord)> {
     let view = lab.view();
     let key = Key::from_user_key(user);
-    let mut reader = MvccReader::new(&*view.view);
+    let mut reader = MvccReader::new(&*view.data);
     let found = reader.newest_record(&key, Ts::MAX).expect("memory is read");
     found.map(|(ts, write)| (ts.get(), write))
 }
@@ -42,7 +42,7 @@ fn newest(lab: &TxnLab, user: &[u8]) -> Option<(u64, WriteRecord)> {
 fn read_lock(lab: &TxnLab, user: &[u8]) -> Option<Lock> {
     let view = lab.view();
     let key = Key::from_user_key(user);
-    MvccReader::new(&*view.view).locks(&key).expect("memory is read").pop()
+    MvccReader::new(&*view.data).locks(&key).expect("memory is read").pop()
 }
 
 #[test]

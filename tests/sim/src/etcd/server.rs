@@ -259,8 +259,8 @@ impl Replicas for SimHost {
 
             // Some views miss the cache after a few reads.
             if self.random().is_multiple_of(5) {
-                view.view = Arc::new(ColdCacheView {
-                    view: view.view,
+                view.data = Arc::new(ColdCacheView {
+                    view: view.data,
                     hits_left: (self.random() % 12).into(),
                 });
             }

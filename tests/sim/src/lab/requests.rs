@@ -67,7 +67,7 @@ impl Lab {
     /// Reads a key from a column family.
     pub async fn get_in(&self, family: ColumnFamily, key: &[u8]) -> Option<Bytes> {
         let view = self.view(key, Consistency::Leader).await;
-        view.view.get(family, &data_key(key)).expect("in-memory reads do not fail")
+        view.data.get(family, &data_key(key)).expect("in-memory reads do not fail")
     }
 
     /// Returns the pairs in `start..end`, reading one region after another.
@@ -179,7 +179,7 @@ fn route_from_refusal((region, _): Route, refusal: Refusal, key: &[u8]) -> Optio
 /// Returns the view's pairs from `start` up to `end`.
 fn pairs_of(view: &RegionView, start: &[u8], end: &[u8]) -> Vec<Pair> {
     let range = KeyRange::new(data_key(start), data_key(end));
-    let mut cursor = view.view.cursor(FAMILY, &range).expect("in-memory reads do not fail");
+    let mut cursor = view.data.cursor(FAMILY, &range).expect("in-memory reads do not fail");
 
     let mut is_valid = cursor.seek_to_first().expect("in-memory reads do not fail");
     let mut pairs = Vec::new();

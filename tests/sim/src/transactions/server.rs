@@ -521,7 +521,7 @@ impl Server {
         let task = async move {
             let mut view = pending_view.await;
             // The random delay also decides whether the view's cache is cold, and after how many reads it misses.
-            if let Ok(RegionView { view, .. }) = &mut view
+            if let Ok(RegionView { data: view, .. }) = &mut view
                 && delay % 2 == 1
             {
                 *view = Arc::new(ColdCacheView {

@@ -60,7 +60,7 @@ impl Backup for ExportService {
 
         let changes = async {
             let record = self.service.tenants.find(tenant).await?;
-            let view = host.replicas.view(tenant, Consistency::Linearizable).await?.view;
+            let view = host.replicas.view(tenant, Consistency::Linearizable).await?.data;
             let read = move || {
                 let reader = TenantReader::new(view, tenant)?;
                 reader.check_open(Some(&record))?;
@@ -126,7 +126,7 @@ impl Export {
         let host = &service.host;
         let tenant = self.tenant;
         let record = service.tenants.find(tenant).await?;
-        let view = host.replicas.view(tenant, Consistency::Linearizable).await?.view;
+        let view = host.replicas.view(tenant, Consistency::Linearizable).await?.data;
 
         let open = move || {
             let reader = TenantReader::new(view, tenant)?;

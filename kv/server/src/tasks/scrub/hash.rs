@@ -95,7 +95,7 @@ pub(crate) fn hash_chunk(
 
     // End the chunk at the first bound of a destroyed range.
     let mut range = KeyRange { start: request.start.clone(), end: request.end.clone() };
-    let destroyed = recently_destroyed(&*replica.view.view, now_seconds(&SystemClock))?;
+    let destroyed = recently_destroyed(&*replica.view.data, now_seconds(&SystemClock))?;
     let mut is_destroyed = false;
     for bounds in destroyed.iter().filter_map(|range| range.bounds_in(family)) {
         is_destroyed |= bounds.contains(&range.start);
@@ -106,7 +106,7 @@ pub(crate) fn hash_chunk(
         }
     }
 
-    let mut cursor = replica.view.view.uncached_cursor(family, &range)?;
+    let mut cursor = replica.view.data.uncached_cursor(family, &range)?;
     let mut hash = crc64fast::Digest::new();
     let mut bytes = 0;
     let mut is_valid = cursor.seek_to_first()?;

@@ -67,7 +67,7 @@ impl WriteCommand for CheckSecondaryLocks {
         view: &RegionView,
         _: &Arc<ConcurrencyManager>,
     ) -> Result<WriteEffect<SecondaryLocksStatus>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
         let mut locks = Vec::with_capacity(self.keys.len());
         for key in &self.keys {
             // Check the record first: if a key has both a lock and a commit of the transaction, the commit wins.

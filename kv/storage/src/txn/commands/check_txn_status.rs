@@ -94,7 +94,7 @@ impl WriteCommand for CheckTxnStatus {
         view: &RegionView,
         _: &Arc<ConcurrencyManager>,
     ) -> Result<WriteEffect<TxnStatus>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
         let lock = mvcc.reader.txn_lock(&self.primary, self.start_ts)?;
         let status = match lock {
             Some(lock) => self.check_existing_lock(&mut mvcc, lock)?,

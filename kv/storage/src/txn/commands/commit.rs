@@ -36,7 +36,7 @@ impl WriteCommand for Commit {
     }
 
     fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<Ts>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
         for key in &self.keys {
             mvcc.commit(key, self.start_ts, self.commit_ts)?;
         }

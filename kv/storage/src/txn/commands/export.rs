@@ -99,11 +99,11 @@ impl ReadCommand for Export {
                 let (start, end) = data_range(&self.start, &skipped.next);
                 (skipped, KeyRange { start, end })
             }
-            None => self.read(&*view.view, bounds, incremental.position)?,
+            None => self.read(&*view.data, bounds, incremental.position)?,
         };
 
         // Locks are checked last, when it is known how far the page reaches.
-        let locks = self.blocking_locks(&*view.view, &range)?;
+        let locks = self.blocking_locks(&*view.data, &range)?;
         planted_bug!(ExportIgnoresLocks, let locks = Vec::new());
         if !locks.is_empty() {
             return Ok(ExportResponse { locks: lock_infos(&locks)?, ..Default::default() });

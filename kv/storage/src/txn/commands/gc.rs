@@ -125,7 +125,7 @@ impl GcKeys {
         result: &mut GcResult,
     ) -> Result<Option<ResumePoint>> {
         let key = &self.keys[start.key_index];
-        let mut cursor = view.view.version_cursor(ColumnFamily::Write, &key.versions_range())?;
+        let mut cursor = view.data.version_cursor(ColumnFamily::Write, &key.versions_range())?;
         let mut is_valid = cursor.seek(&key.with_ts(start.ts))?;
         let ResumePoint { mut filter, mut pending_delete_ts, .. } = start;
 
@@ -289,7 +289,7 @@ impl RegionCommand for GcRegion {
             return Ok(None);
         }
 
-        let mut cursor = view.view.uncached_cursor(ColumnFamily::Write, &range)?;
+        let mut cursor = view.data.uncached_cursor(ColumnFamily::Write, &range)?;
         let (keys, resume_key) = self.search(&mut *cursor)?;
         self.is_done = resume_key.is_none();
         self.resume_key = resume_key;

@@ -49,7 +49,7 @@ impl ReadCommand for Get {
 
     fn run(&self, view: &RegionView) -> Result<GetResult> {
         check_key(&view.region, self.key.as_bytes())?;
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
         let version = mvcc.get_with_rules(&self.key, &self.rules);
 
         // Record the cost of the read even if it has failed.
@@ -162,7 +162,7 @@ impl BatchGet {
     ) -> Result<bool> {
         let keys = self.keys[*keys_read..].iter().take(SLICE_KEYS);
         let bytes_before = pairs.size.bytes();
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
 
         for key in keys {
             check_key(&view.region, key.as_bytes())?;

@@ -38,7 +38,7 @@ impl WriteCommand for TxnHeartBeat {
     }
 
     fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<u64>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
         let Some(mut lock) = mvcc.reader.txn_lock(&self.primary, self.start_ts)? else {
             return Err(Error::TxnNotFound {
                 start_ts: self.start_ts,

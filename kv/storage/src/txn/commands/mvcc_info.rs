@@ -18,7 +18,7 @@ pub(crate) fn by_key(view: &RegionView, key: &Key) -> Result<MvccInfo> {
     check_key(&view.region, key.as_bytes())?;
 
     let mut info = MvccInfo::default();
-    if let Some(bytes) = view.view.get(ColumnFamily::Lock, key.as_bytes())? {
+    if let Some(bytes) = view.data.get(ColumnFamily::Lock, key.as_bytes())? {
         account::charge(bytes.len())?;
         info.lock = Some(lock_to_wire(Lock::decode(&bytes)?));
     }
@@ -42,7 +42,7 @@ pub(crate) fn by_start_ts(view: &RegionView, start_ts: Ts) -> Result<Option<(Key
     let mut touched_keys = BTreeSet::new();
 
     // The transaction's first key may have either a lock or a record, so find the first of each.
-    let mut locks = view.view.cursor(ColumnFamily::Lock, &range)?;
+    let mut locks = view.data.cursor(ColumnFamily::Lock, &range)?;
     scan_until(&mut *locks, |key, value| {
         let holders = Lock::decode_all_without_large_secondaries(value)?;
         let is_match = holders.iter().any(|lock| lock.start_ts == start_ts);
@@ -52,7 +52,7 @@ pub(crate) fn by_start_ts(view: &RegionView, start_ts: Ts) -> Result<Option<(Key
         Ok(is_match)
     })?;
 
-    let mut writes = view.view.cursor(ColumnFamily::Write, &range)?;
+    let mut writes = view.data.cursor(ColumnFamily::Write, &range)?;
     scan_until(&mut *writes, |version, value| {
         let is_match = RecordRef::decode(value)?.start_ts == start_ts;
         if is_match {
@@ -86,7 +86,7 @@ fn for_each_version(
     family: ColumnFamily,
     mut visit: impl FnMut(Ts, &[u8]) -> Result<()>,
 ) -> Result<()> {
-    let mut cursor = view.view.cursor(family, &key.versions_range())?;
+    let mut cursor = view.data.cursor(family, &key.versions_range())?;
     scan_until(&mut *cursor, |version, value| {
         account::charge(account::PAIR_BYTES + value.len())?;
         let (_, ts) = split_version(version)?;

@@ -142,7 +142,7 @@ impl WriteCommand for PessimisticLock {
     ) -> Result<WriteEffect<PessimisticLockResult>> {
         self.check_request()?;
 
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
         let mut results = Vec::with_capacity(self.keys.len());
         let mut locked_keys = BTreeSet::new();
         for (key, must_not_exist) in &self.keys {

@@ -45,7 +45,7 @@ impl WriteCommand for PessimisticRollback {
     }
 
     fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
         for key in &self.keys {
             let lock = mvcc.reader.txn_lock(key, self.start_ts)?;
             if let Some(lock) = lock.filter(|lock| self.should_release(lock)) {

@@ -49,7 +49,7 @@ impl ReadCommand for BufferBatchGet {
     }
 
     fn run(&self, view: &RegionView) -> Result<Self::Output> {
-        let mut reader = MvccReader::new(&*view.view);
+        let mut reader = MvccReader::new(&*view.data);
         let mut entries = Vec::new();
         let mut size = ResponseSize::new(self.response_bytes_max);
 

@@ -45,7 +45,7 @@ impl ReadCommand for ReadIndex {
     }
 
     fn run(&self, view: &RegionView) -> Result<u64> {
-        let encoded = view.view.get(ColumnFamily::Raft, &keys::apply_state(view.region.id))?;
+        let encoded = view.data.get(ColumnFamily::Raft, &keys::apply_state(view.region.id))?;
         let Some(encoded) = encoded else { return Ok(0) };
 
         let state = RaftApplyState::decode(encoded).map_err(|error| {

@@ -57,7 +57,7 @@ impl WriteCommand for ResolveLocks {
     }
 
     fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
         let unique_keys: BTreeSet<_> = self.keys.iter().collect();
         for key in unique_keys {
             for Lock { start_ts, .. } in mvcc.reader.locks(key)? {
@@ -119,7 +119,7 @@ impl WriteCommand for ResolveLockLite {
     }
 
     fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
         for key in &self.keys {
             commit_or_roll_back(&mut mvcc, key, self.start_ts, self.commit_ts)?;
         }
@@ -146,7 +146,7 @@ impl WriteCommand for ResolveCheckedLocks {
     }
 
     fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
         for (key, checked_lock, commit_ts) in &self.locks {
             // A later statement may have locked the key again, and the check says nothing about that lock.
             let is_same = |lock: &Lock| {
@@ -244,7 +244,7 @@ impl LockSearch {
 
         let mut keys = Vec::new();
         let mut selected_locks = 0;
-        let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
+        let mut cursor = view.data.cursor(ColumnFamily::Lock, &range)?;
         let mut is_valid = cursor.seek_to_first()?;
         let mut scanned_keys = 0;
         let mut scanned_bytes = 0;

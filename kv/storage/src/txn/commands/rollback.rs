@@ -37,7 +37,7 @@ impl WriteCommand for Rollback {
     }
 
     fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
         for key in &self.keys {
             mvcc.roll_back(key, self.start_ts, RollbackRetention::Replaceable)?;
         }
@@ -74,7 +74,7 @@ impl WriteCommand for RollbackWithPrimary {
         view: &RegionView,
         concurrency: &Arc<ConcurrencyManager>,
     ) -> Result<WriteEffect<()>> {
-        let reader = MvccReader::new(&*view.view);
+        let reader = MvccReader::new(&*view.data);
         let keys = &self.rollback.keys;
         let primaries: BTreeSet<_> = keys.iter().chain(&self.rolled_back).collect();
 
@@ -125,7 +125,7 @@ impl WriteCommand for Cleanup {
     }
 
     fn process(&self, view: &RegionView, _: &Arc<ConcurrencyManager>) -> Result<WriteEffect<()>> {
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
         if let Some(lock) = mvcc.reader.txn_lock(&self.key, self.start_ts)?
             && (lock.use_async_commit || !self.has_expired(&lock))
         {

@@ -109,7 +109,7 @@ impl Scan {
         }
 
         let mut scanner =
-            Scanner::new(&*view.view, &remaining, self.rules.clone(), self.reverse, self.key_only);
+            Scanner::new(&*view.data, &remaining, self.rules.clone(), self.reverse, self.key_only);
         let sample_step = self.sample_step.max(1);
         let mut scanned_keys = 0;
         while pairs.entries.len() < self.limit && progress.last_key.is_none() {

@@ -69,7 +69,7 @@ impl ReadCommand for ScanLock {
             }
         }
 
-        let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
+        let mut cursor = view.data.cursor(ColumnFamily::Lock, &range)?;
         let mut is_valid = cursor.seek_to_first()?;
         let mut stored_count = 0;
         while is_valid && stored_count < limit {

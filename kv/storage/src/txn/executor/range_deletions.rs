@@ -192,7 +192,7 @@ impl TxnStore {
         let first = Key::from_user_key(&command.start);
         let latched_range = range.clone();
         let plan = move || {
-            DeletionPlanner { view: &*view.view, gc_safe_point, bytes_max }
+            DeletionPlanner { view: &*view.data, gc_safe_point, bytes_max }
                 .plan_step(&first, range.clone())
         };
         let DeletionStep { mut batch, range, deletes_keys, rewrites_locks, next } =

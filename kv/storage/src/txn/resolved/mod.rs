@@ -162,7 +162,7 @@ impl ResolvedTs {
     /// the replica is gone, or has too many locks to track.
     fn scan_locks(&self, region_id: RegionId) -> Result<Option<(u64, Locks)>> {
         let Some(replica) = self.replicas.replica(region_id)? else { return Ok(None) };
-        let RegionView { view, region, .. } = &replica.view;
+        let RegionView { data: view, region, .. } = &replica.view;
         let (start, end) = data_range(&region.start_key, &region.end_key);
 
         let mut cursor = view.cursor(ColumnFamily::Lock, &KeyRange { start, end })?;
@@ -189,7 +189,7 @@ impl ResolvedTs {
         let mut oldest: Option<OldestLock> = None;
         for region_id in regions {
             let Some(replica) = self.replicas.replica(region_id)? else { continue };
-            let RegionView { view, region, .. } = &replica.view;
+            let RegionView { data: view, region, .. } = &replica.view;
             let (start, end) = data_range(&region.start_key, &region.end_key);
 
             let mut cursor = view.cursor(ColumnFamily::Lock, &KeyRange { start, end })?;

@@ -522,7 +522,7 @@ impl Bank {
         let mut history = BTreeMap::new();
         for transfer in &self.transfers {
             let keys = transfer.accounts.map(key);
-            let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+            let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
             let ends = keys.each_ref().map(|key| {
                 match mvcc.recorded_state(key, transfer.start_ts).expect("memory") {
                     TxnKeyState::Committed(commit_ts) => commit_ts,

@@ -71,7 +71,7 @@ impl World {
     fn view(&self) -> RegionView {
         let view = self.engine.view();
         let region = self.region.clone();
-        RegionView { view, region, term: Term::new(6), reads: Arc::default() }
+        RegionView { data: view, region, term: Term::new(6), reads: Arc::default() }
     }
 
     fn read<C: ReadCommand>(&self, mut command: C) -> Result<C::Output> {
@@ -93,7 +93,7 @@ impl World {
         let view = self.view();
         if let Some(range) = command.range(&view)? {
             let planner =
-                DeletionPlanner { view: &*view.view, gc_safe_point: Ts::ZERO, bytes_max: 1 << 20 };
+                DeletionPlanner { view: &*view.data, gc_safe_point: Ts::ZERO, bytes_max: 1 << 20 };
             self.apply(planner.plan_step(&Key::from_user_key(&command.start), range)?.batch);
         }
         Ok(())

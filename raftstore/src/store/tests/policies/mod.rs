@@ -91,7 +91,7 @@ fn small() -> RaftConfig {
 
 /// How many rows a view of the range has, if there is one.
 fn rows(store: &StoreHandle) -> Option<usize> {
-    let view = store.published_view(RANGE)?.view;
+    let view = store.published_view(RANGE)?.data;
     Some((0..100).filter(|number| view.get(RAW, &row(*number)).unwrap().is_some()).count())
 }
 

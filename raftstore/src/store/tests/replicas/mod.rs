@@ -54,7 +54,7 @@ impl Cluster {
     /// Reads as a client thread does, bypassing the raft worker.
     fn read_by_lease(&self, store: u64, context: &RequestContext, key: &str) -> Option<String> {
         let read = self.machines[&store].store.handle().reader().read(context)?;
-        let value = read.expect("it is no refusal").view.get(RAW, &data_key(key.as_bytes()));
+        let value = read.expect("it is no refusal").data.get(RAW, &data_key(key.as_bytes()));
         let value = value.expect("in memory").expect("it was written");
         Some(String::from_utf8(value.to_vec()).expect("text"))
     }

@@ -205,7 +205,7 @@ impl WriteCommand for Prewrite {
     ) -> Result<WriteEffect<PrewriteResult>> {
         let last_mutations: BTreeMap<&Key, &Mutation> =
             self.mutations.iter().map(|mutation| (&mutation.key, mutation)).collect();
-        let mut mvcc = Mvcc::new(MvccReader::new(&*view.view));
+        let mut mvcc = Mvcc::new(MvccReader::new(&*view.data));
 
         let mut checked = Vec::with_capacity(last_mutations.len());
         let mut lock_errors = Vec::new();
