@@ -5,6 +5,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use crate::time::MonotonicTime;
+
 use parking_lot::Mutex;
 
 /// The burst that [`RateLimiter::take`] allows after an idle period, expressed as time at the full rate.
@@ -15,7 +17,7 @@ pub const BURST: Duration = Duration::from_millis(100);
 pub struct RateLimiter {
     bytes_per_second: AtomicU64,
     /// The time at which all reservations made so far end.
-    next_free_at: Mutex<Duration>,
+    next_free_at: Mutex<MonotonicTime>,
 }
 
 impl RateLimiter {
@@ -47,7 +49,7 @@ impl RateLimiter {
     }
 
     /// Reserves `bytes` unconditionally, and returns how long the caller must wait before using them.
-    pub fn take(&self, now: Duration, bytes: u64) -> Duration {
+    pub fn take(&self, now: MonotonicTime, bytes: u64) -> Duration {
         let rate = self.bytes_per_second();
         if rate == 0 {
             return Duration::ZERO;
@@ -61,12 +63,12 @@ impl RateLimiter {
 
     /// Like [`RateLimiter::take`], but the caller waits only for earlier reservations. The time that its own work takes
     /// then counts towards its reservation.
-    pub fn take_on_credit(&self, now: Duration, bytes: u64) -> Duration {
+    pub fn take_on_credit(&self, now: MonotonicTime, bytes: u64) -> Duration {
         self.reserve(now, self.time_for(bytes))
     }
 
     /// Appends `time` to the reservations, and returns the wait until it begins.
-    fn reserve(&self, now: Duration, time: Duration) -> Duration {
+    fn reserve(&self, now: MonotonicTime, time: Duration) -> Duration {
         let mut next_free_at = self.next_free_at.lock();
         let start = (*next_free_at).max(now);
         *next_free_at = start.saturating_add(time);

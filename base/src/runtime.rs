@@ -7,13 +7,15 @@ use std::pin::{Pin, pin};
 use std::task::Poll;
 use std::time::Duration;
 
+use crate::time::MonotonicTime;
+
 /// The same type as the `BoxFuture` of the `futures` crates.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The services that async code needs from its executor.
 pub trait Runtime: Send + Sync {
     /// Reads a monotonic clock, whose origin is arbitrary.
-    fn now(&self) -> Duration;
+    fn now(&self) -> MonotonicTime;
 
     /// Returns a future that completes after `duration`.
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
@@ -36,7 +38,7 @@ pub fn timeout<F: Future>(
 /// Like [`timeout`], with a deadline on the clock of [`Runtime::now`].
 pub fn timeout_at<F: Future>(
     runtime: &dyn Runtime,
-    deadline: Duration,
+    deadline: MonotonicTime,
     future: F,
 ) -> impl Future<Output = Option<F::Output>> {
     run_until(async move { runtime.sleep(deadline.saturating_sub(runtime.now())).await }, future)

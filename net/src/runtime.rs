@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use skerry_base::runtime::{BoxFuture, Runtime};
-use skerry_base::time::{Clock as _, SystemClock};
+use skerry_base::time::{Clock as _, MonotonicTime, SystemClock};
 use tokio::runtime::Handle;
 
 /// Spawns tasks on one tokio runtime. Any thread may use it.
@@ -30,7 +30,7 @@ impl TokioRuntime {
 }
 
 impl Runtime for TokioRuntime {
-    fn now(&self) -> Duration {
+    fn now(&self) -> MonotonicTime {
         SystemClock.monotonic()
     }
 

@@ -5,12 +5,11 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
 
 use super::MetricSample;
-use crate::time::{Clock, SystemClock};
+use crate::time::{Clock, MonotonicTime, SystemClock};
 
 /// Maps thread name prefixes to kinds. The process's first thread is `main`; unlisted threads are `other`.
 const THREAD_KINDS: [(&str, &str); 10] = [
@@ -110,8 +109,8 @@ pub fn written_bytes(process: u32) -> Option<u64> {
 }
 
 /// The time of the first call, which `main` makes immediately. Uptime is measured from it.
-pub fn process_started_at() -> Duration {
-    static STARTED: OnceLock<Duration> = OnceLock::new();
+pub fn process_started_at() -> MonotonicTime {
+    static STARTED: OnceLock<MonotonicTime> = OnceLock::new();
     *STARTED.get_or_init(|| SystemClock.monotonic())
 }
 

@@ -9,9 +9,8 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
-use super::Clock;
+use super::{Clock, MonotonicTime};
 
 /// Clocks that differ by no more than this agree. The difference may be a network delay.
 pub const CLOCK_TOLERANCE_MS: u64 = 2_000;
@@ -76,7 +75,7 @@ impl ClusterClock {
 }
 
 impl Clock for ClusterClock {
-    fn monotonic(&self) -> Duration {
+    fn monotonic(&self) -> MonotonicTime {
         self.machine.monotonic()
     }
 

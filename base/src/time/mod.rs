@@ -12,10 +12,16 @@ mod cluster_clock;
 
 pub use self::cluster_clock::{CLOCK_TOLERANCE_MS, ClusterClock};
 
+/// A point in time: a reading of a monotonic clock, such as [`Clock::monotonic`], measured from that clock's origin.
+///
+/// It is comparable only with readings of the same clock, and the difference of two is a plain [`Duration`]. The alias
+/// tells the reader which of the two is meant; the compiler does not tell them apart.
+pub type MonotonicTime = Duration;
+
 /// A source of monotonic and wall-clock time.
 pub trait Clock: Send + Sync {
     /// Never goes back, and keeps running while the machine is suspended. Comparable only with readings of this clock.
-    fn monotonic(&self) -> Duration;
+    fn monotonic(&self) -> MonotonicTime;
 
     /// Milliseconds since 1970. May jump in either direction.
     fn wall_ms(&self) -> u64;
@@ -26,7 +32,7 @@ pub trait Clock: Send + Sync {
 pub struct SystemClock;
 
 impl Clock for SystemClock {
-    fn monotonic(&self) -> Duration {
+    fn monotonic(&self) -> MonotonicTime {
         #[cfg(target_os = "linux")]
         let id = rustix::time::ClockId::Boottime;
         // On macOS, this clock keeps running while the machine is suspended.
@@ -75,7 +81,7 @@ impl ManualClock {
 }
 
 impl Clock for ManualClock {
-    fn monotonic(&self) -> Duration {
+    fn monotonic(&self) -> MonotonicTime {
         Duration::from_millis(self.monotonic_ms.load(Ordering::SeqCst))
     }
 

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use futures_util::future::{Either, select};
 use futures_util::stream::{self, StreamExt as _};
+use skerry_base::time::MonotonicTime;
 use skerry_client_core::ClientExt as _;
 use skerry_proto::backuppb::Space;
 use skerry_proto::backuppb::cut_request::Step;
@@ -213,7 +214,7 @@ struct BackupRun<'a> {
     /// The timestamp at which this run started, which also identifies it.
     start_ts: Ts,
     /// The monotonic clock at `start_ts`.
-    started_at: Duration,
+    started_at: MonotonicTime,
     /// The deletions that came between a cut and the reading of their range.
     range_deletions: RefCell<Vec<RangeDeletion>>,
 }

@@ -24,6 +24,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use skerry_base::time::MonotonicTime;
 use skerry_client::Client;
 use skerry_client_core::{BackupExt as _, ClientExt as _};
 use skerry_proto::backuppb::JobRequest;
@@ -89,11 +90,11 @@ pub struct StoreWorkers {
     /// The client that sends the jobs, and the template for their requests.
     cluster: Option<(Client, JobRequest)>,
     /// The stores, each with the time before which it gets no jobs because it has failed one.
-    stores: RefCell<BTreeMap<StoreId, Duration>>,
+    stores: RefCell<BTreeMap<StoreId, MonotonicTime>>,
     /// The stores whose first file was read back from the repository.
     verified_stores: RefCell<BTreeSet<StoreId>>,
     /// The time until which a job whose response was lost may still be running.
-    lost_jobs_deadline: Cell<Duration>,
+    lost_jobs_deadline: Cell<MonotonicTime>,
     completed_jobs: Cell<u64>,
     fallback_reason: RefCell<Option<String>>,
 }

@@ -1,10 +1,9 @@
 //! Runs the [`jobs`](crate::jobs) of backups and restores on a store.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use prost::Message as _;
+use skerry_base::time::MonotonicTime;
 use skerry_client::Client;
 
 use crate::cursor::ExportCursor;
@@ -20,7 +19,7 @@ use crate::repository::Repository;
 /// Returns JSON with the job's output and the bytes that count towards the coordinator's rate limit.
 pub fn serve_job<'a>(
     job: &'a [u8],
-    arrived: Duration,
+    arrived: MonotonicTime,
     client: &'a Client,
     repository: &'a Repository,
 ) -> LocalBoxFuture<'a, Result<Bytes>> {

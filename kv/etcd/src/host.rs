@@ -8,6 +8,7 @@ use futures_channel::oneshot;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use skerry_base::runtime::{Runtime, timeout_at};
+use skerry_base::time::MonotonicTime;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::Tenant;
 use skerry_proto::etcdpb::command::Request;
@@ -268,7 +269,7 @@ impl Host {
     /// Returns `None` if `deadline` comes first. A future that is ready at once costs no timer.
     pub fn timeout_at<T>(
         &self,
-        deadline: Duration,
+        deadline: MonotonicTime,
         future: impl Future<Output = T>,
     ) -> impl Future<Output = Option<T>> {
         timeout_at(&*self.runtime, deadline, future)
@@ -276,7 +277,7 @@ impl Host {
 
     /// Returns the clock, and the time by which a request that begins now must have read its rows. That is before the
     /// request times out, so that the client learns the reason for a failure.
-    pub(crate) fn read_deadline(&self) -> (Arc<dyn HostRuntime>, Duration) {
+    pub(crate) fn read_deadline(&self) -> (Arc<dyn HostRuntime>, MonotonicTime) {
         (self.runtime.clone(), self.runtime.now() + self.config.request_timeout * 7 / 8)
     }
 

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
+use skerry_base::time::MonotonicTime;
 use skerry_proto::types::Term;
 
 use crate::host::Config;
@@ -66,8 +67,8 @@ pub(crate) struct LeaseDeadlines {
     /// The term in which the deadlines were loaded. They are valid only in that term.
     term: Option<Term>,
     /// Each lease's TTL in seconds, and its deadline.
-    by_id: BTreeMap<i64, (u64, Duration)>,
-    by_time: BTreeSet<(Duration, i64)>,
+    by_id: BTreeMap<i64, (u64, MonotonicTime)>,
+    by_time: BTreeSet<(MonotonicTime, i64)>,
 }
 
 impl LeaseDeadlines {
@@ -77,7 +78,7 @@ impl LeaseDeadlines {
         rows: &[LeaseRow],
         term: Term,
         clock_ms: u64,
-        now: Duration,
+        now: MonotonicTime,
         config: &Config,
     ) -> LeaseDeadlines {
         let mut deadlines = LeaseDeadlines { term: Some(term), ..LeaseDeadlines::default() };
@@ -98,15 +99,15 @@ impl LeaseDeadlines {
         self.by_id.len()
     }
 
-    pub(crate) fn get(&self, id: i64) -> Option<Duration> {
+    pub(crate) fn get(&self, id: i64) -> Option<MonotonicTime> {
         self.by_id.get(&id).map(|(_, deadline)| *deadline)
     }
 
-    pub(crate) fn earliest(&self) -> Option<Duration> {
+    pub(crate) fn earliest(&self) -> Option<MonotonicTime> {
         self.by_time.first().map(|(deadline, _)| *deadline)
     }
 
-    pub(crate) fn renew(&mut self, id: i64, ttl_s: u64, now: Duration) {
+    pub(crate) fn renew(&mut self, id: i64, ttl_s: u64, now: MonotonicTime) {
         self.set(id, ttl_s, now + Duration::from_secs(ttl_s));
     }
 
@@ -116,7 +117,7 @@ impl LeaseDeadlines {
         &mut self,
         id: i64,
         term: Term,
-        now: Duration,
+        now: MonotonicTime,
         config: &Config,
     ) -> Option<u64> {
         if self.term != Some(term) {
@@ -137,13 +138,13 @@ impl LeaseDeadlines {
     }
 
     /// Removes the lease with the earliest deadline and returns its id, if it has expired.
-    pub(crate) fn take_expired(&mut self, now: Duration) -> Option<i64> {
+    pub(crate) fn take_expired(&mut self, now: MonotonicTime) -> Option<i64> {
         let (_, id) = *self.by_time.first().filter(|(deadline, _)| *deadline <= now)?;
         self.remove(id);
         Some(id)
     }
 
-    fn set(&mut self, id: i64, ttl_s: u64, deadline: Duration) {
+    fn set(&mut self, id: i64, ttl_s: u64, deadline: MonotonicTime) {
         self.remove(id);
         self.by_id.insert(id, (ttl_s, deadline));
         self.by_time.insert((deadline, id));

@@ -18,10 +18,10 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
 use prost::{Message, Oneof};
+use skerry_base::time::MonotonicTime;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::Lease;
 use skerry_proto::etcdserverpb::{
@@ -412,7 +412,7 @@ pub(crate) struct TenantRows {
     /// The value of `read_count` at which a [`crate::scan::Scan`] pauses.
     slice_end: Cell<usize>,
     /// After this time reads fail, so that no request keeps a thread for long.
-    pub(crate) deadline: Option<(Arc<dyn HostRuntime>, Duration)>,
+    pub(crate) deadline: Option<(Arc<dyn HostRuntime>, MonotonicTime)>,
 }
 
 impl TenantRows {

@@ -12,6 +12,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use prost::Message as _;
 use skerry_base::backoff::Backoff;
+use skerry_base::time::MonotonicTime;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdpb::reply::Response;
@@ -135,7 +136,7 @@ impl Etcd {
         &self,
         tenant: TenantId,
         progress: ServeProgress,
-        deadline: Option<Duration>,
+        deadline: Option<MonotonicTime>,
     ) -> Result<Outcome> {
         let read = match progress {
             ServeProgress::Done(outcome) => return Ok(outcome),

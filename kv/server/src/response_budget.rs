@@ -4,10 +4,8 @@
 //! that runs out of memory fails without side effects, and the wait happens here. Each protocol decides how an attempt
 //! detects the shortage, how much it requests next, and which error its client gets if that memory is not granted.
 
-use std::time::Duration;
-
 use futures_util::future::BoxFuture;
-use skerry_base::time::{Clock as _, SystemClock};
+use skerry_base::time::{Clock as _, MonotonicTime, SystemClock};
 use skerry_net::admission::Reservation;
 use tokio::time::timeout;
 
@@ -42,13 +40,13 @@ pub(crate) struct ResponseBudget<M> {
     /// The size that was granted for the current attempt before it began.
     pub(crate) bytes: usize,
     /// When to stop waiting for memory, on the monotonic clock. An attempt may lower it.
-    pub(crate) deadline: Duration,
+    pub(crate) deadline: MonotonicTime,
 }
 
 impl<M: ReservedMemory> ResponseBudget<M> {
     /// Returns a budget without a deadline, for `memory` that has been granted `bytes`.
     pub(crate) fn new(memory: M, bytes: usize) -> Self {
-        ResponseBudget { memory, bytes, deadline: Duration::MAX }
+        ResponseBudget { memory, bytes, deadline: MonotonicTime::MAX }
     }
 
     /// Repeats `attempt` until it is done, or until the memory that it needs is refused. Each attempt takes the budget
@@ -79,6 +77,8 @@ impl<M: ReservedMemory> ResponseBudget<M> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use skerry_net::admission::{Budget, ResourceGroup};
 
     use super::*;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
-use skerry_base::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, MonotonicTime, SystemClock};
 use skerry_net::Connection;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::Engine;
@@ -62,7 +62,7 @@ impl TimestampSource for LocalTimestamps {
         Box::pin(self.0.timestamp())
     }
 
-    fn monotonic(&self) -> Duration {
+    fn monotonic(&self) -> MonotonicTime {
         SystemClock.monotonic()
     }
 }

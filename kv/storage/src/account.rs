@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use skerry_base::time::MonotonicTime;
 
 pub use skerry_base::budget::ResourceGroup;
 use skerry_base::budget::{Reservation, UNACCOUNTED_BYTES_MAX};
@@ -46,12 +47,12 @@ struct State {
     /// Whether a charge has failed because `memory` could not grow.
     is_out_of_memory: bool,
     /// The request's deadline, on the monotonic clock.
-    deadline: Duration,
+    deadline: MonotonicTime,
 }
 
 impl RequestAccount {
     /// Opens an account for one attempt at a request.
-    pub fn new(memory: Reservation, bytes_max: usize, deadline: Duration) -> RequestAccount {
+    pub fn new(memory: Reservation, bytes_max: usize, deadline: MonotonicTime) -> RequestAccount {
         RequestAccount(Arc::new(Mutex::new(State {
             memory,
             used_bytes: 0,
@@ -75,7 +76,7 @@ impl RequestAccount {
     }
 
     /// If the attempt has run out of memory, returns the bytes to reserve for the next one, and the request's deadline.
-    pub fn retry_requirement(&self) -> Option<(usize, Duration)> {
+    pub fn retry_requirement(&self) -> Option<(usize, MonotonicTime)> {
         let state = self.0.lock();
         if !state.is_out_of_memory {
             return None;
@@ -109,7 +110,7 @@ pub fn resource_group() -> ResourceGroup {
 
 /// Records the resource group and deadline of a decoded request. Must be called before any charge. Returns the
 /// effective deadline: a retry keeps that of the first attempt.
-pub fn begin_request(group: Option<ResourceGroup>, deadline: Duration) -> Duration {
+pub fn begin_request(group: Option<ResourceGroup>, deadline: MonotonicTime) -> MonotonicTime {
     let record = |state: &mut State| {
         if let Some(group) = group
             && group != state.memory.resource_group()

@@ -21,11 +21,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use prost::Message as _;
 use raft::eraftpb::Entry;
-use skerry_base::time::splitmix64;
+use skerry_base::time::{MonotonicTime, splitmix64};
 use skerry_proto::mergepb::step::Kind;
 use skerry_proto::types::RegionId;
 use skerry_proto::watchpb::{Cursor, Position};
@@ -81,7 +80,7 @@ pub struct ApplyWorker {
     /// One update for each entry in the batch, to be published once the batch is written.
     updates: Vec<ApplyUpdate>,
     /// For each task in the batch: its credit, held until the batch is written, and when its entries were committed.
-    tasks: Vec<(Credit, Duration)>,
+    tasks: Vec<(Credit, MonotonicTime)>,
 }
 
 impl ApplyWorker {
@@ -182,7 +181,7 @@ impl ApplyWorker {
         &mut self,
         region_id: RegionId,
         entry: &Entry,
-        committed_at: Duration,
+        committed_at: MonotonicTime,
         effects: &mut Effects,
     ) -> Result<()> {
         // A large entry may be ingested directly into the engine, where it must not overtake the batch.

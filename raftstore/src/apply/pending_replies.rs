@@ -6,9 +6,9 @@
 //! `one_entry_answers_all_that_it_decides_and_each_as_it_was`.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
 
 use raft::eraftpb::Entry;
+use skerry_base::time::MonotonicTime;
 use skerry_proto::types::{RegionId, Term};
 
 use crate::message::reply::Refusal;
@@ -23,7 +23,7 @@ struct SettledProposal {
     proposal: Proposal,
     outcome: ProposalResult,
     /// When the entry that settled the proposal was committed.
-    committed_at: Duration,
+    committed_at: MonotonicTime,
 }
 
 /// Proposals that wait for their entry, and replies that wait for the batch to be written.
@@ -51,8 +51,8 @@ impl PendingReplies {
         region_id: RegionId,
         entry: &Entry,
         outcome: ProposalResult,
-        committed_at: Duration,
-    ) -> Option<Duration> {
+        committed_at: MonotonicTime,
+    ) -> Option<MonotonicTime> {
         let waiting = self.waiting.entry(region_id).or_default();
         let is_settled =
             |proposal: &Proposal| proposal.index <= entry.index || proposal.term < entry.term;
@@ -118,6 +118,7 @@ fn send_reply(settled: SettledProposal) {
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc::{Receiver, sync_channel};
+    use std::time::Duration;
 
     use super::*;
     use crate::message::reply::{Outcome, ReplyTracker};

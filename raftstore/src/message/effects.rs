@@ -3,8 +3,8 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
+use skerry_base::time::MonotonicTime;
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::region::compare_ends;
@@ -126,7 +126,7 @@ pub struct RegionReport {
     /// Data read at the leader since the last report.
     pub read: DataAmount,
     /// The period that `written` and `read` cover, on the monotonic clock.
-    pub interval: Range<Duration>,
+    pub interval: Range<MonotonicTime>,
 }
 
 #[cfg(test)]

@@ -16,9 +16,9 @@
 //! `an_answer_for_a_former_replica_is_not_taken_for_the_present_ones`.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use raft::eraftpb;
+use skerry_base::time::MonotonicTime;
 use skerry_proto::raft_cmdpb::admin_request;
 use skerry_proto::raft_serverpb::{ExtraMessage, RaftApplyState, RaftMessage};
 use skerry_proto::types::{PeerId, RegionId, StoreId, Term};
@@ -152,8 +152,8 @@ pub enum Consistency {
 pub struct WriteReceipt {
     pub index: u64,
     pub term: Term,
-    pub proposed_at: Duration,
-    pub committed_at: Duration,
+    pub proposed_at: MonotonicTime,
+    pub committed_at: MonotonicTime,
 }
 
 /// The region or regions that result from an admin command.
@@ -307,7 +307,7 @@ pub struct ApplyTask {
     /// The term of the entry at `commit_index`.
     pub commit_term: u64,
     /// When the replica learned that these entries are committed.
-    pub committed_at: Duration,
+    pub committed_at: MonotonicTime,
     /// The proposals whose outcome these entries decide.
     pub proposals: Vec<Proposal>,
     /// Released when the entries are applied.
@@ -321,7 +321,7 @@ pub struct Proposal {
     pub index: u64,
     /// The term in which it was proposed.
     pub term: u64,
-    pub proposed_at: Duration,
+    pub proposed_at: MonotonicTime,
     pub waiters: Waiters,
 }
 
@@ -371,7 +371,7 @@ pub struct ApplyResult {
     /// The term of the last applied entry.
     pub term: u64,
     /// When the newest applied proposal of this replica was made.
-    pub proposed_at: Option<Duration>,
+    pub proposed_at: Option<MonotonicTime>,
     /// Changes of the region, in order.
     pub changes: Vec<RegionChange>,
     pub written: DataAmount,

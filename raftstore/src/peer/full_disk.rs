@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use raft::eraftpb::Message;
 use raft::{Progress, ProgressState};
+use skerry_base::time::MonotonicTime;
 use skerry_proto::metapb::{self, DiskUsage};
 use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType};
 use skerry_proto::types::PeerId;
@@ -91,7 +92,7 @@ impl SpaceReport {
 #[derive(Debug)]
 struct DroppedAppend {
     /// The follower stays paused until this time.
-    backoff_until: Duration,
+    backoff_until: MonotonicTime,
     /// The follower's matched index when the leader learned of the drop.
     matched: u64,
 }

@@ -11,6 +11,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_base::time::MonotonicTime;
+
 use super::Peer;
 use crate::shared::local_reader::ReadDelegate;
 use crate::shared::replica_table::ReplicaRole;
@@ -18,13 +20,13 @@ use crate::shared::replica_table::ReplicaRole;
 /// A replica's leader lease. Its expiry is a time on the store's monotonic clock.
 #[derive(Debug, Default)]
 pub(super) struct LeaderLease {
-    expires_at: Option<Duration>,
+    expires_at: Option<MonotonicTime>,
     /// The term in which `MsgTimeoutNow` was sent.
     revoked_term: Option<u64>,
 }
 
 impl LeaderLease {
-    pub(super) fn expires_at(&self) -> Option<Duration> {
+    pub(super) fn expires_at(&self) -> Option<MonotonicTime> {
         self.expires_at
     }
 
@@ -43,7 +45,7 @@ impl LeaderLease {
     }
 
     /// Extends the lease to `until`, unless it was revoked in `term`. Never shortens it.
-    fn renew(&mut self, term: u64, until: Duration) {
+    fn renew(&mut self, term: u64, until: MonotonicTime) {
         if !self.is_revoked(term) {
             self.expires_at = self.expires_at.max(Some(until));
         }
@@ -60,7 +62,7 @@ impl Peer {
     }
 
     /// Extends the lease after a majority has acknowledged a message sent at `sent_at`.
-    pub(super) fn renew_lease(&mut self, sent_at: Duration) {
+    pub(super) fn renew_lease(&mut self, sent_at: MonotonicTime) {
         if !self.is_leader()
             || !self.store_context.config.lease_reads
             || self.is_splitting()
@@ -85,14 +87,14 @@ impl Peer {
     }
 
     /// Renews the lease when one of this leader's proposals is applied, which proves that a majority acknowledged it.
-    pub(super) fn on_proposal_applied(&mut self, proposed_at: Option<Duration>) {
+    pub(super) fn on_proposal_applied(&mut self, proposed_at: Option<MonotonicTime>) {
         if let Some(proposed_at) = proposed_at {
             self.renew_lease(proposed_at);
         }
     }
 
     /// Whether a view that includes index `applied` may be served at once.
-    pub(super) fn has_lease(&self, now: Duration, applied: u64) -> bool {
+    pub(super) fn has_lease(&self, now: MonotonicTime, applied: u64) -> bool {
         self.delegate.as_ref().is_some_and(|delegate| delegate.can_serve(now, applied))
     }
 

@@ -25,6 +25,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use skerry_base::time::MonotonicTime;
 use skerry_proto::raft_cmdpb::{CompactLogRequest, admin_request};
 use skerry_proto::types::PeerId;
 
@@ -53,7 +54,7 @@ pub(super) struct LogRetention {
     /// The followers that have just received a large snapshot, by peer id.
     followers: BTreeMap<u64, SnapshotHold>,
     /// Recent applied indexes, each with the time at which it was sampled, oldest first.
-    recent: VecDeque<(u64, Duration)>,
+    recent: VecDeque<(u64, MonotonicTime)>,
     /// The highest applied index that was sampled at least [`RETENTION`] ago.
     expired: u64,
 }

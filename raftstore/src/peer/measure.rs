@@ -9,6 +9,7 @@
 
 use std::time::Duration;
 
+use skerry_base::time::MonotonicTime;
 use skerry_proto::metapb;
 
 use super::Peer;
@@ -25,7 +26,7 @@ pub(super) struct MeasurementState {
     /// Whether data was deleted since the last request.
     pub(super) has_deletes: bool,
     /// When the last request was made.
-    requested_at: Duration,
+    requested_at: MonotonicTime,
     /// The data written since the request, or `None` if no measurement is in progress.
     pub(super) written: Option<DataAmount>,
 }

@@ -28,11 +28,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use raft::eraftpb::{HardState, Message};
 use raft::{RawNode, StateRole};
-use skerry_base::time::splitmix64;
+use skerry_base::time::{MonotonicTime, splitmix64};
 use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
 use skerry_proto::types::{PeerId, RegionId, Term};
 use skerry_proto::{mergepb, metapb};
@@ -166,7 +165,7 @@ pub struct Peer {
     /// Data read since the last report. Shared with reader threads.
     read_flow: Arc<FlowCounter>,
     /// When `written_since_report` and `read_flow` were last reset.
-    reported_at: Duration,
+    reported_at: MonotonicTime,
     hibernation: hibernate::HibernateState,
     /// This replica's entry in [`crate::shared::published`].
     published: Option<(RangeId, PublishedReplica)>,
@@ -199,7 +198,7 @@ pub struct PeerStatus {
     /// Whether the replica is being destroyed. Its region may then have the epoch of the removal but the earlier peers.
     pub is_destroying: bool,
     /// When the leader lease expires, on the store's monotonic clock.
-    pub lease: Option<Duration>,
+    pub lease: Option<MonotonicTime>,
     pub is_hibernating: bool,
     /// The merge step that is stored with the region.
     pub merge: Option<mergepb::Step>,

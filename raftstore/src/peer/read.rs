@@ -31,6 +31,7 @@ use std::time::Duration;
 
 use raft::eraftpb::Message;
 use raft::{INVALID_ID, ReadState, StateRole};
+use skerry_base::time::MonotonicTime;
 use skerry_proto::types::Term;
 
 use super::{Peer, check_context, epoch_not_match};
@@ -65,7 +66,7 @@ struct PendingRead {
 struct ReadIndexRound {
     /// The unique id that raft returns with the read index.
     context: Vec<u8>,
-    sent_at: Duration,
+    sent_at: MonotonicTime,
     /// Ticks since the round started.
     ticks: usize,
     /// The read index, once a quorum has confirmed it.
@@ -84,7 +85,7 @@ pub(super) struct ReadIndexQueue {
     /// The highest index that a follower may be serving reads from; 0 until a follower read is granted in this term.
     floor: u64,
     /// When a follower read was last granted.
-    granted_at: Duration,
+    granted_at: MonotonicTime,
     /// Follower rounds that wait for the read guard, or for the first commit of this term.
     deferred: Vec<Message>,
 }

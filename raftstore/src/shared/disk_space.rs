@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use skerry_base::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, MonotonicTime, SystemClock};
 use skerry_proto::metapb::{DiskUsage, Peer, Region};
 use skerry_proto::types::{RegionId, StoreId};
 
@@ -70,7 +70,7 @@ struct Charges {
 
 impl Charges {
     /// Adds `bytes`, unless that would exceed `limit`. Returns whether they were added.
-    fn try_add(&mut self, bytes: u64, limit: u64, now: Duration) -> bool {
+    fn try_add(&mut self, bytes: u64, limit: u64, now: MonotonicTime) -> bool {
         let period = now.as_secs() / CHARGE_PERIOD.as_secs();
         if period > self.period {
             let previous = if period == self.period + 1 { self.current } else { 0 };
@@ -111,7 +111,7 @@ struct Shortage {
 /// The disk state that another store last reported.
 struct Report {
     usage: DiskUsage,
-    received_at: Duration,
+    received_at: MonotonicTime,
 }
 
 /// The disk states of this store and its peers.

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use skerry_base::time::MonotonicTime;
 use skerry_proto::types::{PeerId, RegionId, StoreId};
 
 /// The lag in bytes at which a replica counts as far behind.
@@ -39,11 +40,11 @@ pub(crate) type Lags = BTreeMap<PeerId, Lag>;
 
 /// Each region's latest lags, and when they were measured.
 #[derive(Debug, Default)]
-pub struct LagTracker(Mutex<BTreeMap<RegionId, (Lags, Duration)>>);
+pub struct LagTracker(Mutex<BTreeMap<RegionId, (Lags, MonotonicTime)>>);
 
 impl LagTracker {
     /// Replaces a region's lags by those at `now`, and computes their catch-up rates.
-    pub(crate) fn record(&self, region_id: RegionId, mut lags: Lags, now: Duration) {
+    pub(crate) fn record(&self, region_id: RegionId, mut lags: Lags, now: MonotonicTime) {
         let mut regions = self.0.lock();
         let (previous_lags, measured_at) = regions.remove(&region_id).unwrap_or_default();
         let elapsed_ms = u64::try_from((now - measured_at).as_millis()).unwrap_or(u64::MAX).max(1);

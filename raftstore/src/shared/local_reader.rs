@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dashmap::DashMap;
-use skerry_base::time::Clock;
+use skerry_base::time::{Clock, MonotonicTime};
 use skerry_proto::metapb;
 use skerry_proto::types::{PeerId, RegionId, Term};
 
@@ -77,7 +77,7 @@ impl ReadDelegate {
     }
 
     /// Sets the end of the lease.
-    pub fn set_lease(&self, until: Duration) {
+    pub fn set_lease(&self, until: MonotonicTime) {
         let nanoseconds =
             u64::try_from(until.as_nanos()).expect("the monotonic clock is below 500 years");
         self.lease.store(nanoseconds, Ordering::SeqCst);
@@ -105,7 +105,7 @@ impl ReadDelegate {
     }
 
     /// Whether a view may be served, given that it was taken before `now` and includes index `applied`.
-    pub fn can_serve(&self, now: Duration, applied: u64) -> bool {
+    pub fn can_serve(&self, now: MonotonicTime, applied: u64) -> bool {
         let lease = Duration::from_nanos(self.lease.load(Ordering::SeqCst));
         let read_floor = self.read_floor.load(Ordering::SeqCst);
         planted_bug!(StaleLease if !lease.is_zero(), let lease = lease + Duration::from_secs(10));

@@ -19,9 +19,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
 use parking_lot::Mutex;
+use skerry_base::time::MonotonicTime;
 use skerry_proto::backuppb::Space;
 use skerry_proto::metapb::{Region, RegionEpoch};
 use skerry_proto::raft_serverpb::RaftApplyState;
@@ -181,11 +181,11 @@ impl ReplicaTable {
         }
     }
 
-    pub fn mark_watched(&self, now: Duration) {
+    pub fn mark_watched(&self, now: MonotonicTime) {
         self.watched_until.store(now.as_secs() + WATCHED_SECONDS, Ordering::Relaxed);
     }
 
-    pub fn is_watched(&self, now: Duration) -> bool {
+    pub fn is_watched(&self, now: MonotonicTime) -> bool {
         now.as_secs() < self.watched_until.load(Ordering::Relaxed)
     }
 

@@ -2,10 +2,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use parking_lot::Mutex;
-use skerry_base::time::{Clock, splitmix64};
+use skerry_base::time::{Clock, MonotonicTime, splitmix64};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::{RegionId, StoreId};
 use slog::Logger;
@@ -56,7 +55,7 @@ pub struct StoreContext {
     pub snapshot_rates: Arc<snapshot::RateLimits>,
     pub clock: Arc<dyn Clock>,
     /// When this store was started, by its monotonic clock.
-    pub started_at: Duration,
+    pub started_at: MonotonicTime,
     /// Shows whether all raft workers are still processing ticks.
     pub worker_ticks: Arc<WorkerTicks>,
     pub disk_health: Arc<DiskHealth>,
@@ -149,20 +148,20 @@ pub struct WorkerTicks(Vec<AtomicU64>);
 
 impl WorkerTicks {
     /// Starts as if every worker had ticked at `now`.
-    pub fn new(workers: usize, now: Duration) -> WorkerTicks {
+    pub fn new(workers: usize, now: MonotonicTime) -> WorkerTicks {
         WorkerTicks((0..workers).map(|_| AtomicU64::new(nanoseconds(now))).collect())
     }
 
-    pub(crate) fn record_tick(&self, worker: usize, now: Duration) {
+    pub(crate) fn record_tick(&self, worker: usize, now: MonotonicTime) {
         self.0[worker].store(nanoseconds(now), Ordering::Relaxed);
     }
 
-    pub(crate) fn have_all_ticked_since(&self, moment: Duration) -> bool {
+    pub(crate) fn have_all_ticked_since(&self, moment: MonotonicTime) -> bool {
         self.0.iter().all(|last_tick| last_tick.load(Ordering::Relaxed) >= nanoseconds(moment))
     }
 }
 
-fn nanoseconds(moment: Duration) -> u64 {
+fn nanoseconds(moment: MonotonicTime) -> u64 {
     u64::try_from(moment.as_nanos()).expect("the monotonic clock is below 500 years")
 }
 

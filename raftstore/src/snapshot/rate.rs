@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use skerry_base::rate::RateLimiter;
-use skerry_base::time::Clock;
+use skerry_base::time::{Clock, MonotonicTime};
 
 /// The factor by which low-priority work is slowed down while it is throttled.
 pub const SLOWDOWN_FACTOR: u32 = 4;
@@ -28,7 +28,7 @@ pub struct RateLimits {
     /// An additional limit for low-priority transfers, while they are throttled.
     low_priority: RateLimiter,
     /// The monotonic time until which a repair counts as being in progress.
-    repairs_until: Mutex<Duration>,
+    repairs_until: Mutex<MonotonicTime>,
     /// Reports whether clients are waiting for the store. It is set by the server.
     is_overloaded: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
 }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Sender, bounded};
 use parking_lot::Mutex;
-use skerry_base::time::Clock;
+use skerry_base::time::{Clock, MonotonicTime};
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::StoreId;
 use slog::Logger;
@@ -101,7 +101,7 @@ pub struct Store {
     store_worker: StoreWorker,
     background: BackgroundWorker,
     /// Used only by the planted bug `TicksMadeUp`.
-    ticked_at: std::time::Duration,
+    ticked_at: MonotonicTime,
     /// Dropped to stop the tick thread, if threads are started.
     stop_ticking: Sender<()>,
 }

@@ -26,7 +26,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use skerry_base::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock};
+use skerry_base::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, MonotonicTime};
 use skerry_net::Dialer;
 use skerry_proto::memberpb::HelloMessage;
 use skerry_proto::nodepb::{NodeReport, ProcessStats};
@@ -61,22 +61,22 @@ pub struct MajorityClock {
 struct State {
     /// The latest vote of each node, by its address.
     votes: BTreeMap<String, Vote>,
-    first_vote_at: Option<Duration>,
+    first_vote_at: Option<MonotonicTime>,
     /// When this scheduler, as the leader, first tried to settle the time.
-    settling_since: Option<Duration>,
+    settling_since: Option<MonotonicTime>,
     /// The saved time, in Unix milliseconds. It is 0 until this scheduler has led.
     saved_ms: u64,
     conflict: Option<ClockConflict>,
     is_established: bool,
     /// When the settled time last jumped forward.
-    jumped_at: Option<Duration>,
+    jumped_at: Option<MonotonicTime>,
 }
 
 /// The latest report of a node's clock.
 struct Vote {
     report: NodeReport,
     /// When the report arrived, on the monotonic clock.
-    received_at: Duration,
+    received_at: MonotonicTime,
     /// The offset of the node's clock in this report; see [`ClusterClock::offset_of`].
     latest_offset: i64,
     /// The higher offset of the node's last two reports. A delayed report has too low an offset.
@@ -340,7 +340,7 @@ impl MajorityClock {
         let mut missing_voters = voters
             .iter()
             .filter(|address| **address != self.address && !state.votes.contains_key(**address));
-        let has_passed = |since: Option<Duration>, duration| {
+        let has_passed = |since: Option<MonotonicTime>, duration| {
             since.is_some_and(|at| self.monotonic() >= at + duration)
         };
 
@@ -494,7 +494,7 @@ fn host(address: &str) -> Option<&str> {
 }
 
 impl Clock for MajorityClock {
-    fn monotonic(&self) -> Duration {
+    fn monotonic(&self) -> MonotonicTime {
         self.clock.monotonic()
     }
 

@@ -17,6 +17,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use skerry_base::time::MonotonicTime;
 use skerry_proto::activitypb::{Activity, Bucket, HotKey, SlowRequest};
 use skerry_proto::pdpb::StoreStats;
 
@@ -120,7 +121,7 @@ pub struct ActivityHistory {
 #[derive(Debug, Default)]
 struct TimeSeries {
     /// The finished steps of each store, oldest first, each with its monotonic end time. The key `None` is the cluster.
-    samples: BTreeMap<Option<u64>, VecDeque<(Duration, Sample)>>,
+    samples: BTreeMap<Option<u64>, VecDeque<(MonotonicTime, Sample)>>,
     step: Option<Step>,
 }
 
@@ -227,7 +228,7 @@ fn copy_key(key: &[u8]) -> bytes::Bytes {
 
 /// Returns the sample at `index` with a corrected throughput. Bytes are reported later than their requests, so the
 /// sample gets a share of the bytes of the steps around it, in proportion to its requests.
-fn with_throughput(steps: &VecDeque<(Duration, Sample)>, index: usize, span: Span) -> Sample {
+fn with_throughput(steps: &VecDeque<(MonotonicTime, Sample)>, index: usize, span: Span) -> Sample {
     let start = index.saturating_sub(span.averaging_steps());
     let end = steps.len().min(index + span.averaging_steps() + 1);
     let window = sum_rates(steps.range(start..end).map(|(_, sample)| sample));

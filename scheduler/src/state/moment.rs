@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use skerry_base::time::Clock;
+use skerry_base::time::{Clock, MonotonicTime};
 
 /// The latest wall time that is accepted: the year 4000. Timestamps end in 4199, which leaves space for every margin
 /// and jump that is added to a time.
@@ -13,7 +13,7 @@ pub const WALL_MS_MAX: u64 = 64_060_588_800_000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Moment {
     /// The time for measuring durations. It never goes back, and is comparable only within one run of the process.
-    pub monotonic: Duration,
+    pub monotonic: MonotonicTime,
     /// The wall time in Unix milliseconds. It may jump in either direction.
     pub wall_ms: u64,
 }

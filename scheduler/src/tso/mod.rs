@@ -30,8 +30,7 @@
 //!
 //! What it does not do: it reads no clock, writes nothing and knows no clients.
 
-use std::time::Duration;
-
+use skerry_base::time::MonotonicTime;
 use skerry_proto::types::Ts;
 
 use crate::planted::planted_bug;
@@ -67,7 +66,7 @@ pub struct Oracle {
     /// Logical part of the newest timestamp; 0 if this millisecond is unused.
     logical: u32,
     /// The monotonic reading at which `physical_ms` last moved.
-    moved_at: Duration,
+    moved_at: MonotonicTime,
     /// Milliseconds that were taken early, and that the clock has not made up for yet.
     borrowed_ms: u64,
     /// The saved limit, exclusive. Only grows.

@@ -10,12 +10,12 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use serde::{Deserialize, Serialize};
+use skerry_base::time::MonotonicTime;
 use skerry_client::Client;
 use skerry_client_core::ClientExt as _;
 use skerry_proto::backuppb::{Record, Space};
@@ -414,7 +414,7 @@ impl PieceJob {
     /// time since then.
     pub(crate) async fn run(
         self,
-        arrived: Duration,
+        arrived: MonotonicTime,
         client: &Client,
         repository: &Repository,
         meter: &ProgressMeter<'_>,

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use skerry_base::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, MonotonicTime, SystemClock};
 use skerry_server::scheduler_client::SchedulerClient;
 
 use super::keys::key_at;
@@ -68,7 +68,7 @@ fn to_hex(key: &[u8]) -> String {
 async fn split_at(
     schedulers: &[String],
     split_keys: &[String],
-    started_at: Duration,
+    started_at: MonotonicTime,
 ) -> Result<()> {
     let http = http_client(schedulers.to_vec());
     for chunk in split_keys.chunks(SPLIT_KEYS_MAX) {
@@ -84,7 +84,7 @@ async fn split_at(
 }
 
 /// Waits until each store's leader count is the same in two polls, [`LEADER_STABLE_TIME`] apart.
-async fn wait_for_leader_balance(schedulers: &[String], started_at: Duration) -> Result<()> {
+async fn wait_for_leader_balance(schedulers: &[String], started_at: MonotonicTime) -> Result<()> {
     let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
     let mut previous_counts = BTreeMap::new();
     loop {
@@ -103,7 +103,7 @@ async fn wait_for_leader_balance(schedulers: &[String], started_at: Duration) ->
 }
 
 /// Fails with `problem` once [`TIMEOUT`] has passed since `started_at`.
-fn check_timeout(started_at: Duration, problem: &str) -> Result<()> {
+fn check_timeout(started_at: MonotonicTime, problem: &str) -> Result<()> {
     if SystemClock.monotonic() - started_at >= TIMEOUT {
         return Err(Error(format!("timed out after {} s: {problem}", TIMEOUT.as_secs())));
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use skerry_backup::meter::{ProgressMeter, StageProgress};
 use skerry_base::size::format_size;
-use skerry_base::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, MonotonicTime, SystemClock};
 
 use crate::output::progress::{ProgressBar, ProgressCount};
 use crate::process::print_stdout;
@@ -20,9 +20,9 @@ struct ProgressDisplay {
     is_silent: bool,
     bar: ProgressBar,
     stage: &'static str,
-    stage_started_at: Duration,
+    stage_started_at: MonotonicTime,
     /// When the bar was last updated, on the monotonic clock.
-    shown_at: Duration,
+    shown_at: MonotonicTime,
 }
 
 /// Runs `work` with a meter whose progress is shown, unless the output is JSON.

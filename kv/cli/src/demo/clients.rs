@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use skerry_base::time::{Clock, SystemClock, splitmix64};
+use skerry_base::time::{Clock, MonotonicTime, SystemClock, splitmix64};
 use tokio::task::JoinSet;
 
 use crate::bench::keys::{Rng, value_bytes};
@@ -50,7 +50,7 @@ pub(super) struct DemoClients {
     shared: Arc<Shared>,
     tasks: JoinSet<()>,
     /// The time of the last throughput sample.
-    sampled_at: Duration,
+    sampled_at: MonotonicTime,
     /// The number of acknowledged writes at `sampled_at`.
     sampled_writes: u64,
     /// Acknowledged writes per second, the newest sample last.

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use serde_json::{Map, Value, json};
-use skerry_base::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, MonotonicTime, SystemClock};
 use skerry_scheduler::api::responses::SplitOutcome;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -57,7 +57,7 @@ pub(super) struct DemoRunner {
     http: HttpClient,
     signals: Signals,
     scene: Scene,
-    started_at: Duration,
+    started_at: MonotonicTime,
     /// The statistics displayed while `clients` is `None`: their final ones, or those of a demo's own clients.
     last_stats: Option<ClientStats>,
     /// Results for the JSON summary.

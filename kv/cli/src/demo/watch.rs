@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
-use skerry_base::time::{Clock as _, SystemClock};
+use skerry_base::time::{Clock as _, MonotonicTime, SystemClock};
 use skerry_net::DialerExt as _;
 use skerry_proto::etcdserverpb::kv_client::KvClient;
 use skerry_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -245,7 +245,7 @@ impl Clients {
         &self,
         channel: Channel,
         watcher: usize,
-        last_event_at: &mut Option<Duration>,
+        last_event_at: &mut Option<MonotonicTime>,
     ) -> Option<()> {
         let start_revision =
             self.history.lock().events[watcher].last().map_or(1, |write| write.revision + 1);

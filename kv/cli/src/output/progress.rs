@@ -7,7 +7,7 @@ use std::io::{IsTerminal, Write, stdout};
 use std::time::Duration;
 
 use ratatui::crossterm::terminal;
-use skerry_base::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, MonotonicTime, SystemClock};
 
 /// The width of the bar, in columns.
 const BAR_WIDTH: u64 = 30;
@@ -30,7 +30,7 @@ pub(crate) struct ProgressBar {
     /// The last line shown.
     last_line: String,
     /// The time and value of the first update.
-    first_update: Option<(Duration, ProgressCount)>,
+    first_update: Option<(MonotonicTime, ProgressCount)>,
 }
 
 impl ProgressBar {

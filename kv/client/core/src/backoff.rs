@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use skerry_base::backoff;
+use skerry_base::time::MonotonicTime;
 
 use crate::client::{Client, ClientExt as _};
 use crate::error::{Error, Result};
@@ -15,7 +16,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_millis(100);
 /// Exponential backoff for one step, until the client's timeout or deadline.
 pub(crate) struct Backoff<'a> {
     client: &'a Client,
-    started_at: Duration,
+    started_at: MonotonicTime,
     delays: backoff::Backoff,
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use skerry_base::runtime::Runtime;
+use skerry_base::time::MonotonicTime;
 use skerry_proto::codec::KeyMode;
 use skerry_proto::types::KeyspaceId;
 
@@ -20,7 +21,7 @@ pub struct Client {
     pub(crate) shared: Arc<Shared>,
     pub(crate) options: Options,
     /// When all operations begin to fail, on the runtime's clock. `Duration::MAX` means no deadline.
-    pub(crate) deadline: Duration,
+    pub(crate) deadline: MonotonicTime,
     /// Whether all keys of a region go into one request, regardless of their number and size.
     pub(crate) has_unlimited_batches: bool,
     /// The size limit for responses with values, or 0 to use the limit of the stores.
@@ -228,7 +229,7 @@ impl ClientExt for Client {
         Client {
             shared,
             options: Options::default(),
-            deadline: Duration::MAX,
+            deadline: MonotonicTime::MAX,
             has_unlimited_batches: false,
             response_bytes_max: 0,
             standby_writer: 0,

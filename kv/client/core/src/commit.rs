@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{Either, FutureExt, select};
+use skerry_base::time::MonotonicTime;
 use skerry_proto::kvrpcpb::PessimisticLockWakeUpMode;
 use skerry_proto::kvrpcpb::prewrite_request::{ForUpdateTsConstraint, PessimisticAction};
 use skerry_proto::kvrpcpb::*;
@@ -82,7 +83,7 @@ pub(crate) struct LockOwner {
     /// The timestamp of the latest pessimistic lock; 0 without one.
     pub(crate) for_update_ts: Ts,
     /// The time on the runtime's clock just before `start_ts` was requested.
-    started_at: Duration,
+    started_at: MonotonicTime,
 }
 
 impl LockOwner {

@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use skerry_base::time::MonotonicTime;
 use skerry_proto::types::StoreId;
 
 /// For how long a proxy stays in use.
@@ -26,20 +27,20 @@ const STORE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) struct Proxies {
     /// The candidates for proxies: all stores, as the scheduler last listed them.
     pub(crate) stores: BTreeSet<StoreId>,
-    next_refresh_at: Duration,
+    next_refresh_at: MonotonicTime,
     /// For each store that has a proxy: the proxy, and the time at which its use ends.
-    in_use: BTreeMap<StoreId, (StoreId, Duration)>,
+    in_use: BTreeMap<StoreId, (StoreId, MonotonicTime)>,
 }
 
 impl Proxies {
     /// Returns the proxy to use for `store`, or `None` to use the direct link.
-    pub(crate) fn proxy_for(&self, store: StoreId, now: Duration) -> Option<StoreId> {
+    pub(crate) fn proxy_for(&self, store: StoreId, now: MonotonicTime) -> Option<StoreId> {
         let &(proxy, expires_at) = self.in_use.get(&store)?;
         (now < expires_at).then_some(proxy)
     }
 
     /// Returns whether the caller should refresh [`Proxies::stores`] now. If so, schedules the next refresh.
-    pub(crate) fn begin_refresh_if_due(&mut self, now: Duration) -> bool {
+    pub(crate) fn begin_refresh_if_due(&mut self, now: MonotonicTime) -> bool {
         let is_due = now >= self.next_refresh_at;
         if is_due {
             self.next_refresh_at = now + STORE_REFRESH_INTERVAL;
@@ -49,7 +50,12 @@ impl Proxies {
 
     /// Selects the next path to `store` after a failure. `failed` is the proxy that was used, or `None` for the direct
     /// link.
-    pub(crate) fn on_failure(&mut self, store: StoreId, failed: Option<StoreId>, now: Duration) {
+    pub(crate) fn on_failure(
+        &mut self,
+        store: StoreId,
+        failed: Option<StoreId>,
+        now: MonotonicTime,
+    ) {
         // Requests that fail together count once.
         if self.proxy_for(store, now) != failed {
             return;

@@ -24,6 +24,7 @@ use bytes::Bytes;
 use futures_channel::{mpsc, oneshot};
 use futures_util::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
+use skerry_base::time::MonotonicTime;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::Tenant;
 use skerry_proto::etcdpb::command::Request;
@@ -174,21 +175,21 @@ struct LeaderState {
 /// The moment at which this leader started the tenant's clock, on both clocks.
 #[derive(Clone, Copy)]
 struct ClockOrigin {
-    store_time: Duration,
+    store_time: MonotonicTime,
     tenant_ms: u64,
 }
 
 /// The rows that were compacted up to `revision` may be removed at the time `due`.
 #[derive(Clone, Copy)]
 struct ScheduledRemoval {
-    due: Duration,
+    due: MonotonicTime,
     revision: i64,
 }
 
 impl Sequencer {
     /// Runs batches until this store no longer leads the tenant.
     async fn run(mut self, sequencers: Sequencers) {
-        let mut due: Option<Duration> = None;
+        let mut due: Option<MonotonicTime> = None;
         loop {
             if self.jobs.is_empty() {
                 let message = match due {
@@ -241,7 +242,7 @@ impl Sequencer {
     }
 
     /// Computes and writes one batch, and responds. Returns when the next batch is due if no request arrives.
-    async fn run_batch(&mut self) -> Result<Option<Duration>> {
+    async fn run_batch(&mut self) -> Result<Option<MonotonicTime>> {
         let host = self.host.clone();
         let tenant = self.tenant;
         require(host.is_leader(tenant), Error::REFUSED)?;
@@ -464,7 +465,7 @@ impl Sequencer {
     }
 
     /// Schedules the removal of newly compacted rows. Returns when background work next needs a batch, if ever.
-    fn next_due(&self, leader_state: &mut LeaderState, record: &Tenant) -> Option<Duration> {
+    fn next_due(&self, leader_state: &mut LeaderState, record: &Tenant) -> Option<MonotonicTime> {
         let state = &leader_state.state;
         let now = self.host.runtime.now();
 
@@ -496,7 +497,7 @@ impl Sequencer {
 
     /// Returns when to save the tenant's clock, if leases or retention depend on it. The intervals double, so that the
     /// next leader inherits at least half of the elapsed time, and yet an idle tenant is seldom written to.
-    fn next_clock_save(&self, leader_state: &LeaderState) -> Option<Duration> {
+    fn next_clock_save(&self, leader_state: &LeaderState) -> Option<MonotonicTime> {
         let started_at = leader_state.clock_origin?.store_time;
         let saved_at = leader_state.to_store_time(leader_state.state.clock_ms)?;
         let is_needed = !leader_state.state.samples.is_empty() || self.deadlines.lock().len() > 0;
@@ -522,7 +523,7 @@ impl LeaderState {
     }
 
     /// Converts from the tenant's clock to the store's.
-    fn to_store_time(&self, clock_ms: u64) -> Option<Duration> {
+    fn to_store_time(&self, clock_ms: u64) -> Option<MonotonicTime> {
         let origin = self.clock_origin?;
         Some(origin.store_time + Duration::from_millis(clock_ms.saturating_sub(origin.tenant_ms)))
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use parking_lot::Mutex;
-use skerry_base::time::{Clock as _, SystemClock};
+use skerry_base::time::{Clock as _, MonotonicTime, SystemClock};
 use skerry_client::{Client, Error, KeyspaceId, Options};
 use skerry_client_core::ClientExt as _;
 use skerry_client_core::grpc::scheduler_client::SchedulerError;
@@ -41,7 +41,7 @@ pub(super) struct ClientPool {
     /// The streaming client and the unary client of each caller.
     clients: Mutex<CallerCache<[Client; 2]>>,
     /// The id of each keyspace by name, with the time at which it was looked up.
-    keyspaces: Mutex<BTreeMap<String, (KeyspaceId, Duration)>>,
+    keyspaces: Mutex<BTreeMap<String, (KeyspaceId, MonotonicTime)>>,
 }
 
 impl ClientPool {
@@ -129,7 +129,7 @@ impl ClientPool {
 /// Caches a value for each caller.
 struct CallerCache<T> {
     /// The value for each identity, with the time of its last use.
-    entries: BTreeMap<AsciiMetadataValue, (T, Duration)>,
+    entries: BTreeMap<AsciiMetadataValue, (T, MonotonicTime)>,
 }
 
 impl<T> CallerCache<T> {
@@ -138,7 +138,7 @@ impl<T> CallerCache<T> {
         &mut self,
         peer: &Peer,
         ip: IpAddr,
-        now: Duration,
+        now: MonotonicTime,
         create: impl FnOnce(AsciiMetadataValue) -> T,
     ) -> &T {
         let mut identity = peer.identity_with_address((ip, 0).into());

@@ -43,7 +43,7 @@ use prometheus::core::Collector as _;
 use prometheus::{HistogramOpts, HistogramVec};
 use skerry_base::config::ByteSize;
 use skerry_base::metrics::render;
-use skerry_base::time::{Clock as _, SystemClock, cores};
+use skerry_base::time::{Clock as _, MonotonicTime, SystemClock, cores};
 use skerry_client::Client;
 use skerry_net::admission::{Admission, AdmittedCall, Budget};
 use skerry_net::{Peer, Security};
@@ -270,7 +270,7 @@ async fn run_operation(
     operation: &Operation,
     for_small_reads: &Client,
     for_large_reads: &Client,
-    deadline: Duration,
+    deadline: MonotonicTime,
 ) -> Result<Reply> {
     let time_left = move || deadline.saturating_sub(SystemClock.monotonic());
     let first_limit =

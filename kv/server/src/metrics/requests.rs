@@ -19,7 +19,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prometheus::core::Metric as _;
 use prometheus::{Histogram, HistogramOpts, HistogramVec, Registry};
-use skerry_base::time::{Clock, SystemClock, splitmix64};
+use skerry_base::time::{Clock, MonotonicTime, SystemClock, splitmix64};
 use skerry_proto::activitypb::{Activity, Bucket, HotKey, SlowRequest};
 use skerry_raftstore::shared::latencies::BUCKETS;
 use skerry_storage::storage::stages::{Stage, StageTimes};
@@ -72,7 +72,7 @@ pub struct RequestRecorder {
 /// Statistics of the interval since the last heartbeat.
 #[derive(Default)]
 struct IntervalStats {
-    started_at: Duration,
+    started_at: MonotonicTime,
     /// The contents of [`RequestRecorder::durations`] when the interval began.
     counts: [BucketCounts; 2],
     /// The slowest requests, in descending order of duration.
@@ -108,7 +108,7 @@ impl RequestRecorder {
     }
 
     /// Records a request that has ended, however it ended. `started_at` is on the monotonic clock.
-    pub fn record(&self, request: &RequestInfo, started_at: Duration, times: &StageTimes) {
+    pub fn record(&self, request: &RequestInfo, started_at: MonotonicTime, times: &StageTimes) {
         let total = times.total();
         let lock_wait = times.get(Stage::Lock);
         self.durations[request.access as usize].observe(total.as_secs_f64());

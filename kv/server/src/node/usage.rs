@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skerry_base::key_scope::KeyScopes;
-use skerry_base::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, MonotonicTime, SystemClock};
 use skerry_proto::codec::{
     KeyMode, decode_bytes, encode_bytes, keyspace_of, keyspace_prefix, next_prefix,
 };
@@ -62,7 +62,7 @@ struct Measurement {
     /// Whether the last pass has measured the quota scope, or found a different hash.
     is_changing: bool,
     /// When the measurement began, on the monotonic clock.
-    measured_at: Duration,
+    measured_at: MonotonicTime,
     /// How long the measurement took.
     duration: Duration,
 }

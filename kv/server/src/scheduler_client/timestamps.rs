@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use skerry_base::time::{Clock as _, SystemClock};
+use skerry_base::time::{Clock as _, MonotonicTime, SystemClock};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
@@ -55,7 +55,7 @@ impl TimestampSource for RetryingTimestamps {
         })
     }
 
-    fn monotonic(&self) -> Duration {
+    fn monotonic(&self) -> MonotonicTime {
         SystemClock.monotonic()
     }
 }

@@ -12,7 +12,6 @@
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::http::request::Parts;
 use axum::http::{Request, Response};
@@ -20,7 +19,7 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 use hyper::header::{HeaderName, HeaderValue};
 use prost::Message;
-use skerry_base::time::{Clock as _, SystemClock};
+use skerry_base::time::{Clock as _, MonotonicTime, SystemClock};
 use skerry_net::admission::{Admission, AdmittedCall, ReceivedMessage, RequestReader};
 use skerry_net::{Peer, Security};
 use skerry_proto::etcd::is_etcd_call;
@@ -173,7 +172,7 @@ impl Dispatcher {
         response
     }
 
-    fn record_metrics(&self, path: &str, response: &Response<Body>, started_at: Duration) {
+    fn record_metrics(&self, path: &str, response: &Response<Body>, started_at: MonotonicTime) {
         let code = match response.headers().get("grpc-status") {
             Some(code) => code.to_str().unwrap_or(UNKNOWN),
             None => OK,

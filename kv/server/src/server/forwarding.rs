@@ -29,7 +29,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use hyper::body::Body as _;
 use parking_lot::Mutex;
-use skerry_base::time::{Clock as _, SystemClock};
+use skerry_base::time::{Clock as _, MonotonicTime, SystemClock};
 use skerry_client_core::grpc::endpoint;
 use skerry_net::admission::{AdmittedCall, RequestReader, Reservation};
 use skerry_net::pool::ConnectionPool;
@@ -78,7 +78,7 @@ pub(super) struct StoreList {
     /// The addresses of all stores. `None` before the first refresh, and after a refresh has failed.
     addresses: Option<Vec<String>>,
     /// When the list is due for a refresh, on the monotonic clock.
-    next_refresh: Duration,
+    next_refresh: MonotonicTime,
 }
 
 /// Why this store has stopped reading a client's stream. The client gets this status after the target's last response.

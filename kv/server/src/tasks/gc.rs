@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use prometheus::IntCounter;
 use skerry_base::rate::RateLimiter;
-use skerry_base::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, MonotonicTime, SystemClock};
 use skerry_proto::gcpb::{ReportRequest, ReportResponse};
 use skerry_proto::txn_status::TxnStatusClient;
 use skerry_proto::types::{RegionId, StoreId};
@@ -146,7 +146,11 @@ impl GcTask {
     }
 
     /// Sends one report, and passes the response to the worker. The lease on the safe point counts from `sent_at`.
-    async fn send_report(&self, request: &ReportRequest, sent_at: Duration) -> SchedulerResult<()> {
+    async fn send_report(
+        &self,
+        request: &ReportRequest,
+        sent_at: MonotonicTime,
+    ) -> SchedulerResult<()> {
         let (response, lease) = match self.scheduler.report_gc(request).await? {
             Some(response) => {
                 let lease = Duration::from_millis(response.lease_ms);

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use skerry_base::time::splitmix64;
+use skerry_base::time::{MonotonicTime, splitmix64};
 use skerry_proto::etcd::TenantId;
 use skerry_proto::gcpb::{KeyRange, ReportRequest, ReportResponse};
 use skerry_proto::metapb;
@@ -90,7 +90,7 @@ struct Progress {
     /// The scheduler's latest response.
     task: ReportResponse,
     /// When `resolved` was last cleared.
-    cleared_at: Duration,
+    cleared_at: MonotonicTime,
     /// How far each region's locks are resolved.
     resolved: SafePointByRegion,
     /// Ranges that are free of locks up to `resolving_to` and not yet reported.
@@ -144,7 +144,7 @@ impl GcWorker {
     pub fn on_response(
         &self,
         task: ReportResponse,
-        requested_at: Duration,
+        requested_at: MonotonicTime,
         lease: Option<Duration>,
     ) -> bool {
         self.deps.txn.safe_points().update(Ts::from(task.safe_point), requested_at, lease);

@@ -38,6 +38,7 @@ use futures_channel::oneshot;
 use futures_util::future::join_all;
 use futures_util::stream::{self, Stream, StreamExt};
 use parking_lot::Mutex;
+use skerry_base::time::MonotonicTime;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::metapb::Region;
 use skerry_proto::region::compare_ends;
@@ -73,13 +74,13 @@ pub struct Cuts {
     /// Each guard from [`Cuts::try_block_cuts`] holds a clone, so the reference count shows whether cuts are blocked.
     exclusions: Arc<()>,
     /// For each backup's id, the time on the monotonic clock until which range deletions wait.
-    deletion_delays: Mutex<BTreeMap<u64, Duration>>,
+    deletion_delays: Mutex<BTreeMap<u64, MonotonicTime>>,
 }
 
 struct Cut {
     stage: CutStage,
     /// When the backup last used this cut, on the monotonic clock.
-    used_at: Duration,
+    used_at: MonotonicTime,
 }
 
 /// The last of the three steps that a cut has completed.
@@ -97,7 +98,7 @@ struct HoldState {
     terms: BTreeMap<u64, (Term, u64)>,
     /// The sequence number of the change log.
     sequence: u64,
-    started_at: Duration,
+    started_at: MonotonicTime,
 }
 
 /// The views of a cut that no longer holds writes.
@@ -208,7 +209,7 @@ impl Cuts {
         self.deletion_delays.lock().clear();
     }
 
-    fn delay_deletions(&self, id: u64, now: Duration) {
+    fn delay_deletions(&self, id: u64, now: MonotonicTime) {
         let mut delays = self.deletion_delays.lock();
         delays.retain(|other_id, end| *other_id != id && now < *end);
         if delays.len() >= DELETION_DELAYS_MAX

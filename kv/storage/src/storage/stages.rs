@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use skerry_base::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, MonotonicTime, SystemClock};
 use skerry_raftstore::message::WriteReceipt;
 
 /// What a request is spending its time on.
@@ -91,7 +91,7 @@ pub struct SubmitFlag(Arc<Submission>);
 #[derive(Debug, Default)]
 struct Submission {
     /// When the write was submitted, on the monotonic clock.
-    submitted_at: OnceLock<Duration>,
+    submitted_at: OnceLock<MonotonicTime>,
     /// Set once the write is done.
     receipt: OnceLock<WriteReceipt>,
 }
@@ -113,7 +113,7 @@ impl SubmitFlag {
     }
 
     /// If the write is done, returns when it was submitted and what raftstore reported.
-    pub fn written(&self) -> Option<(Duration, &WriteReceipt)> {
+    pub fn written(&self) -> Option<(MonotonicTime, &WriteReceipt)> {
         self.0.submitted_at.get().copied().zip(self.0.receipt.get())
     }
 }
@@ -121,7 +121,7 @@ impl SubmitFlag {
 /// Measures the time that one request spends in each stage.
 pub struct StageTimer<C> {
     clock: C,
-    started_at: Duration,
+    started_at: MonotonicTime,
     wait_times: Mutex<StageTimes>,
 }
 
@@ -130,7 +130,7 @@ impl<C: Clock> StageTimer<C> {
         StageTimer { started_at: clock.monotonic(), clock, wait_times: Mutex::default() }
     }
 
-    pub fn started_at(&self) -> Duration {
+    pub fn started_at(&self) -> MonotonicTime {
         self.started_at
     }
 
@@ -160,7 +160,7 @@ impl<C: Clock> StageTimer<C> {
 
     /// Divides the wait for a write that has just returned. Until now all of it counted as [`Stage::Log`], because only
     /// raftstore knows when the write was proposed and committed.
-    pub fn split_write_time(&self, submitted_at: Duration, receipt: &WriteReceipt) {
+    pub fn split_write_time(&self, submitted_at: MonotonicTime, receipt: &WriteReceipt) {
         let mut wait_times = self.wait_times.lock();
         wait_times.move_from_log(Stage::Queue, receipt.proposed_at.saturating_sub(submitted_at));
         let apply_time = self.clock.monotonic().saturating_sub(receipt.committed_at);
@@ -180,7 +180,7 @@ impl<C: Clock> StageTimer<C> {
 pub struct Span<'a, C: Clock> {
     timer: &'a StageTimer<C>,
     stage: Stage,
-    started_at: Duration,
+    started_at: MonotonicTime,
 }
 
 impl<C: Clock> Drop for Span<'_, C> {

@@ -23,6 +23,7 @@ use std::time::Duration;
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
 use parking_lot::Mutex;
+use skerry_base::time::MonotonicTime;
 use skerry_proto::backuppb::ExportResponse;
 use skerry_proto::types::Ts;
 
@@ -67,7 +68,7 @@ struct State {
     waiters: BTreeMap<(Event, u64), oneshot::Sender<()>>,
     last_ticket: u64,
     /// When the next conflict on each key may be reported.
-    next_conflict_at: BTreeMap<Key, Duration>,
+    next_conflict_at: BTreeMap<Key, MonotonicTime>,
 }
 
 /// An event that ends a wait.
@@ -216,7 +217,7 @@ impl State {
     }
 
     /// Reserves the next time slot for reporting a conflict on `key`, and returns the delay until then.
-    fn next_conflict_delay(&mut self, key: Key, now: Duration) -> Duration {
+    fn next_conflict_delay(&mut self, key: Key, now: MonotonicTime) -> Duration {
         self.next_conflict_at.retain(|_, report_at| *report_at > now);
         let report_at =
             self.next_conflict_at.remove(&key).unwrap_or(now).min(now + CONFLICT_DELAY_MAX);
@@ -252,7 +253,7 @@ impl Drop for Waiter<'_> {
 pub(super) struct WriteGuard {
     contention: Arc<ContentionManager>,
     keys: Vec<Key>,
-    started_at: Duration,
+    started_at: MonotonicTime,
 }
 
 impl Drop for WriteGuard {

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_base::key_scope::KeyScopes;
+use skerry_base::time::MonotonicTime;
 use skerry_proto::deadlock::{
     DeadlockRequest, DeadlockRequestType, DeadlockResponse, WaitForEntry,
 };
@@ -53,7 +54,7 @@ struct ReportedEdge {
     /// The limited clients that may use the key.
     clients: Vec<usize>,
     /// The time of the latest report.
-    reported_at: Duration,
+    reported_at: MonotonicTime,
 }
 
 impl Detector {
@@ -66,7 +67,7 @@ impl Detector {
     pub fn handle_request(
         &mut self,
         request: DeadlockRequest,
-        now: Duration,
+        now: MonotonicTime,
     ) -> Option<DeadlockResponse> {
         let kind = request.tp();
         let entry = request.entry?;
@@ -84,7 +85,7 @@ impl Detector {
     }
 
     /// Adds an edge. If it would close a cycle, returns the path from its holder back to its waiter instead.
-    pub fn detect(&mut self, edge: WaitEdge, now: Duration) -> Option<Vec<WaitEdge>> {
+    pub fn detect(&mut self, edge: WaitEdge, now: MonotonicTime) -> Option<Vec<WaitEdge>> {
         let edge_id = (edge.waiter, edge.key.clone());
         planted_bug!(DetectorEdgeForgotten,
             let edge = self.live_edge(&edge_id, now).map_or(edge, |reported| reported.edge.clone()));
@@ -133,17 +134,17 @@ impl Detector {
     }
 
     /// Removes expired edges.
-    fn remove_expired(&mut self, now: Duration) {
+    fn remove_expired(&mut self, now: MonotonicTime) {
         self.edges.retain(|_, reported| is_live(reported, now));
     }
 
     /// Returns all live edges, with their wait times as of `now`.
-    pub fn entries(&self, now: Duration) -> Vec<WaitForEntry> {
+    pub fn entries(&self, now: MonotonicTime) -> Vec<WaitForEntry> {
         let live = self.edges.values().filter(|reported| is_live(reported, now));
         live.map(|reported| edge_with_wait_time(reported, now).to_wire()).collect()
     }
 
-    fn live_edge(&self, edge_id: &(Ts, Bytes), now: Duration) -> Option<&ReportedEdge> {
+    fn live_edge(&self, edge_id: &(Ts, Bytes), now: MonotonicTime) -> Option<&ReportedEdge> {
         self.edges.get(edge_id).filter(|reported| is_live(reported, now))
     }
 
@@ -153,7 +154,7 @@ impl Detector {
         from: Ts,
         to: Ts,
         clients: &[usize],
-        now: Duration,
+        now: MonotonicTime,
     ) -> Option<Vec<WaitEdge>> {
         // Breadth-first search, recording the edge by which each transaction was reached.
         let mut reached: BTreeMap<Ts, &ReportedEdge> = BTreeMap::new();
@@ -208,12 +209,12 @@ fn deadlock_response(closing_edge: WaitForEntry, return_path: &[WaitEdge]) -> De
     }
 }
 
-fn is_live(reported: &ReportedEdge, now: Duration) -> bool {
+fn is_live(reported: &ReportedEdge, now: MonotonicTime) -> bool {
     now.saturating_sub(reported.reported_at) < EDGE_TTL
 }
 
 /// Returns the edge with its wait time as of `now`.
-fn edge_with_wait_time(reported: &ReportedEdge, now: Duration) -> WaitEdge {
+fn edge_with_wait_time(reported: &ReportedEdge, now: MonotonicTime) -> WaitEdge {
     let since_report_ms = now.saturating_sub(reported.reported_at).as_millis();
     let since_report_ms = u64::try_from(since_report_ms).unwrap_or(u64::MAX);
     // Saturate: the reported time comes from another store and could be anything.

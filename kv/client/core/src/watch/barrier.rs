@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use skerry_base::time::MonotonicTime;
 use skerry_proto::types::Ts;
 
 use crate::backoff::Backoff;
@@ -17,7 +18,7 @@ pub(super) struct WatchBarrier {
     name: String,
     /// The last checkpoint that the consumer has received, or `None` if it was reported already.
     pub(super) checkpoint: Option<Ts>,
-    reported_at: Duration,
+    reported_at: MonotonicTime,
 }
 
 impl WatchBarrier {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use skerry_base::config::ByteSize;
-use skerry_base::time::{Clock, SystemClock, entropy, splitmix64};
+use skerry_base::time::{Clock, MonotonicTime, SystemClock, entropy, splitmix64};
 use skerry_proto::memberpb::MemberIdentity;
 use skerry_proto::raft_serverpb::{Done, SnapshotChunk};
 use skerry_proto::tikvpb::tikv_server::Tikv;
@@ -54,7 +54,7 @@ struct Evictions {
     /// The last observed value of the raftstore's eviction counter.
     count: u64,
     /// The monotonic time until which the member counts as slow.
-    slow_until: Duration,
+    slow_until: MonotonicTime,
 }
 
 /// Opens the raft log. Creates it first if the directory has none, like that of a single scheduler.

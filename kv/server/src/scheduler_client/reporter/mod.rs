@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use skerry_base::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, MonotonicTime, SystemClock};
 use skerry_proto::metapb;
 use skerry_proto::pdpb::{self, RegionHeartbeatRequest};
 use skerry_proto::raft_serverpb::RaftMessage;
@@ -106,7 +106,7 @@ impl StoreFlow {
 
 /// The start of the current measurement interval.
 #[derive(Debug)]
-struct IntervalStart(Mutex<Duration>);
+struct IntervalStart(Mutex<MonotonicTime>);
 
 impl IntervalStart {
     fn now(clock: &dyn Clock) -> IntervalStart {
@@ -114,7 +114,7 @@ impl IntervalStart {
     }
 
     /// Returns the current interval and starts the next.
-    fn take(&self, clock: &dyn Clock) -> Range<Duration> {
+    fn take(&self, clock: &dyn Clock) -> Range<MonotonicTime> {
         let now = clock.monotonic();
         let mut since = self.0.lock();
         std::mem::replace(&mut *since, now)..now
@@ -292,11 +292,11 @@ fn to_heartbeat(report: RegionReport, tick: Duration, clock: &dyn Clock) -> Regi
 
 /// Converts a monotonic interval to Unix seconds using the current wall clock. Even if the wall clock was adjusted, the
 /// length is right and consecutive intervals are contiguous.
-fn to_unix_interval(interval: &Range<Duration>, clock: &dyn Clock) -> pdpb::TimeInterval {
+fn to_unix_interval(interval: &Range<MonotonicTime>, clock: &dyn Clock) -> pdpb::TimeInterval {
     let monotonic = clock.monotonic();
     let wall = Duration::from_millis(clock.wall_ms());
     let unix_seconds =
-        |instant: Duration| wall.saturating_sub(monotonic.saturating_sub(instant)).as_secs();
+        |instant: MonotonicTime| wall.saturating_sub(monotonic.saturating_sub(instant)).as_secs();
     pdpb::TimeInterval {
         start_timestamp: unix_seconds(interval.start),
         end_timestamp: unix_seconds(interval.end),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use skerry_base::time::{Clock as _, SystemClock};
+use skerry_base::time::{Clock as _, MonotonicTime, SystemClock};
 use skerry_etcd::TenantId;
 use skerry_etcd::host::Replicas as _;
 use skerry_proto::etcdpb::{LocateRequest, Location};
@@ -41,7 +41,7 @@ pub(super) struct LeaderCache {
 struct RemoteTenant {
     location: Location,
     /// The earliest time of the next lookup. It is locked during a lookup, so that concurrent callers share the result.
-    next_lookup: Arc<tokio::sync::Mutex<Duration>>,
+    next_lookup: Arc<tokio::sync::Mutex<MonotonicTime>>,
 }
 
 impl LeaderCache {

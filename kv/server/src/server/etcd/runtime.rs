@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use skerry_base::runtime::Runtime;
-use skerry_base::time::entropy;
+use skerry_base::time::{MonotonicTime, entropy};
 use skerry_etcd::TenantId;
 use skerry_etcd::host::{HostRuntime, Lane};
 use skerry_net::TokioRuntime;
@@ -55,7 +55,7 @@ impl EtcdRuntime {
 }
 
 impl Runtime for EtcdRuntime {
-    fn now(&self) -> Duration {
+    fn now(&self) -> MonotonicTime {
         self.tokio.now()
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skerry_base::time::{Clock as _, SystemClock};
+use skerry_base::time::{Clock as _, MonotonicTime, SystemClock};
 use skerry_client_core::grpc::endpoint;
 use skerry_net::DialerExt as _;
 use skerry_net::pool::ConnectionPool;
@@ -32,7 +32,7 @@ pub(super) const LOOKUP_INTERVAL: Duration = Duration::from_millis(50);
 struct CachedStores {
     stores: Arc<[Store]>,
     /// The earliest time of the next lookup, on the monotonic clock.
-    next_lookup: Duration,
+    next_lookup: MonotonicTime,
 }
 
 /// The addresses of the other stores, and connections to them.

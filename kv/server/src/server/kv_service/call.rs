@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use skerry_base::runtime::Runtime;
-use skerry_base::time::{Clock as _, SystemClock};
+use skerry_base::time::{Clock as _, MonotonicTime, SystemClock};
 use skerry_net::Peer;
 use skerry_proto::codec::is_decodable;
 use skerry_proto::{REPLACED_REFUSAL, errorpb, kvrpcpb};
@@ -94,7 +94,7 @@ pub(super) struct Call<'a> {
     /// The caller, if it is a limited client.
     pub(super) limited_peer: Option<Peer>,
     /// The deadline, on the monotonic clock.
-    deadline: Duration,
+    deadline: MonotonicTime,
     env: &'a CallEnv,
     /// Identifies the request in the metrics.
     info: RequestInfo,

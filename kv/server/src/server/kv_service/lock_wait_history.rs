@@ -3,11 +3,10 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use skerry_base::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, MonotonicTime, SystemClock};
 use skerry_proto::deadlock::WaitForEntry;
 use skerry_proto::types::Ts;
 use skerry_storage::mvcc::Key;
@@ -28,7 +27,7 @@ pub(super) struct LockWaitHistory {
 /// A wait in progress. Dropping it adds the wait to the history.
 pub(super) struct LockWaitGuard {
     edge: LockWaitEdge,
-    started_at: Duration,
+    started_at: MonotonicTime,
     history: Arc<LockWaitHistory>,
 }
 

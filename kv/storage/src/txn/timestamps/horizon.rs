@@ -37,6 +37,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use skerry_base::time::MonotonicTime;
 use skerry_proto::types::Ts;
 
 use crate::storage::Latches;
@@ -56,7 +57,7 @@ pub trait TimestampSource: Send + Sync {
     fn fetch_ts(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>>;
 
     /// Returns monotonic time since an arbitrary origin.
-    fn monotonic(&self) -> Duration;
+    fn monotonic(&self) -> MonotonicTime;
 }
 
 /// An upper bound on the timestamps issued so far. One per store.
@@ -76,7 +77,7 @@ struct LastFetch {
     /// The timestamp that the scheduler returned; 0 before the first fetch.
     newest: Ts,
     /// The monotonic time at which the timestamp arrived.
-    received_at: Duration,
+    received_at: MonotonicTime,
     /// The fetch's sequence number, starting at 1.
     sequence: u64,
 }

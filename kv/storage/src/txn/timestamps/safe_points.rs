@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use parking_lot::Mutex;
-use skerry_base::time::{Clock, ManualClock};
+use skerry_base::time::{Clock, ManualClock, MonotonicTime};
 use skerry_proto::types::Ts;
 
 use crate::txn::error::{Error, Result};
@@ -54,7 +54,7 @@ struct State {
     /// The highest safe point up to which the locks of the whole cluster were resolved.
     gc_safe_point: Ts,
     /// Recent safe points, each with the time by which all clients know it. Oldest first.
-    recent: VecDeque<(Ts, Duration)>,
+    recent: VecDeque<(Ts, MonotonicTime)>,
     /// Requests waiting for the lease to be renewed.
     lease_waiters: Vec<oneshot::Sender<()>>,
 }
@@ -83,7 +83,7 @@ impl SafePoints {
 
     /// Raises the safe point to at least `safe_point` and renews the lease. `lease` counts from `requested_at`, when
     /// the request to the scheduler was sent; `None` never expires.
-    pub fn update(&self, safe_point: Ts, requested_at: Duration, lease: Option<Duration>) {
+    pub fn update(&self, safe_point: Ts, requested_at: MonotonicTime, lease: Option<Duration>) {
         let mut state = self.state.lock();
         if safe_point > self.announced() {
             // The new safe point is not enforced until all writes admitted so far have ended.

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skerry_base::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, MonotonicTime, SystemClock};
 use skerry_client_core::message::REQUEST_SOURCE;
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::*;
@@ -590,7 +590,7 @@ impl TxnHandler {
 #[derive(Default)]
 struct LockAge {
     /// The start timestamp of the blocking transaction, and when its lock was first seen.
-    blocker: Option<(Ts, Duration)>,
+    blocker: Option<(Ts, MonotonicTime)>,
 }
 
 impl LockAge {
