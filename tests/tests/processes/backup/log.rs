@@ -284,12 +284,14 @@ fn a_half_restored_standby_opens_only_with_its_repository() {
     until("a backup is made", || {
         run(from, &admin("backup status")).contains("taken").then_some(())
     });
+    // A running source would notice the missing files, and replace them with a new backup.
+    source.kill();
+
     // The follower waits for the backup's files.
     let rename = |old, new| std::fs::rename(ground.path(old), ground.path(new)).unwrap();
     rename("backups/data", "away");
     let _follower = command(to, &admin(&format!("backup restore {folder} --follow")))
         .start_until_logged("[corruption=backup-file]");
-    source.kill();
     ctl(to, &admin("backup promote --as-is")).assert_failed(&["half a transaction"]);
     rename("away", "backups/data");
     run(to, &admin("backup promote"));
