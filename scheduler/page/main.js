@@ -1,4 +1,4 @@
-// Polls the scheduler and draws every part of the page from its responses. See docs/operate/page.md.
+// Polls the scheduler and draws every part of the page from its responses. See docs/operate/web_ui.md.
 
 import { byId, h, patch } from "./dom.js";
 import { copy, useCtlFlags } from "./parts.js";

@@ -1,4 +1,4 @@
-//! The web UI at `/`, and the JSON under `/page` that it shares with `skerry ctl top`. See `docs/operate/page.md`.
+//! The web UI at `/`, and the JSON under `/page` that it shares with `skerry ctl top`. See `docs/operate/web_ui.md`.
 //!
 //! | path | module | content |
 //! | --- | --- | --- |

@@ -1,4 +1,4 @@
-//! Tests both ways in `docs/operate/page.md` to open the web UI when TLS is required: `ctl page` and a `.p12` file.
+//! Tests both ways in `docs/operate/web_ui.md` to open the web UI when TLS is required: `ctl page` and a `.p12` file.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -117,7 +117,7 @@ fn the_documented_line_makes_a_p12_that_opens_the_page() {
     }
     let ground = TestEnv::new();
     let cluster = cluster(&ground);
-    let text = include_str!("../../../../docs/operate/page.md");
+    let text = include_str!("../../../../docs/operate/web_ui.md");
     let line = text.lines().find(|line| line.starts_with("    openssl ")).expect("it is there");
     shell(&ground, &format!("{line} -passout pass:typed"));
     let curl =
