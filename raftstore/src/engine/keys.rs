@@ -2,23 +2,26 @@
 //!
 //! | name | bytes | value | family |
 //! | --- | --- | --- | --- |
-//! | data key | `z`, key of the region | depends on the family | `default`, `lock`, `write`, `raw` |
-//! | named raw key | `x` or `y`, key of the region | a raw value | `raw` |
+//! | data key | `z`, unprefixed key | depends on the family | `default`, `lock`, `write`, `raw` |
+//! | raw key in `lock` or `write` | `x` or `y`, unprefixed key | a raw value | `raw` |
 //! | row of a reserved range | `w`, start of its region, row | defined by the layer above | `raw` |
 //! | region state | `01 01`, region id (8 bytes) | `raft_serverpb.RegionLocalState` | `raft` |
 //! | apply state | `01 02`, region id | `raft_serverpb.RaftApplyState` | `raft` |
 //! | raft state of an accepted snapshot | `01 03`, region id | `raft_serverpb.RaftLocalState` | `raft` |
-//! | incarnation of the store | `01 04` | how often it was started (8 bytes) | `raft` |
+//! | incarnation of the store | `01 04` | the number of its starts (8 bytes) | `raft` |
 //! | prepared first region | `01 05` | `metapb.Region`; kept until the cluster is bootstrapped | `raft` |
 //! | address of another store | `01 06`, store id | its last known `HOST:PORT` | `raft` |
-//! | latest destroyed range | `01 07` | when that was, in seconds since 1970 (8 bytes) | `raft` |
+//! | time of the last `UnsafeDestroyRange` | `01 07` | seconds since 1970 (8 bytes) | `raft` |
 //! | recently destroyed ranges | `01 08` | their bounds and times | `raft` |
 //!
-//! The *key of the region* is the form that is compared with region boundaries: the user's key, encoded or not
+//! The *unprefixed key* is the form that is compared with region boundaries: the user's key, encoded or not
 //! depending on the API version. Region ids are big-endian, so a scan returns regions in id order.
 //!
 //! Raw clients of API version 1 may name a column family. Their `lock` (`x`) and `write` (`y`) are separate prefixes in
 //! family `raw`, never the real families of those names, which belong to transactions ([`DataSpace`]).
+//!
+//! A [reserved range](crate::region::policy) is a region that the layer above keeps for its own pairs, called *rows*.
+//! Each etcd tenant has one.
 //!
 //! **Invariant.** The first byte distinguishes local keys (`01`) from data (`w` to `z`), and local keys sort first. No
 //! other module builds these keys, and a key on disk never changes its meaning. Checked by
@@ -91,26 +94,26 @@ impl DataSpace {
 const LOCAL_PREFIX: u8 = 0x01;
 
 // The second byte of a local key is its kind.
-const REGION_STATE: u8 = 0x01;
-const APPLY_STATE: u8 = 0x02;
-const SNAPSHOT_RAFT_STATE: u8 = 0x03;
-const INCARNATION: u8 = 0x04;
-const PREPARED_REGION: u8 = 0x05;
-const STORE_ADDRESS: u8 = 0x06;
-const DESTROYED: u8 = 0x07;
-const RECENTLY_DESTROYED: u8 = 0x08;
+const KIND_REGION_STATE: u8 = 0x01;
+const KIND_APPLY_STATE: u8 = 0x02;
+const KIND_SNAPSHOT_RAFT_STATE: u8 = 0x03;
+const KIND_STORE_INCARNATION: u8 = 0x04;
+const KIND_PREPARED_FIRST_REGION: u8 = 0x05;
+const KIND_STORE_ADDRESS: u8 = 0x06;
+const KIND_RANGE_DESTROYED_AT: u8 = 0x07;
+const KIND_DESTROYED_RANGES: u8 = 0x08;
 
 /// The key of the number of times that the store has started.
-pub const STORE_INCARNATION: &[u8] = &[LOCAL_PREFIX, INCARNATION];
+pub const STORE_INCARNATION: &[u8] = &[LOCAL_PREFIX, KIND_STORE_INCARNATION];
 
 /// The key of the first region, with which this store has offered to bootstrap the cluster.
-pub const PREPARED_FIRST_REGION: &[u8] = &[LOCAL_PREFIX, PREPARED_REGION];
+pub const PREPARED_FIRST_REGION: &[u8] = &[LOCAL_PREFIX, KIND_PREPARED_FIRST_REGION];
 
-/// The key of the time at which this store last destroyed a range without raft.
-pub const RANGE_DESTROYED_AT: &[u8] = &[LOCAL_PREFIX, DESTROYED];
+/// The key of the time at which this store last ran `UnsafeDestroyRange`, which bypasses raft.
+pub const RANGE_DESTROYED_AT: &[u8] = &[LOCAL_PREFIX, KIND_RANGE_DESTROYED_AT];
 
-/// The key of the list of ranges that this store has recently destroyed without raft.
-pub const DESTROYED_RANGES: &[u8] = &[LOCAL_PREFIX, RECENTLY_DESTROYED];
+/// The key of the list of ranges that `UnsafeDestroyRange` has recently deleted on this store.
+pub const DESTROYED_RANGES: &[u8] = &[LOCAL_PREFIX, KIND_DESTROYED_RANGES];
 
 /// Returns the data key for `key` in the main space.
 pub fn data_key(key: &[u8]) -> Bytes {
@@ -129,22 +132,22 @@ pub fn data_range(start: &[u8], end: &[u8]) -> (Bytes, Bytes) {
 
 /// The key of a region's `RegionLocalState`.
 pub fn region_state(region_id: u64) -> Bytes {
-    encode_id_key(REGION_STATE, region_id)
+    encode_id_key(KIND_REGION_STATE, region_id)
 }
 
 /// The key of a region's `RaftApplyState`.
 pub fn apply_state(region_id: u64) -> Bytes {
-    encode_id_key(APPLY_STATE, region_id)
+    encode_id_key(KIND_APPLY_STATE, region_id)
 }
 
 /// The key of an accepted snapshot's raft state, kept until the snapshot is installed.
 pub fn snapshot_raft_state(region_id: u64) -> Bytes {
-    encode_id_key(SNAPSHOT_RAFT_STATE, region_id)
+    encode_id_key(KIND_SNAPSHOT_RAFT_STATE, region_id)
 }
 
 /// The key of another store's last known address.
 pub fn store_address(store_id: u64) -> Bytes {
-    encode_id_key(STORE_ADDRESS, store_id)
+    encode_id_key(KIND_STORE_ADDRESS, store_id)
 }
 
 /// Builds the local key of the given kind for a region or store id.
@@ -158,12 +161,12 @@ fn encode_id_key(kind: u8, id: u64) -> Bytes {
 
 /// Returns the region id in a region-state key, or `None` for any other key.
 pub fn decode_region_state_key(key: &[u8]) -> Option<u64> {
-    decode_id_key(REGION_STATE, key)
+    decode_id_key(KIND_REGION_STATE, key)
 }
 
 /// Returns the store id in an address key, or `None` for any other key.
 pub fn decode_store_address_key(key: &[u8]) -> Option<u64> {
-    decode_id_key(STORE_ADDRESS, key)
+    decode_id_key(KIND_STORE_ADDRESS, key)
 }
 
 /// Returns the id in a local key of the given kind, or `None` for any other key.
@@ -174,15 +177,15 @@ fn decode_id_key(kind: u8, key: &[u8]) -> Option<u64> {
 
 /// The half-open range of all region-state keys.
 pub fn region_state_range() -> (Bytes, Bytes) {
-    let start = &[LOCAL_PREFIX, REGION_STATE];
-    let end = &[LOCAL_PREFIX, REGION_STATE + 1];
+    let start = &[LOCAL_PREFIX, KIND_REGION_STATE];
+    let end = &[LOCAL_PREFIX, KIND_REGION_STATE + 1];
     (Bytes::from_static(start), Bytes::from_static(end))
 }
 
 /// The half-open range of all address keys.
 pub fn store_address_range() -> (Bytes, Bytes) {
-    let start = &[LOCAL_PREFIX, STORE_ADDRESS];
-    let end = &[LOCAL_PREFIX, STORE_ADDRESS + 1];
+    let start = &[LOCAL_PREFIX, KIND_STORE_ADDRESS];
+    let end = &[LOCAL_PREFIX, KIND_STORE_ADDRESS + 1];
     (Bytes::from_static(start), Bytes::from_static(end))
 }
 
@@ -209,6 +212,24 @@ mod tests {
         StoreAddress(u64),
         /// store_addresses
         StoreAddresses,
+        /// apply_state ID
+        ApplyState(u64),
+        /// snapshot_raft_state ID
+        SnapshotRaftState(u64),
+        /// store_incarnation
+        StoreIncarnation,
+        /// prepared_first_region
+        PreparedFirstRegion,
+        /// range_destroyed_at
+        RangeDestroyedAt,
+        /// destroyed_ranges
+        DestroyedRanges,
+        /// raw_lock_range START END
+        RawLockRange(String, String),
+        /// raw_write_range START END
+        RawWriteRange(String, String),
+        /// reserved_range START END
+        ReservedRange(String, String),
     }
 
     struct Runner;
@@ -231,6 +252,23 @@ mod tests {
                 Command::RegionStates => range(region_state_range()),
                 Command::StoreAddress(id) => hexadecimal(&store_address(*id)),
                 Command::StoreAddresses => range(store_address_range()),
+                Command::ApplyState(id) => hexadecimal(&apply_state(*id)),
+                Command::SnapshotRaftState(id) => hexadecimal(&snapshot_raft_state(*id)),
+                Command::StoreIncarnation => hexadecimal(&Bytes::from_static(STORE_INCARNATION)),
+                Command::PreparedFirstRegion => {
+                    hexadecimal(&Bytes::from_static(PREPARED_FIRST_REGION))
+                }
+                Command::RangeDestroyedAt => hexadecimal(&Bytes::from_static(RANGE_DESTROYED_AT)),
+                Command::DestroyedRanges => hexadecimal(&Bytes::from_static(DESTROYED_RANGES)),
+                Command::RawLockRange(start, end) => {
+                    range(DataSpace::RawLock.range(start.as_bytes(), end.as_bytes()))
+                }
+                Command::RawWriteRange(start, end) => {
+                    range(DataSpace::RawWrite.range(start.as_bytes(), end.as_bytes()))
+                }
+                Command::ReservedRange(start, end) => {
+                    range(DataSpace::Reserved.range(start.as_bytes(), end.as_bytes()))
+                }
             })
         }
     }
@@ -267,21 +305,21 @@ mod tests {
         fn a_data_range_holds_exactly_the_keys_of_its_range(
             start: Vec<u8>, end: Vec<u8>, key: Vec<u8>,
         ) {
-            let (first, behind) = data_range(&start, &end);
+            let (start_key, end_key) = data_range(&start, &end);
             let inside = key >= start && (end.is_empty() || key < end);
             let data = data_key(&key);
-            prop_assert_eq!(data >= first && data < behind, inside);
+            prop_assert_eq!(data >= start_key && data < end_key, inside);
             let local = region_state(u64::MAX);
-            prop_assert!(!(local >= first && local < behind));
+            prop_assert!(!(local >= start_key && local < end_key));
         }
 
         #[test]
         fn region_states_scan_in_the_order_of_ids(a: u64, b: u64) {
             prop_assert_eq!(decode_region_state_key(&region_state(a)), Some(a));
             prop_assert_eq!(region_state(a).cmp(&region_state(b)), a.cmp(&b));
-            let (first, behind) = region_state_range();
-            prop_assert!(region_state(a) >= first && region_state(a) < behind);
-            prop_assert!(behind < data_key(b""), "local keys come before data");
+            let (start_key, end_key) = region_state_range();
+            prop_assert!(region_state(a) >= start_key && region_state(a) < end_key);
+            prop_assert!(end_key < data_key(b""), "local keys come before data");
         }
     }
 }
