@@ -82,7 +82,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Corruption of the given kind. `what` names the data and `reason` says what was found; both are only for people.
+    /// Corruption of the given kind. `what` names the data and `reason` says what was found; both only form the
+    /// human-readable message.
     #[cold]
     pub fn corrupted(kind: CorruptionKind, what: impl Display, reason: impl Display) -> Error {
         let message = format!("{what} is corrupted: {reason}");
@@ -131,7 +132,7 @@ impl Error {
     }
 }
 
-/// Describes corrupted data. The kind decides how the store heals; the message is only for people.
+/// Describes corrupted data. The kind decides how the store heals; the message is only displayed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Corruption {
     #[serde(flatten)]

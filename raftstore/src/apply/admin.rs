@@ -1,8 +1,8 @@
 //! Applies membership changes, splits and log compactions. New region states go into the entry's write batch.
 //!
 //! **Invariants.** A split writes all parts or none. A child that was already destroyed on this store is not recreated,
-//! and its state is not touched. A child is reserved in the store's meta before it becomes visible, so that no message
-//! creates another replica of it. Checked by `raft_seeds_hold`.
+//! and its state is not touched. A child is reserved in the [store's meta](crate::shared::meta) before it becomes
+//! visible, so that no message creates another replica of it. Checked by `raft_seeds_hold`.
 
 use std::sync::Arc;
 

@@ -17,7 +17,7 @@
 //!
 //! Checked by `an_entry_with_a_lock_or_a_delete_stays_one_batch` and `raft_seeds_hold`.
 //!
-//! What it does not do: it does not bypass the raft log.
+//! Ingestion does not bypass the raft log.
 
 use std::io::ErrorKind;
 use std::path::Path;

@@ -4,6 +4,9 @@
 //! at. An absorb writes the target's new range and the source's tombstone in one batch. It moves no data: the frozen
 //! source on this store already has all of it. Checked by `a_merge_without_its_frozen_source_stops_the_store` and
 //! `merge_seeds_hold`.
+//!
+//! The *source* region is *frozen*, so that it serves nothing. Then either the *target* region *absorbs* its range, or
+//! the source *thaws* and serves again.
 
 use skerry_proto::mergepb::Step;
 use skerry_proto::mergepb::step::Kind;

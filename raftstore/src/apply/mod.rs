@@ -17,7 +17,7 @@
 //!
 //! Asserted in `apply_entry`. Checked by `raft_seeds_hold`.
 //!
-//! What it does not do: it knows nothing of raft, leaders or leases, and does not recover from engine errors.
+//! An apply worker knows nothing of raft, leaders or leases, and does not recover from engine errors.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -284,14 +284,14 @@ impl ApplyWorker {
         Ok(())
     }
 
-    /// Announces the new applied index of a region whose policy publishes its replicas.
+    /// Announces the new applied index of a region whose [policy](crate::region::policy) publishes its replicas.
     fn publish_applied(&self, report: &ApplyResult) {
         let region = &self.appliers[&report.region_id].region;
         let Some(range) = self.context.policies.published_range(region) else { return };
         let index = report.state.applied_index;
 
-        // Such a region's read floor rises with every commit. Update the delegate here, so that a read that follows a
-        // write does not have to wait for the raft worker.
+        // The leader of such a region serves lease reads only once it has applied every commit. Update its
+        // `ReadDelegate` here, so that a read that follows a write does not have to wait for the raft worker.
         if let Some(delegate) = self.context.read_delegates.get(report.region_id) {
             delegate.set_applied(index);
         }
@@ -385,7 +385,8 @@ fn build_update(
     }
 }
 
-/// Records in the change log and in `update` that a split or merge has moved keys between regions.
+/// Records in the [change log](crate::shared::changes) and in `update` that a split or merge has moved keys between
+/// regions.
 fn record_moved_keys(changes: &ChangeLog, update: &mut ApplyUpdate, change: &RegionChange) {
     let region_id = update.region.region_id();
     match change {

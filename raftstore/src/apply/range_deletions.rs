@@ -127,7 +127,10 @@ fn delete_stored(
     range: &KeyRange,
     batch: &mut WriteBatch,
 ) -> Result<bool> {
-    let mut cursor = SkippingCursor::new(view, ScanTarget::Keys(family), range, 0, false);
+    // At time 0 the cursor visits every stored pair, even an expired one.
+    let read_time = 0;
+    let reverse = false;
+    let mut cursor = SkippingCursor::new(view, ScanTarget::Keys(family), range, read_time, reverse);
     let mut is_valid = cursor.seek_to_start()?;
     let mut keys = Vec::new();
     let mut bytes = 0;

@@ -1,8 +1,8 @@
 //! Measures the sizes of regions for their leaders, at a limited rate. After a restart, all regions request a
 //! measurement at once, and snapshots must not have to wait for all of them.
 //!
-//! A region whose policy has `is_sized_by_engine` is not read. Its size is the space that it takes in the engine, which
-//! is also the cost of its snapshot.
+//! A region whose [policy](crate::region::policy) has `is_sized_by_engine` is not read. Its size is the space that it
+//! takes in the engine, which is also the cost of its snapshot.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

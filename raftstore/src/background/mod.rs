@@ -234,7 +234,7 @@ impl BackgroundWorker {
         self.sync_data()?;
         for LogTruncation { region_id, serial, first_index } in truncations {
             let operations = vec![LogOperation::CompactTo(region_id.get(), first_index)];
-            let task = LogTask::new(region_id, serial, 0, operations);
+            let task = LogTask::new(region_id, serial, LogTask::UNTRACKED, operations);
             effects.log.push(LogTask { must_sync: false, ..task });
         }
         Ok(())

@@ -7,6 +7,9 @@ use skerry_proto::nodepb;
 
 use crate::Result;
 
+/// The share of its safe duration that a lease uses. The rest allows for clock drift.
+const LEASE_PERCENT: u64 = 90;
+
 /// Whether regions are split at keys that TiKV's transactional clients cannot decode. See [`skerry_proto::boundary`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -143,7 +146,8 @@ skerry_base::section! {
         entry_size_max: ByteSize = ByteSize::mib(8),
         /// Sorted puts of this size in one entry are ingested as a table. It has no key: only tests change it.
         ingest_size_min: ByteSize = ByteSize::mib(2),
-        /// The rows of a reserved range are cut into tables of this size in a snapshot. Only tests change it.
+        /// The rows of a [reserved range](crate::region::policy) are cut into tables of this size in a snapshot. Only
+        /// tests change it.
         snapshot_table_size: ByteSize = ByteSize::mib(32),
     }
 }
@@ -178,10 +182,10 @@ impl RaftConfig {
         self.tick_ms * u64::try_from(self.election_ticks).expect("a tick count fits in u64")
     }
 
-    /// The lease duration: one tick less than the minimum election timeout, minus 10% for clock drift.
+    /// The lease duration: one tick less than the minimum election timeout, reduced to `LEASE_PERCENT`.
     pub fn lease(&self) -> std::time::Duration {
         let ticks = u64::try_from(self.election_ticks - 1).expect("a tick count fits in u64");
-        std::time::Duration::from_millis(ticks * self.tick_ms * 9 / 10)
+        std::time::Duration::from_millis(ticks * self.tick_ms * LEASE_PERCENT / 100)
     }
 
     /// Fills in unset worker counts from the number of cores. Below four cores, a second worker of a kind only makes

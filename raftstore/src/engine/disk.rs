@@ -7,7 +7,7 @@
 //! **Invariant.** The reserve is never sparse. If the file system cannot preallocate, the file is written in full.
 //! Checked by `a_reserve_takes_real_blocks_and_gives_them_back` and `where_blocks_cannot_be_promised_they_are_written`.
 //!
-//! What it does not do: it has no policy. The running process decides when to create and release the reserve.
+//! This module has no policy. The running process decides when to create and release the reserve.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

@@ -9,6 +9,12 @@ use std::path::{Path, PathBuf};
 
 use crate::{Error, Result};
 
+/// The length and CRC-32 of a file.
+pub(crate) struct FileDigest {
+    pub(crate) size: u64,
+    pub(crate) checksum: u32,
+}
+
 /// Makes the names in `directory` durable: files created, renamed and removed there before this call.
 pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()

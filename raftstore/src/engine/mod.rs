@@ -24,7 +24,7 @@
 //! **Invariant.** Range ends are exclusive everywhere; an empty end means *no upper bound*. Checked by
 //! `every_engine_gives_the_same_results` and `the_last_possible_key_lies_inside_a_range_without_end`.
 //!
-//! What an engine does not do: it knows no regions, no timestamps and no expiry; it never retries.
+//! An engine knows no regions, no timestamps and no expiry; it never retries.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

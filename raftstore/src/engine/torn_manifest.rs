@@ -13,7 +13,7 @@
 //! It stays, and RocksDB refuses the directory. Checked by `a_record_that_rotted_stays_and_is_refused` and
 //! `a_zero_byte_in_a_written_sector_is_not_a_torn_write`.
 //!
-//! What it does not do: distinguish a synced sector that was zeroed later from an unwritten one. Valid records after it
+//! The repair cannot distinguish a synced sector that was zeroed later from an unwritten one. Valid records after it
 //! prove nothing: RocksDB syncs several records at once, and their pages reach the disk in any order.
 
 use std::fs::{self, File};

@@ -15,7 +15,7 @@
 //! was synced. Checked by `space_allocated_ahead_and_whole_logs_are_left_alone` and
 //! `the_data_engine_keeps_what_it_acknowledged`.
 //!
-//! What it does not do: other invalid records are left to RocksDB, which stops at them. An older log that ends early at
+//! Other invalid records are left to RocksDB, which stops at them. An older log that ends early at
 //! a record boundary goes undetected. That would take a power loss between starting a new log and syncing the old one,
 //! which RocksDB does before it relies on the new log's order.
 

@@ -9,7 +9,7 @@
 //!
 //! Released credit also shows that the disk is making progress: see [`crate::shared::disk_health`].
 //!
-//! What it does not do: it never delays results or messages between actors, so it cannot deadlock them.
+//! Backpressure never delays results or messages between actors, so it cannot deadlock them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -27,6 +27,13 @@ pub struct Credits {
     log: Arc<Account>,
     apply: Arc<Account>,
     catch_up: Arc<Account>,
+}
+
+/// The progress of the log writer, or of the apply workers, on one raft worker's tasks.
+pub(crate) struct StageProgress {
+    pub(crate) has_work: bool,
+    /// The number of tasks completed so far.
+    pub(crate) completed: u64,
 }
 
 /// One limit and its usage.
@@ -90,10 +97,10 @@ impl Credits {
     }
 
     /// Returns, for the log writer and for the apply workers, whether they have work and how many tasks they completed.
-    pub(crate) fn progress(&self) -> [(bool, u64); 2] {
+    pub(crate) fn progress(&self) -> [StageProgress; 2] {
         [&self.log, &self.apply].map(|account| {
             let has_work = account.bytes.load(Ordering::Relaxed) > 0;
-            (has_work, account.released.load(Ordering::Relaxed))
+            StageProgress { has_work, completed: account.released.load(Ordering::Relaxed) }
         })
     }
 }

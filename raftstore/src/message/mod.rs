@@ -103,7 +103,7 @@ pub enum WorkerMessage {
     },
     /// The region size that a [`BackgroundTask::Measure`] found.
     Measured { region: Arc<metapb::Region>, size: DataAmount },
-    /// A frozen neighbour asks `target` to absorb or decline it.
+    /// The source of a merge asks `target` to take over its range, or to decline.
     Merge { target: Box<metapb::Region>, step: mergepb::Step },
     /// Replaces a replica whose region has lost its majority.
     Replace(Box<repairpb::Replacement>),
@@ -237,6 +237,9 @@ pub struct LogTask {
 }
 
 impl LogTask {
+    /// The number of a task that no replica waits for. Replicas number their own tasks from 1.
+    pub const UNTRACKED: u64 = 0;
+
     /// A synced task without acknowledgements or credit.
     pub fn new(
         region_id: RegionId,
@@ -495,6 +498,7 @@ pub struct SnapshotBuildTask {
     pub region: Arc<metapb::Region>,
     /// The merge step that is stored with the region.
     pub merge: Option<mergepb::Step>,
+    /// An upper bound of the commit timestamps in the region, if one is known.
     pub newest_commit: Option<u64>,
     pub view: Arc<dyn View>,
     /// Set once the build has begun.

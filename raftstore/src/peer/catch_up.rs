@@ -78,6 +78,6 @@ impl Peer {
         self.catch_up.clear();
         let storage = self.raft_group.mut_store();
         storage.catch_up.release_unsent();
-        storage.catch_up.take_deferred();
+        drop(storage.catch_up.take_deferred());
     }
 }

@@ -10,8 +10,8 @@
 //! Checked by `in_the_place_of_a_replica_that_was_removed_only_a_newer_one_begins` and
 //! `nothing_is_left_of_a_replica_that_goes_whenever_its_store_loses_power`.
 //!
-//! A replica may also have missed its own removal. If it has had no leader for long, it asks its peers whether it is
-//! still a member. Eventually it asks the scheduler, because all the stores it knows may be gone.
+//! A replica may also have missed its own removal. If it has had no leader for `stale-peer-timeout`, it asks its peers
+//! whether it is still a member. Eventually it asks the scheduler, because all the stores it knows may be gone.
 
 use std::sync::Arc;
 
@@ -172,8 +172,8 @@ impl Peer {
         number == DESTROY_TASK && self.lifecycle == Lifecycle::Destroying
     }
 
-    /// Removes the replica from the store's meta, starts its successors, and schedules the deletion of its data (step
-    /// 3).
+    /// Removes the replica from the [store's meta](crate::shared::meta), starts its successors, and schedules the
+    /// deletion of its data (step 3).
     pub(super) fn finish_destroy(&mut self, effects: &mut Effects) {
         self.lifecycle = Lifecycle::Destroyed;
 
@@ -208,7 +208,7 @@ impl Peer {
         self.is_leader() || self.is_recently_active(leader)
     }
 
-    /// Asks whether this replica is still a member, if it has had no leader for long.
+    /// Asks whether this replica is still a member, if it has had no leader for `stale-peer-timeout`.
     pub(super) fn tick_stale_peer_check(&mut self, effects: &mut Effects) {
         self.leaderless_ticks =
             if self.has_recent_leader() { 0 } else { self.leaderless_ticks + 1 };

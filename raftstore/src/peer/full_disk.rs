@@ -10,7 +10,7 @@
 //! 4. It also resumes if no majority is left without it. Writes that add data are then refused
 //!    ([`crate::shared::disk_space`]), but deletes and membership changes must still commit.
 //! 5. It also resumes if the region has become smaller than its own copy. Otherwise a disk that is full of data that
-//!    clients have since deleted would stay full for ever.
+//!    clients have since deleted would stay full forever.
 //! 6. No leader knows what the others send, so the follower drops appends that exceed its store's budget. It notifies
 //!    the leader, which pauses it for a while before it tries again.
 //! 7. While no majority is left without a follower that cannot catch up, the leader refuses deletes too.
@@ -20,6 +20,8 @@
 //!
 //! **Invariant.** While a majority has space, the log of a replica on an exhausted disk does not grow. Checked by
 //! `full_disk_seeds_hold`.
+//!
+//! [`crate::shared::disk_space`] describes the states of a disk: *enough*, *short*, *full* and *exhausted*.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -371,7 +373,8 @@ impl Peer {
         let dropped = self.full_disks.dropped.get(&follower.id);
         let needs_dropped_append = progress.matched < raft.raft_log.last_index()
             && dropped.is_some_and(|dropped| progress.matched <= dropped.matched);
-        needs_snapshot || needs_dropped_append || !self.may_replicate_to(follower, true)
+        let is_needed = true;
+        needs_snapshot || needs_dropped_append || !self.may_replicate_to(follower, is_needed)
     }
 
     // ---- Catching up to free space (step 5) ---------------------------------------------------------

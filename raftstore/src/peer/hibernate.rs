@@ -119,7 +119,8 @@ impl Peer {
         let intervals = if has_traffic { 1 } else { IDLE_REPORT_EVERY };
 
         // A sweep may come a tick early. Half an interval of slack keeps it from skipping a report.
-        if age + interval / 2 >= interval * intervals {
+        let slack = interval / 2;
+        if age + slack >= interval * intervals {
             self.report(effects);
             self.check_split_if_large(effects);
         }

@@ -133,8 +133,8 @@ impl Peer {
         }
     }
 
-    /// Publishes this replica's role in the store's replica table. Called last in a round, and so before the round's
-    /// messages are sent.
+    /// Publishes this replica's role in the store's [replica table](crate::shared::replica_table). Called last in a
+    /// round, and so before the round's messages are sent.
     pub fn publish_role(&mut self) {
         let has_data = self.is_active() && self.is_initialised() && self.installing.is_none();
         let term = self.raft_group.raft.term;

@@ -3,11 +3,11 @@
 //! The leader proposes the truncation, so that all replicas agree on where their logs start. The entries are deleted
 //! later, in the background, once their effects are durable in the data engine.
 //!
-//! The limits on a log's length and size are meant for regions that split. The policy of a larger region may scale them
-//! with its size, because its snapshots cost more. After a large snapshot, entries are also kept while the follower
-//! installs it and catches up.
+//! The limits on a log's length and size are meant for regions that split. The [policy](crate::region::policy) of a
+//! larger region may scale them with its size, because its snapshots cost more. After a large snapshot, entries are
+//! also kept while the follower installs it and catches up.
 //!
-//! While the store is watched, the entries of the last 30 seconds are kept, because watches read them. If the log then
+//! While the store has active watches, entries are kept for [`RETENTION`], because watches read them. If the log then
 //! exceeds its limits, its older half is truncated anyway, so that no watch can fill a disk.
 //!
 //! Cache eviction is decided here too. A leader keeps recent entries for slightly lagging followers, as long as the
@@ -46,6 +46,15 @@ const HOLD_FACTOR: u64 = 2;
 /// How long a watch may pause and still resume from the log.
 const RETENTION: Duration = Duration::from_secs(30);
 
+/// Why a log is compacted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Compaction {
+    /// All replicas have the entries.
+    Routine,
+    /// The log exceeds its limits, or pins old log files.
+    Forced,
+}
+
 /// Keeps entries for followers that have just received a large snapshot, and for watches.
 #[derive(Debug, Default)]
 pub(super) struct LogRetention {
@@ -55,7 +64,7 @@ pub(super) struct LogRetention {
     followers: BTreeMap<u64, SnapshotHold>,
     /// Recent applied indexes, each with the time at which it was sampled, oldest first.
     recent: VecDeque<(u64, MonotonicTime)>,
-    /// The highest applied index that was sampled at least [`RETENTION`] ago.
+    /// The highest applied index that was sampled at least [`RETENTION`] ago, or 0 if there is none.
     expired: u64,
 }
 
@@ -143,9 +152,9 @@ impl Peer {
         }
     }
 
-    /// Returns the highest index that watches allow to be truncated. If `is_forced`, that covers at least the older
-    /// half of the applied entries.
-    fn retention_limit(&self, is_forced: bool) -> u64 {
+    /// Returns the highest index that watches allow to be truncated. For a forced compaction, the index covers at least
+    /// the older half of the applied entries.
+    fn retention_limit(&self, compaction: Compaction) -> u64 {
         let StoreContext { replicas, clock, .. } = &self.store_context;
         if self.policy().skips_change_feed || !replicas.is_watched(clock.monotonic()) {
             return u64::MAX;
@@ -153,6 +162,7 @@ impl Peer {
 
         let truncated = self.raft_group.store().log.truncated().index;
         let applied = self.applied.applied_index;
+        let is_forced = compaction == Compaction::Forced;
         let mut limit = if is_forced { (truncated + applied).div_ceil(2) } else { truncated };
         while self.exceeds_log_limits(limit, applied) {
             limit = (limit + applied).div_ceil(2);
@@ -193,10 +203,10 @@ impl Peer {
         let replicated = self.replicated_index().min(limit);
         if self.exceeds_log_limits(replicated.max(truncated), limit) {
             // The slowest follower is too far behind to wait for.
-            return Some(limit.min(self.retention_limit(true)));
+            return Some(limit.min(self.retention_limit(Compaction::Forced)));
         }
 
-        let index = replicated.min(self.retention_limit(false));
+        let index = replicated.min(self.retention_limit(Compaction::Routine));
         let threshold = self.store_context.config.log_gc_threshold;
         let is_due = index.saturating_sub(truncated) >= threshold
             || self.exceeds_log_limits(truncated, replicated);
@@ -228,7 +238,7 @@ impl Peer {
         let index =
             if replicated > truncated || self.log_limit_factor() > 1 { replicated } else { limit };
         if index > truncated {
-            self.propose_compaction(index.min(self.retention_limit(true)), None);
+            self.propose_compaction(index.min(self.retention_limit(Compaction::Forced)), None);
         }
     }
 

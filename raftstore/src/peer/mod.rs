@@ -105,9 +105,11 @@ pub struct Peer {
     applied_term: u64,
     /// The index of the last entry handed to the apply worker.
     last_applying_index: u64,
-    /// The index of the last proposed split. While it is committed but not applied, the lease is not renewed.
+    /// The index of the last proposed split, or 0 if there is none. While it is committed but not applied, the lease is
+    /// not renewed.
     proposed_split_index: u64,
-    /// The index of the last proposed region change. No other change is allowed until it is applied.
+    /// The index of the last proposed region change, or 0 if there is none. No other change is allowed until it is
+    /// applied.
     proposed_change_index: u64,
     pending_writes: PendingWrites,
     /// Proposals that raft has accepted and that have not been handed to the apply worker, in order.
@@ -145,11 +147,11 @@ pub struct Peer {
     leaderless_ticks: u64,
     /// Addresses learned from messages, to reach senders that the region does not list.
     peer_cache: BTreeMap<PeerId, metapb::Peer>,
-    /// The highest `conf_ver` at which another replica has addressed this one as a member.
+    /// The highest `conf_ver` at which another replica has addressed this one as a member, or 0 if there is none.
     member_conf_ver: u64,
     /// The tick at which this replica became leader.
     leader_since: u64,
-    /// The tick of the last attempt to transfer leadership.
+    /// The tick of the last attempt to transfer leadership, or 0 if there is none.
     transfer_started_at: u64,
     /// The tick when each replica was last heard from.
     last_heard: BTreeMap<PeerId, u64>,
@@ -169,7 +171,7 @@ pub struct Peer {
     hibernation: hibernate::HibernateState,
     /// This replica's entry in [`crate::shared::published`].
     published: Option<(RangeId, PublishedReplica)>,
-    /// The role that was last written to the store's replica table.
+    /// The role that was last written to the store's [replica table](crate::shared::replica_table).
     published_role: Option<ReplicaRole>,
 }
 

@@ -1,4 +1,5 @@
-//! A replica's [`RegionPolicy`], and two things that it decides: whether the replica is published, and may be merged.
+//! A replica's [`RegionPolicy`], and two things that it decides: whether the replica is published (readable by the
+//! layer above), and may be merged.
 //!
 //! Only voters are published in [`crate::shared::published`], because a learner may be gigabytes behind. A follower on
 //! a full disk is left out too, because its leader may have stopped replicating to it.

@@ -6,8 +6,8 @@
 //!
 //! **Invariant.** Once raft has accepted a proposal, only the apply worker can report success or failure: the entry may
 //! commit even after leadership is lost. The reply is *unknown* if the replica is destroyed, or if it has lost
-//! leadership and the proposal stays undecided for long. Otherwise a region without a quorum would tie up the write
-//! capacity that all regions share. Checked by
+//! leadership and the proposal stays undecided for `undecided-write-timeout`. Otherwise a region without a quorum would
+//! tie up the write capacity that all regions share. Checked by
 //! `a_write_that_no_leader_decides_about_is_unknown_after_a_while_and_answered_once` and
 //! `what_was_proposed_by_a_replica_or_store_that_ends_is_unknown`.
 
@@ -27,6 +27,9 @@ use crate::engine::{ColumnFamily, Operation, WriteBatch, keys};
 use crate::message::reply::{Refusal, Reply};
 use crate::message::{AdminResult, Proposal, RequestContext, Waiters, WriteReceipt};
 use crate::planted::planted_bug;
+
+/// Writes share an entry up to `entry-size-max` divided by this number. A larger write gets its own entry.
+const SHARED_ENTRY_DIVISOR: usize = 2;
 
 /// The approximate overhead of an entry.
 const HEADER_BYTES: usize = 128;
@@ -78,7 +81,8 @@ impl Peer {
             return reply.refuse(refusal);
         }
 
-        let batch_bytes_max = self.store_context.config.entry_size_max.as_usize() / 2;
+        let batch_bytes_max =
+            self.store_context.config.entry_size_max.as_usize() / SHARED_ENTRY_DIVISOR;
         let bytes = entry_bytes(&batch);
         if self.pending_writes.bytes + bytes > batch_bytes_max {
             self.propose_writes();

@@ -9,7 +9,7 @@
 //! A follower forwards its round to the leader, which handles it the same way.
 //!
 //! A round with transactional reads appends their highest timestamp to its context. The leader passes the timestamp to
-//! [`crate::message::outside::ReadGuard`], and holds the round back while a write that may commit below it is in
+//! [`crate::message::external::ReadGuard`], and holds the round back while a write that may commit below it is in
 //! flight. Once that write is applied, raft's read index covers it.
 //!
 //! **Invariants.**
@@ -17,9 +17,10 @@
 //! 1. A read never joins a round that has started, and a timed-out round is retried with a new context. Raft counts
 //!    acknowledgements by context, so a reused context could be confirmed by a response to its first use.
 //! 2. Raft may silently drop a round, so every read has a timeout.
-//! 3. The leader raises its read floor before it responds to a follower's read. For as long as the follower may serve
-//!    that read, it also raises the floor before sending any message that lets followers apply more. The follower never
-//!    serves a read from a view taken more than [`ROUND_AGE_MAX`] after it asked.
+//! 3. The leader raises its read floor (the index that it must apply before it serves a lease read) before it responds
+//!    to a follower's read. For as long as the follower may serve that read, it also raises the floor before sending
+//!    any message that lets followers apply more. The follower never serves a read from a view taken more than
+//!    [`ROUND_AGE_MAX`] after it asked.
 //!
 //! Checked by `no_two_rounds_of_reads_have_the_same_context_not_even_in_two_lives_of_a_store`,
 //! `a_read_whose_question_was_lost_is_asked_again_and_one_without_an_answer_ends`,
@@ -44,6 +45,8 @@ const CONTEXT_BYTES: usize = 32;
 
 /// How long after its start a round may be served. Not configurable, because all replicas must agree on it.
 const ROUND_AGE_MAX: Duration = Duration::from_secs(5);
+/// How much longer than [`ROUND_AGE_MAX`] a leader maintains its read floor, in case a follower's clock is slow.
+const CLOCK_DRIFT_MARGIN: Duration = Duration::from_secs(1);
 
 /// The most follower rounds that a leader holds back. Any more are dropped, and the followers retry them.
 const DEFERRED_MAX: usize = 1_024;
@@ -311,8 +314,7 @@ impl Peer {
         let since_grant =
             self.store_context.clock.monotonic().saturating_sub(self.reads.granted_at);
 
-        // Allow 20% for clock drift.
-        if since_grant <= ROUND_AGE_MAX * 6 / 5 {
+        if since_grant <= ROUND_AGE_MAX + CLOCK_DRIFT_MARGIN {
             self.raise_read_floor(self.raft_group.raft.raft_log.committed);
         }
     }

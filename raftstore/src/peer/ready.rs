@@ -15,8 +15,8 @@
 //!
 //! 1. Readies become durable in order, because the log writer completes its tasks in order.
 //! 2. An entry is stored together with the commit index known when it arrived. Raft changes its membership when a
-//!    change is applied, and does not let a replica campaign while it knows of a committed but unapplied change. If a
-//!    replica kept the entries after a change but forgot in a crash that the change was committed, the old members
+//!    change is applied, and does not let a replica campaign while it knows about a committed but unapplied change. If
+//!    a replica kept the entries after a change but forgot in a crash that the change was committed, the old members
 //!    could elect it while the new members have another leader.
 //!
 //! Checked by `a_voter_that_crashed_before_it_had_applied_a_swap_does_not_lead_without_the_new_one` and
@@ -40,7 +40,7 @@ use crate::planted::planted_bug;
 pub(super) struct UnpersistedReady {
     /// The task's number.
     task: u64,
-    /// The number of the newest Ready that this task completes.
+    /// The number of the newest Ready that this task completes, or 0 if it completes none.
     ready_number: u64,
     /// Whether the task writes a new term or vote.
     pub(super) has_vote: bool,
@@ -106,7 +106,7 @@ impl Peer {
 
     /// Followers normally learn of a commit with the next append or heartbeat: an immediate broadcast would double the
     /// messages of an unbatched write. Only region changes, a new leader's first entry, and the writes of a region
-    /// whose policy asks for it are broadcast at once.
+    /// whose [policy](crate::region::policy) asks for it are broadcast at once.
     fn choose_commit_broadcast(&mut self) {
         let can_wait = self.proposed_change_index <= self.applied.applied_index
             && !self.policy().broadcasts_commits;
@@ -141,7 +141,10 @@ impl Peer {
         self.schedule_apply(ready.take_committed_entries(), last_retained, effects);
 
         let hard_state = ready.hs().cloned();
-        planted_bug!(VoteNotPersisted if ready.entries().is_empty() && ready.snapshot().is_empty(), let hard_state = None);
+        planted_bug!(
+            VoteNotPersisted if ready.entries().is_empty() && ready.snapshot().is_empty(),
+            let hard_state = None
+        );
         planted_bug!(CommitForgotten if !ready.must_sync(), let hard_state = None);
         let ready_number = ready.number();
         let task = self.next_task();

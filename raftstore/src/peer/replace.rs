@@ -23,7 +23,7 @@ use crate::region::size::SizeEstimate;
 
 impl Peer {
     /// Destroys this replica and creates the successors in `order`. Does nothing if the replica has changed since the
-    /// scheduler's inventory, or if the successors are invalid.
+    /// scheduler took its inventory (the list of this store's replicas), or if the successors are invalid.
     pub fn replace(&mut self, order: Replacement, effects: &mut Effects) -> Result<()> {
         let Replacement { replica, successors } = order;
         if !self.matches_inventory(&replica.unwrap_or_default())

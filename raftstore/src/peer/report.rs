@@ -114,7 +114,7 @@ impl Peer {
     }
 
     /// Replicas that need a snapshot to catch up, or would if the log's limits were not scaled, and those that are
-    /// paused because their disks are full.
+    /// paused (`peer::full_disk`) because their disks are full.
     fn pending_peers(&self) -> Vec<PeerId> {
         let raft = &self.raft_group.raft;
         let storage = self.raft_group.store();

@@ -3,7 +3,8 @@
 //! Accepting takes five steps:
 //!
 //! 1. Before raft sees the snapshot, its region must list this replica, its range must be free, and its files must be
-//!    here. The range is reserved in the store's meta, which also protects the files from removal.
+//!    here. The range is reserved in the [store's meta](crate::shared::meta), which also protects the files from
+//!    removal.
 //! 2. Raft accepts the snapshot, or finds that it already has the entries, in which case the range is released.
 //! 3. Once no write or apply is in flight, the state *applying* and a copy of the raft state are synced to the data
 //!    engine. Then the log is replaced and synced.

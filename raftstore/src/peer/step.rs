@@ -236,7 +236,7 @@ impl Peer {
             return Ok(());
         };
 
-        // Of a truncated entry, only an upper bound of its term is known.
+        // Only an upper bound is known for a truncated entry's term.
         let known_index = index.max(log.first_index() - 1);
         let Ok(local_term) = log.term(known_index) else { return Ok(()) };
         let has_diverged =

@@ -1,4 +1,4 @@
-//! Messages that are sent even when the worker has no credit.
+//! Messages that are sent even when the worker has no [credit](crate::message::credits).
 //!
 //! While the disk cannot keep up, no entries are taken from raft ([`crate::message::credits`]). Leadership must not
 //! depend on that: without heartbeats, heartbeat responses and votes, a store would lose all its leaders at once, to

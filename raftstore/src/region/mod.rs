@@ -160,16 +160,18 @@ pub fn change_peers(
         [] => leave_joint(&mut new_region)?,
         _ if is_joint(region) => return Err(InvalidChange::Joint),
         [change] => {
-            apply_peer_change(&mut new_region, change, false)?;
+            let enters_joint = false;
+            apply_peer_change(&mut new_region, change, enters_joint)?;
             1
         }
         changes => {
+            let enters_joint = true;
             for (position, change) in changes.iter().enumerate() {
                 let store_of = |change: &ChangePeerRequest| change.peer.map(|peer| peer.store_id);
                 if changes[..position].iter().any(|earlier| store_of(earlier) == store_of(change)) {
                     return Err(InvalidChange::DuplicateStore);
                 }
-                apply_peer_change(&mut new_region, change, true)?;
+                apply_peer_change(&mut new_region, change, enters_joint)?;
             }
             if !is_joint(&new_region) {
                 // Raft would enter a joint configuration, but the region would not show it.

@@ -2,7 +2,7 @@
 //!
 //! A layer above may *reserve* a series of numbered ranges, each of which is meant to be exactly one region. That layer
 //! passes their layout and their [`RegionPolicy`] when it opens the store. For example, each etcd tenant has a reserved
-//! range.
+//! range. The pairs that the layer stores there are *reserved rows*.
 //!
 //! A policy is not stored. It follows from a region's bounds, so all stores of a cluster need the same
 //! [`RegionPolicies`].

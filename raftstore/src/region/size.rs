@@ -10,9 +10,11 @@ use crate::engine::ColumnFamily;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SizeEstimate {
     pub region_size: DataAmount,
-    /// Whether this is a measurement plus all later writes, and so an approximate upper bound.
+    /// Whether this is a measurement plus all later writes. Writes only add, so the real size is at most this, apart
+    /// from the sampling error of the measurement.
     pub is_upper_bound: bool,
-    /// Whether the estimate covers the whole region. After a restart or a snapshot, it counts only the later writes.
+    /// Whether the estimate covers the whole region. After a restart or a snapshot, it counts only the later writes. A
+    /// size can be known without being an upper bound: a split assumes equal shares for its parts.
     pub is_known: bool,
 }
 
@@ -34,12 +36,14 @@ pub struct DataAmount {
 }
 
 impl DataAmount {
-    /// The size of one put or delete. A delete counts too, because it is not known whether the key existed.
+    /// The size of one put or delete. Both add to the amount written. A delete subtracts nothing, because the size of
+    /// the deleted pair, if any, is unknown.
     pub fn from_pair(family: ColumnFamily, bytes: u64) -> DataAmount {
         DataAmount { bytes, keys: 1, commit_records: u64::from(family == ColumnFamily::Write) }
     }
 
-    /// Whether a region of this size should be split.
+    /// Whether a region of this size should be split. Only commit records count towards the key limit: locks are
+    /// transient, and raw pairs are split by size alone.
     pub fn needs_split(self, config: &RaftConfig) -> bool {
         self.bytes > config.region_size_max.bytes() || self.commit_records > config.region_keys_max
     }
@@ -61,11 +65,12 @@ pub fn scale(count: u64, part: u64, whole: u64) -> u64 {
 /// may be slightly out of step; correctness does not depend on them.
 #[derive(Debug, Default)]
 pub struct FlowCounter {
-    bytes: AtomicU64,
     keys: AtomicU64,
+    bytes: AtomicU64,
 }
 
 impl FlowCounter {
+    /// Counts `keys` pairs with a total size of `bytes`.
     pub fn record(&self, keys: u64, bytes: u64) {
         self.keys.fetch_add(keys, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);

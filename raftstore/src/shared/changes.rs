@@ -7,7 +7,7 @@
 //! **Invariant.** A list of keys is complete for every view that was taken before it. If keys were dropped for lack of
 //! memory, a range was deleted or a snapshot installed, there is no list. Checked by `a_list_is_complete_or_missing`.
 //!
-//! What it does not do: it persists nothing, and keeps no keys before a store's first backup. It sees neither expiry
+//! The change log persists nothing, and keeps no keys before a store's first backup. It sees neither expiry
 //! nor `UnsafeDestroyRange`, which bypass raft.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +25,8 @@ use crate::region::state::INITIAL_INDEX;
 const REGION_BYTES_MAX: usize = 512 << 10;
 /// The memory limit for the keys of all regions together.
 const STORE_BYTES_MAX: usize = 16 << 20;
+/// Keys that exceed a limit are cut to that limit divided by this number, because each truncation copies them.
+const TRUNCATION_DIVISOR: usize = 2;
 
 /// The recently written keys of all replicas on a store.
 #[derive(Debug, Default)]
@@ -149,7 +151,7 @@ impl ChangeLog {
         *bytes -= log.keys.len();
         for operation in operations {
             let (family, key) = match operation {
-                // Backups read reserved ranges in another way.
+                // Backups read reserved ranges (etcd tenants) in another way.
                 Operation::Put(_, key, _)
                 | Operation::Delete(_, key)
                 | Operation::DeleteRange(_, KeyRange { start: key, .. })
@@ -187,7 +189,7 @@ impl ChangeLog {
         if *bytes > STORE_BYTES_MAX {
             // With equal shares, quiet regions keep their keys. A backup gains the most from those.
             let regions_with_keys = regions.values().filter(|log| !log.keys.is_empty()).count();
-            let bytes_per_region = STORE_BYTES_MAX / 2 / regions_with_keys;
+            let bytes_per_region = STORE_BYTES_MAX / TRUNCATION_DIVISOR / regions_with_keys;
             for log in regions.values_mut() {
                 log.truncate(bytes_per_region);
             }
@@ -212,7 +214,7 @@ impl RegionLog {
         self.keys.put_slice(key);
 
         if self.keys.len() > REGION_BYTES_MAX {
-            self.truncate(REGION_BYTES_MAX / 2);
+            self.truncate(REGION_BYTES_MAX / TRUNCATION_DIVISOR);
         }
     }
 

@@ -14,12 +14,12 @@
 //!
 //! Hangs are measured in ticks rather than time, so a suspended machine is not mistaken for a hung disk.
 //!
-//! What it does not do: the mean does not reveal a single slow sync.
+//! The mean does not reveal a single slow sync.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::message::credits::Credits;
+use crate::message::credits::{Credits, StageProgress};
 use crate::planted::planted_bug;
 
 /// Each sync has a weight of `1 / SMOOTHING_DIVISOR` in the moving average.
@@ -36,7 +36,7 @@ const SLOW_FACTOR: u32 = 4;
 pub struct DiskHealth {
     /// Ticks without progress, as seen by each raft worker.
     stalled_ticks: Vec<AtomicU64>,
-    /// The mean time of a sync, in microseconds.
+    /// The mean time of a sync, in microseconds; 0 before the first sync.
     sync_us: AtomicU64,
     /// Ticks since the last sync.
     ticks_since_sync: AtomicU64,
@@ -101,7 +101,9 @@ impl ProgressMonitor {
     pub(crate) fn tick(&mut self, worker: usize, credits: &Credits, disk: &DiskHealth) {
         planted_bug!(HangOverlooked, return);
 
-        for (stage, (has_work, completed)) in credits.progress().into_iter().enumerate() {
+        for (stage, StageProgress { has_work, completed }) in
+            credits.progress().into_iter().enumerate()
+        {
             if has_work && completed == self.completed[stage] {
                 self.stalled_ticks[stage] += 1;
             } else {

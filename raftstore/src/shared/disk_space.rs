@@ -18,7 +18,7 @@
 //!
 //! **Invariant.** A minority of full disks never stops writes. Checked by `full_disk_seeds_hold`.
 //!
-//! What it does not do: it does not keep admitted writes away from the full stores. Leaders do (`peer/full_disk.rs`).
+//! This module does not keep admitted writes away from the full stores. Leaders do (`peer/full_disk.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -261,7 +261,10 @@ impl DiskSpace {
         let shortage = self.shortage(&region, |_, usage| usage == DiskUsage::Exhausted);
         if shortage.is_some() && bytes <= EXHAUSTED_DELETION_BYTES_MAX {
             // Followers charge the entry when they receive it.
-            if self.local_usage() < DiskUsage::Exhausted || self.charge_append(bytes as u64, true) {
+            let is_caught_up = true;
+            if self.local_usage() < DiskUsage::Exhausted
+                || self.charge_append(bytes as u64, is_caught_up)
+            {
                 return Ok(());
             }
         }
@@ -329,7 +332,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns what store 1 knows of stores 1 to n with these disks.
+    /// Returns what store 1 knows about stores 1 to n with these disks.
     fn space_with(disks: &[DiskUsage], clock: &ManualClock) -> Arc<DiskSpace> {
         let clock = Arc::new(clock.clone());
         let space = DiskSpace::with_config(StoreId::new(1), &RaftConfig::default(), clock);

@@ -21,7 +21,7 @@ pub struct Lag {
     pub bytes: u64,
     /// Whether the entries it needs are already truncated.
     pub needs_snapshot: bool,
-    /// How fast the lag shrank between the last two checks.
+    /// How fast the lag shrank between the last two checks. 0 if it did not shrink, or was checked only once.
     pub bytes_per_second: u64,
 }
 

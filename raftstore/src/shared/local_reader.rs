@@ -7,7 +7,8 @@
 //! 2. loads the applied index,
 //! 3. takes the view,
 //! 4. reads the clock,
-//! 5. checks validity, region and epoch, term and lease, and that the index from step 2 has reached the read floor.
+//! 5. checks validity, region and epoch, term and lease, and that the index from step 2 has reached the *read floor*:
+//!    the highest index from which a follower may be serving reads.
 //!
 //! **Invariant.** This order is safe even if the thread is paused between any two steps. A view is served only if the
 //! lease was valid after it was taken, so no other leader had written yet. Entries applied after the view was taken are
@@ -76,7 +77,7 @@ impl ReadDelegate {
         self.valid.store(false, Ordering::SeqCst);
     }
 
-    /// Sets the end of the lease.
+    /// Sets the end of the lease. Zero revokes the lease.
     pub fn set_lease(&self, until: MonotonicTime) {
         let nanoseconds =
             u64::try_from(until.as_nanos()).expect("the monotonic clock is below 500 years");

@@ -41,7 +41,7 @@ pub struct StoreMeta {
     accepted_snapshots: BTreeMap<RegionId, Arc<metapb::Region>>,
     /// Children of applied splits whose replicas have not started yet.
     reserved_children: BTreeMap<RegionId, PeerId>,
-    /// The merge target of each region that is frozen for a merge.
+    /// The merge target of each region that is frozen for a merge, and so serves nothing.
     frozen: BTreeMap<RegionId, RegionId>,
     /// Messages for replicas that do not exist yet, oldest first.
     parked: VecDeque<RaftMessage>,

@@ -5,7 +5,7 @@
 //! | `store_context` | handles to all shared state in one struct, of which each actor has a copy |
 //! | `meta` | the regions of the store and their ranges |
 //! | `local_reader` | reads under a lease, on the caller's thread |
-//! | `published` | the replicas of reserved ranges, and their observer |
+//! | `published` | the replicas of [reserved ranges](crate::region::policy), and their observer |
 //! | `replica_table`, `lock_table` | the terms, indexes and locks of replicas, for resolved timestamps and watches |
 //! | `changes` | recently written keys, for incremental backups |
 //! | `disk_health` | whether the disk still makes progress |

@@ -1,5 +1,5 @@
-//! This store's replicas of reserved ranges, for the threads that serve clients. Raft workers publish them if their
-//! policy says so (`peer/policy.rs`), and an [`Observer`] is notified of every change.
+//! This store's replicas of [reserved ranges](crate::region::policy), for the threads that serve clients. Raft workers
+//! publish them if their policy says so (`peer/policy.rs`), and an [`Observer`] is notified of every change.
 //!
 //! **Invariant.** A view is taken under the lock of its replica's entry. A raft worker changes that entry before the
 //! data is replaced or removed, so the view shows the whole range. Checked by
@@ -40,7 +40,7 @@ pub struct PublishedReplica {
     /// The leader's store, or `None` if the leader is unknown or has been silent for an election timeout.
     pub leader: Option<StoreId>,
     pub term: Term,
-    /// How often a leader has gone silent or lost its majority. Leader transfers do not count.
+    /// How many times a leader has gone silent or lost its majority. Leader transfers do not count.
     pub leaders_lost: u64,
     /// Whether a snapshot is replacing the replica's data.
     pub is_installing: bool,

@@ -13,7 +13,7 @@
 //!
 //! Checked by `transactional_seeds_hold`.
 //!
-//! What it does not do: it persists nothing, and keeps nothing for a single watch.
+//! The table persists nothing, and keeps nothing for a single watch.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -46,11 +46,11 @@ const SUCCESSORS_MAX: usize = 8_192;
 
 /// The writes of an entry.
 pub type Operations = Arc<[Operation]>;
-/// For each [`Space`], an index after which no entry has written to it.
+/// For each [`Space`], an index after which no entry has written to it. 0 means that no entry has.
 pub type LastWriteIndexes = [u64; 4];
 
-/// The state that a raft worker publishes for a replica. A replica has none while it is frozen, installing a snapshot
-/// or being destroyed, or if its policy has `skips_change_feed`.
+/// The state that a raft worker publishes for a replica. A replica has none while it is frozen for a merge, installing
+/// a snapshot or being destroyed, or if its [policy](crate::region::policy) has `skips_change_feed`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaRole {
     pub epoch: RegionEpoch,
@@ -65,6 +65,7 @@ pub struct AppliedState {
     pub region: Arc<Region>,
     pub index: u64,
     pub written: LastWriteIndexes,
+    /// An upper bound of the commit timestamps in the region, if one is known.
     pub newest_commit: Option<u64>,
 }
 

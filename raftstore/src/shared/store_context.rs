@@ -47,7 +47,7 @@ pub struct StoreContext {
     /// The terms, applied indexes and locks of replicas, for resolved timestamps and watches.
     pub replicas: Arc<ReplicaTable>,
     pub policies: RegionPolicies,
-    /// The replicas of reserved ranges.
+    /// The replicas of [reserved ranges](crate::region::policy).
     pub published: Arc<PublishedReplicas>,
     /// Tracks snapshot files and which are in use.
     pub snapshots: Arc<snapshot::SnapManager>,
@@ -95,13 +95,13 @@ pub struct StoreCounters {
     pub replicas_hibernating: AtomicU64,
     /// Bytes of log entries that replicas keep in memory now.
     pub cached_bytes: AtomicU64,
-    /// How often another store was found to use a different election timeout.
+    /// How many times another store was found to use a different election timeout.
     pub election_timeout_mismatches: AtomicU64,
     /// Leader transfers started because the disk hangs or is slow.
     pub leaders_evicted: AtomicU64,
     /// Failed leader transfers, which leave the leader without a lease.
     pub transfers_failed: AtomicU64,
-    /// How often a replica here became leader.
+    /// How many times a replica here became leader.
     pub elections_won: AtomicU64,
     pub latencies: Latencies,
 }

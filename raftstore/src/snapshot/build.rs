@@ -1,4 +1,7 @@
-//! Builds a snapshot from a view: one table for each non-empty part of the region.
+//! Builds a snapshot from a view: one table (SST file) for each non-empty [`Part`] of the region.
+//!
+//! *Reserved rows* are the data of a [reserved range](crate::region::policy), such as an etcd tenant. Only they are
+//! written in several steps, because such a region never splits and may hold gigabytes.
 
 use std::path::Path;
 
@@ -6,9 +9,9 @@ use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::RaftSnapshotData;
 
 use super::disk::{self, FileOperation};
-use super::format::{self, Part, RESERVED_PART, StoredSnapshot, TableMeta};
+use super::format::{self, Part, StoredSnapshot, TableMeta};
 use super::{Side, SnapshotId};
-use crate::engine::files::temporary_path;
+use crate::engine::files::{FileDigest, temporary_path};
 use crate::engine::{ColumnFamily, Cursor, Engine, KeyRange, View};
 use crate::{Error, Result};
 
@@ -35,7 +38,7 @@ pub fn build(
 #[derive(Debug)]
 pub struct SnapshotBuild {
     /// The bytes of keys and values after which a table of reserved rows ends.
-    table_bytes: u64,
+    table_bytes_max: u64,
     /// The tables written so far.
     tables: Vec<TableMeta>,
     /// The reserved rows that are not written yet, numbered as the next continuation.
@@ -43,8 +46,8 @@ pub struct SnapshotBuild {
 }
 
 impl SnapshotBuild {
-    pub fn new(table_bytes: u64) -> SnapshotBuild {
-        SnapshotBuild { table_bytes, tables: Vec::new(), remaining: None }
+    pub fn new(table_bytes_max: u64) -> SnapshotBuild {
+        SnapshotBuild { table_bytes_max, tables: Vec::new(), remaining: None }
     }
 
     /// Returns the total size of the tables written so far.
@@ -52,7 +55,8 @@ impl SnapshotBuild {
         self.tables.iter().map(|table| table.size).sum()
     }
 
-    /// Runs the next step, with the same arguments as [`build`]. Returns the file list if the snapshot is complete.
+    /// Runs the next step, with the same arguments as [`build`]. All steps must get the same view, or the tables would
+    /// mix the data of different log indexes. Returns the file list if the snapshot is complete.
     pub fn step(
         &mut self,
         directory: &Path,
@@ -72,31 +76,33 @@ impl SnapshotBuild {
             },
         };
 
-        for Part { family, number, range } in parts {
-            let mut cursor = view.uncached_cursor(family, &range)?;
+        for part in parts {
+            let Part { family, number, .. } = part;
+            let mut cursor = view.uncached_cursor(family, &part.range)?;
             if !cursor.seek_to_first()? {
+                // An empty part gets no table. The receiver clears its range (`clear_without_table`).
                 continue;
             }
 
             let path = format::table_path(directory, Side::Sender, id, family, number);
             let mut source = TableSource {
                 cursor,
-                is_valid: true,
+                has_more: true,
                 engine,
                 family,
                 // The first table of a part clears its whole range, so continuations need not.
-                deleted_range: (number <= RESERVED_PART).then_some(&range),
-                bytes_max: if number >= RESERVED_PART { self.table_bytes } else { u64::MAX },
+                deleted_range: if part.is_continuation() { None } else { Some(&part.range) },
+                bytes_max: if part.is_reserved() { self.table_bytes_max } else { u64::MAX },
             };
-            let (size, checksum) = source.write(&path, throttle)?;
+            let FileDigest { size, checksum } = source.write(&path, throttle)?;
             self.tables.push(TableMeta { family, number, size, checksum });
 
-            if source.is_valid {
-                assert!(number >= RESERVED_PART, "only reserved rows can have a continuation");
+            if source.has_more {
+                assert!(part.is_reserved(), "only reserved rows can have a continuation");
                 self.remaining = Some(Part {
                     family,
                     number: number + 1,
-                    range: KeyRange::new(source.cursor.key().to_vec(), range.end.clone()),
+                    range: KeyRange::new(source.cursor.key().to_vec(), part.range.end.clone()),
                 });
             }
         }
@@ -112,9 +118,9 @@ impl SnapshotBuild {
 
 /// The data from which one table is written.
 struct TableSource<'a> {
-    /// Points to the next pair to write, as long as `is_valid` is set.
+    /// Points to the next pair to write, as long as `has_more` is set.
     cursor: Box<dyn Cursor + 'a>,
-    is_valid: bool,
+    has_more: bool,
     engine: &'a dyn Engine,
     family: ColumnFamily,
     /// The range that the table clears when it is ingested.
@@ -125,7 +131,7 @@ struct TableSource<'a> {
 
 impl TableSource<'_> {
     /// Writes and syncs the table at `path`. Reads it back and returns its size and checksum.
-    fn write(&mut self, path: &Path, throttle: &mut dyn FnMut(u64)) -> Result<(u64, u32)> {
+    fn write(&mut self, path: &Path, throttle: &mut dyn FnMut(u64)) -> Result<FileDigest> {
         let temporary = temporary_path(path);
         disk::fault_point(FileOperation::Write, path)?;
         let mut table = self.engine.table_writer(self.family, &temporary)?;
@@ -136,7 +142,7 @@ impl TableSource<'_> {
         let cursor = &mut self.cursor;
         let mut unreported_bytes = 0;
         let mut reported_bytes = 0;
-        while self.is_valid && reported_bytes + unreported_bytes < self.bytes_max {
+        while self.has_more && reported_bytes + unreported_bytes < self.bytes_max {
             let key = cursor.key();
             let value = cursor.value();
             table.put(key, value)?;
@@ -145,7 +151,7 @@ impl TableSource<'_> {
                 reported_bytes += unreported_bytes;
                 throttle(std::mem::take(&mut unreported_bytes));
             }
-            self.is_valid = cursor.next()?;
+            self.has_more = cursor.next()?;
         }
         if unreported_bytes > 0 {
             throttle(unreported_bytes);
@@ -153,13 +159,13 @@ impl TableSource<'_> {
 
         disk::fault_point(FileOperation::Sync, path)?;
         let written_bytes = table.finish()?;
-        let (size, checksum) = disk::size_and_checksum(&temporary)?;
+        let FileDigest { size, checksum } = disk::size_and_checksum(&temporary)?;
         if size != written_bytes {
             let reason = format!("it has {size} bytes, but {written_bytes} were written");
             return Err(Error::corrupted_file(&temporary, reason));
         }
 
         disk::rename_to_final(path)?;
-        Ok((size, checksum))
+        Ok(FileDigest { size, checksum })
     }
 }

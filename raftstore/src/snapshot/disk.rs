@@ -7,7 +7,7 @@ use std::path::Path;
 
 use super::InsufficientSpace;
 use crate::engine::disk::DiskStats;
-use crate::engine::files::{self, temporary_path};
+use crate::engine::files::{self, FileDigest, temporary_path};
 use crate::{Error, Result};
 
 /// The size of the read buffer for computing a file's checksum.
@@ -96,7 +96,7 @@ pub(super) fn remove(path: &Path) -> Result<()> {
 }
 
 /// Reads a whole file, and returns its size and CRC-32.
-pub(super) fn size_and_checksum(path: &Path) -> Result<(u64, u32)> {
+pub(super) fn size_and_checksum(path: &Path) -> Result<FileDigest> {
     let mut file = File::open(path).map_err(|error| io_error(path, error))?;
     let mut hasher = crc32fast::Hasher::new();
     let mut buffer = vec![0; READ_BYTES];
@@ -105,7 +105,7 @@ pub(super) fn size_and_checksum(path: &Path) -> Result<(u64, u32)> {
     loop {
         let count = file.read(&mut buffer).map_err(|error| io_error(path, error))?;
         if count == 0 {
-            return Ok((size, hasher.finalize()));
+            return Ok(FileDigest { size, checksum: hasher.finalize() });
         }
         hasher.update(&buffer[..count]);
         size += count as u64;

@@ -14,8 +14,9 @@
 //! Files are sorted by family, as in [`ColumnFamily::DATA`], then by number. An empty part of the region has no table;
 //! the receiver clears that range itself.
 //!
-//! Part 4 of family `raw` holds the rows of reserved ranges, which may be gigabytes. It is cut into tables of limited
-//! size. Those after the first are *continuations*: they are numbered from 5, and delete no range.
+//! Part 4 of family `raw` holds the rows of [reserved ranges](crate::region::policy), which may be gigabytes. It is cut
+//! into tables of limited size. Those after the first are *continuations*: they are numbered from 5, and delete no
+//! range.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,7 +27,7 @@ use skerry_proto::raft_serverpb::{RaftSnapshotData, SnapshotCfFile, SnapshotMeta
 
 use super::error::InvalidSnapshot;
 use super::{Side, SnapshotId, disk};
-use crate::engine::files::temporary_path;
+use crate::engine::files::{FileDigest, temporary_path};
 use crate::engine::keys::DataSpace;
 use crate::engine::{ColumnFamily, KeyRange};
 use crate::{Error, Result};
@@ -44,7 +45,7 @@ const TEMPORARY_SUFFIXES: [&str; 2] = [".tmp", ".ingest"];
 const RAW_PARTS: [DataSpace; DataSpace::ALL.len()] =
     [DataSpace::RawLock, DataSpace::RawWrite, DataSpace::Main, DataSpace::Reserved];
 /// The number of the part of family `raw` that holds the rows of reserved ranges.
-pub(super) const RESERVED_PART: usize = 4;
+const RESERVED_PART: usize = 4;
 
 /// A contiguous range of a region's data in one column family.
 #[derive(Debug)]
@@ -53,6 +54,18 @@ pub(super) struct Part {
     /// The part's number within the family, starting at 1.
     pub(super) number: usize,
     pub(super) range: KeyRange,
+}
+
+impl Part {
+    /// Whether the part holds reserved rows: it is [`RESERVED_PART`] or a continuation.
+    pub(super) fn is_reserved(&self) -> bool {
+        self.number >= RESERVED_PART
+    }
+
+    /// Whether the part holds the reserved rows that did not fit into earlier tables.
+    pub(super) fn is_continuation(&self) -> bool {
+        self.number > RESERVED_PART
+    }
 }
 
 /// One entry of the file list.
@@ -333,7 +346,7 @@ impl StoredSnapshot {
     /// Reads one table, and compares its size and checksum with the list.
     pub(super) fn verify_table(&self, table: &TableMeta) -> Result<()> {
         let path = self.path(table);
-        let (size, checksum) = disk::size_and_checksum(&path)?;
+        let FileDigest { size, checksum } = disk::size_and_checksum(&path)?;
         table.verify(size, checksum).map_err(|reason| Error::corrupted_file(&path, reason))
     }
 

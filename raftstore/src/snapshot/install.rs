@@ -1,4 +1,7 @@
 //! Installs a received snapshot as its region's data.
+//!
+//! A *table* is an SST file with one part of the region. A *continuation* is a further table of a part that is too
+//! large for one (see [`super::format`]).
 
 use std::path::{Path, PathBuf};
 

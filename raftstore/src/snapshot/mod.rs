@@ -34,7 +34,7 @@
 //! `an_installation_that_was_stopped_between_two_families_is_done_again` and
 //! `the_view_decides_and_not_what_was_written_since`.
 //!
-//! What it does not do: it does not decide when a snapshot is needed or may be accepted. It starts no thread, uses no
+//! This module does not decide when a snapshot is needed or may be accepted. It starts no thread, uses no
 //! network, and reads only the clock given to a rate limit. Only [`SnapManager::open`] creates the directory.
 
 use std::fmt;

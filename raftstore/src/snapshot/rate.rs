@@ -1,7 +1,8 @@
 //! Token-bucket rate limits for snapshot I/O.
 //!
-//! Transfers that only balance the cluster have low priority. They are throttled to a quarter of the rate while a
-//! repair is being transferred, or while the store is so overloaded that clients have to wait.
+//! Transfers that only balance the cluster have low priority. They are slowed down by [`SLOWDOWN_FACTOR`] while a
+//! *repair* (a snapshot for a region that lacks healthy voters) is being transferred, or while the store is so
+//! overloaded that clients have to wait.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

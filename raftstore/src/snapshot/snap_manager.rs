@@ -11,7 +11,7 @@
 //! needed. Checked by `a_snapshot_that_is_worked_on_survives_a_collection_in_every_activity` and
 //! `nothing_begins_with_files_that_are_just_being_removed`.
 //!
-//! What it does not do: it starts nothing, waits for nothing and opens no snapshot.
+//! The manager starts nothing, waits for nothing and opens no snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

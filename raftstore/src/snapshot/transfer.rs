@@ -1,5 +1,8 @@
 //! Transfers snapshot files between stores as one byte stream, table by table in the order of the file list. The list
 //! itself travels in the raft message, which the receiver gets first.
+//!
+//! A *table* is an SST file with one part of the region. A *continuation* is a further table of a part that is too
+//! large for one (see [`super::format`]).
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};

@@ -42,7 +42,9 @@ pub(super) fn write(
     region: &metapb::Region,
     mut batch: WriteBatch,
 ) -> Result<()> {
-    put_new_region(&mut batch, region, Some(0));
+    // The region is empty, so 0 is an upper bound of its commit timestamps.
+    let newest_commit = Some(0);
+    put_new_region(&mut batch, region, newest_commit);
 
     // Write the data engine first, since a restart looks there. A log on its own would never be found or removed.
     engine.write(batch, Durability::Synced)?;
@@ -62,7 +64,7 @@ fn init_log(log: &dyn LogEngine, region_id: u64) -> Result<()> {
     Ok(())
 }
 
-/// Returns the region that was prepared but not yet confirmed or withdrawn, writing its log if that is missing.
+/// Returns the region that was prepared but not yet confirmed or withdrawn, and writes its log if there is none.
 pub fn prepared(engine: &dyn Engine, log: &dyn LogEngine) -> Result<Option<metapb::Region>> {
     let Some(stored) = engine.get(RAFT, &PREPARED_MARKER)? else { return Ok(None) };
     let region = metapb::Region::decode(stored).map_err(|error| {

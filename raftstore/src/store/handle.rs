@@ -121,7 +121,7 @@ impl StoreHandle {
         Arc::new(self.router.store_context.clone())
     }
 
-    /// Returns this store's replicas of reserved ranges.
+    /// Returns this store's replicas of [reserved ranges](crate::region::policy).
     pub fn published(&self) -> &PublishedReplicas {
         &self.router.store_context.published
     }

@@ -3,7 +3,7 @@
 //!
 //! 1. Every few ticks, a raft worker sends a liveness heartbeat to each store it shares a region with.
 //! 2. A store that sends no liveness heartbeat for an election timeout is *silent*, even if other messages arrive from
-//!    it. A liveness heartbeat with a higher incarnation means that the store has restarted.
+//!    it. A liveness heartbeat with a higher incarnation (count of starts) means that the store has restarted.
 //! 3. A liveness heartbeat also carries the sender's election timeout, which should be the same on all stores, and its
 //!    disk latency ([`crate::shared::disk_health`]).
 //! 4. A waking replica is given the time since *any* message came from a store. A leader on that store has been quiet
@@ -155,7 +155,7 @@ impl LivenessTracker {
         Duration::from_micros(remote.sync_us)
     }
 
-    /// Returns the ticks since the last message from `store`.
+    /// Returns the ticks since the last message from `store`, or 0 if the store is not tracked.
     pub(super) fn ticks_since_message(&self, store: StoreId) -> u64 {
         self.stores.get(&store).map_or(0, |remote| self.ticks - remote.last_message_tick)
     }
@@ -186,7 +186,8 @@ impl LivenessTracker {
 
         // A store with a hung worker must look silent, so that hibernating followers elect new leaders.
         let election_timeout = Duration::from_millis(config.tick_ms) * config.election_ticks as u32;
-        let cutoff = clock.monotonic().saturating_sub(election_timeout / 2);
+        let tick_age_max = election_timeout / 2;
+        let cutoff = clock.monotonic().saturating_sub(tick_age_max);
         if !worker_ticks.have_all_ticked_since(cutoff) {
             return Vec::new();
         }

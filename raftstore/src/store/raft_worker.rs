@@ -320,7 +320,7 @@ impl RaftWorker {
         Some(peer)
     }
 
-    /// Visits a replica without a message.
+    /// Visits a replica only for the side effects of [`Self::visit_peer`].
     fn wake(&mut self, region_id: RegionId, effects: &mut Effects) {
         let _ = self.visit_peer(region_id, effects);
     }
@@ -556,7 +556,7 @@ impl RaftWorker {
 
         let state = initial_hard_state(&newest);
         let operation = LogOperation::State(region_id.get(), local_state(&state, INITIAL_INDEX));
-        let task = LogTask::new(region_id, serial, 0, vec![operation]);
+        let task = LogTask::new(region_id, serial, LogTask::UNTRACKED, vec![operation]);
         effects.log.push(LogTask { must_sync: false, ..task });
         Ok(state)
     }

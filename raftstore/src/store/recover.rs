@@ -1,6 +1,7 @@
 //! Crash recovery at startup.
 //!
-//! 1. Increment and sync the incarnation before anything else: it keeps read contexts unique across restarts.
+//! 1. Increment and sync the incarnation (the count of the store's starts) before anything else: it keeps read contexts
+//!    unique across restarts.
 //! 2. Read every region state. *Tombstone*: delete any remaining log. *Applying*: restore the raft state from its copy
 //!    if the log was not replaced yet, and install the snapshot again. *Normal*: start the replica.
 //! 3. Remove data outside all regions. Remove all snapshot files, except those of snapshots that will be installed in

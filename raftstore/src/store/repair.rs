@@ -30,6 +30,14 @@ use crate::region::has_sole_voter_on;
 use crate::region::state::{put_region_state, region_gone_state, region_state, tombstone_state};
 use crate::shared::store_context::StoreContext;
 
+/// The progress of one call of [`StoreHandle::verify_log`].
+pub struct VerifiedEntries {
+    /// The index at which the next call continues.
+    pub next_index: u64,
+    /// The size of the entries that were read.
+    pub bytes: u64,
+}
+
 impl StoreHandle {
     /// Lists all replicas and tombstones, as the engines have them. Blocks on the disk.
     pub fn inventory(&self) -> Result<Inventory> {
@@ -69,13 +77,13 @@ impl StoreHandle {
     }
 
     /// Reads about `bytes_max` of a region's log from index `first` on, so that the engine checks the entries. Returns
-    /// the next index to read and the bytes read, or `None` at the end of the log.
+    /// `None` at the end of the log.
     pub fn verify_log(
         &self,
         region_id: RegionId,
         first: u64,
         bytes_max: u64,
-    ) -> Result<Option<(u64, u64)>> {
+    ) -> Result<Option<VerifiedEntries>> {
         let log = &self.router.store_context.log;
         let Some(bounds) = log.bounds(region_id.get())? else { return Ok(None) };
         if first > bounds.last {
@@ -89,7 +97,7 @@ impl StoreHandle {
             bytes += log.entry(region_id.get(), index)?.map_or(0, |entry| entry.data.len() as u64);
             index += 1;
         }
-        Ok(Some((index, bytes)))
+        Ok(Some(VerifiedEntries { next_index: index, bytes }))
     }
 }
 

@@ -26,7 +26,8 @@ use crate::peer::tombstone_for;
 use crate::region::state::{INITIAL_TERM, region_state};
 use crate::shared::store_context::StoreContext;
 
-/// The actor that decides whether a message for an unknown region creates a replica, is parked, or is dropped.
+/// The actor that decides whether a message for an unknown region creates a replica, is parked (kept for later), or is
+/// dropped.
 pub(super) struct StoreWorker {
     store_context: StoreContext,
 }
@@ -188,6 +189,7 @@ fn may_create(message: &RaftMessage) -> bool {
     let Ok(message) = Message::parse_from_bytes(&message.message) else { return false };
     match message.get_msg_type() {
         MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => message.term > INITIAL_TERM,
+        // A leader sends commit index 0 until the follower has acknowledged an entry.
         MessageType::MsgHeartbeat => message.commit == 0,
         _ => false,
     }

@@ -3,7 +3,7 @@
 //! **Invariant.** The region, applied index and data come from one view, so they are consistent despite concurrent
 //! splits, snapshots and removals. Checked by `a_stored_replica_agrees_with_its_view`.
 //!
-//! What it does not do: it does not guarantee that the data is recent. The caller must establish that.
+//! This module does not guarantee that the data is recent. The caller must establish that.
 
 use std::sync::Arc;
 
@@ -44,7 +44,8 @@ pub trait StoredReplicas: Send + Sync {
     /// Returns the writes of the applied entry at a position's index, or `None` if the log no longer has it.
     fn operations(&self, position: &Position) -> Result<Option<Operations>>;
 
-    /// Reads a replica. Returns `None` if the region has none here, is frozen, or a snapshot is replacing its data.
+    /// Reads a replica. Returns `None` if the region has none here, is frozen for a merge, or a snapshot is replacing
+    /// its data.
     fn replica(&self, region_id: RegionId) -> Result<Option<StoredReplica>>;
 }
 

@@ -234,6 +234,7 @@ impl Router {
     fn run_builder(&self) {
         let builder = SnapshotBuilder::new(&self.store_context);
         let mut pause = |wait| {
+            // Nothing is ever received: this sleeps until the timeout, or until the store stops.
             let _ = self.stopping.recv_timeout(wait);
         };
 

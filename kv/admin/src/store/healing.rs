@@ -19,7 +19,9 @@ use std::{fs, io};
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::corruption::set_alarm;
-use skerry_raftstore::engine::directory::{DataDirectory, DirectoryPurpose, owner_of};
+use skerry_raftstore::engine::directory::{
+    DataDirectory, DirectoryOwner, DirectoryPurpose, owner_of,
+};
 use skerry_raftstore::{Corruption, CorruptionKind, Error as StoreError};
 use skerry_scheduler::api::paths;
 use skerry_scheduler::cluster::alarms::Alarm;
@@ -209,7 +211,7 @@ impl Healer<'_> {
         corruption: &Corruption,
         marker: &Marker,
     ) -> Result<StoreEngines> {
-        let Some((cluster_id, store_id)) = owner_of(self.directory) else {
+        let Some(DirectoryOwner { cluster_id, store_id }) = owner_of(self.directory) else {
             return Err(StartError::UnknownOwner(corruption.clone()));
         };
 

@@ -84,7 +84,8 @@ impl SplitCheck<'_> {
 
         let bound = size_upper_bound(engine_bytes, previous);
         if bound.needs_split(self.config) {
-            return self.find_keys(false);
+            let halve = false;
+            return self.find_keys(halve);
         }
 
         // The region is within the limits, so update the estimate without reading any data.
@@ -98,7 +99,8 @@ impl SplitCheck<'_> {
 
     /// Returns the middle key and the region's size, regardless of the limits.
     pub(super) fn find_middle_key(&self) -> Result<(Vec<Bytes>, SizeEstimate)> {
-        self.find_keys(true)
+        let halve = true;
+        self.find_keys(halve)
     }
 
     /// Returns the size of the region's live data.
@@ -237,7 +239,7 @@ pub fn live_bytes(engine: &dyn Engine, family: ColumnFamily, range: &KeyRange) -
 
     // The parts have equal shares of the files. But a sample that hits highly compressible data, such as a run of
     // zeros, makes its parts a hundred times too large. So cap the largest eighth of the parts at twice the size of
-    // the next smaller part, or at twice their share of the files if that is more.
+    // the next smaller part, or at twice their share of the files (whichever is larger).
     let largest_typical_size = part_sizes[part_sizes.len() * 7 / 8];
     let file_share = table_bytes / part_sizes.len() as u64;
     let part_size_max = 2 * largest_typical_size.max(file_share);

@@ -12,7 +12,7 @@
 //! **Invariant.** A sample never extends past its parts. If it reaches their end, it has read everything and is exact.
 //! Asserted in `add_sampled_parts`.
 //!
-//! What it does not do: file sizes are current rather than those of the view, and compactions run meanwhile. So results
+//! File sizes are current rather than those of the view, and compactions run meanwhile. So results
 //! can vary by a few percent.
 
 use std::collections::BTreeMap;

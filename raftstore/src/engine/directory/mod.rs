@@ -11,7 +11,7 @@
 //!
 //! Opening takes these steps, and writes no state until the directory's owner is known:
 //!
-//! 1. create any missing directories and take the lock; release the reserve if the disk is full;
+//! 1. create any missing directories and take the lock; release the [reserve file](ReserveFile) if the disk is full;
 //! 2. read the manifest, or write one if the directory is new;
 //! 3. refuse a directory with the wrong format, kind or cluster, with missing data, or with another store's
 //!    subdirectory;
@@ -40,7 +40,7 @@ use crate::config::{RaftEngineConfig, RocksConfig};
 use crate::engine::format;
 use crate::{Error, Result};
 pub use manifest::Manifest;
-pub use owner::owner_of;
+pub use owner::{DirectoryOwner, owner_of};
 
 mod manifest;
 mod migrate;
@@ -258,6 +258,7 @@ impl DataDirectory {
 
         let leftover = self.path.join("raft");
         files::remove_directory(&leftover).map_err(|error| io_error(&leftover, error))?;
+        // Opening the log creates its files. It is closed again at once.
         migrate::LogOpener { raft_engine, rocks }.open(self, log)?;
         owner::write(&self.path, &manifest.identity)?;
 
@@ -295,6 +296,7 @@ impl DataDirectory {
 /// Creates the directory and checks that it is writable.
 fn create(path: &Path) -> Result<()> {
     files::create_directory(path).map_err(|error| io_error(path, error))?;
+    // Reading one entry checks that the directory can be listed.
     let first_entry = fs::read_dir(path).and_then(|mut entries| entries.next().transpose());
     first_entry.map_err(|error| io_error(path, error))?;
 
@@ -449,7 +451,7 @@ pub fn inspect(path: &Path) -> Option<DirectoryInfo> {
     }
 
     // The manifest is missing or unreadable, but a store also records its cluster in the owner files.
-    if let Some((cluster_id, _)) = owner_of(path) {
+    if let Some(DirectoryOwner { cluster_id, .. }) = owner_of(path) {
         return Some(DirectoryInfo {
             kind: Some(DirectoryKind::Store),
             cluster_id: Some(cluster_id),

@@ -10,7 +10,7 @@
 //! so there is a copy beside it instead: in another store's subdirectory both files differ, while corruption changes
 //! only one.
 //!
-//! What it does not do: older versions write no copy. If the files of such a store are copied *over* this store's, and
+//! Older versions write no copy. If the files of such a store are copied *over* this store's, and
 //! the two ids differ in one digit, that is mistaken for corruption.
 
 use std::fs;
@@ -25,6 +25,13 @@ const OWNER_COPY_FILE: &str = "skerry-owner-copy";
 
 /// The subdirectories that could be mixed up between stores.
 const SUBDIRECTORIES: [&str; 2] = ["data", "raft"];
+
+/// The store that an owner file names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DirectoryOwner {
+    pub cluster_id: u64,
+    pub store_id: u64,
+}
 
 /// Writes the owner file and its copy into each subdirectory that exists.
 pub(super) fn write(directory: &Path, identity: &DirectoryIdentity) -> Result<()> {
@@ -111,7 +118,7 @@ fn read(file: &Path) -> Result<Option<Vec<u8>>> {
 }
 
 /// Returns the cluster id and store id that the subdirectories agree on. Works even if the manifest is corrupted.
-pub fn owner_of(directory: &Path) -> Option<(u64, u64)> {
+pub fn owner_of(directory: &Path) -> Option<DirectoryOwner> {
     let mut owners = SUBDIRECTORIES.iter().filter_map(|name| {
         let line = fs::read(directory.join(name).join(OWNER_FILE)).ok()?;
         parse(&line)
@@ -122,10 +129,10 @@ pub fn owner_of(directory: &Path) -> Option<(u64, u64)> {
 }
 
 /// Returns the cluster id and store id in an owner file, or `None` if the file is malformed.
-fn parse(line: &[u8]) -> Option<(u64, u64)> {
+fn parse(line: &[u8]) -> Option<DirectoryOwner> {
     let ids = std::str::from_utf8(line).ok()?.strip_prefix("store ")?.strip_suffix('\n')?;
     let (store, cluster) = ids.split_once(" of cluster ")?;
-    cluster.parse().ok().zip(store.parse().ok())
+    Some(DirectoryOwner { cluster_id: cluster.parse().ok()?, store_id: store.parse().ok()? })
 }
 
 /// Returns the contents of the owner file for `identity`, or `None` until the store has an id.

@@ -398,7 +398,7 @@ fn a_part_of_another_stores_directory_is_refused() {
             assert_eq!(fs::read(&file).expect("reads"), line);
         }
     }
-    assert_eq!(owner_of(&own), Some((71, 4)));
+    assert_eq!(owner_of(&own), Some(super::DirectoryOwner { cluster_id: 71, store_id: 4 }));
     // A directory that predates owner files gets them.
     fs::remove_file(own.join("data/skerry-owner")).expect("removes");
     DataDirectory::open(&own, purpose).expect("its own");

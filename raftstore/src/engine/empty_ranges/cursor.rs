@@ -1,4 +1,7 @@
 //! The cursor through which scans use the [cache of empty ranges](super), and add to it.
+//!
+//! A key is *dead* if it is still stored, but deleted by an MVCC record or expired. A *time* is an MVCC timestamp, or
+//! Unix seconds for expiry.
 
 use super::ScanTarget;
 use crate::Result;
@@ -20,7 +23,7 @@ pub struct SkippingCursor<'view> {
     parts: Vec<KeyRange>,
     /// The engine cursor, or `None` until a seek has opened one.
     current: Option<PartCursor<'view>>,
-    /// The earliest time at which all skipped ranges are empty.
+    /// The earliest time at which all skipped ranges are empty, or 0 if they hold no pairs at all.
     skipped_from: u64,
     /// The whole range of the scan.
     range: KeyRange,
@@ -32,6 +35,13 @@ pub struct SkippingCursor<'view> {
     died_at: u64,
     /// The total number of tombstones that this cursor has passed.
     tombstones: u64,
+}
+
+/// The direction of one cursor move.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Forward,
+    Backward,
 }
 
 /// An engine cursor over one of the ranges to read.
@@ -127,7 +137,8 @@ impl<'view> SkippingCursor<'view> {
     /// themselves.
     pub fn mark_exhausted(&self) {
         let scan_end = if self.reverse { &self.range.start } else { self.range.end_or_max() };
-        self.report_up_to(scan_end, false);
+        let to_group_end = false;
+        self.report_up_to(scan_end, to_group_end);
     }
 
     /// Reports the current dead run, if it was expensive enough to cache. The run extends to the start of the group of
@@ -153,9 +164,10 @@ impl<'view> SkippingCursor<'view> {
     fn move_from(
         &mut self,
         first: usize,
-        backward: bool,
+        direction: Direction,
         step: impl FnOnce(&mut dyn Cursor) -> Result<bool>,
     ) -> Result<bool> {
+        let backward = direction == Direction::Backward;
         let mut index = first;
         let mut step = Some(step);
         while let Some(part) = self.parts.get(index) {
@@ -199,28 +211,32 @@ impl<'view> SkippingCursor<'view> {
 impl Cursor for SkippingCursor<'_> {
     fn seek(&mut self, key: &[u8]) -> Result<bool> {
         let first = self.parts.partition_point(|part| part.end_or_max() <= key);
-        self.move_from(first, false, |cursor| cursor.seek(key))
+        self.move_from(first, Direction::Forward, |cursor| cursor.seek(key))
     }
 
     fn seek_for_previous(&mut self, key: &[u8]) -> Result<bool> {
         let after = self.parts.partition_point(|part| part.start <= key);
-        self.move_from(after.wrapping_sub(1), true, |cursor| cursor.seek_for_previous(key))
+        self.move_from(after.wrapping_sub(1), Direction::Backward, |cursor| {
+            cursor.seek_for_previous(key)
+        })
     }
 
     fn seek_to_first(&mut self) -> Result<bool> {
-        self.move_from(0, false, |cursor| cursor.seek_to_first())
+        self.move_from(0, Direction::Forward, |cursor| cursor.seek_to_first())
     }
 
     fn seek_to_last(&mut self) -> Result<bool> {
-        self.move_from(self.parts.len().wrapping_sub(1), true, |cursor| cursor.seek_to_last())
+        self.move_from(self.parts.len().wrapping_sub(1), Direction::Backward, |cursor| {
+            cursor.seek_to_last()
+        })
     }
 
     fn next(&mut self) -> Result<bool> {
-        self.move_from(self.current().index, false, |cursor| cursor.next())
+        self.move_from(self.current().index, Direction::Forward, |cursor| cursor.next())
     }
 
     fn previous(&mut self) -> Result<bool> {
-        self.move_from(self.current().index, true, |cursor| cursor.previous())
+        self.move_from(self.current().index, Direction::Backward, |cursor| cursor.previous())
     }
 
     fn tombstones_skipped(&self) -> u64 {

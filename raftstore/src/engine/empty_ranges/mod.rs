@@ -22,7 +22,7 @@
 //!
 //! The simulator's scans exercise the cache too.
 //!
-//! What it does not do: it persists nothing, and forgets the range of an ingested table. It knows no regions and no
+//! The cache persists nothing, and forgets the range of an ingested table. It knows no regions and no
 //! leaders: it sees every write of its engine.
 
 use std::collections::VecDeque;

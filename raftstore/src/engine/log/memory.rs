@@ -173,7 +173,8 @@ fn apply(regions: &mut BTreeMap<u64, RegionLog>, batch: &[LogOperation]) {
             LogOperation::Append(region, entries) => {
                 let log = regions.entry(*region).or_default();
                 if let Some(first) = entries.first() {
-                    log.entries.split_off(&first.index);
+                    let overwritten = log.entries.split_off(&first.index);
+                    drop(overwritten);
                 }
                 log.entries.extend(entries.iter().map(|entry| (entry.index, entry.clone())));
             }

@@ -16,7 +16,7 @@
 //! **Invariant.** A log has no gaps: unless it is empty, the first appended index is at most last + 1. Asserted in
 //! `PendingBounds::append`.
 //!
-//! What it does not do: it does not know terms, votes or which entries are committed.
+//! The log engine does not know terms, votes or which entries are committed.
 
 use raft::eraftpb::Entry;
 use skerry_proto::raft_serverpb::RaftLocalState;

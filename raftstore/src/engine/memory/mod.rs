@@ -12,7 +12,7 @@
 //! **Invariant.** The newest state equals the durable state plus all unsynced batches, except for destroyed ranges (see
 //! [`MemoryEngine::crash`]). Checked by `power_loss_takes_a_suffix_from_the_memory_engine`.
 //!
-//! What it does not do: it has no memory limit, and only checkpoints and table files outlive the process.
+//! The engine has no memory limit, and only checkpoints and table files outlive the process.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -6,13 +6,13 @@
 //!    shorter than the value. RocksDB's size of a range there, times [`SCALE`], is the size of the range's blobs.
 //! 2. A counter adds up the bytes of deleted blobs. Once it is high, a *pass* compacts all tables of the family in
 //!    steps. That drops the references to those blobs, so RocksDB counts them as garbage.
-//! 3. While more than a quarter of all bytes is such garbage, RocksDB's blob garbage collection is enabled and passes
-//!    repeat. Each compaction then moves the live values out of the oldest blob files.
+//! 3. While more than a quarter of all bytes ([`GARBAGE_DIVISOR`]) is such garbage, RocksDB's blob garbage collection
+//!    is enabled and passes repeat. Each compaction then moves the live values out of the oldest blob files.
 //!
 //! **Invariant.** No read depends on [`SIZES_FAMILY`]: a wrong entry only makes an estimate wrong. Checked by
 //! `wrong_sizes_change_no_read`.
 //!
-//! What it does not do: raw values stay in the tables, because the filter for expiry would read every blob in every
+//! Raw values stay in the tables, because the filter for expiry would read every blob in every
 //! compaction. After corruption in a blob file or in either family, the store heals as a whole.
 
 use std::collections::BTreeSet;
@@ -43,6 +43,8 @@ pub(super) const SCALE: usize = 128;
 const GARBAGE_DIVISOR: u64 = 4;
 /// Replaces [`GARBAGE_DIVISOR`] while the disk is full.
 const GARBAGE_DIVISOR_WHEN_FULL: u64 = 32;
+/// Reduces the weight of blob files in the threshold for a pass that only rewrites tables.
+const BLOB_WEIGHT_DIVISOR: u64 = 4;
 /// The batch size for recording the sizes of existing values.
 const BATCH_BYTES: usize = 1 << 20;
 /// The RocksDB property for the total size of a family's blob files, including their garbage.
@@ -58,7 +60,7 @@ pub(super) struct BlobState {
 
 #[derive(Default)]
 struct BlobGc {
-    /// The fraction of the blob files, oldest first, out of which compactions move the live values.
+    /// The fraction of the blob files, oldest first, out of which compactions move the live values. 0 moves none.
     age_cutoff: f64,
     pass: Option<Pass>,
 }
@@ -217,7 +219,8 @@ impl RocksEngine {
         // A pass that moves no blobs only rewrites the tables. So it is due long before enough has been deleted to
         // justify moving blobs.
         let deleted_bytes = self.blobs.deleted_bytes.load(Relaxed);
-        let is_due = has_garbage || deleted_bytes > (table_bytes + blob_bytes / 4) / divisor;
+        let is_due = has_garbage
+            || deleted_bytes > (table_bytes + blob_bytes / BLOB_WEIGHT_DIVISOR) / divisor;
         let pass = match gc.pass.take() {
             Some(pass) => pass,
             None if is_due => Pass { next_key: Bytes::new(), deleted_bytes },

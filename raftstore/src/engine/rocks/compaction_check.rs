@@ -4,14 +4,14 @@
 //! 1. Each family's keys are divided into *spans* of about one table file. Writes count their deletes by span.
 //! 2. A span is sampled when its size has changed, or a part of its pairs was deleted. A few short reads at equal
 //!    distances show how much of it is deleted, and when the rest expires.
-//! 3. A span is compacted once a fifth of it is garbage, together with adjacent spans that are also due. So freeing a
-//!    byte costs at most about five bytes of writing.
+//! 3. A span is compacted once a fifth of it is garbage ([`GARBAGE_RATIO_MIN`]), together with adjacent spans that are
+//!    also due. So freeing a byte costs at most about five bytes of writing.
 //!
 //! **Invariant.** Nothing is read while the data does not change. A compaction that frees nothing, because a view still
 //! needs the data, is not repeated: RocksDB does that when the view is released. Checked by
 //! `what_a_view_needs_is_not_compacted_again_and_again`.
 //!
-//! What it does not do: it persists nothing, so each span is sampled once after a start. It has no thread of its own,
+//! The check persists nothing, so each span is sampled once after a start. It has no thread of its own,
 //! and the caller decides how often it runs.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -35,10 +35,15 @@ const GARBAGE_RATIO_MIN: f64 = 0.2;
 const RESAMPLE_DIVISOR: u64 = 16;
 /// The maximum number of spans per family that one step checks.
 const SPANS_PER_STEP: usize = 64;
-/// The number of spans in one compaction of a blob pass. Together they are about as large as the first level.
+/// The number of spans in one compaction of a [blob pass](super::blobs). Together they are about as large as the first
+/// level.
 const SPANS_PER_COMPACTION: usize = 4;
 /// A span is halved this many times, and each resulting part is sampled.
 const HALVINGS: u32 = 3;
+/// The search for the middle of a range ends once the lower part has this many eighths of its bytes.
+const LOWER_EIGHTHS_MIN: u64 = 3;
+/// A span that is larger than this many table files is halved, so that each half is about one file.
+const SPAN_FILES_MAX: u64 = 2;
 /// A sample ends after this many pairs.
 const SAMPLE_PAIRS: usize = 32;
 /// A sample ends after this many bytes.
@@ -61,9 +66,9 @@ pub(super) struct Spans {
 /// Statistics for the keys from this span's start up to the start of the next span.
 #[derive(Clone, Copy, Default)]
 struct Span {
-    /// The size of the whole family when the span was last checked.
+    /// The size of the whole family when the span was last checked. Setting it to 0 forces another check.
     family_bytes: u64,
-    /// The number of the step that last checked the span.
+    /// The number of the step that last checked the span, or 0 if none has.
     last_check: u64,
     /// The size of the span when it was last sampled.
     bytes: u64,
@@ -260,7 +265,7 @@ impl RocksEngine {
         let bytes = self.size_without_blobs(family, &range);
         let file_bytes = self.config.target_file_size.bytes();
 
-        if bytes > 2 * file_bytes
+        if bytes > SPAN_FILES_MAX * file_bytes
             && let Some(halves) = self.halve(family, &range, bytes)
         {
             let starts = halves.map(|half| half.start);
@@ -346,7 +351,8 @@ impl RocksEngine {
         };
 
         // Extend the bound byte by byte, until the lower part is close enough to half of the range.
-        let lower_bytes_min = bytes * 3 / 8;
+        let half_bytes = bytes / 2;
+        let lower_bytes_min = bytes * LOWER_EIGHTHS_MIN / 8;
         let mut bound = Vec::new();
         let mut lower_bytes = 0;
         while lower_bytes < lower_bytes_min
@@ -360,7 +366,7 @@ impl RocksEngine {
                 let end = [&bound[..], &[candidate]].concat();
                 if &end[..] < range.end_or_max() {
                     let size = size_below(end);
-                    if size <= bytes / 2 {
+                    if size <= half_bytes {
                         byte = candidate;
                         lower_bytes = size;
                     }
@@ -369,7 +375,7 @@ impl RocksEngine {
             bound.push(byte);
 
             // Keep the bound in the block that holds the middle, so that a sample there sees a large value.
-            if byte == 0 && size_below(bound.clone()) > bytes / 2 {
+            if byte == 0 && size_below(bound.clone()) > half_bytes {
                 bound.pop();
                 break;
             }

@@ -1,6 +1,7 @@
 //! A compaction filter that drops expired pairs of family `raw`.
 //!
-//! Readers hide expired pairs themselves; the filter only reclaims the space. Rows of reserved ranges have no expiry.
+//! Readers hide expired pairs themselves; the filter only reclaims the space. Rows of [reserved
+//! ranges](crate::region::policy) have no expiry.
 //!
 //! * It removes a pair only if it expired before the current second, so never one that a reader with the same clock
 //!   would still return. The clock is read once per compaction.

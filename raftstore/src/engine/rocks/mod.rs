@@ -17,7 +17,7 @@
 //! files of a destroyed range. Checked by `the_data_engine_keeps_what_it_acknowledged` and
 //! `a_log_cut_anywhere_loses_a_suffix_of_batches`.
 //!
-//! What it does not do: it uses none of RocksDB's transactions, merge operators or user timestamps. It adds no lock
+//! The engine uses none of RocksDB's transactions, merge operators or user timestamps. It adds no lock
 //! against other processes; `engine::directory` does.
 
 use std::path::{Path, PathBuf};
@@ -164,7 +164,8 @@ impl RocksEngine {
             .flush_cfs_opt(&handles, &FlushOptions::default())
             .map_err(|error| self.engine_error("flush", error))?;
 
-        self.database.cancel_all_background_work(true);
+        let wait_until_stopped = true;
+        self.database.cancel_all_background_work(wait_until_stopped);
         Ok(())
     }
 
@@ -212,7 +213,8 @@ impl RocksEngine {
 
     /// Syncs the WAL, which makes all earlier writes durable.
     fn sync(&self) -> Result<()> {
-        self.database.flush_wal(true).map_err(|error| self.engine_error("sync", error))
+        let must_sync = true;
+        self.database.flush_wal(must_sync).map_err(|error| self.engine_error("sync", error))
     }
 
     /// Writes `batch`, and updates the blob sizes, the cache of empty ranges and the delete counts to match.

@@ -11,6 +11,13 @@ use super::expiry::{ExpiryFilterFactory, RawExpiry};
 use crate::config::{Compression, RocksConfig};
 use crate::engine::{ColumnFamily, TIMESTAMP_BYTES};
 
+/// Divides `write-buffer-size` for family `lock`. [`online`] explains why its memtable is small.
+const LOCK_BUFFER_DIVISOR: u64 = 16;
+/// Divides `write-buffer-size` for family `raft`.
+const RAFT_BUFFER_DIVISOR: u64 = 32;
+/// The fewest allocation units per memtable. RocksDB measures how full a memtable is by its allocated memory.
+const ARENA_BLOCKS_MIN: u64 = 8;
+
 /// Limits for RocksDB's info log (`LOG`): enough for the last few days.
 const INFO_LOG_FILE_BYTES: usize = 4 << 20;
 const INFO_LOG_FILES: usize = 4;
@@ -18,8 +25,7 @@ const INFO_LOG_FILES: usize = 4;
 /// A manifest is rewritten once it exceeds this size.
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
 
-/// A memtable's allocation unit. Small because five memtables are mostly idle, and at most an eighth of the memtable
-/// because fullness is measured by allocated memory.
+/// A memtable's allocation unit. Small because five memtables are mostly idle.
 const ARENA_BLOCK_BYTES_MAX: u64 = 256 << 10;
 
 /// Files of family `raw` are compacted at least this often, to drop expired pairs even in ranges without writes.
@@ -33,13 +39,14 @@ pub(super) struct SharedMemory {
 
 impl SharedMemory {
     pub(super) fn new(config: &RocksConfig) -> SharedMemory {
+        let allow_stall = false;
         SharedMemory {
             block_cache: Cache::new_lru_cache(config.block_cache_size.as_usize()),
             // The manager never stalls writes. It flushes early near its limit, and each family's own limits slow
             // writers down.
             write_buffers: WriteBufferManager::new_write_buffer_manager(
                 config.write_buffers_total_size.as_usize(),
-                false,
+                allow_stall,
             ),
         }
     }
@@ -85,16 +92,16 @@ pub(super) fn online(config: &RocksConfig, family: ColumnFamily) -> [(&'static s
     let write_buffer = match family {
         // Locks are short-lived: a put and its delete cancel out in the memtable or the next flush. Both are inserts,
         // which are faster in a memtable that nearly fits in the CPU cache.
-        ColumnFamily::Lock => ByteSize(config.write_buffer_size.bytes() / 16),
+        ColumnFamily::Lock => ByteSize(config.write_buffer_size.bytes() / LOCK_BUFFER_DIVISOR),
         // A few hot keys: every batch of every region writes its applied index. A memtable that fits in the CPU cache
         // makes these inserts much faster, and a flush keeps only one version of each key.
-        ColumnFamily::Raft => ByteSize(config.write_buffer_size.bytes() / 32),
+        ColumnFamily::Raft => ByteSize(config.write_buffer_size.bytes() / RAFT_BUFFER_DIVISOR),
         _ => config.write_buffer_size,
     };
 
     [
         ("write_buffer_size", write_buffer.bytes()),
-        ("arena_block_size", ARENA_BLOCK_BYTES_MAX.min(write_buffer.bytes() / 8)),
+        ("arena_block_size", ARENA_BLOCK_BYTES_MAX.min(write_buffer.bytes() / ARENA_BLOCKS_MIN)),
         ("max_write_buffer_number", config.write_buffers_max.into()),
         ("level0_slowdown_writes_trigger", config.level0_slowdown_files.into()),
         ("level0_stop_writes_trigger", config.level0_stop_files.into()),
@@ -199,7 +206,8 @@ fn table(
     table.set_whole_key_filtering(family != ColumnFamily::Write);
     table.set_block_size(config.block_size.as_usize());
     if config.bloom_filter_bits > 0 {
-        table.set_bloom_filter(f64::from(config.bloom_filter_bits), false);
+        let is_block_based = false;
+        table.set_bloom_filter(f64::from(config.bloom_filter_bits), is_block_based);
     }
 
     // Partition the indexes and filters of the large families, so that a cache miss loads only 4 KiB of them.

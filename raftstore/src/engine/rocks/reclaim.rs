@@ -5,7 +5,7 @@
 //! and temporary space are thus bounded by the data below one file. The remaining tombstones end up in files on lower
 //! levels, for later steps.
 //!
-//! What it does not do: data that is still visible to a view stays, along with its tombstone.
+//! Data that is still visible to a view stays, along with its tombstone.
 
 use rocksdb::LiveFile;
 use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;

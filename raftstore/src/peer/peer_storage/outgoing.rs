@@ -13,18 +13,18 @@ enum BuildState {
     /// Raft asked for one, but the build has not been requested yet.
     Requested,
     Building,
-    /// Ready for raft to take. The number counts how often it was already sent.
+    /// Ready for raft to take. The number counts how many times it was already sent.
     Built(Box<Snapshot>, u32),
 }
 
-/// How often a snapshot is sent before it is rebuilt: the follower may be refusing it because it is corrupt.
+/// How many times a snapshot is sent before it is rebuilt: the follower may be refusing it because it is corrupt.
 const SEND_ATTEMPTS_MAX: u32 = 5;
 
 /// One replica's snapshot for its followers.
 #[derive(Default)]
 pub(crate) struct OutgoingSnapshot {
     build: RefCell<BuildState>,
-    /// The last snapshot that raft took, and how often it was sent. Kept to retry a failed transfer.
+    /// The last snapshot that raft took, and how many times it was sent. Kept to retry a failed transfer.
     taken: RefCell<Option<(Box<Snapshot>, u32)>>,
     /// The index of the newest snapshot whose files are on disk.
     pub(crate) stored_index: Option<u64>,

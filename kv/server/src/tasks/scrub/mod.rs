@@ -24,6 +24,7 @@ use skerry_proto::repairpb::{DigestRequest, DigestResponse, Receiver as StoreIde
 use skerry_proto::types::StoreId;
 use skerry_raftstore::corruption::raise_alarm;
 use skerry_raftstore::snapshot::SLOWDOWN_FACTOR;
+use skerry_raftstore::store::repair::VerifiedEntries;
 use skerry_raftstore::store::threads::StoreHandle;
 use skerry_raftstore::{CorruptionKind, Error, Result};
 use slog::{Logger, info, warn};
@@ -126,7 +127,7 @@ impl Scrubber {
     async fn check_region(&self, region: &Arc<Region>, pass: &mut ScrubPass) -> Result<()> {
         let region_id = region.region_id();
         let mut index = 0;
-        while let Some((next_index, bytes)) =
+        while let Some(VerifiedEntries { next_index, bytes }) =
             block_in_place(|| self.store.verify_log(region_id, index, CHUNK_BYTES))?
         {
             // Stop after the first partial chunk, because a busy log keeps growing.

@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use skerry_base::time::entropy;
 
-use crate::engine::files;
+use crate::engine::files::{self, FileDigest};
 use crate::{Error, Result};
 
 /// The name of the file that a clean stop writes. It has one line per queue: the newest file's name, length and CRC.
@@ -95,7 +95,7 @@ pub(super) fn record_clean_stop(directory: &Path) -> Result<()> {
     for queue in QUEUES {
         let Some(last) = file_numbers(directory, queue)?.last().copied() else { continue };
         let name = file_name(last, queue);
-        let (length, checksum) = size_and_checksum(&directory.join(&name))?;
+        let FileDigest { size: length, checksum } = size_and_checksum(&directory.join(&name))?;
         lines.push_str(&format!("{name} {length} {checksum:08x}\n"));
     }
 
@@ -133,7 +133,8 @@ fn check_clean_stop(directory: &Path) -> Result<()> {
             return Err(corrupted(&path, "the file has disappeared since the log was closed"));
         }
 
-        let (actual_length, actual_checksum) = size_and_checksum(&path)?;
+        let FileDigest { size: actual_length, checksum: actual_checksum } =
+            size_and_checksum(&path)?;
         if actual_length != length {
             let reason = format!(
                 "it had {length} bytes when the log was closed and has {actual_length} now"
@@ -148,10 +149,10 @@ fn check_clean_stop(directory: &Path) -> Result<()> {
 }
 
 /// Returns the length and CRC-32 of a file.
-fn size_and_checksum(path: &Path) -> Result<(u64, u32)> {
+fn size_and_checksum(path: &Path) -> Result<FileDigest> {
     // A log file is only a few dozen megabytes, so read it whole.
     let bytes = fs::read(path).map_err(|error| Error::directory(path, error))?;
-    Ok((bytes.len() as u64, crc32fast::hash(&bytes)))
+    Ok(FileDigest { size: bytes.len() as u64, checksum: crc32fast::hash(&bytes) })
 }
 
 /// The numbers of a queue's files, ascending.

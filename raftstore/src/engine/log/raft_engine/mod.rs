@@ -17,7 +17,7 @@
 //!
 //! A failed sync panics inside the crate on the writing thread, which terminates the process, as it must.
 //!
-//! What it does not do: unsynced batches may reach the disk out of order. After power loss the crate may find an
+//! Unsynced batches may reach the disk out of order. After power loss the crate may find an
 //! earlier batch's entries torn and a later batch intact. It then indexes the torn entries and fails when they are
 //! read. Entries are therefore always written synced.
 
@@ -100,8 +100,10 @@ impl RaftEngineLog {
             }
         }
 
+        // If this write is lost, the next start repeats it.
+        let must_sync = false;
         self.engine
-            .write(&mut batch, false)
+            .write(&mut batch, must_sync)
             .map_err(|error| engine_error("opening the raft log", &self.directory, error))?;
         Ok(())
     }
