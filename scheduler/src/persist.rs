@@ -6,7 +6,7 @@
 //!
 //! | key | value | written |
 //! | --- | --- | --- |
-//! | `b` kind name | a barrier before the safe points, as JSON; kind 1 is of all keyspaces | when it is set |
+//! | `b` kind name | a barrier before the safe points, as JSON; kind 1 is for all keyspaces | when it is set |
 //! | `b` 2 id name | a barrier of the keyspace with this id, which has 4 bytes | when it is set |
 //! | `c` `b` | balancers that are on, as JSON | when an operator turns one on or off |
 //! | `c` `e` | revision of the keys under `e`, 8 bytes | with each change of them |
@@ -23,7 +23,7 @@
 //! | `e` key | a client's etcd key-value pair, as `etcdserverpb.KeyValue` | when it is put |
 //! | `e` `/skerry/` name | a [`Record`], as JSON in such a pair | when it changes |
 //! | `f` id | nothing: this store was removed for good, and is not listed any more | when its tombstone is forgotten |
-//! | `g` | gc safe point, 8 bytes; the other is at least as high | when it rises |
+//! | `g` | gc safe point, 8 bytes; the txn safe point is at least as high | when it rises |
 //! | `i` | largest id that may be used, 8 bytes | once for a batch of ids |
 //! | `k` id | `keyspacepb.KeyspaceMeta` | at bootstrap |
 //! | `n` id | `etcdpb.Tenant` | when it is created or changed |
@@ -256,7 +256,7 @@ pub fn cluster_id(rows: &[Change]) -> Option<ClusterId> {
     rows.iter().find_map(|row| if let Change::ClusterId(id) = row { Some(*id) } else { None })
 }
 
-/// Returns the timestamp limit among `rows`, or 0.
+/// Returns the timestamp limit among `rows`, or 0 if none was ever saved.
 pub fn timestamp_limit(rows: &[Change]) -> u64 {
     let limit = |row: &Change| match row {
         Change::TimestampLimit(limit_ms) => *limit_ms,
@@ -455,7 +455,7 @@ fn decode_pair(pair: KeyValue) -> Option<Change> {
     Some(record.map_or(Change::EtcdKey(pair), Change::Record))
 }
 
-/// Encodes a value as JSON. Values that no other program reads are stored this way, so that people can read them.
+/// Encodes a value as JSON. Values that no other program reads are stored this way, to be human-readable.
 fn encode_json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("the scheduler's rows can be serialized as JSON")
 }

@@ -24,7 +24,8 @@ pub(super) fn router() -> Router<Api> {
 async fn state(State(api): State<Api>) -> ApiResult<BackupState> {
     let state = api.leader_state.cluster().backup_state();
 
-    // The stale state of a deposed leader could make a standby's writer believe that another command has taken over.
+    // The stale state of a deposed leader could make the command that replays backups into a standby believe that
+    // another command has taken over.
     api.leader_state.confirm_leadership().await?;
     Ok(Json(state))
 }
@@ -46,7 +47,7 @@ async fn check_owner(State(api): State<Api>, body: Bytes) -> ApiResult<OwnerVerd
     let check: OwnerCheck = parse_body(&body)?;
     let verdict = api.leader_state.decide(|cluster, _| cluster.check_owner(&check)).await?;
 
-    // A deposed leader would mistake the ownership stamps of its successor for those of another cluster.
+    // A deposed leader would mistake the stamps that its successor has put on backup objects for another cluster's.
     api.leader_state.confirm_leadership().await?;
     Ok(Json(verdict))
 }

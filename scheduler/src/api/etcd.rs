@@ -1,4 +1,5 @@
-//! `/etcd`: lists, creates, changes and deletes etcd tenants. These paths are Skerry extensions.
+//! `/etcd`: lists, creates, changes and deletes etcd tenants, each of which is one virtual etcd cluster. These paths
+//! are Skerry extensions.
 
 use std::fmt;
 use std::time::Duration;

@@ -32,7 +32,8 @@ pub(super) async fn list(State(api): State<Api>) -> Json<Vec<Event>> {
 
 /// Observes the cluster periodically and records what has changed, until the future is dropped.
 pub(crate) async fn record_events(leader_state: Arc<LeaderState>, address: &str, dialer: Dialer) {
-    // Only the embedded library lacks a majority clock. It has no web UI, and should use no CPU time while idle.
+    // Only the embedded library lacks a `MajorityClock`. That library has no web UI, and should use no CPU time while
+    // idle.
     if leader_state.majority_clock.is_none() {
         return std::future::pending().await;
     }

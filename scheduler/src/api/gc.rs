@@ -1,5 +1,5 @@
-//! `/gc`: shows the safe points and their barriers, in PD's format and in more detail. Also starts rounds, and sets and
-//! deletes barriers.
+//! `/gc`: shows the safe points and the barriers that hold them back, in PD's format and in more detail. Also starts
+//! rounds, and sets and deletes barriers.
 
 use axum::Router;
 use axum::body::Bytes;

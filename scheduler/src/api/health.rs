@@ -139,7 +139,7 @@ impl Api {
         inputs.is_time_settled = is_time_settled;
         inputs.clock_conflict = leader_state.clock_conflict();
 
-        // The majority clock holds the latest report of each node. Collect those of the schedulers and stores that
+        // `MajorityClock` holds the latest report of each node. Collect the reports of the schedulers and stores that
         // respond.
         let clock = leader_state.majority_clock.as_ref();
         let mut nodes = Vec::new();

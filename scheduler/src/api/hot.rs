@@ -64,10 +64,12 @@ async fn regions(State(api): State<Api>, Path(kind): Path<String>, uri: Uri) -> 
     let mut as_leader = BTreeMap::<u64, HotStore>::new();
     let mut as_peer = BTreeMap::new();
     for (leader, record) in hottest_regions(&api, REGIONS_PER_STORE_MAX)? {
-        if rates(&record, is_write) == (0.0, 0.0) {
+        let Rates { bytes, keys } = rates(&record, is_write);
+        if bytes == 0.0 && keys == 0.0 {
             continue;
         }
-        add_hot_region(&mut as_leader, leader, true, &record, is_write);
+        let is_leader = true;
+        add_hot_region(&mut as_leader, leader, is_leader, &record, is_write);
 
         // Writes load every replica; reads only the leader.
         let peer_stores = record.region.peers.iter().map(|peer| peer.store());
@@ -94,13 +96,19 @@ fn hottest_regions(api: &Api, limit: usize) -> crate::Result<Vec<(StoreId, Arc<R
     Ok(regions)
 }
 
+/// A read or write load, per second.
+struct Rates {
+    bytes: f64,
+    keys: f64,
+}
+
 /// Returns the bytes and the keys per second that are written to, or read from, a region.
-fn rates(record: &RegionRecord, is_write: bool) -> (f64, f64) {
+fn rates(record: &RegionRecord, is_write: bool) -> Rates {
     let rates = record.rates();
     if is_write {
-        (rates.bytes_written as f64, rates.keys_written as f64)
+        Rates { bytes: rates.bytes_written as f64, keys: rates.keys_written as f64 }
     } else {
-        (rates.bytes_read as f64, rates.keys_read as f64)
+        Rates { bytes: rates.bytes_read as f64, keys: rates.keys_read as f64 }
     }
 }
 
@@ -112,7 +120,7 @@ fn add_hot_region(
     record: &RegionRecord,
     is_write: bool,
 ) {
-    let (flow_bytes, flow_keys) = rates(record, is_write);
+    let Rates { bytes: flow_bytes, keys: flow_keys } = rates(record, is_write);
     let hot_store = stores.entry(store.get()).or_default();
     hot_store.total_flow_bytes += flow_bytes;
     hot_store.total_flow_keys += flow_keys;
@@ -135,7 +143,7 @@ async fn stores(State(api): State<Api>) -> ApiResult<Value> {
         let mut bytes = BTreeMap::<u64, f64>::new();
         let mut keys = BTreeMap::<u64, f64>::new();
         for (leader, record) in &hot_regions {
-            let (byte_rate, key_rate) = rates(record, is_write);
+            let Rates { bytes: byte_rate, keys: key_rate } = rates(record, is_write);
             // Writes load every replica; reads only the leader.
             let peers = record.region.peers.iter();
             for peer in peers.filter(|peer| is_write || peer.store() == *leader) {

@@ -47,7 +47,8 @@ fn parse_id(text: &str) -> Result<u64, Refusal> {
     text.parse().map_err(|_| bad_request(format!("{text:?} is not an id")))
 }
 
-/// Returns the id by which a standby's writer identifies itself in a request, or 0 for any other caller.
+/// Returns the id by which a [standby's writer](crate::cluster::backups) identifies itself in a request, or 0 for any
+/// other caller.
 pub(super) fn standby_writer(uri: &Uri) -> Result<u64, Refusal> {
     QueryParameters::from_uri(uri).number(super::paths::STANDBY_WRITER, 0)
 }

@@ -1,5 +1,5 @@
 //! `/pd/api/v2/keyspaces`: the keyspaces of a cluster of API version 2.
-//! `/quotas`, a Skerry extension: the stored size and the quota of each quota scope.
+//! `/quotas`, a Skerry extension: the stored size and the quota of each keyspace, client and etcd tenant.
 //!
 //! Regions are split at a keyspace's bounds before it is created, because a client scanning the whole keyspace stops
 //! only at a region boundary.

@@ -30,7 +30,8 @@ struct StoreGauge {
 }
 
 const MIB: u64 = 1 << 20;
-/// The maximum number of quota scopes with a label of their own. The rest are summed under the label `other`.
+/// The maximum number of [quota scopes](crate::cluster::quotas) with a label of their own. The rest are summed under
+/// the label `other`.
 const QUOTA_SCOPES_MAX: usize = 100;
 
 const OPERATOR_KINDS: [OperatorKind; 7] = [
@@ -102,12 +103,14 @@ const STORE_GAUGES: [StoreGauge; 8] = [
 /// Serves the leader's metrics, which describe the cluster and this process.
 pub(super) async fn leader_metrics(State(api): State<Api>) -> Response {
     let samples = tokio::task::spawn_blocking(move || leader_samples(&api)).await;
-    respond(true, samples.unwrap_or_default())
+    let is_leader = true;
+    respond(is_leader, samples.unwrap_or_default())
 }
 
 /// Serves a follower's metrics, which describe only its process.
 pub(crate) fn follower_metrics() -> Response {
-    respond(false, Vec::new())
+    let is_leader = false;
+    respond(is_leader, Vec::new())
 }
 
 /// Renders `samples` together with the metrics that every member has.

@@ -1,5 +1,5 @@
-//! The scheduler's HTTP API: JSON under `/pd/api/v1`, for people, scripts and PD's tools. It is served over HTTP/1.1 or
-//! HTTP/2 on the same port as the gRPC services.
+//! The scheduler's HTTP API: JSON under `/pd/api/v1`, for administrators, scripts and PD's tools. It is served over
+//! HTTP/1.1 or HTTP/2 on the same port as the gRPC services.
 //!
 //! 1. A request is routed to a module by its path (`regions`, `stores`, `operators`, `schedulers`,
 //!    `settings`, `rules`, `gc`, `status` and others), which parses it with the help of `input`.
@@ -101,7 +101,7 @@ pub(crate) fn router(leader_state: Arc<LeaderState>, address: &str, dialer: Dial
         .route("/pd/api/v2/ready", get(async || ()))
         .route("/pd/health", get(members::health))
         .route("/metrics", get(metrics::leader_metrics))
-        // etcd's health path, for probes that know no other.
+        // etcd's health path, for probes that expect an etcd server.
         .route("/health", get(async || axum::Json(json!({ "health": "true" }))))
         .fallback(unknown_path)
         .with_state(Api { leader_state, address: address.into(), dialer })

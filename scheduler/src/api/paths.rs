@@ -77,7 +77,7 @@ pub const FORMAT: &str = "/pd/format";
 pub const WEB_UI_OVERVIEW: &str = "/page/overview";
 pub const WEB_UI_ACTIVITY: &str = "/page/activity";
 
-/// The query parameter by which the writer of a standby identifies itself.
+/// The query parameter by which a [standby's writer](crate::cluster::backups) identifies itself.
 pub const STANDBY_WRITER: &str = "standby-writer";
 
 /// Substitutes `value` for the parameter of `path`, such as `{id}`. Panics if the path has no parameter.

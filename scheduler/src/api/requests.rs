@@ -41,6 +41,7 @@ pub struct StoreLimitRequest {
 pub struct SplitRegionsBody {
     /// The keys in hexadecimal.
     pub split_keys: Vec<String>,
+    /// How many times to poll for the result. Small values, including 0, are raised to a minimum.
     #[serde(default)]
     pub retry_limit: u64,
 }

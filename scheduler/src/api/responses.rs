@@ -463,7 +463,7 @@ pub struct HealthResponse<F = Finding> {
     pub standby: Option<LagInfo>,
 }
 
-/// The newest moment that can be restored from the location of the scheduled backups.
+/// The newest point in time that can be restored from the location of the scheduled backups.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RecoveryPointInfo {
@@ -484,7 +484,7 @@ impl RecoveryPointInfo {
         let schedule = state.schedule.as_ref()?;
         let point = state.recovery_point();
         let checked_ms = state.window.as_ref().map(|window| window.checked_ms).filter(|ms| *ms > 0);
-        // A time in the future was written under a wrong clock, and must not pass for a recent one.
+        // A time in the future was written under a wrong clock, and must not be mistaken for a recent one.
         let seconds_since = |time_ms: u64| now_ms.abs_diff(time_ms) / 1_000;
 
         Some(RecoveryPointInfo {

@@ -13,6 +13,7 @@ use super::routing::{get, post};
 use super::text::format_rfc3339;
 use crate::cluster::upgrade::newest_format;
 use crate::leader_state::members::COMPATIBLE_VERSION;
+use crate::state::keyspace::DEFAULT_ID;
 use crate::state::stores::StoreRecord;
 
 pub(super) fn router() -> Router<Api> {
@@ -90,7 +91,7 @@ async fn cluster_status(State(api): State<Api>) -> ApiResult<Value> {
     let is_initialized = is_replicated || cluster.region_count()? > 1;
 
     // The default keyspace is created at bootstrap.
-    let bootstrap_seconds = cluster.keyspace_by_id(0)?.created_at;
+    let bootstrap_seconds = cluster.keyspace_by_id(DEFAULT_ID)?.created_at;
     let bootstrap_ms = u64::try_from(bootstrap_seconds).unwrap_or(0).saturating_mul(1_000);
     Ok(Json(json!({
         "raft_bootstrap_time": format_rfc3339(bootstrap_ms),

@@ -168,7 +168,10 @@ async fn set_state(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> 
             api.leader_state.decide(|cluster, _| cluster.cancel_store_removal(id)).await?;
             Ok(Json("The store's state is updated.".to_string()))
         }
-        Some(StoreState::Offline) => set_offline(&api, id, false).await,
+        Some(StoreState::Offline) => {
+            let is_destroyed = false;
+            set_offline(&api, id, is_destroyed).await
+        }
         Some(StoreState::Tombstone) => Err(bad_request(
             "a store becomes Tombstone by itself, when it is Offline and nothing is left on it",
         )),
@@ -184,7 +187,7 @@ async fn remove_tombstones(State(api): State<Api>) -> ApiResult<String> {
 // ---- Labels, weights and limits ---------------------------------------------------------------------
 
 /// Sets a store's labels. The body maps keys to values, and an empty value deletes a label. `?force=true` also deletes
-/// all other labels except the reserved ones.
+/// all other labels except the `skerry.*` labels, which only the store sets.
 async fn set_labels(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -257,7 +260,7 @@ impl StoreLimitRequest {
         }
     }
 
-    /// Returns the changes that set the limit on those of `stores` that have all the requested labels.
+    /// Returns the changes that set the limit on the `stores` that have all the requested labels.
     fn decide(
         &self,
         kinds: &[StoreLimitKind],

@@ -18,7 +18,7 @@ pub(super) fn format_size(bytes: u64) -> String {
         unit += 1;
     }
 
-    // Three decimals are exact enough for a size that people read.
+    // Three decimals are exact enough for a human-readable size.
     let scaled = bytes as f64 / (1u64 << (10 * unit)) as f64;
     let number = format!("{scaled:.3}");
     let number = number.trim_end_matches('0').trim_end_matches('.');

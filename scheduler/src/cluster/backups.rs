@@ -1,4 +1,7 @@
 //! The admin calls that change the [records of backups, restores and standbys](crate::state::backup).
+//! A *standby* is a cluster that replays the continuous backup of another cluster. It serves only its *writer*, the
+//! command that does the replay. A *location* is the URL under which backups are stored.
+//!
 //!
 //! Every call is safe to repeat after its response was lost.
 
@@ -18,7 +21,7 @@ use crate::state::moment::Moment;
 use crate::state::records::Record;
 use crate::{Error, Result};
 
-/// The error that a standby returns to everyone except its *writer*, the command that replays backups into it.
+/// The error that a standby returns to everyone except its writer.
 pub const STANDBY_REFUSAL: &str = "this cluster is a standby; `skerry ctl backup promote` opens it";
 
 /// The most restore records that are kept. Each abandoned restore or import leaves one.
@@ -152,6 +155,12 @@ impl Cluster {
         self.records.standby.as_ref().map_or(0, |standby| standby.writer)
     }
 
+    /// Fails if the cluster is a standby.
+    pub(crate) fn check_not_standby(&self) -> Result<()> {
+        let ordinary_caller = 0;
+        self.check_standby_writer(ordinary_caller)
+    }
+
     /// Fails unless `caller` is the standby's writer. Ordinary callers pass 0, so they are rejected only by a standby.
     /// This guards the changes of tenants and keyspaces that the writer would not undo.
     pub fn check_standby_writer(&self, caller: u64) -> Result<()> {
@@ -213,7 +222,7 @@ impl Cluster {
     }
 
     fn set_backup_schedule(&self, schedule: BackupSchedule) -> Result<Vec<Record>> {
-        self.check_standby_writer(0)?;
+        self.check_not_standby()?;
         if schedule.interval_seconds == 0 {
             return Err(invalid("the interval must be at least a second"));
         }

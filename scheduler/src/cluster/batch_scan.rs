@@ -19,7 +19,7 @@ impl Cluster {
         limit: usize,
         require_coverage: bool,
     ) -> Result<Vec<Arc<RegionRecord>>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         check_ranges(ranges)?;
 
         let mut regions: Vec<Arc<RegionRecord>> = Vec::new();

@@ -101,7 +101,7 @@ impl Cluster {
         request: &AdminRequest,
         now: Moment,
     ) -> Result<Decision<String>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         request.check_size()?;
         let record = self.regions.get(region).ok_or(Error::UnknownRegion(region.get()))?.clone();
 
@@ -123,7 +123,8 @@ impl Cluster {
             Plan { region, name, kind: OperatorKind::Admin, priority: Priority::Admin, task };
         let changes = self.start_operator(plan, &record, now)?;
 
-        // No operator starts if the placement is already reached or is unreachable. An earlier one then keeps running.
+        // No operator starts if the placement is already reached or is unreachable. An earlier operator then keeps
+        // running.
         let Some(operator) = self.operators.get(region).filter(|operator| operator.name == name)
         else {
             return Err(invalid(format!(
@@ -277,7 +278,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the row of the manually added learners, if they have changed since it was saved.
+    /// Returns the change that saves the manually added learners, if they have changed since the last save.
     pub(super) fn manual_learners_change(&self) -> Option<Change> {
         let mut learners = BTreeSet::new();
         for (region, stores) in &self.manual_learners {
@@ -300,7 +301,7 @@ impl Cluster {
 
     /// Cancels the region's operator and records `reason` in the history.
     pub fn cancel_operator(&mut self, region: RegionId, reason: &str, now: Moment) -> Result<()> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         if self.operators.finish(region, EndStatus::Cancelled(reason.to_string()), now) {
             Ok(())
         } else {
@@ -310,19 +311,19 @@ impl Cluster {
 
     /// Returns the running operators, ordered by region id.
     pub fn operators(&self) -> Result<impl Iterator<Item = &Operator>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         Ok(self.operators.iter())
     }
 
     /// Returns the region's running operator, if any.
     pub fn operator(&self, region: RegionId) -> Result<Option<&Operator>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         Ok(self.operators.get(region))
     }
 
     /// Returns the recently finished operators, newest first.
     pub fn finished_operators(&self) -> Result<impl Iterator<Item = &FinishedOperator>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         Ok(self.operators.history())
     }
 
@@ -335,7 +336,7 @@ impl Cluster {
 
     /// Enables a balancer, or adds a store to an enabled one.
     pub fn add_balancer(&self, name: BalancerName, store: Option<StoreId>) -> Result<Decision<()>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         let mut specs = self.balancers.specs();
         if name.has_stores() != store.is_some() {
             let problem = if name.has_stores() { "needs a store" } else { "takes no store" };
@@ -360,7 +361,7 @@ impl Cluster {
         name: BalancerName,
         store: Option<StoreId>,
     ) -> Result<Decision<()>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         let mut specs = self.balancers.specs();
         let spec = specs.iter_mut().find(|spec| spec.name == name);
         let spec = spec.ok_or_else(|| invalid(format!("{} is not enabled", name.as_str())))?;
@@ -391,7 +392,7 @@ impl Cluster {
         duration: Duration,
         now: Moment,
     ) -> Result<()> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         let until = Moment { monotonic: now.monotonic.saturating_add(duration), ..now };
         if self.balancers.pause(name, (!duration.is_zero()).then_some(until)) {
             Ok(())
@@ -402,7 +403,7 @@ impl Cluster {
 
     /// The status of all enabled balancers.
     pub fn balancers(&self, now: Moment) -> Result<Vec<BalancerStatus>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         Ok(self.balancers.statuses(now))
     }
 
@@ -415,7 +416,7 @@ impl Cluster {
 
     /// Changes settings by name, all or nothing. Null resets a setting to the configuration file's value.
     pub fn change_settings(&self, change: &Map<String, Value>) -> Result<Decision<()>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         limits::SETTINGS_BYTES.check(limits::json_bytes(change))?;
 
         let overrides = self.schedule_settings.overrides_with(change)?;
@@ -431,7 +432,7 @@ impl Cluster {
         duration: Duration,
         now: Moment,
     ) -> Result<()> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         limits::SETTINGS_BYTES.check(limits::json_bytes(change))?;
         self.schedule_settings.set_temporary(change, duration, now)
     }

@@ -1,6 +1,6 @@
 //! Removes the replicas that a store has found corrupted from their regions, so that the store may delete them.
 //!
-//! The store does not run its replicas meanwhile, and repeats its request until none is left:
+//! The store does not run its replicas meanwhile, and repeats its request until all corrupted ones are removed:
 //!
 //! 1. Nothing happens unless every region concerned has a leader and a healthy majority elsewhere.
 //! 2. Each region removes the replica by an ordinary membership change. That commit *proves* the majority, however
@@ -20,7 +20,7 @@ use skerry_proto::types::{PeerId, RegionId, StoreId};
 use skerry_raftstore::CorruptionKind;
 use skerry_raftstore::region::is_joint;
 
-use super::store_lifecycle::{store_changes, to_offline};
+use super::store_lifecycle::{store_changes, to_destroyed, to_offline};
 use super::{Cluster, Decision, invalid};
 use crate::Result;
 use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, TargetPlacement};
@@ -54,6 +54,7 @@ pub struct ReleaseRequest {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CorruptedReplica {
     region_id: u64,
+    /// 0 if the region's metadata lists no peer on the store.
     peer_id: u64,
     conf_ver: u64,
     version: u64,
@@ -171,7 +172,7 @@ impl Cluster {
 
         // Every region has committed the removal, so no quorum counts on this data any more.
         if regions.is_empty() {
-            let tombstone = self.bury_empty_store(&to_offline(&store_record.store, true));
+            let tombstone = self.bury_empty_store(&to_destroyed(&store_record.store));
             if is_whole_store {
                 changes.extend(store_changes(&store_record, tombstone));
             }
@@ -180,7 +181,7 @@ impl Cluster {
 
         // An offline store gets no new replicas.
         if is_whole_store {
-            changes.extend(store_changes(&store_record, to_offline(&store_record.store, false)));
+            changes.extend(store_changes(&store_record, to_offline(&store_record.store)));
         }
 
         let batch: Vec<_> = regions
@@ -251,7 +252,7 @@ impl Cluster {
             && successor.is_none_or(|record| record.region.epoch().version <= replica.version)
     }
 
-    /// Returns the response that holds up the release, or `None` if all `regions` can do without `store`.
+    /// Returns the response that holds up the release, or `None` if all `regions` stay available without `store`.
     fn release_blocker(
         &self,
         store: StoreId,

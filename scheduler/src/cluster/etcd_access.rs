@@ -3,7 +3,7 @@
 //!
 //! | keys | read | delete | write |
 //! | --- | --- | --- | --- |
-//! | those of TiKV's clients and tools ([`TIKV_PREFIXES`]) | yes | yes | yes |
+//! | the keys of TiKV's clients and tools ([`TIKV_PREFIXES`]) | yes | yes | yes |
 //! | *foreign* keys: any others that version 0.1.0 has accepted | yes | yes | no |
 //! | the key of `etcdctl endpoint health` | yes | no | no |
 //! | below [`RECORD_PREFIX`] | a few, by their exact key (`etcd_compat.rs`) | no | no |

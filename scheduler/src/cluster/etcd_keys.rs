@@ -3,7 +3,7 @@
 //! Every transaction that changes something creates a *revision*; a pair records the revisions of its creation and last
 //! write. Only the newest version is kept, in memory and on disk. The number and size of pairs are limited.
 //!
-//! What it does not do: watches, leases, or reads of older revisions.
+//! Not supported: watches, leases, and reads of older revisions.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

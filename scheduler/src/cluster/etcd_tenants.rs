@@ -1,9 +1,10 @@
-//! Creates, changes and deletes the tenants of etcd's API.
+//! Creates, changes and deletes etcd tenants. A *tenant* is one virtual etcd cluster, whose data is one region.
 //!
-//! 1. Creating a tenant saves a record. A [checker](crate::schedule::checkers::etcd) then splits its region off.
+//! 1. Creating a tenant saves a *tenant record*, which has its name, id and settings. A
+//!    [checker](crate::schedule::checkers::etcd) then splits its region off.
 //! 2. Each store polls for changed records, and reports on the tenants that it leads. The leader keeps a copy of the
-//!    record in the tenant's rows.
-//! 3. Deleting a tenant marks its record. The record is removed when the leader reports that the rows are gone.
+//!    record with the tenant's data.
+//! 3. Deleting a tenant marks its record. The record is removed when the leader reports that the data is gone.
 //! 4. A scheduler that was rebuilt, or started from an old copy, recovers missing records from the reports. It cannot
 //!    know that records are missing, so every new leader first accounts for all regions in the tenants' key range.
 //!
@@ -45,7 +46,7 @@ const TIME_MS_MAX: u64 = 3_650 * 24 * 3_600_000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EtcdSettings {
     pub quota_bytes: Option<u64>,
-    /// Setting either retention clears the other.
+    /// Setting either retention clears the other. If both are 0, automatic compaction is off.
     pub retention_ms: Option<u64>,
     pub retention_revisions: Option<u64>,
     pub progress_notify_interval_ms: Option<u64>,
@@ -60,9 +61,10 @@ pub struct EtcdSettings {
 #[serde(default, deny_unknown_fields)]
 pub struct NewEtcdTenant {
     pub name: String,
-    /// The id to use, if neither it nor a higher id was ever used. A restored tenant then keeps its certificates.
+    /// The id to use, if neither it nor a higher id was ever used. A restored tenant then keeps its certificates. 0
+    /// means no preference.
     pub preferred_id: u32,
-    /// Whether data must be loaded into the tenant before it serves clients.
+    /// Whether a restore or an import must load data into the tenant before it serves clients.
     pub needs_load: bool,
     #[serde(flatten)]
     pub settings: EtcdSettings,
@@ -127,12 +129,12 @@ impl Cluster {
         random: u64,
     ) -> Result<Decision<Tenant>> {
         let NewEtcdTenant { name, preferred_id, needs_load, settings } = request;
-        self.meta()?;
+        self.check_bootstrapped()?;
         check_name(&name).map_err(invalid)?;
         self.check_not_replaced()?;
         // A standby must not get a tenant that serves clients at once, not even from its writer.
         if !needs_load {
-            self.check_standby_writer(0)?;
+            self.check_not_standby()?;
         }
 
         if let Some(existing) = self.etcd_tenants.by_name(&name) {
@@ -205,7 +207,7 @@ impl Cluster {
             let usage = usage.unwrap_or_default();
             let record = record.filter(|record| record.id == tenant_id && !usage.is_deleted);
 
-            // A deposed leader may still have the rows of a deleted tenant.
+            // A deposed leader may still have the data of a deleted tenant.
             let is_leader = self.etcd_region(id).is_some_and(|region| region.has_leader_on(store));
             // Records are compared only with installed ones, so a second record with the same name must wait.
             if !is_leader

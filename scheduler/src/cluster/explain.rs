@@ -27,7 +27,7 @@ const LEARNER_OVERDUE_AFTER: Duration = Duration::from_secs(60);
 impl Cluster {
     /// Explains a region's state, one sentence per line.
     pub fn explain(&self, region: RegionId, now: Moment) -> Result<Vec<String>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         let record = self.regions.get(region).ok_or(Error::UnknownRegion(region.get()))?;
 
         let mut lines = vec![describe(record)];
@@ -160,7 +160,8 @@ impl Cluster {
         sentences
     }
 
-    /// Describes a replica that is unresponsive but not yet dead, with the timeout for replacing it (`None`: never).
+    /// Describes a replica that is unresponsive but not yet dead, with the timeout for replacing it. There is no
+    /// timeout if the replica will be kept.
     fn explain_unresponsive_peer(
         &self,
         record: &RegionRecord,

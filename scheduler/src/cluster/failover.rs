@@ -83,10 +83,12 @@ impl Cluster {
         // Apply the list twice, because one setting may be valid only after another.
         for (name, value, end_ms) in settings.iter().chain(&settings).cloned() {
             let change: Map<_, _> = [(name, value)].into_iter().collect();
+            // An error means that the setting is not valid here, so it is skipped.
             let _ = self.schedule_settings.set_temporary(&change, remaining(end_ms), now);
         }
 
         for (name, end_ms) in pauses {
+            // An error means that the balancer is no longer enabled.
             let _ = self.pause_balancer(name, remaining(end_ms), now);
         }
     }

@@ -29,7 +29,7 @@ const SAFE_POINT_LEAD_MAX: Duration = Duration::from_secs(60);
 /// How long after its last request a client counts as driving collection.
 const CLIENT_TARGET_TTL_SECONDS: i64 = 24 * 3_600;
 
-/// The most barriers of one [`BarrierOwner`]. All are in memory, and many calls copy them.
+/// The maximum number of barriers of one [`BarrierOwner`]. All are in memory, and many calls copy them.
 pub(super) const BARRIERS_MAX: usize = 2_048;
 const BARRIER_NAME_BYTES_MAX: usize = 256;
 
@@ -96,7 +96,7 @@ pub struct GcStatus {
 impl Cluster {
     /// The safe points and their barriers.
     pub fn safe_points(&self) -> Result<&SafePoints> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         Ok(&self.gc.safe_points)
     }
 
@@ -347,7 +347,7 @@ impl Cluster {
 
     /// Lets the next round begin at once.
     pub fn request_gc(&mut self) -> Result<()> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         self.gc.round.is_requested = true;
         Ok(())
     }
@@ -437,7 +437,7 @@ impl Cluster {
             .map_or(target_ms, |client_target| target_ms.min(Ts::from(client_target).physical_ms()))
     }
 
-    /// An upper bound of the current time: the clock, or the timestamp limit if that is later.
+    /// An upper bound of the current time: the later of the clock and the timestamp limit.
     fn latest_ms(&self, now: Moment) -> u64 {
         now.wall_ms.max(self.timestamp_limit_ms)
     }
@@ -449,7 +449,8 @@ impl Cluster {
         report: GcReport,
         now: Moment,
     ) -> Result<Decision<()>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
+        // Reject the report of an unknown or removed store.
         self.stores.registered(store)?;
 
         let GcCoordinator { safe_points, round } = &mut self.gc;
@@ -469,7 +470,7 @@ impl Cluster {
     }
 
     pub fn gc_status(&self, now: Moment) -> Result<GcStatus> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         let GcCoordinator { safe_points, round } = &self.gc;
         let is_resolving = round.phase() == GcPhase::Resolve;
         Ok(GcStatus {
@@ -528,12 +529,13 @@ impl Cluster {
     /// Records a store's resolved timestamp, from which clients pick the timestamps of stale reads. It is not
     /// persisted, because stores report every few seconds.
     pub fn report_resolved_ts(&mut self, store: StoreId, ts: u64) -> Result<()> {
+        // Fail before bootstrap, or if the store is unknown.
         self.store(store)?;
         self.stores.record_resolved_ts(store, ts)
     }
 
     /// Returns the lowest resolved timestamp of the stores that lead a region. Together they cover all keys, and a dead
-    /// store holds nothing back.
+    /// store holds nothing back. Returns 0 until all of those stores have reported, or if there are none.
     pub fn resolved_ts(&self) -> Result<u64> {
         let leading = self
             .stores()?
@@ -542,13 +544,13 @@ impl Cluster {
     }
 }
 
-/// The row that raises the txn safe point of `scope`.
+/// Returns the change that raises the txn safe point of `scope`.
 fn txn_safe_point_change(scope: GcScope, safe_points: &SafePoints, txn: u64) -> Change {
     let points = KeyspaceSafePoints { txn, gc: safe_points.gc() };
     scope.map_or(Change::TxnSafePoint(txn), |id| Change::KeyspaceSafePoints(id, points))
 }
 
-/// The row that raises the gc safe point of `scope`, and the txn safe point if that is lower.
+/// Returns the change that raises the gc safe point of `scope`. A lower txn safe point rises with it.
 fn gc_safe_point_change(scope: GcScope, safe_points: &SafePoints, gc: u64) -> Change {
     let points = KeyspaceSafePoints { txn: safe_points.txn().max(gc), gc };
     scope.map_or(Change::GcSafePoint(gc), |id| Change::KeyspaceSafePoints(id, points))

@@ -20,18 +20,18 @@ pub enum KeyspaceSource {
 
 impl Cluster {
     pub fn keyspace_by_name(&self, name: &str) -> Result<KeyspaceMeta> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         self.keyspaces.by_name(name)
     }
 
     pub fn keyspace_by_id(&self, id: u32) -> Result<KeyspaceMeta> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         self.keyspaces.by_id(id)
     }
 
     /// Returns up to `limit` keyspaces with ids from `start` on. A limit of 0 returns all of them.
     pub fn keyspaces(&self, start: u32, limit: u32) -> Result<Vec<KeyspaceMeta>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         Ok(self.keyspaces.list(start, limit))
     }
 
@@ -50,7 +50,7 @@ impl Cluster {
         config: &BTreeMap<String, String>,
         source: KeyspaceSource,
     ) -> Result<u32> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         check_name(name)?;
         if !self.has_keyspaces() {
             return Err(invalid(
@@ -74,7 +74,8 @@ impl Cluster {
                 .filter(|keyspace| keyspace.state() != KeyspaceState::Tombstone);
             limits::KEYSPACES.check(in_use.count() + 1)?;
             limits::KEYSPACE_RECORDS.check(self.keyspaces.iter().len() + 1)?;
-            self.check_config_size(0, limits::pairs_bytes(config))?;
+            let bytes_before = 0;
+            self.check_config_size(bytes_before, limits::pairs_bytes(config))?;
         }
         self.keyspaces.next_id()
     }

@@ -1,8 +1,9 @@
 //! Limits on the count and size of the records that requests create. `docs/reference/object_limits.md` lists them,
-//! with those of the modules that have their own.
+//! together with the limits that other modules define.
 //!
 //! The scheduler keeps all records in memory, and copies many of them under its mutex. Limits are checked when a
-//! request is decided, never when a row is installed. So a record that an earlier version has written stays usable.
+//! request is decided, never when a stored record is loaded. So a record that an earlier version has written stays
+//! usable.
 
 use serde::Serialize;
 

@@ -106,6 +106,9 @@ pub use self::keyspaces::KeyspaceSource;
 pub use self::patrol::StuckRepairs;
 pub use self::steps::Instruction;
 
+/// A gap between events must exceed this many ticks to count as a pause of the process. A gap of one tick is normal.
+const PAUSE_TICKS_MIN: u32 = 2;
+
 /// The most ids one request may take: plenty for a split or bootstrap, far too few to exhaust the sequence.
 pub const IDS_PER_REQUEST_MAX: u64 = 1 << 20;
 
@@ -178,7 +181,8 @@ pub struct Cluster {
     scatter_groups: scatter::ScatterGroups,
     /// Regions whose row on disk is out of date.
     dirty_regions: BTreeSet<RegionId>,
-    /// The oracle's limit ([`crate::tso`]), in Unix milliseconds. All timestamps are below it.
+    /// The oracle's limit ([`crate::tso`]), in Unix milliseconds. All timestamps are below it. It is 0 in a new
+    /// cluster.
     timestamp_limit_ms: u64,
     /// The timestamp limit that is sent to stores, if one has been saved. See [`stale_copy`].
     watermark_ms: Option<u64>,
@@ -230,8 +234,10 @@ impl Cluster {
             balancers: Balancers::new(id.get()),
             started_at: now,
             last_event_at: now,
-            pause_threshold: (config.store_timeouts().disconnected / 2)
-                .max(2 * Duration::from_millis(config.schedule_interval_ms)),
+            pause_threshold: config
+                .store_timeouts()
+                .silent()
+                .max(PAUSE_TICKS_MIN * Duration::from_millis(config.schedule_interval_ms)),
             is_prepared: false,
             patrol: patrol::Patrol::default(),
             drain_start_counts: BTreeMap::new(),
@@ -387,7 +393,12 @@ impl Cluster {
         self.meta.is_some()
     }
 
-    /// Returns the cluster id and replica count. Fails before bootstrap, so other methods call it as a guard.
+    /// Fails if the cluster has not been bootstrapped.
+    pub(crate) fn check_bootstrapped(&self) -> Result<()> {
+        if self.is_bootstrapped() { Ok(()) } else { Err(Error::NotBootstrapped) }
+    }
+
+    /// Returns the cluster id and replica count. Fails before bootstrap.
     pub fn meta(&self) -> Result<metapb::Cluster> {
         self.meta.ok_or(Error::NotBootstrapped)
     }
@@ -480,7 +491,7 @@ impl Cluster {
         region: Option<Region>,
         count: u32,
     ) -> Result<Decision<Vec<SplitId>>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         let region = region.ok_or_else(|| invalid("no region to split"))?;
         check_region(&region)?;
         let record = self.regions.get(region.region_id()).ok_or(Error::UnknownRegion(region.id))?;
@@ -510,7 +521,7 @@ impl Cluster {
 
     /// Registers a store, when it starts or its metadata changes.
     pub fn put_store(&self, store: Option<metapb::Store>, now: Moment) -> Result<Decision<()>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         let store = store.ok_or_else(|| invalid("no store"))?;
         self.stores.check_not_retired(StoreId::new(store.id))?;
         self.check_store_limits(&store)?;
@@ -538,13 +549,13 @@ impl Cluster {
 
     /// Looks up a store, including tombstones.
     pub fn store(&self, id: StoreId) -> Result<&StoreRecord> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         self.stores.get(id).ok_or(Error::NoSuchStore(id.get()))
     }
 
     /// All stores, by id.
     pub fn stores(&self) -> Result<impl Iterator<Item = &StoreRecord>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         Ok(self.stores.iter())
     }
 
@@ -554,7 +565,7 @@ impl Cluster {
         stats: StoreStats,
         now: Moment,
     ) -> Result<StoreHeartbeatReply> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         self.detect_pause(now);
 
         let id = StoreId::new(stats.store_id);
@@ -590,7 +601,7 @@ impl Cluster {
 
     /// The lowest version among the stores; empty if there is none.
     pub fn version(&self) -> Result<String> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         let version = self.stores.cluster_version();
         Ok(version.map(|version| version.to_string()).unwrap_or_default())
     }
@@ -599,7 +610,7 @@ impl Cluster {
 
     /// Records a leader's report. [`Cluster::next_step`] computes the response.
     pub fn region_heartbeat(&mut self, report: RegionHeartbeatRequest, now: Moment) -> Result<()> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         self.detect_pause(now);
 
         let region =
@@ -610,6 +621,7 @@ impl Cluster {
         if leader_store != Some(leader.store()) {
             return Err(invalid(format!("leader {leader} is not a peer of {region}")));
         }
+        // Reject the heartbeat of an unknown or removed store.
         self.stores.registered(leader.store())?;
 
         let id = region.region_id();
@@ -647,7 +659,7 @@ impl Cluster {
     /// others are assumed to be led from the same store until they report, because that store campaigns first: a client
     /// without a leader waits, while one with the wrong leader is redirected. Regions with a newer record are skipped.
     pub fn report_split(&mut self, regions: Vec<Region>, now: Moment) -> Result<()> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         for region in &regions {
             check_region(region)?;
         }
@@ -691,36 +703,36 @@ impl Cluster {
 
     /// The region that contains `key`.
     pub fn region_by_key(&self, key: &[u8]) -> Result<Option<Arc<RegionRecord>>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         Ok(self.regions.by_key(key).cloned())
     }
 
     /// The region before the one that contains `key`.
     pub fn region_before_key(&self, key: &[u8]) -> Result<Option<Arc<RegionRecord>>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         Ok(self.regions.previous(key).cloned())
     }
 
     pub fn region_by_id(&self, id: RegionId) -> Result<Option<Arc<RegionRecord>>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         Ok(self.regions.get(id).cloned())
     }
 
     /// A store's replica counts and sizes, as reported by leaders.
     pub fn store_totals(&self, store: StoreId) -> Result<&StoreTotals> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         Ok(self.regions.store_totals(store))
     }
 
     /// How many regions are known.
     pub fn region_count(&self) -> Result<usize> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         Ok(self.regions.len())
     }
 
     /// The regions of a range in the order of their keys, at most `limit`.
     pub fn scan(&self, range: KeyBounds<'_>, limit: usize) -> Result<Vec<Arc<RegionRecord>>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         Ok(self.regions.scan(range, limit))
     }
 

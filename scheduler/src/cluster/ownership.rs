@@ -1,9 +1,10 @@
 //! Decides whether this cluster owns a backup location, and issues the [stamps](crate::state::history) of its objects.
 //!
-//! A writer sends the stamps of the newest objects in the location. The cluster is not the owner:
+//! A *location* is the URL under which backups are stored. A backup sends the stamps of the newest objects in the
+//! location. The cluster is not the owner:
 //!
 //! * if its history lacks one of them. It was rolled back, or a copy of it has written there;
-//! * if the stores were rolled back without the scheduler, as their generations reveal;
+//! * if the stores were rolled back without the scheduler, as their [generations](super::stale_copy) reveal;
 //! * if all stores are on other hosts or paths than at the last stamp. It may be a copy that has started before the
 //!   original, and only an operator can tell that from a move.
 //!
@@ -65,15 +66,16 @@ pub enum OwnerVerdict {
 pub struct OwnerGrant {
     /// The newest stamp of the cluster: a new one, if the caller wants one.
     pub stamp: HistoryStamp,
-    /// The stores may lack a few seconds of the data in objects that were written up to this Unix millisecond.
+    /// The stores may lack a few seconds of the data in objects that were written up to this Unix millisecond. It is 0
+    /// unless the scheduler was started from an old copy.
     pub uncertain_until_ms: u64,
 }
 
 impl Cluster {
     /// Decides whether the cluster owns the location that `check` describes. If so, issues a new stamp on request.
     pub fn check_owner(&mut self, check: &OwnerCheck) -> Result<Decision<OwnerVerdict>> {
-        self.meta()?;
-        self.check_standby_writer(0)?;
+        self.check_bootstrapped()?;
+        self.check_not_standby()?;
 
         let mut ownership = self.records.ownership.clone();
         if !self.update_store_locations(&mut ownership, check.wants_stamp) {
@@ -88,8 +90,8 @@ impl Cluster {
             recover_lost_stamps(&mut history, object, ownership.forgotten_until_ms);
         }
 
-        // A process that is resumed from a snapshot of its memory keeps its timeline. It must leave that one, or it
-        // would issue the lost stamps again and then take them for its own.
+        // A process that is resumed from a snapshot of its memory keeps its timeline. It must leave that timeline, or
+        // it would issue the lost stamps again and then mistake them for its own.
         let mut stamps = check.found.iter().filter_map(|object| object.stamp.as_ref());
         let has_lost_own_stamps = stamps.any(|stamp| {
             stamp.sequence > history.sequence
@@ -235,7 +237,7 @@ fn reported_location(record: &StoreRecord) -> Option<StoreLocation> {
     })
 }
 
-/// Returns the host and data directory with which the store registered.
+/// Returns the host and data directory with which the store registered. The generation is 0, which means unknown.
 fn registered_location(store: &Store) -> StoreLocation {
     // The port is ignored, because a playground may choose a new one at each start.
     let host = store.address.rsplit_once(':').map_or(store.address.as_str(), |(host, _)| host);

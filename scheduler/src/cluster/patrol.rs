@@ -1,9 +1,9 @@
 //! The patrol sweeps all regions, independently of heartbeats. It finds problems that a timeout or a store change
 //! causes in idle regions, whose leaders have nothing to report.
 //!
-//! 1. At full speed it checks about ten thousand regions per second.
-//! 2. After a pass that finds nothing it becomes *idle*, and a pass takes ten seconds. Sweeping idle regions at full
-//!    speed was most of their cost to the scheduler.
+//! 1. At full speed it checks about ten thousand regions per second: [`REGIONS_PER_TICK_MAX`] in each of ten ticks.
+//! 2. After a pass that finds nothing it becomes *idle*, and a pass takes [`IDLE_PASS_TICKS`], or ten seconds. Sweeping
+//!    idle regions at full speed was most of their cost to the scheduler.
 //! 3. It returns to full speed when a store joins, a store's state or labels change, or the settings change
 //!    ([`CheckInputs`], [`Patrol::speed_up`]). It continues from its position and stays at full speed until it has seen
 //!    every region since. Restarting the pass would starve the last regions while a store flaps.
@@ -49,7 +49,7 @@ pub struct StuckRepairs {
 /// The patrol's position and speed.
 #[derive(Debug, Default)]
 pub(super) struct Patrol {
-    /// The last region checked.
+    /// The last region checked, or 0 at the start of a pass.
     cursor: RegionId,
     /// Whether this pass has seen an operator, an unhealthy region or a change of inputs.
     has_found_work: bool,

@@ -1,4 +1,5 @@
-//! Quotas on the bytes that a keyspace or a limited client stores.
+//! Quotas on the bytes that a *quota scope* stores: a keyspace, an etcd tenant, or a *limited client*, which is a
+//! client that may use only some key ranges.
 //!
 //! Each store reports its share of every quota scope's usage, and learns which scopes have reached their quotas in
 //! total. Only stores know the limited clients. The usage is not persisted.
@@ -73,7 +74,7 @@ impl QuotaUsage {
 }
 
 impl Cluster {
-    /// Returns all scopes: those with a raised alarm first, then those nearest to their quotas, and then the largest.
+    /// Returns all scopes. Scopes with a raised alarm come first, then the nearest to their quotas, then the largest.
     pub fn quota_usages(&self, now: Moment) -> Vec<QuotaUsage> {
         let quotas = self.quotas();
         let usage = self.usage_by_scope(now);
@@ -107,7 +108,7 @@ impl Cluster {
 
     /// Sets the quota of a scope that [`Cluster::quota_usages`] lists, or removes it if `bytes` is `None`.
     pub fn set_quota(&self, scope: &str, bytes: Option<u64>, now: Moment) -> Result<Decision<()>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         let unknown_scope = || {
             invalid(format!(
                 "there is no quota scope {scope:?}; `skerry ctl quota list` shows keyspaces and limited clients"
@@ -241,7 +242,7 @@ impl Cluster {
         sums
     }
 
-    /// Maps the names that operators use to those in heartbeats.
+    /// Maps the names that operators use to the names in heartbeats.
     fn quota_scope_names(
         &self,
         quotas: &BytesByScope,
@@ -254,7 +255,10 @@ impl Cluster {
             }
         }
 
-        let keyspaces = if self.has_keyspaces() { self.keyspaces.list(0, 0) } else { Vec::new() };
+        let first_id = 0;
+        let no_limit = 0;
+        let keyspaces =
+            if self.has_keyspaces() { self.keyspaces.list(first_id, no_limit) } else { Vec::new() };
         for keyspace in keyspaces {
             let id = QuotaScope::Keyspace(keyspace.id.unwrap_or_default());
             if is_live(keyspace.state()) || quotas.contains_key(&id) || usage.get(&id) > Some(&0) {

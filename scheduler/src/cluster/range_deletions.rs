@@ -15,10 +15,11 @@
 //! dropped or lost are replaced by a wider one, so a reader may fail needlessly, but never misses a deletion.
 //! Checked by `range_deletions_that_are_dropped_stay_covered`.
 //!
-//! **Invariant.** A record never grows across the bound of a limited client. So a flood of deletions by one client
-//! makes no other's keys count as deleted. Checked by `a_flood_of_range_deletions_widens_no_record_of_another_client`.
+//! **Invariant.** A record never grows across the bounds of a *limited client*, which may use only some key ranges. So
+//! a flood of deletions by one client does not make another client's keys count as deleted.
+//! Checked by `a_flood_of_range_deletions_widens_no_record_of_another_client`.
 //!
-//! What it does not do: it does not know whether a recorded deletion took place.
+//! The scheduler does not know whether a recorded deletion took place.
 
 use std::collections::BTreeMap;
 

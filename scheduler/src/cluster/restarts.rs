@@ -1,4 +1,4 @@
-//! Rolling restarts by a supervisor that knows nothing of regions, such as Kubernetes: stores stop one at a time.
+//! Rolling restarts by a supervisor that knows nothing about regions, such as Kubernetes: stores stop one at a time.
 //!
 //! 1. A store that is about to stop requests the *restart lock* ([`Cluster::prepare_stop`]). It gets the lock once no
 //!    other store has it or is still starting, and the other voters of all its regions are healthy.
@@ -9,9 +9,9 @@
 //! and id. It expires when its holder would count as down. A store that has crashed has no lock, so step 2 also
 //! records its start time: a store that has since registered with a different start time is still starting.
 //!
-//! **Invariant.** Of two stores with replicas that ask at once, only one may stop. Checked by `restart_lock`.
+//! **Invariant.** If two stores with replicas ask at once, only one may stop. Checked by `restart_lock`.
 //!
-//! What it does not do: it cannot keep a store from stopping, and knows nothing of the scheduler's members.
+//! The lock is advisory: it cannot keep a store from stopping. `api/restarts.rs` checks the scheduler's members.
 
 use skerry_proto::metapb::{Peer, Store};
 use skerry_proto::types::{RegionId, StoreId};

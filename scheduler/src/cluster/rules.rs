@@ -14,7 +14,7 @@ use crate::state::region_tree::RegionRecord;
 
 impl Cluster {
     pub fn rules(&self) -> Result<&Rules> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         Ok(&self.rules)
     }
 

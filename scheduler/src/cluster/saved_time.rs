@@ -1,5 +1,6 @@
 //! Saves the cluster's time periodically, to detect clocks that start behind it ([`crate::members::clock`]). The
-//! timestamp limit cannot serve this purpose: it stands still in an idle cluster, and a restore can put it years ahead.
+//! [timestamp limit](crate::tso) cannot serve this purpose: it stands still in an idle cluster, and a restore can put
+//! it years ahead.
 //!
 //! Also records when timestamps were ahead of the cluster's time, as they are after a start with a wrong clock. A time
 //! of day in that period cannot be converted to a timestamp, so `restore --at` must reject it.
@@ -47,7 +48,7 @@ impl Cluster {
         }
     }
 
-    /// Saves `now`, which must be an established time, unless the saved time is close to it.
+    /// Saves `now`, which must be [established](crate::members::clock), unless the saved time is close to it.
     pub(crate) fn save_time(&self, now: Moment) -> Decision<()> {
         match self.records.saved_time_ms {
             Some(saved_ms) if saved_ms.abs_diff(now.wall_ms) < SAVE_INTERVAL_MS => {

@@ -45,7 +45,7 @@ use crate::state::stores::StoreRecord;
 pub struct BatchOutcome {
     /// Regions that are done or in progress.
     pub succeeded: Vec<RegionId>,
-    /// The remaining regions, each with the reason for its failure.
+    /// The remaining regions, each with the reason for its failure. Id 0 stands for keys without a known region.
     pub failed: BTreeMap<RegionId, String>,
 }
 
@@ -144,14 +144,14 @@ enum ScatterError {
 }
 
 impl Cluster {
-    /// Spreads regions over the stores, evenly among those of their group.
+    /// Spreads regions over the stores, so that their group as a whole is spread evenly.
     pub fn scatter(
         &mut self,
         group_name: &str,
         regions: &[RegionId],
         now: Moment,
     ) -> Result<Decision<BatchOutcome>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         if group_name.len() > GROUP_NAME_BYTES_MAX {
             return Err(super::invalid(format!(
                 "the name of a group may have at most {GROUP_NAME_BYTES_MAX} bytes"
@@ -208,7 +208,7 @@ impl Cluster {
         group.remove(id);
         let fit = view.fit(&record).map(|fit| scatter_fit(&view, &record, fit, group));
         let (voters, learners) = match &fit {
-            Some(fit) => (stores_with_role(fit, true), stores_with_role(fit, false)),
+            Some(fit) => (voter_stores(fit), learner_stores(fit)),
             None => (choose_voter_stores(&view, &record, group), Vec::new()),
         };
 
@@ -296,7 +296,7 @@ impl Cluster {
 
     /// Splits regions at `keys`. A key that is already a boundary counts as done.
     pub fn split_at(&mut self, keys: &[Bytes], now: Moment) -> Result<Decision<BatchOutcome>> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         let mut outcome = BatchOutcome::default();
         let policy = self.view(now).raw_boundaries();
         let formatter = KeyFormatter::redacted(self.has_keyspaces());
@@ -404,11 +404,18 @@ fn scatter_fit<'a>(
     fit
 }
 
-/// Returns the stores of the voters, or of the learners if `is_voter` is false.
-fn stores_with_role(fit: &RegionFit<'_>, is_voter: bool) -> Vec<StoreId> {
+fn voter_stores(fit: &RegionFit<'_>) -> Vec<StoreId> {
     fit.replicas()
         .iter()
-        .filter(|replica| replica.is_voter == is_voter)
+        .filter(|replica| replica.is_voter)
+        .map(|replica| replica.store.id())
+        .collect()
+}
+
+fn learner_stores(fit: &RegionFit<'_>) -> Vec<StoreId> {
+    fit.replicas()
+        .iter()
+        .filter(|replica| !replica.is_voter)
         .map(|replica| replica.store.id())
         .collect()
 }

@@ -1,17 +1,19 @@
 //! Detects a data directory that was restored from an old copy, as when a virtual machine is rolled back. Such a
 //! directory is consistent in itself, so the scheduler and the stores each remember the other's progress.
 //!
-//! * The scheduler's directory is stale if a store has seen a higher id or a later [`Watermark`]. The scheduler then
-//!   skips all ids and timestamps that it may have issued, and raises an [alarm](super::alarms).
-//! * A store's directory is stale if the store registers with a lower *generation* than it has reported. It is rejected
-//!   before it votes, and recovers as it would from [corruption](super::corruption).
+//! * The scheduler's directory is stale if a store has seen a higher id or a later [`Watermark`], which bounds the ids
+//!   and timestamps issued so far. The scheduler then skips all ids and timestamps that it may have issued, and raises
+//!   an [alarm](super::alarms).
+//! * A store's directory is stale if the store registers with a lower *generation* than it has reported. The generation
+//!   is a counter that grows while the directory is in use. Such a store is rejected before it votes, and recovers as
+//!   it would from [corruption](super::corruption).
 //!
 //! Raft has evidence of its own, which also covers the members of a group (`raftstore/src/peer/step.rs`).
 //!
-//! **Invariant.** Both sides report only what is durable, so a crash is never taken for an old copy.
+//! **Invariant.** Both sides report only what is durable, so a crash is never mistaken for an old copy.
 //! Checked by `governed_seeds_hold`.
 //!
-//! What it does not do: it misses a copy from within the last heartbeats, and copies of all directories at once.
+//! Not detected: a copy made within the last few heartbeats, and copies of all directories at once.
 
 use skerry_proto::codec::{KeyMode, keyspace_bounds};
 use skerry_proto::metapb::Store;

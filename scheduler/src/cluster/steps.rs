@@ -8,7 +8,7 @@
 //!    ([`Cluster::take_queued_steps`]) without waiting for a heartbeat.
 //! 3. The ids of new replicas are durable before the instruction is sent, like every id.
 //!
-//! Every instruction carries the epoch it was based on, and a leader rejects it at any other. So at most one
+//! Every instruction carries the epoch it was based on, and a leader rejects it at any other epoch. So at most one
 //! instruction per configuration takes effect, even across scheduler restarts. A forgotten operator only wastes an id.
 //!
 //! **Invariants.**

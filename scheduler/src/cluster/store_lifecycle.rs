@@ -79,7 +79,7 @@ impl Cluster {
             return Err(invalid(format!("{id} still sends heartbeats: its disk is not gone")));
         }
 
-        let store = to_offline(&record.store, destroyed);
+        let store = if destroyed { to_destroyed(&record.store) } else { to_offline(&record.store) };
         Ok(Decision {
             response: self.store_shortage(record, now),
             changes: store_changes(record, store),
@@ -97,7 +97,7 @@ impl Cluster {
             )));
         }
 
-        let store = to_tombstone(&to_offline(&record.store, true));
+        let store = to_tombstone(&to_destroyed(&record.store));
         Ok(Decision { response: (), changes: store_changes(record, store) })
     }
 
@@ -376,7 +376,7 @@ impl Cluster {
         let retired = if replica_count == 0 && self.is_prepared {
             self.bury_empty_store(&predecessor.store)
         } else {
-            to_offline(&predecessor.store, true)
+            to_destroyed(&predecessor.store)
         };
 
         // Validate against a copy in which the address is free: the real list may change only after the write.
@@ -432,7 +432,8 @@ impl Cluster {
         store: StoreId,
         now: Moment,
     ) -> bool {
-        // Stricter than *reachable*: a second store may have died since, and its regions would still look healthy.
+        // Stricter than `ClusterView::is_reachable`: a second store may have died since, and its regions would still
+        // look healthy.
         let is_elsewhere =
             |peer: &metapb::Peer| peer.store() != store && self.is_responding(peer.store(), now);
         let healthy =
@@ -452,13 +453,17 @@ pub(super) fn store_changes(before: &StoreRecord, after: metapb::Store) -> Vec<C
 }
 
 /// Returns a copy of `store` that is being removed. A disk that was declared destroyed stays so.
-pub(super) fn to_offline(store: &metapb::Store, destroyed: bool) -> metapb::Store {
+pub(super) fn to_offline(store: &metapb::Store) -> metapb::Store {
     metapb::Store {
         state: StoreState::Offline.into(),
         node_state: NodeState::Removing.into(),
-        physically_destroyed: store.physically_destroyed || destroyed,
         ..store.clone()
     }
+}
+
+/// Returns a copy of `store` that is being removed, with its disk declared destroyed.
+pub(super) fn to_destroyed(store: &metapb::Store) -> metapb::Store {
+    metapb::Store { physically_destroyed: true, ..to_offline(store) }
 }
 
 fn to_tombstone(store: &metapb::Store) -> metapb::Store {

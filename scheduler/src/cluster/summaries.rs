@@ -120,7 +120,7 @@ impl Cluster {
 
     /// Copies the state needed to check regions for faults.
     pub fn fault_check(&self, now: Moment) -> Result<FaultCheck> {
-        self.meta()?;
+        self.check_bootstrapped()?;
         let view = self.view(now);
         let ids = self.stores.iter().map(StoreRecord::id);
         let offline_stores = ids.filter(|id| view.liveness(*id) == Liveness::Offline).collect();

@@ -1,13 +1,14 @@
 //! Checks whether a watch has followed this cluster's [history](crate::state::history).
 //!
-//! A watch names a timeline and a timestamp. Each leader ends the timeline before its own at the timestamp limit that
-//! it has inherited. After a restart, that is above all timestamps of the timeline. After a rollback, and in a clone,
-//! it is the limit in the snapshot, so later timestamps of the timeline lie outside the history.
+//! A watch names a timeline and a timestamp. Each leader ends the previous timeline at the
+//! [timestamp limit](crate::tso) that it has inherited. After a restart, that is above all timestamps of the timeline.
+//! After a rollback, and in a clone, it is the limit in the snapshot, so later timestamps of the timeline lie outside
+//! the history.
 //!
 //! **Invariant.** A point outside the history never becomes a part of it, however far later leaders raise the limit.
 //! Checked by `a_rollback_loses_the_timestamps_after_its_snapshot_for_good`.
 //!
-//! What it does not do: the limit is saved up to `tso-window` ahead, so the history in a snapshot of a running
+//! The check is not exact. The limit is saved up to `tso-window` ahead, so the history in a snapshot of a running
 //! scheduler also includes the timestamps that were issued up to that long after the snapshot.
 
 use skerry_proto::gcpb::{CheckTimelineRequest, CheckTimelineResponse};
@@ -19,8 +20,9 @@ use crate::state::history::{HistoryStamp, Timeline};
 use crate::state::records::Record;
 
 impl Cluster {
-    /// Checks whether a watch's timeline and timestamp are in the cluster's history. If this leader has no timeline
-    /// yet, it begins one with the random number `nonce` as its id.
+    /// Checks whether a watch's timeline and timestamp are in the cluster's history. Timeline 0 means that the watch
+    /// has none yet, and always passes. If this leader has no timeline yet, it begins one with the random number
+    /// `nonce` as its id.
     pub fn check_timeline(
         &mut self,
         point: &CheckTimelineRequest,

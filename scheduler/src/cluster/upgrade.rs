@@ -2,7 +2,7 @@
 //!
 //! 1. A new cluster uses the newest format that its first store and its scheduler read.
 //! 2. During an upgrade the format stays, so any process may go back to the older release.
-//! 3. Once every store reads a newer format, an operator *finishes* the upgrade, which raises the format for good.
+//! 3. Once every store reads a newer format, an operator *finishes* the upgrade, which raises the format permanently.
 //! 4. Each store learns of it with its next heartbeat, marks its data directory, and reports the mark. Features of
 //!    the new format are used only on stores that have done so.
 //!

@@ -1,4 +1,5 @@
-//! Named watches. Each one holds back garbage collection with a barrier, which a client may set without being an admin.
+//! Named watches. A watch that has a name holds back garbage collection with a barrier, which a client may set without
+//! being an admin.
 //!
 //! **Invariant.** A watch's barrier expires a day after its checkpoint, however often it is set again.
 //! Checked by `a_named_watch_holds_collection_until_its_checkpoint_is_a_day_old`.

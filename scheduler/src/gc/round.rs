@@ -13,8 +13,13 @@ use crate::state::moment::Moment;
 /// How long a store may rely on the safe point it last received.
 pub(crate) const LEASE: Duration = Duration::from_secs(300);
 
-/// After this long every earlier lease has expired, assuming that clock rates differ by less than an eighth.
-const LEASE_EXPIRY_WAIT: Duration = Duration::from_secs(300 + 300 / 8);
+/// After this long every earlier lease has expired, assuming that clock rates differ by less than one part in
+/// [`CLOCK_DRIFT_DIVISOR`].
+const LEASE_EXPIRY_WAIT: Duration =
+    Duration::from_secs(LEASE.as_secs() + LEASE.as_secs() / CLOCK_DRIFT_DIVISOR);
+
+/// The lease divided by this is the margin for a store whose clock runs slower than the scheduler's.
+const CLOCK_DRIFT_DIVISOR: u64 = 8;
 
 /// A round can finish without a store that has been silent this long: its regions have other leaders by then.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -103,7 +108,7 @@ pub struct FinishedRound {
 #[derive(Debug)]
 pub struct Round {
     phase: GcPhase,
-    /// The round's safe point. Strictly increasing, so it also identifies the round.
+    /// The round's safe point. Strictly increasing, so it also identifies the round. It is 0 before the first round.
     target: u64,
     started_at: Moment,
     /// The keys that stores have reported as free of locks up to `target`.

@@ -164,12 +164,12 @@ impl SafePoints {
         );
     }
 
-    /// The txn safe point. No transaction that began at or below it may read or lock.
+    /// The txn safe point. No transaction that began at or below it may read or lock. It is 0 until first raised.
     pub fn txn(&self) -> u64 {
         self.txn
     }
 
-    /// The gc safe point. Versions that are invisible at or above it may be gone.
+    /// The gc safe point. Versions that are invisible at or above it may be gone. It is 0 until first raised.
     pub fn gc(&self) -> u64 {
         self.gc
     }

@@ -23,7 +23,8 @@ use crate::health::backups;
 use crate::state::backup::SCHEDULED_BARRIER_PREFIX;
 use crate::state::stores::{Liveness, SLOW_SCORE_MIN};
 
-/// The maximum number of regions that a finding lists, and of quota scopes that get a finding.
+/// The maximum number of regions that a finding lists, and of [quota scopes](crate::cluster::quotas) that get a
+/// finding.
 const EXAMPLES_MAX: usize = 5;
 /// The time that leaders have to report after a scheduler has taken over, or after a split.
 const REPORT_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -31,6 +32,12 @@ const REPORT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(5);
 /// How far timestamps may be ahead of the clock without a warning. A recovery puts them a minute ahead.
 const TIMESTAMP_LEAD_MAX: Duration = Duration::from_secs(120);
+/// A GC round is stuck if it has not begun to collect after this many GC intervals.
+const GC_STUCK_INTERVALS: u32 = 3;
+
+/// A store may collect for this many times as long as a round may take to begin collecting.
+const GC_COLLECT_TIMEOUT_FACTOR: u32 = 2;
+
 /// A named watch that is further behind gets a warning.
 const WATCH_LAG_SECONDS_MAX: u64 = 600;
 const DAY: Duration = Duration::from_secs(86_400);
@@ -250,7 +257,8 @@ fn clocks(inputs: &HealthInputs) -> Vec<Finding> {
     findings
 }
 
-/// Reports the clocks that are behind the saved time. The others cannot be judged while the cluster has no time.
+/// Reports the clocks that are behind the [saved time](crate::cluster::saved_time). Other clocks cannot be judged while
+/// the cluster has no time.
 fn clocks_behind(inputs: &HealthInputs, saved_ms: u64) -> Vec<Finding> {
     let title = "Most clocks are behind the time that the cluster had reached";
     let advice = "Stores refuse keys with a TTL. Set the clocks; no restart is needed.";
@@ -305,7 +313,7 @@ fn foreign_etcd_keys(inputs: &HealthInputs) -> Option<Finding> {
     Some(Finding::warning(title, advice).with_subject("etcd-keys"))
 }
 
-/// Reports the certificate that most urgently needs renewal, if that is overdue.
+/// Reports the certificate that most urgently needs renewal, if its renewal is overdue.
 fn certificate_expiry(inputs: &HealthInputs) -> Option<Finding> {
     let now_s = inputs.now.wall_ms / 1_000;
     let (holder, validity) =
@@ -355,11 +363,11 @@ fn certificates(inputs: &HealthInputs) -> Vec<Finding> {
 fn garbage_collection(inputs: &HealthInputs) -> Option<Finding> {
     let gc = inputs.gc.as_ref()?;
     let now = inputs.now;
-    let timeout = (3 * gc.gc_schedule.interval).max(3 * REPORT_GRACE_PERIOD);
+    let timeout = GC_STUCK_INTERVALS * gc.gc_schedule.interval.max(REPORT_GRACE_PERIOD);
     let is_stuck = matches!(gc.phase, GcPhase::Announce | GcPhase::Resolve) && gc.age > timeout;
 
-    // A barrier is meant to hold the safe point, so only a very old one counts. That of a backup schedule never counts,
-    // because it stays for as long as the schedule's interval.
+    // A barrier is meant to hold the safe point, so only a very old one counts. The barrier of a backup schedule never
+    // counts, because it stays for as long as the schedule's interval.
     let has_forgotten_barrier = gc.safe_points.barriers(now.wall_ms).any(|(name, barrier)| {
         let age =
             Duration::from_millis(now.wall_ms.saturating_sub(Ts::from(barrier.ts).physical_ms()));
@@ -369,10 +377,9 @@ fn garbage_collection(inputs: &HealthInputs) -> Option<Finding> {
     let title = if is_stuck || has_forgotten_barrier {
         "The GC safe point stands still".to_string()
     } else {
-        let (store, _) = gc
-            .stores
-            .iter()
-            .find(|(_, progress)| progress.reported_at.since(progress.done_at) > 2 * timeout)?;
+        let (store, _) = gc.stores.iter().find(|(_, progress)| {
+            progress.reported_at.since(progress.done_at) > GC_COLLECT_TIMEOUT_FACTOR * timeout
+        })?;
         format!("Garbage collection on store {} does not finish", store.get())
     };
     let cause = gc.blocked_by.as_ref().map_or(String::new(), |obstacle| format!(": {obstacle}"));

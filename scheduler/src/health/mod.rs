@@ -1,7 +1,7 @@
 //! The one verdict on a cluster's health. `ctl health`, the web UI, `/metrics` and the alerts all show it.
 //!
 //! 1. [`HealthInputs`] are copied out of the cluster under its mutex. The server adds the regions, each with its
-//!    [`RegionCondition`] (`region_condition`), and what it knows of members, clocks and certificates.
+//!    [`RegionCondition`] (`region_condition`), and what it knows about members, clocks and certificates.
 //! 2. [`HealthInputs::evaluate`] turns them into findings, each with advice (`findings`).
 //!
 //! The cluster is *healthy* if no finding is a [fault](FindingLevel::Fault).
@@ -10,7 +10,7 @@
 //! and the newest scheduled backup could be restored when it was checked. `docs/operate/faults.md` lists what leaves no
 //! evidence. Checked by `lasting_seeds_hold`.
 //!
-//! What it does not do: it probes nothing, and so does not know whether a client can reach the stores.
+//! The checks send no probes, so they cannot tell whether a client can reach the stores.
 
 pub mod backups;
 mod boundaries;
@@ -149,7 +149,8 @@ fn oldest_lock(cluster: &Cluster, now: Moment) -> Option<OldLock> {
 }
 
 impl HealthInputs {
-    /// Copies the inputs from `cluster`. It knows nothing of members and nodes, so the caller fills in those fields.
+    /// Copies the inputs from `cluster`. The cluster knows nothing about members and nodes, so the caller fills in
+    /// those fields.
     pub fn new(
         cluster: &Cluster,
         regions: Vec<(Arc<RegionRecord>, RegionCondition)>,
@@ -206,6 +207,7 @@ impl HealthInputs {
         let mut certificates = Vec::new();
         let mut authorities = Vec::new();
         for (node, report) in &self.nodes {
+            // An expiry of 0 means that the node has no certificate.
             if report.certificate_expiry_s == 0 {
                 continue;
             }

@@ -1,6 +1,7 @@
 //! A *leader state* is all that a scheduler holds in memory while it leads: the cluster and the timestamp oracle. It is
-//! built from one read of the rows, and is never reused. A single scheduler has one leader state for its whole life. In
-//! a group, a leader state belongs to one raft term, and ends as soon as a write or a confirmation in that term fails.
+//! built from one read of the *rows*, the scheduler's [durable state](crate::persist), and is never reused. A single
+//! scheduler has one leader state for its whole life. In a group, a leader state belongs to one raft term, and ends as
+//! soon as a write or a confirmation in that term fails.
 //!
 //! A decision acquires the *write permit* (a semaphore with one permit), and then takes three steps:
 //!
@@ -16,7 +17,7 @@
 //! Checked by `no_write_lands_after_a_leader_state_is_closed`.
 //!
 //! **Invariant.** An instruction is sent only if it was decided before the next leader state began, so it names no
-//! epoch that a successor has made. Like timestamps, this relies on the lease, unless they are strict.
+//! epoch that a successor has made. Like timestamps, this relies on the lease, unless `strict-timestamps` is set.
 //! Checked by `member_seeds_hold`.
 
 use std::sync::Arc;

@@ -39,7 +39,7 @@ impl LeaderState {
         self.save_trusted_time().await
     }
 
-    /// Saves the time of the clock, for which the caller vouches, if the saved time is out of date.
+    /// Saves the time of the clock, which the caller knows to be right, if the saved time is out of date.
     pub async fn save_trusted_time(self: &Arc<Self>) -> Result<()> {
         self.decide(|cluster, now| Ok(cluster.save_time(now))).await
     }
@@ -109,6 +109,7 @@ impl LeaderState {
         }
         let Ok(mut stores) = cluster.stores() else { return false };
         stores.any(|record| {
+            // Generation 0 means that the store has never reported one.
             record.store.generation > 0 && !record.is_tombstone() && record.heartbeat.is_none()
         })
     }

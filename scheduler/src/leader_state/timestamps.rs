@@ -1,9 +1,10 @@
-//! Allocates timestamps and saves their limit. No timestamp is issued twice or out of order, even across leaders:
+//! Allocates timestamps and saves their *limit*, a durable upper bound ([`crate::tso`]). No timestamp is issued twice
+//! or out of order, even across leaders:
 //!
 //! 1. A leader state issues timestamps from the limit that it read when it opened, and below a limit that it has saved
 //!    since.
 //! 2. The next leader state reads every limit that this one saved, and this one can save none afterwards. So the next
-//!    one's timestamps are all higher, whatever the clocks do.
+//!    leader state's timestamps are all higher, whatever the clocks do.
 //! 3. A deposed leader could still issue its remaining, lower timestamps. So leadership is confirmed after they are
 //!    taken and before they are returned. If that succeeds, no later leader state had begun when they were requested.
 
@@ -24,8 +25,8 @@ use crate::{Error, Result};
 /// How long a request waits when the timestamps of the current millisecond are used up.
 const EXHAUSTED_RETRY_DELAY: Duration = Duration::from_millis(1);
 
-/// The limit is due for renewal after a third of a window, and is checked twice as often.
-const LIMIT_CHECKS_PER_WINDOW: u64 = 6;
+/// The limit is due for renewal [`crate::tso::RENEWALS_PER_WINDOW`] times per window, and is checked twice as often.
+const LIMIT_CHECKS_PER_WINDOW: u64 = 2 * crate::tso::RENEWALS_PER_WINDOW;
 
 impl LeaderState {
     /// Allocates a run of timestamps for each of `counts` (1 to [`crate::tso::LOGICAL_MAX`]), and returns the largest

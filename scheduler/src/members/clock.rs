@@ -1,13 +1,13 @@
 //! Decides the cluster's time. Timestamps never go back, and expired keys do not return, so one clock that is a year
-//! ahead must not count for a moment.
+//! ahead must never be trusted, even briefly.
 //!
 //! 1. Every node ignores steps of its wall clock ([`ClusterClock`]). That leaves clocks that were wrong from the start.
 //! 2. Members report their clocks in hello messages, and stores in heartbeats. Each *machine* has one vote.
 //! 3. A scheduler that begins to lead issues no timestamp until its time is *settled*. It takes the time that running
 //!    nodes have carried forward, or else the one on which two machines agree, or else the earliest clock.
-//! 4. No clock counts that is behind the *saved time*, which the cluster has reached before. If most clocks are, or if
-//!    clocks are far apart without a majority, there is a [`ClockConflict`]: the time is good for timestamps, but not
-//!    for expiry.
+//! 4. A clock is ignored if it is behind the *saved time*, which the cluster has reached before. If most clocks are
+//!    behind it, or if clocks are far apart without a majority, there is a [`ClockConflict`]: the time is good for
+//!    timestamps, but not for expiry.
 //! 5. Otherwise the time is *established*, and stores take it from the responses to their heartbeats.
 //! 6. From then on a majority of at least two machines can correct it by seconds. A larger change needs a clock that
 //!    has been right since its process started, or an operator ([`MajorityClock::confirm`]).
@@ -15,7 +15,7 @@
 //! **Invariant.** Only an operator moves the time of the stores far behind the saved time.
 //! Checked by `clocks_behind_the_saved_time_are_disputed_until_they_are_set_or_confirmed`.
 //!
-//! What it does not do: it sets no machine's clock. If no node has kept running, it cannot tell a majority of clocks
+//! The scheduler never sets a machine's clock. If no node has kept running, it cannot tell a majority of clocks
 //! that are ahead from a long downtime.
 
 use std::cmp::Reverse;
@@ -164,7 +164,7 @@ impl MajorityClock {
         self
     }
 
-    /// Returns this scheduler's report. It includes the cluster's time only if that is established.
+    /// Returns this scheduler's report. Its `cluster_ms` is 0 until the cluster's time is established.
     pub fn own_report(&self, dialer: &Dialer) -> NodeReport {
         let stats = self.process_stats.get().map(|stats| stats());
         let mut report = node_report(self.process, &self.clock, dialer, stats);
@@ -231,7 +231,7 @@ impl MajorityClock {
         let now = self.monotonic();
         let current_ms = self.clock.wall_ms();
 
-        // A restarted node may have had its clock set, so nothing counts that its previous process has reported.
+        // A restarted node may have had its clock set, so the reports of its previous process are ignored.
         let earlier = state.votes.get(address).filter(|vote| vote.report.process == report.process);
         let latest_offset = self.clock.offset_of(report.steady_ms);
         // Nor is the earlier offset comparable if the node has since accepted a step of its clock.

@@ -39,8 +39,8 @@ impl KnownSchedulers {
         KnownSchedulers { configured: addresses.into_iter().collect(), peer_lists: BTreeMap::new() }
     }
 
-    /// Returns the addresses to send in a hello message. Those known only from the lists of other processes are left
-    /// out, or a mistyped address would keep circulating after its correction.
+    /// Returns the addresses to send in a hello message. Addresses known only from the lists of other processes are
+    /// left out, or a mistyped address would keep circulating after its correction.
     pub fn direct_addresses(&self) -> Vec<String> {
         let addresses: BTreeSet<_> = self.configured.iter().chain(self.peer_lists.keys()).collect();
         addresses.into_iter().cloned().collect()
@@ -65,7 +65,7 @@ impl KnownSchedulers {
     ) -> DiscoveryDecision {
         let own_address = &own_hello.address[..];
 
-        // Two processes with one address could both take themselves for the lowest.
+        // Two processes with one address could both believe that they have the lowest address.
         let is_address_shared = responses.values().any(|response| {
             response.address == own_address && response.process != own_hello.process
         });

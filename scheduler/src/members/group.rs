@@ -1,6 +1,7 @@
-//! A member's raftstore, as the scheduler uses it: one region whose data are the scheduler's rows.
+//! A member's raftstore, as the scheduler uses it: one region whose data are the scheduler's [rows](crate::persist).
 //!
-//! **Invariant.** Every command names a term, and raftstore refuses it in any other. Checked by `member_seeds_hold`.
+//! **Invariant.** Every command names a term, and raftstore refuses it in any other term.
+//! Checked by `member_seeds_hold`.
 
 use std::sync::Arc;
 
@@ -35,6 +36,7 @@ pub fn raft_config(is_strict: bool) -> RaftConfig {
         workers: 1,
         apply_workers: 1,
         lease_reads: !is_strict,
+        // The region never hibernates.
         hibernate_after_ticks: 0,
         report_ticks: 5,
         unknown_after_ticks: 6,

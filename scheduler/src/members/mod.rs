@@ -1,5 +1,5 @@
-//! Several schedulers as one: the *members* replicate the scheduler's rows in a raft group, and its leader is the
-//! scheduler. `docs/operate/schedulers.md` describes their use.
+//! Several schedulers as one: the *members* replicate the scheduler's [rows](crate::persist) in a raft group, and its
+//! leader is the scheduler. `docs/operate/schedulers.md` describes their use.
 //!
 //! ```text
 //!   client ─► any member's gateway ─┬─ leader: LeaderState ── rows, term ─► SchedulerGroup ─► raftstore, one region

@@ -1,5 +1,6 @@
-//! Plans the recovery of regions that have lost their majority for good. A pure function of the inventories of all
-//! remaining stores; `skerry ctl recover` and the simulator call it repeatedly, until the plan is empty.
+//! Plans the recovery of regions that have lost their majority permanently. A pure function of the inventories (lists
+//! of replicas) of all remaining stores; `skerry ctl recover` and the simulator call it repeatedly, until the plan is
+//! empty.
 //!
 //! 1. A region still has a quorum if most voters of its newest known configuration remain. Raft repairs such regions.
 //! 2. Every other key goes to the best replica that has it: the one with the highest version, and then the newest log.
@@ -9,13 +10,13 @@
 //! 4. Keys that no replica has get an empty region, if the operator asks for that.
 //! 5. Last, the tombstones are marked, so that they destroy any replica on a lost store that comes back.
 //!
-//! **Invariant.** No replica is destroyed while a better use for its data is pending, so the recovery can be
+//! **Invariant.** No replica is destroyed while its data may still be needed, so the recovery can be
 //! interrupted anywhere. Checked by `recovery_seeds_hold`.
 //!
-//! The caller must act only on a plan that two surveys in a row have produced: stores are not listed at the same
-//! moment, and raft may still be finishing what it can.
+//! The caller must act only on a plan that two consecutive rounds of inventories have produced: stores are not listed
+//! at the same moment, and raft may still be finishing what it can.
 //!
-//! What it does not do: it cannot know which writes the lost stores alone had. A transaction whose keys were in several
+//! Recovery cannot know which writes only the lost stores had. A transaction whose keys were in several
 //! regions may be left half committed.
 
 use std::cmp::Reverse;
@@ -102,6 +103,7 @@ impl StoreReplica<'_> {
         matches!(self.replica.state(), State::Tombstone | State::Gone)
     }
 
+    /// Returns the replica's peer id, or 0 if the inventory names no peer.
     fn peer_id(&self) -> u64 {
         self.replica.peer.map_or(0, |peer| peer.id)
     }
@@ -298,7 +300,7 @@ impl RecoveryPlan {
         2 * (rebuilt_ranges + self.holes.len())
     }
 
-    /// Returns the orders of the first stage that has any. The next survey shows whether they were carried out.
+    /// Returns the orders of the first stage that has any. The next inventories show whether they were carried out.
     pub fn orders(
         &self,
         fills_holes: bool,

@@ -10,16 +10,16 @@
 //! | timestamps | the highest timestamp estimate or clock of any store, plus [`TIMESTAMP_MARGIN_MS`] |
 //! | safe points | the highest of any store |
 //! | the data format | the highest that any store has marked its directory with |
-//! | being a standby, or replaced | the fence of at least half of the stores |
+//! | being a standby, or replaced | the *fence* (refusal of clients or writes) of at least half of the stores |
 //! | keyspace ids | region boundaries |
 //! | regions and their leaders | later heartbeats |
 //! | etcd's tenants | later reports of their leaders |
 //!
 //! Recovery fails if a region names a store that has neither reported nor been declared lost: it might know higher ids.
 //!
-//! What it does not do: restore runtime settings, placement rules, balancers, store weights and limits, barriers, or
-//! the names, states, configuration and safe points of keyspaces. The backup schedule, the timelines and the quotas are
-//! lost too. An alarm says so.
+//! Not restored: runtime settings, placement rules, balancers, store weights and limits, barriers, and the names,
+//! states, configuration and safe points of keyspaces. The backup schedule, the timelines and the quotas are lost too.
+//! An alarm says so.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,7 +70,7 @@ pub struct StoreRecoveryInfo {
     pub is_replaced: bool,
 }
 
-/// Builds the rows of the replacement scheduler. `lost` lists stores that will not come back.
+/// Builds the [rows](crate::persist) of the replacement scheduler. `lost` lists stores that will not come back.
 pub fn build_rows(
     reports: &[StoreRecoveryInfo],
     lost: &BTreeSet<u64>,

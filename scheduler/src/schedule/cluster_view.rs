@@ -54,7 +54,8 @@ pub struct ClusterView<'a> {
     pub repair_queue: &'a RepairQueue,
     /// Whether the caller is optimising healthy regions rather than repairing them.
     pub is_balancing: bool,
-    /// Whether a heartbeat is being handled. Optimisations compare all stores, so they are then left to the patrol.
+    /// Whether a heartbeat is being handled. Optimisations compare all stores, so they are then left to the patrol, the
+    /// periodic sweep over all regions.
     pub is_heartbeat: bool,
     /// The rate limits on adding replicas to each store and removing them.
     pub store_limits: &'a StoreLimits,
@@ -141,7 +142,7 @@ impl<'a> ClusterView<'a> {
         self.stores.get(id).is_none_or(|store| store.is_silent(self.now, self.store_timeouts))
     }
 
-    /// The store's self-reported slow score; see [`SLOW_SCORE_MIN`].
+    /// The store's self-reported slow score, or 0 if it has reported none; see [`SLOW_SCORE_MIN`].
     pub fn slow_score(&self, id: StoreId) -> u64 {
         self.stores.get(id).map_or(0, StoreRecord::slow_score)
     }
@@ -290,7 +291,8 @@ impl<'a> ClusterView<'a> {
         rate.saturating_add(self.operators.influence_on(id).write_rate).max(0)
     }
 
-    /// Whether a region has been hot long enough to be worth moving or splitting.
+    /// Whether a region has been hot long enough to be worth moving or splitting. Never true if `hot-region-delay` is
+    /// 0.
     pub fn is_persistently_hot(&self, record: &RegionRecord) -> bool {
         let seconds = self.settings.hot_region_seconds;
         seconds > 0 && record.hot_duration().as_secs() >= seconds

@@ -3,7 +3,7 @@
 //! Concurrent repairs are limited, overall and per store. After a store dies these limits stay saturated for hours. If
 //! each free slot went to whichever region was checked next, a region down to one replica could wait behind all others.
 //!
-//! 1. The patrol queues a region if only such a limit blocks its repair.
+//! 1. The patrol, the periodic sweep over all regions, queues a region if only such a limit blocks its repair.
 //! 2. Each tick first walks the front of the queue ([`RepairQueue::begin_round`]) and starts the repairs it can. A
 //!    region that is still blocked reserves the store's next slot: until the next tick, no less urgent region gets it
 //!    ([`RepairQueue::reserved_for`]).

@@ -8,7 +8,7 @@
 //! **Invariant.** No operator puts a voter into the zone of another while a zone without one has a usable store.
 //! Checked by `zones_seeds_hold`.
 //!
-//! What it does not do: it refuses no manual move. Only the isolation level does that.
+//! Manual moves may bring voters closer together, as far as the isolation level allows.
 
 use skerry_proto::metapb::Peer;
 use skerry_proto::types::StoreId;

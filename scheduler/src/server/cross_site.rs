@@ -11,7 +11,7 @@
 //! such as a container's or a Kubernetes service's. A browser is recognised by headers that a script cannot remove
 //! ([`is_from_browser`]). An IP address and `localhost` cannot be rebound, so they are allowed with any port.
 //!
-//! What it does not do: authentication, which `skerry_net` does.
+//! Authentication is separate, in `skerry_net`.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The gateway serves a scheduler's port. It outlives leader states, so that every member can serve every client.
+//! The gateway serves a scheduler's port. It outlives each [`LeaderState`], so that every member can serve every
+//! client.
 //!
 //! | this member | a request is |
 //! | --- | --- |

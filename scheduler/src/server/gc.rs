@@ -362,7 +362,8 @@ fn global_barrier_info(name: &BarrierName, barrier: &Barrier, wall_ms: u64) -> G
     }
 }
 
-/// Implements `gcpb.Gc`: the stores' GC reports, range deletions, watch barriers and timelines.
+/// Implements `gcpb.Gc`: the stores' GC reports, range deletions, watch barriers and
+/// [timelines](crate::state::history).
 pub(super) struct GcService {
     leader_state: Arc<LeaderState>,
     /// The key ranges to which clients are limited. Records of range deletions are never merged across their bounds.
@@ -452,7 +453,7 @@ impl Gc for GcService {
             let response = leader_state
                 .decide(|cluster, _| Ok(cluster.check_timeline(&request, entropy())))
                 .await?;
-            // A deposed leader would take the timeline of its successor for a foreign one.
+            // A deposed leader would mistake the timeline of its successor for a foreign one.
             leader_state.confirm_leadership().await.map(|()| response)
         };
         reply(leader_state, check.await, |header, response| CheckTimelineResponse {

@@ -3,8 +3,8 @@
 //!
 //! # How
 //!
-//! 1. [`Scheduler::open`] reads the rows, restores cluster and oracle, and chooses a cluster id if the
-//!    engine is new.
+//! 1. [`Scheduler::open`] reads the [durable state](crate::persist), restores cluster and oracle, and chooses a cluster
+//!    id if the engine is new.
 //! 2. [`Scheduler::serve`] takes a bound listener. Connections that speak HTTP/2 with gRPC reach the
 //!    services; HTTP/1.1 reaches [`crate::api`]; anything else gets 400 and is closed, and an unknown
 //!    gRPC method gets UNIMPLEMENTED. Requests that a browser sends for a foreign site get 403 (`cross_site.rs`).
@@ -29,8 +29,7 @@
 //! 3. Every `pdpb` response has a header with the cluster id, including errors and stream messages.
 //!    Checked by `every_answer_has_a_header_with_the_cluster_id_also_a_refusal`.
 //!
-//! What it does not do: it does not implement every method of `proto/proto/pdpb/service.proto`, only those in
-//! `pd_service.rs` and `relay.rs`.
+//! Only some methods of `proto/proto/pdpb/service.proto` are implemented: see `pd_service.rs` and `relay.rs`.
 
 mod cross_site;
 mod etcd_compat;

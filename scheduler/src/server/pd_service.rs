@@ -112,6 +112,7 @@ impl Pd for PdService {
             .leader_state
             .decide(|cluster, _| cluster.allocate_ids(u64::from(request.count)))
             .await;
+        // The protocol sets the count only if more than one id was requested.
         let count = if request.count > 1 { request.count } else { 0 };
         reply(&self.leader_state, result, |header, last_id| match last_id {
             Some(id) => AllocIdResponse { header, id, count },
@@ -679,7 +680,7 @@ fn find_regions(
     request: &QueryRegionRequest,
 ) -> crate::Result<QueryRegionResponse> {
     // Fail before bootstrap, even if the request has no lookups.
-    cluster.meta()?;
+    cluster.check_bootstrapped()?;
 
     let mut response = QueryRegionResponse::default();
     let mut add_region = |record: Option<Arc<RegionRecord>>| -> u64 {

@@ -41,7 +41,8 @@ impl Pd for Relay {
         request: Request<Streaming<QueryRegionRequest>>,
     ) -> Reply<BoxStream<QueryRegionResponse>> {
         // A query is a batch already, and its response can be large.
-        self.relay(request, 1, |leader, requests| async move {
+        let batch_size_max = 1;
+        self.relay(request, batch_size_max, |leader, requests| async move {
             match leader {
                 Leader::Local(leader_state, _) => {
                     leader_state.confirm_leadership().await.map_err(|error| to_status(&error))?;
@@ -84,7 +85,8 @@ impl Relay {
             move |requests| {
                 let tracker = Arc::clone(&tracker);
                 Box::pin(async move {
-                    let batch = tracker.call_leader(was_forwarded, true, |leader| {
+                    let is_repeatable = true;
+                    let batch = tracker.call_leader(was_forwarded, is_repeatable, |leader| {
                         serve_batch(leader, requests.clone())
                     });
                     batch.await.unwrap_or_else(|status| vec![Err(status)])

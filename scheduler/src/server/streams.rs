@@ -281,7 +281,7 @@ fn on_heartbeat(
     Some(rejection.map(tonic::Response::into_inner))
 }
 
-/// Sends instructions to the stream's store, after heartbeats and after decisions. Those that do not fit in the
+/// Sends instructions to the stream's store, after heartbeats and after decisions. Instructions that do not fit in the
 /// outbound queue are sent later.
 async fn push_instructions(
     leader_state: Arc<LeaderState>,

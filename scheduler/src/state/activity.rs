@@ -11,7 +11,7 @@
 //! **Invariant.** Memory is bounded by the number of stores, whatever they send.
 //! Checked by `an_absurd_heartbeat_is_cut_down`.
 //!
-//! What it does not do: no decision depends on it, and it is not persisted. A new leader begins a new history.
+//! The history is only for display, and is not persisted. A new leader begins a new history.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -203,7 +203,7 @@ impl ActivityHistory {
         Some(with_throughput(steps, steps.len().checked_sub(1)?, Span::Hour))
     }
 
-    /// Returns slow requests with their stores, newest first.
+    /// Returns slow requests with the ids of their stores, newest first.
     pub fn slow_requests(&self) -> Vec<(u64, SlowRequest)> {
         let slow = self.slow_requests.iter().map(|(_, store, request)| (*store, request.clone()));
         let mut slow: Vec<_> = slow.collect();

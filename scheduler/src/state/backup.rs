@@ -1,5 +1,8 @@
 //! The scheduler's records of backups, restores and standbys. The crate `skerry-backup` does the work, and
 //! changes these records through `cluster/backups.rs`.
+//! A *location* is the URL under which backups are stored. The *log* of a continuous backup holds the changes between
+//! backups, in files called *segments*.
+//!
 //!
 //! All times are cluster times in Unix milliseconds. A time in the future was written under a wrong clock.
 
@@ -44,7 +47,8 @@ pub struct BackupState {
     pub replaced: Option<ReplacedRecord>,
     /// The restores and imports that have not ended, by a hash of their source and destination.
     pub restores: BTreeMap<String, RestoreRecord>,
-    /// The timestamp of the newest range deletion, or 0. A forced recovery records one for all that it may have lost.
+    /// The timestamp of the newest range deletion, or 0 if there is none. A forced recovery records one for all that it
+    /// may have lost.
     pub last_range_deletion_ts: u64,
 }
 
@@ -88,7 +92,7 @@ pub struct BackupStatus {
 #[serde(default)]
 pub struct LogStatus {
     pub url: String,
-    /// The timestamp from which the log has no gaps.
+    /// The timestamp from which the log has no gaps. It is 0 until the log has started.
     pub since: u64,
     /// The number of the last segment.
     pub segment: u64,
@@ -106,7 +110,7 @@ pub struct LogStatus {
 #[serde(default)]
 pub struct RecoveryWindow {
     pub url: String,
-    /// When the last completed inspection began.
+    /// When the last completed inspection began, or 0 if there was none.
     pub checked_ms: u64,
     /// When the oldest backup was made. The moments between it and the recovery point's backup are not inspected.
     pub oldest_backup_ms: Option<u64>,
@@ -120,7 +124,7 @@ pub struct RecoveryWindow {
     pub verified: VerifiedObjects,
 }
 
-/// The newest moment that can be restored.
+/// The newest point in time that can be restored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryPoint {
     pub ts: u64,
@@ -154,7 +158,7 @@ pub struct VerifiedObjects {
 /// The state of a cluster that is a standby: it replays the continuous backup of another cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StandbyRecord {
-    /// The id of the only client that the stores serve. Each command takes a new one.
+    /// The id of the command that does the replay, the only client that the stores serve. Each run takes a new id.
     pub writer: u64,
     /// Rises with each save, so that a delayed request cannot undo a later one.
     #[serde(default)]
@@ -248,7 +252,7 @@ impl BackupSchedule {
         self.interval().min(RETRY_INTERVAL)
     }
 
-    /// Returns when the next regular backup should begin.
+    /// Returns when the next regular backup should begin, or 0 if it is due at once.
     pub fn due_ms(&self, status: Option<&BackupStatus>, now_ms: u64) -> u64 {
         let Some(status) = status else { return 0 };
 

@@ -7,7 +7,7 @@
 //!
 //! **Invariant.** The number of events and the length of each are bounded. Checked by `the_list_is_bounded`.
 //!
-//! What it does not do: it misses whatever begins and ends between two observations, and is no audit log. No decision
+//! The log misses whatever begins and ends between two observations, and is not an audit log. No decision
 //! depends on it.
 
 use std::cmp::Reverse;

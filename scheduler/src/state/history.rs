@@ -66,7 +66,7 @@ impl HistoryStamp {
 /// The state that decides, together with the timelines, whether a cluster may write to a backup location.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ownership {
-    /// The sequence number of the last stamp.
+    /// The sequence number of the last stamp, or 0 before the first.
     pub sequence: u64,
     /// The stores at the time of the last stamp, by id.
     pub stores: BTreeMap<u64, StoreLocation>,
@@ -74,7 +74,8 @@ pub struct Ownership {
     pub moved_after: Option<u64>,
     /// The stores that have since registered with an older directory.
     pub rolled_back_stores: BTreeSet<u64>,
-    /// Set when only the scheduler was rolled back: it may have forgotten stamps up to this Unix millisecond.
+    /// Set when only the scheduler was rolled back: it may have forgotten stamps up to this Unix millisecond. Otherwise
+    /// 0.
     pub forgotten_until_ms: u64,
 }
 
@@ -83,6 +84,7 @@ pub struct Ownership {
 pub struct StoreLocation {
     pub host: String,
     pub data_dir: String,
+    /// A counter that grows while the directory is in use, so an old copy has a lower one. 0 means unknown.
     pub generation: u64,
 }
 

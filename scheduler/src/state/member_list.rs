@@ -34,7 +34,7 @@ const VOTERS_MAX: usize = 5;
 pub struct MemberList {
     /// The members by id, which is also their peer id in raft.
     pub members: BTreeMap<u64, Member>,
-    /// When the scheduler was last recovered, in Unix milliseconds; or 0. Members from before that are shut out.
+    /// When the scheduler was last recovered, in Unix milliseconds, or 0 if never. Older members are rejected.
     pub generation: u64,
     /// The highest member id that was ever assigned. Ids are not reused.
     last_id: u64,

@@ -80,7 +80,7 @@ pub(crate) struct Records {
     pub(crate) alarms: BTreeMap<String, Alarm>,
     pub(crate) events: EventLog,
     pub(crate) overrides: Overrides,
-    /// Quotas in bytes, by the name that a keyspace or a limited client has in heartbeats.
+    /// Quotas in bytes, by the name that a [quota scope](crate::cluster::quotas) has in heartbeats.
     pub(crate) quotas: BTreeMap<String, u64>,
     pub(crate) restart_lock: Option<RestartLock>,
     /// For each address, the `start_timestamp` of the last store that became ready there.

@@ -32,7 +32,7 @@ pub struct StoreRecord {
     /// How long the scheduler itself has been paused since the store's last heartbeat.
     pub scheduler_pause: Duration,
     pub arrivals: ReplicaArrivals,
-    /// The highest resolved timestamp that the store has reported since the scheduler started.
+    /// The highest resolved timestamp that the store has reported since the scheduler started, or 0 if none.
     pub resolved_ts: u64,
     /// The report in the last heartbeat, without its list of led regions.
     pub report: StoreReport,
@@ -138,6 +138,14 @@ pub struct StoreTimeouts {
     pub down: Duration,
 }
 
+impl StoreTimeouts {
+    /// The time after which a store counts as [silent](StoreRecord::is_silent). It is half the disconnect timeout, so a
+    /// store stops getting leaders and replicas before it is shown as disconnected.
+    pub fn silent(self) -> Duration {
+        self.disconnected / 2
+    }
+}
+
 impl StoreRecord {
     pub fn liveness(&self, now: Moment, timeouts: StoreTimeouts) -> Liveness {
         match self.store.state() {
@@ -179,7 +187,7 @@ impl StoreRecord {
         self.heartbeat.as_ref().map_or(self.known_since, |heartbeat| heartbeat.at)
     }
 
-    /// The slow score from the last heartbeat, or 0. See [`SLOW_SCORE_MIN`].
+    /// The slow score from the last heartbeat, or 0 before the first. See [`SLOW_SCORE_MIN`].
     pub fn slow_score(&self) -> u64 {
         self.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.slow_score)
     }
@@ -197,9 +205,7 @@ impl StoreRecord {
 
     /// Whether the store seems unresponsive. It gets neither leaders nor replicas then.
     pub fn is_silent(&self, now: Moment, timeouts: StoreTimeouts) -> bool {
-        self.has_stopped()
-            || self.has_closed_streams
-            || self.heartbeat_age(now) > timeouts.disconnected / 2
+        self.has_stopped() || self.has_closed_streams || self.heartbeat_age(now) > timeouts.silent()
     }
 
     /// Returns the regions that this store stopped leading so long ago that a successor should have reported by now.
@@ -312,7 +318,8 @@ impl Stores {
         }
     }
 
-    /// Adds or replaces a durable record. Returns whether more than its generation has changed.
+    /// Adds or replaces a durable record. Returns whether more than its generation has changed. The generation is a
+    /// counter that grows while the store's data directory is in use.
     pub fn install(&mut self, store: metapb::Store, now: Moment) -> bool {
         match self.records.get_mut(&StoreId::new(store.id)) {
             Some(record) => {

@@ -28,7 +28,7 @@
 //! **Invariant.** A physical part leads the wall clock by more than a window only if a restart, a clock set back or a
 //! restore ([`Oracle::raise_above`]) has put it there. Checked by `timestamps_only_ascend`.
 //!
-//! What it does not do: it reads no clock, writes nothing and knows no clients.
+//! The caller also reads the clock and handles the clients.
 
 use skerry_base::time::MonotonicTime;
 use skerry_proto::types::Ts;
@@ -42,6 +42,13 @@ pub const LOGICAL_MAX: u32 = (Ts::LOGICAL_COUNT - 1) as u32;
 
 /// The milliseconds that the largest requests may borrow. Each halving of the count allows as many more.
 const BORROW_STEP_MS: u64 = 10;
+
+/// While timestamps are in use, the limit is renewed this many times per window, so that no request waits for it.
+pub(crate) const RENEWALS_PER_WINDOW: u64 = 3;
+
+/// An oracle that leads the clock saves its limit only the window divided by this ahead of itself. Each restart jumps
+/// to the limit, and so adds to the lead.
+const LEADING_WINDOW_DIVISOR: u64 = 4;
 
 /// The result of a request for timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,8 +65,7 @@ pub enum Allocation {
 /// The source of timestamps. Lives under a mutex that is held for the length of one call.
 #[derive(Debug)]
 pub struct Oracle {
-    /// How far ahead of the wall clock the limit is saved, in milliseconds; where the oracle leads the wall
-    /// clock, a quarter of it ahead of the oracle is enough.
+    /// How far ahead of the wall clock the limit is saved, in milliseconds. See also [`LEADING_WINDOW_DIVISOR`].
     window_ms: u64,
     /// Physical part of the newest timestamp. Below `limit_ms` whenever a timestamp is handed out.
     physical_ms: u64,
@@ -126,21 +132,21 @@ impl Oracle {
         Allocation::Granted(Ts::compose(self.physical_ms, u64::from(self.logical)))
     }
 
-    /// The limit to save now, if any: either the old one is reached, or timestamps are in use and a third of the window
-    /// has passed.
+    /// The limit to save now, if any: either the old one is reached, or timestamps are in use and a renewal is due
+    /// (`RENEWALS_PER_WINDOW`).
     pub fn next_limit(&mut self, now: Moment) -> Option<u64> {
         let has_reached_limit = self.physical_ms >= self.limit_ms;
         if !has_reached_limit && !self.is_used {
             return None;
         }
 
-        // Ahead of the clock, add only a quarter of a window: each restart jumps to the limit, and so adds to the lead.
         let limit_from_clock_ms = now.wall_ms.saturating_add(self.window_ms);
-        let limit_from_oracle_ms = self.physical_ms.saturating_add(self.window_ms / 4);
+        let limit_from_oracle_ms =
+            self.physical_ms.saturating_add(self.window_ms / LEADING_WINDOW_DIVISOR);
         let new_limit_ms = limit_from_clock_ms.max(limit_from_oracle_ms);
 
         let headroom_ms = new_limit_ms - self.physical_ms.max(now.wall_ms);
-        let is_due = self.limit_ms < new_limit_ms - headroom_ms / 3;
+        let is_due = self.limit_ms < new_limit_ms - headroom_ms / RENEWALS_PER_WINDOW;
         (has_reached_limit || is_due).then_some(new_limit_ms)
     }
 
@@ -158,12 +164,13 @@ impl Oracle {
         self.is_used = false;
     }
 
-    /// The saved limit.
+    /// The saved limit, or 0 if none was ever saved.
     pub fn limit_ms(&self) -> u64 {
         self.limit_ms
     }
 
-    /// Advances the physical part to the wall clock if that is ahead, and otherwise by half of the elapsed time.
+    /// Advances the physical part to the wall clock. If the clock is behind, advances by half of the elapsed time
+    /// instead, so that locks still expire while the clock catches up.
     fn follow_clock(&mut self, now: Moment) {
         if now.wall_ms > self.physical_ms {
             self.borrowed_ms = 0;

@@ -36,7 +36,7 @@ use crate::state::stores::{Liveness, is_reserved_label};
 const RUNNING_MAX: usize = 20;
 /// The maximum number of finished operators that are listed.
 const FINISHED_MAX: usize = 5;
-/// The maximum number of quota scopes that are listed.
+/// The maximum number of [quota scopes](crate::cluster::quotas) that are listed.
 const QUOTA_SCOPES_MAX: usize = 10;
 
 /// The operators and balancers, copied so that they can be formatted without holding the cluster's mutex.

@@ -12,11 +12,11 @@
 //! **Invariants.**
 //!
 //! 1. Each move narrows the gap in write load between two stores, or narrows the gap in leader load without widening
-//!    that in write load, so balancing terminates. Checked by `scripts_of_placement`.
+//!    the gap in write load, so balancing terminates. Checked by `scripts_of_placement`.
 //! 2. A split halves the size, and is not requested below [`SPLIT_MIB_MIN`] or if the last split did not shrink the
 //!    region. So one hot key, or the tail of a queue, causes only a few splits. Checked by `hot_one_key`.
 //!
-//! What it does not do: it does not know which keys of a region are hot, and does not count reads at followers.
+//! This balancer does not know which keys of a region are hot, and does not count reads at followers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -59,6 +59,13 @@ pub(super) struct RequestedSplit {
 /// A split is remembered this long, and then for as long as its region stays hot.
 const SPLIT_RETENTION: Duration = Duration::from_secs(3_600);
 
+/// Whether a region's load has lasted ([`ClusterView::is_persistently_hot`]).
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LoadKind {
+    Transient,
+    Persistent,
+}
+
 /// Either the leader load or the write load of each store, in bytes per second.
 struct StoreLoads {
     /// Each load with its store, lowest first. Never empty.
@@ -93,9 +100,9 @@ impl StoreLoads {
 
     /// The stores that can take `rate` from the busiest store without overtaking it, idlest first. For a persistent
     /// load, it is enough that the maximum of the two falls by the tolerance.
-    fn targets(&self, rate: u64, is_persistent: bool) -> impl Iterator<Item = StoreId> {
+    fn targets(&self, rate: u64, kind: LoadKind) -> impl Iterator<Item = StoreId> {
         let rate = i64::try_from(rate).unwrap_or(i64::MAX);
-        let margin = if is_persistent { rate.min(self.tolerance) } else { rate };
+        let margin = if kind == LoadKind::Persistent { rate.min(self.tolerance) } else { rate };
         let limit = self.highest_load - margin;
         self.stores
             .iter()
@@ -171,7 +178,9 @@ fn transfer_leader(
 ) -> Option<Plan> {
     let id = record.id();
     let rate = record.rate();
-    for store in leader_loads.targets(rate, view.is_persistently_hot(record)) {
+    let kind =
+        if view.is_persistently_hot(record) { LoadKind::Persistent } else { LoadKind::Transient };
+    for store in leader_loads.targets(rate, kind) {
         let Some(transferee) = record.region.peer_on_store(store) else { continue };
         if !is_stable(view, record) {
             report.add_reason(|| format!("{id} has a replica that is not keeping up"));
@@ -210,7 +219,8 @@ fn balance_writes(
             continue;
         }
 
-        let targets: Vec<StoreId> = write_loads.targets(record.write_rate(), true).collect();
+        let targets: Vec<StoreId> =
+            write_loads.targets(record.write_rate(), LoadKind::Persistent).collect();
         if let Some((target, goal)) = plan_move(view, record, source, &targets, report) {
             report.summary = format!("moves {} from {source} to {target}", record.id());
             return Some(hot_region_plan(
@@ -235,7 +245,7 @@ fn move_leader(
             && keeps_writes_even(view, record, leader_loads.busiest_store, *to)
     };
     let targets: Vec<StoreId> =
-        leader_loads.targets(record.rate(), true).filter(is_eligible).collect();
+        leader_loads.targets(record.rate(), LoadKind::Persistent).filter(is_eligible).collect();
     let (to, goal) = plan_move(view, record, leader_loads.busiest_store, &targets, report)?;
 
     report.summary =
@@ -272,9 +282,9 @@ fn split(
         Some(peer) => check_leader_target(view, record, peer).is_ok(),
         None => could_take_over(view, record, leader_loads.busiest_store, to),
     };
-    let has_target = |rate| leader_loads.targets(rate, true).any(could_lead);
+    let has_target = |rate| leader_loads.targets(rate, LoadKind::Persistent).any(could_lead);
 
-    // If a store could take the whole load, a move will do. If none could take half, a split gains nothing.
+    // If a store could take the whole load, a move is enough. If none could take half, a split gains nothing.
     let helps = has_target(rate / 2) && !has_target(rate) && !record.is_etcd_tenant();
     if record.size_mib < SPLIT_MIB_MIN || !helps || !is_stable(view, record) {
         return None;

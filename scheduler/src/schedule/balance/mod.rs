@@ -227,7 +227,7 @@ impl Balancers {
         balancers
     }
 
-    /// Enables exactly these balancers. Those already enabled keep their state.
+    /// Enables exactly these balancers. Balancers that are already enabled keep their state.
     pub fn install(&mut self, specs: Vec<BalancerSpec>) {
         let mut previous = std::mem::take(&mut self.enabled);
         for spec in specs {

@@ -33,6 +33,9 @@ use crate::state::region_tree::RegionRecord;
 /// Balancing starts only at a difference of more than this many average regions.
 const REGIONS_MIN: f64 = 3.0;
 
+/// A region below the average size divided by this is tried last, because moving it changes little.
+const SMALL_REGION_DIVISOR: u64 = 4;
+
 /// Balancing stops at this fraction of the tolerance.
 const STOP_RATIO: f64 = 0.2;
 
@@ -238,7 +241,7 @@ fn candidates(
     let mut regions: Vec<RegionId> = by_cost.filter(|id| has_no_operator(view, *id)).collect();
 
     // The sort is stable, so it only moves the small regions to the end.
-    let small_mib = average_mib / 4;
+    let small_mib = average_mib / SMALL_REGION_DIVISOR;
     regions
         .sort_by_key(|id| view.regions.get(*id).is_some_and(|record| record.weight() < small_mib));
     regions

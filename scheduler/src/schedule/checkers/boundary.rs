@@ -15,6 +15,10 @@ use crate::schedule::cluster_view::{ClusterView, operator_limit};
 use crate::schedule::operator::{OperatorKind, Plan, Priority};
 use crate::state::region_tree::RegionRecord;
 
+/// A merged region may be this many times a store's maximum region size, because its leader then splits it at encoded
+/// keys.
+const OVERSIZE_FACTOR: u64 = 2;
+
 /// Two regions that together are smaller than this cannot have come from the split of a hot region.
 const TINY_BYTES: u64 = 1 << 20;
 
@@ -23,7 +27,8 @@ pub(crate) fn violates_policy(key: &[u8], policy: RawBoundaries) -> bool {
     boundary::check(key, KeyBounds::ALL, policy).is_err()
 }
 
-/// Plans to merge the region into a larger neighbour across an undecodable boundary. Only the patrol does this.
+/// Plans to merge the region into a larger neighbour across an undecodable boundary. Only the patrol, the periodic
+/// sweep over all regions, does this.
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     if view.is_heartbeat {
         return CheckResult::Healthy;
@@ -118,7 +123,7 @@ fn check_sizes(
     } else {
         let mut stores =
             target.region.peers.iter().filter_map(|peer| merge::store_stats(view, peer));
-        stores.all(|stats| bytes / 2 <= stats.region_size_max)
+        stores.all(|stats| bytes / OVERSIZE_FACTOR <= stats.region_size_max)
     };
 
     // A merge with an empty region makes nothing larger.

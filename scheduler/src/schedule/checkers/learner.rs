@@ -1,13 +1,14 @@
-//! Handles learners without an operator, such as those left by a scheduler restart.
+//! Promotes or removes learners that no running operator is responsible for, as after a scheduler restart.
 //!
 //! 1. A learner that has caught up, on a store that is up, is promoted if the region lacks voters and no store has
-//!    a better location. Under placement rules [`super::rule`] decides that.
+//!    a better location. Under placement rules [`super::rule`] decides on promotions instead.
 //! 2. A learner is removed if its store is down or being emptied, or its leader has not heard from it for the down
-//!    timeout. Otherwise the region would wait for it for ever.
-//! 3. A learner is also removed if its data is overdue for its size, unless it was added manually. The failure counts
-//!    against its store ([`crate::state::stores::ReplicaArrivals`]), and the region gets its replica elsewhere.
+//!    timeout. Otherwise the region would wait for the learner forever.
+//! 3. A learner is also removed if it is *starved*: its snapshot has not arrived within the timeout for the region's
+//!    size. Manually added learners are exempt. The failure counts against its store
+//!    ([`crate::state::stores::ReplicaArrivals`]), and the region gets its replica elsewhere.
 //!
-//! What it does not do: it leaves a learner alone while it catches up. [`super::replica`] removes surplus learners.
+//! A learner that is still catching up is left alone. [`super::replica`] removes surplus learners.
 
 use skerry_proto::metapb::Peer;
 
@@ -20,7 +21,7 @@ use crate::schedule::operator::{
 };
 use crate::state::region_tree::RegionRecord;
 
-/// The name of the operator that removes a learner whose snapshot is overdue.
+/// The name of the operator that removes a starved learner.
 pub(crate) const REMOVE_STARVED_LEARNER: &str = "remove-starved-learner";
 
 /// Plans to promote or remove one of the region's learners.
@@ -39,20 +40,21 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
     let caught_up =
         learners().find(|peer| record.is_peer_healthy(peer) && view.is_up(peer.store()));
     planted_bug!(LearnerPromotedUnseen, let caught_up = learners().find(|peer| view.is_up(peer.store())));
-    let lacks_voters =
-        record.voters().count() < view.replicas_max && view.has_only_default_rule(record);
+    let lacks_voters = record.voters().count() < view.replicas_max;
     if let Some(learner) = caught_up
         && lacks_voters
+        && view.has_only_default_rule(record)
         && has_best_location(view, record, learner)
     {
         return plan("promote-learner", OperatorTask::Step(Step::PromoteLearner(*learner)));
     }
 
-    // For a learner the leader's report alone is enough: no quorum depends on it.
-    let is_lost = |peer: &&Peer| {
+    // A voter is given up after the down timeout only if its store is down or slow too. No quorum depends on a learner,
+    // so the leader's report is enough.
+    let must_be_removed = |peer: &&Peer| {
         view.must_leave(record, peer) || record.down_time(peer) > view.store_timeouts.down
     };
-    if let Some(learner) = learners().find(is_lost) {
+    if let Some(learner) = learners().find(must_be_removed) {
         let goal = TargetPlacement::from_region(record).without(learner.store());
         return plan("remove-lost-learner", OperatorTask::Placement(goal));
     }
@@ -64,5 +66,6 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
         return plan(REMOVE_STARVED_LEARNER, OperatorTask::Placement(goal));
     }
 
+    // There is nothing to do, although a learner may still be catching up.
     CheckResult::Healthy
 }

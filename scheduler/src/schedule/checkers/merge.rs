@@ -113,8 +113,8 @@ fn join_reasons(reasons: &[BlockReason]) -> String {
     messages.join("; ")
 }
 
-/// Plans to merge a small region into a neighbour. Only the patrol does this. A merge that has to wait is harmless, so
-/// it is never reported as blocked.
+/// Plans to merge a small region into a neighbour. Only the patrol, the periodic sweep over all regions, does this. A
+/// merge that has to wait is harmless, so it is never reported as blocked.
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     let has_slot =
         view.operators.count(OperatorKind::Merge) < operator_limit(OperatorKind::Merge, view);
@@ -278,7 +278,7 @@ fn unmatched_peers<'a>(
         .filter(move |peer| source.region.peer_on_store(peer.store()).is_none())
 }
 
-/// Returns the merge of `source` into `target`, if that is safe. Sizes and ages do not matter here.
+/// Returns the merge of `source` into `target`, if the merge is safe. Sizes and ages do not matter here.
 pub(crate) fn build_task(
     view: &ClusterView<'_>,
     source: &RegionRecord,

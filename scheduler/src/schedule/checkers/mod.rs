@@ -1,4 +1,5 @@
-//! Checkers find a region's problems and plan repairs. They run on every heartbeat and from the patrol.
+//! Checkers find a region's problems and plan repairs. They run on every heartbeat and from the *patrol*, a periodic
+//! sweep over all regions.
 //!
 //! They run in this order, and the first plan wins:
 //!
@@ -12,7 +13,7 @@
 //! 7. [`merge`]: merges a small region into a neighbour, if nothing else is wrong with it.
 //!
 //! **Invariant.** The first two depend only on the region and always run. The others compare stores, so they wait for
-//! [`ClusterView::is_prepared`]; otherwise they would take the first store that reports for the only one.
+//! [`ClusterView::is_prepared`]; otherwise they would mistake the first store that reports for the only one.
 //! Checked by `replicas_restart`.
 
 use std::fmt;
@@ -40,7 +41,7 @@ pub(crate) mod rule;
 #[derive(Clone, Debug, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "a result is returned and matched, never stored")]
 pub(crate) enum CheckResult {
-    /// Nothing is wrong.
+    /// The checker has found nothing to do.
     Healthy,
     /// This plan should start.
     Schedule(Plan),

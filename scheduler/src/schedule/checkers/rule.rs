@@ -8,7 +8,8 @@
 //! 3. *Change roles*, if the only stores for a slot have replicas of the other kind.
 //! 4. *Transfer leadership* to the replica that the rules prefer as leader.
 //! 5. *Remove* a replica that no rule needs.
-//! 6. *Spread* the replicas of a rule by its location labels. Only the patrol checks this.
+//! 6. *Spread* the replicas of a rule by its location labels. Only the patrol, the periodic sweep over all regions,
+//!    checks this.
 //!
 //! **Invariant.** A voter is removed without replacement only when all voter slots are filled, and a healthy voter only
 //! while all others are healthy too. So an unsatisfiable rule costs neither a replica nor the quorum.
@@ -219,7 +220,7 @@ impl<'a> RuleChecker<'a> {
         };
 
         check_store_up(self.view, learner.store())?;
-        // A learner that is still catching up will do: its promotion waits for the data.
+        // A learner that is still catching up is acceptable: its promotion waits for the data.
         if self.record.is_peer_down(learner) { Err(FilterReason::Unhealthy) } else { Ok(()) }
     }
 
@@ -404,7 +405,8 @@ impl<'a> RuleChecker<'a> {
         let moved_to = |store| crowding_after(view, record, Some(peer.store()), Some(store));
         let keeps_location = |store| moved_to(store) <= moved_to(peer.store());
 
-        match self.choose_replica(&fit.without(crowded.store()), true) {
+        let is_voter = true;
+        match self.choose_replica(&fit.without(crowded.store()), is_voter) {
             Ok(replica) if keeps_location(replica.store.id()) => {
                 let goal = TargetPlacement::from_region(record)
                     .with_move(peer.store(), replica.store.id());

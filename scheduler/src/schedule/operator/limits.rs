@@ -1,8 +1,8 @@
 //! Token buckets that limit how many replicas are added to, and removed from, each store per minute.
 //!
-//! A replica of typical size costs one token, a smaller one less, and an empty one a tenth: a move has overhead beyond
-//! its bytes, and competes with clients. A bucket holds half a minute's tokens, so that an idle store can start
-//! quickly.
+//! A replica of typical size costs one token, a smaller one less, and an empty one a tenth ([`CHARGED_MIB_MIN`] of
+//! [`FULL_COST_MIB`]): a move has overhead beyond its bytes, and competes with clients. A bucket holds the tokens of
+//! [`BURST_MS`], so that an idle store can start quickly.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +20,9 @@ const CHARGED_MIB_MIN: u64 = 2;
 const UNITS_PER_TOKEN: u64 = 1_000;
 
 const MS_PER_MINUTE: u64 = 60_000;
+
+/// The time in which an empty bucket fills.
+const BURST_MS: u64 = 30_000;
 
 /// Whether a limit applies to adding or to removing replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -82,9 +85,9 @@ fn cost(size_mib: u64) -> u64 {
     UNITS_PER_TOKEN * size_mib.clamp(CHARGED_MIB_MIN, FULL_COST_MIB) / FULL_COST_MIB
 }
 
-/// The units in a full bucket: half a minute's tokens, but at least one token.
+/// The units in a full bucket: the tokens of [`BURST_MS`], but at least one token.
 fn capacity(rate: u32) -> u64 {
-    (u64::from(rate) * UNITS_PER_TOKEN / 2).max(UNITS_PER_TOKEN)
+    (u64::from(rate) * UNITS_PER_TOKEN * BURST_MS / MS_PER_MINUTE).max(UNITS_PER_TOKEN)
 }
 
 #[cfg(test)]

@@ -224,8 +224,11 @@ impl fmt::Display for StepCommand {
                 write!(formatter, "transfer leader to {}", transferee.store())
             }
             StepCommand::Split { policy: CheckPolicy::Usekey, keys } => {
-                let keys: Vec<String> =
-                    keys.iter().map(|key| KeyFormatter::redacted(false).boundary(key)).collect();
+                let has_keyspaces = false;
+                let keys: Vec<String> = keys
+                    .iter()
+                    .map(|key| KeyFormatter::redacted(has_keyspaces).boundary(key))
+                    .collect();
                 write!(formatter, "split at {}", keys.join(" "))
             }
             StepCommand::Merge(target) => write!(formatter, "merge into {}", target.region_id()),

@@ -8,8 +8,8 @@
 //! **Invariant.** A fit depends on the rules and on the set of replicas alone, not on the leader or on any history. So
 //! a series of improvements cannot cycle. Checked by `a_fit_does_not_depend_on_the_order_of_its_replicas`.
 //!
-//! What it does not do: where several rules admit the same stores, it does not look for the matching that keeps the
-//! replicas of each farthest apart.
+//! Where several rules admit the same stores, the fit need not be the matching that keeps each rule's replicas farthest
+//! apart.
 
 use skerry_proto::types::StoreId;
 
@@ -41,6 +41,13 @@ pub enum LeaderPreference {
     Voter,
     /// The replica should lead.
     Leader,
+}
+
+/// How close together the replicas of a fit are. The fields are compared in order, and lower is better.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FitCrowding {
+    isolation_violations: usize,
+    per_rule: Vec<Crowding>,
 }
 
 /// A matching of replicas to rules. See the module docs.
@@ -164,12 +171,11 @@ impl<'a> RegionFit<'a> {
         Some(conflict.unwrap_or(fallback))
     }
 
-    /// How close together the replicas are: the number of isolation violations, then the crowding of each rule. Lower
-    /// is better.
-    pub fn crowding(&self) -> (usize, Vec<Crowding>) {
+    /// Returns how close together the replicas are.
+    pub fn crowding(&self) -> FitCrowding {
         let per_rule =
             self.assignments().map(|(rule, stores)| Crowding::total(&stores, rule.into()));
-        (self.violations().len(), per_rule.collect())
+        FitCrowding { isolation_violations: self.violations().len(), per_rule: per_rule.collect() }
     }
 
     /// Whether this fit fills at least as many slots as `other`, and is no more crowded.

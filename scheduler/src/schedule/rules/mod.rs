@@ -16,7 +16,7 @@
 //! **Invariant.** Every key has a rule for a replica that may lead, and at most one for a leader.
 //! Checked by `every_key_needs_a_rule_that_may_lead_and_at_most_one_that_must`.
 //!
-//! What it does not do: witnesses, and labels that reserve a store for the rules that name them (PD's `engine`).
+//! Not supported: witnesses, and labels that reserve a store for the rules that name them (PD's `engine`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -11,6 +11,9 @@ use crate::state::moment::Moment;
 
 /// The minimum weight of a key: 2,048 keys per second make a region hot.
 const KEY_BYTES_MIN: u64 = 128;
+/// A hot region stays hot down to this rate, so that a load near [`HOT_RATE`] does not keep resetting its hot time.
+const STAYS_HOT_RATE: u64 = HOT_RATE / 2;
+
 /// Caps what leaders report, so that the sums over a store's regions cannot overflow.
 const WEIGHT_MAX: u64 = 1 << 40;
 /// The shortest time over which a rate is measured: reports come in bunches when something changes.
@@ -95,8 +98,8 @@ impl Load {
             (0..halvings).fold(rate, |rate, _| rate.midpoint(per_second(count)))
         });
 
-        // A hot region stays hot down to half the rate. A long interval is capped: it may hold only a final burst.
-        let threshold = if self.hot_ms > 0 { HOT_RATE / 2 } else { HOT_RATE };
+        // A long interval is capped: it may hold only a final burst.
+        let threshold = if self.hot_ms > 0 { STAYS_HOT_RATE } else { HOT_RATE };
         let is_hot = per_second(accumulated.weight()) >= threshold;
         let hot_ms =
             if is_hot { self.hot_ms + accumulated_ms.min(HEARTBEAT_INTERVAL_MS) } else { 0 };

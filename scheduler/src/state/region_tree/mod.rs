@@ -14,7 +14,7 @@
 //! **Invariant.** Regions in the tree never overlap, both maps hold the same regions, and the totals of stores
 //! ([`totals`]) match them. Checked by `every_key_has_at_most_one_region_and_its_version_never_falls`.
 //!
-//! What it does not do: it never invents a region to fill a hole, and it knows nothing of stores. The versions of holes
+//! The tree never invents a region to fill a hole, and it knows nothing about stores. The versions of holes
 //! are not saved: after a restart a stale region may fill one, until the true owner reports.
 
 use std::collections::BTreeMap;
@@ -61,7 +61,7 @@ pub struct RegionRecord {
     pub pending_peers: Vec<Peer>,
     /// When each of `pending_peers` was first reported as pending.
     pending_since: Vec<Moment>,
-    /// Approximate size. Once known it is at least 1: a region with nothing in it still weighs something.
+    /// The approximate size, or 0 if unknown. A known size is at least 1, however small the region.
     pub size_mib: u64,
     /// Approximate number of keys.
     pub keys: u64,
@@ -222,7 +222,7 @@ impl RegionRecord {
         pending.find(|(other, _)| other.id == peer.id).map(|(_, since)| *since)
     }
 
-    /// How long this replica had been down at the leader's last report.
+    /// How long this replica had been down at the leader's last report; zero if it was not down.
     pub fn down_time(&self, peer: &Peer) -> Duration {
         Duration::from_secs(self.down_stats(peer).map_or(0, |stats| stats.down_seconds))
     }

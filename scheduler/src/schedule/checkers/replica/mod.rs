@@ -5,7 +5,8 @@
 //!
 //! 1. *Too many voters*: remove one. Prefer a voter that must leave its store, then an unhealthy one, then the worst
 //!    placed, then the one on the fullest store, so a removal never loses an existing quorum. The leader is removed
-//!    only if it alone must leave. A voter that is not dead stays while the spread depends on it.
+//!    only if it alone must leave. A voter that is not dead stays while removing it would leave the voters closer
+//!    together than necessary.
 //! 2. *Too few*: add a replica on the best store, as a learner until it has the data, and one at a time. Otherwise
 //!    every write to a single-replica region would wait for an empty replica.
 //! 3. *Dead*: replace a voter that neither the scheduler nor its leader hears from ([`ClusterView::is_dead`]), keeping
@@ -14,7 +15,7 @@
 //!    leader there transfers leadership first.
 //! 5. *Not needed*: remove the remaining learners, except manually added ones.
 //! 6. *Misplaced*: move a voter if another store is farther from the other replicas, by the location labels. Only the
-//!    patrol checks this.
+//!    patrol, the periodic sweep over all regions, checks this.
 //!
 //! Cases 2 to 4 wait while a learner is catching up, since it will become the missing voter.
 //!
@@ -237,7 +238,7 @@ fn improve_location(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResul
     match best_target(view, record, leaving_store) {
         Ok(target) => {
             let new_crowding = view.stores.get(target).map(|store| crowding(store, leaving_store));
-            // Only a strict gain counts, or a replica would move between equal stores for ever.
+            // Only a strict gain counts, or a replica would move between equal stores forever.
             if new_crowding.is_none_or(|new_crowding| new_crowding >= old_crowding) {
                 return CheckResult::Healthy;
             }
