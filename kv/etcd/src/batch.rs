@@ -1,8 +1,8 @@
 //! Computes one batch for the sequencer: from a view and the waiting requests to rows and responses.
 //!
-//! If a revision is unfinished, the batch only continues its pending steps. Otherwise it removes some compacted rows,
-//! revokes the expired leases, and evaluates as many requests as fit, in that order. Each step sees the rows of the
-//! steps before it. The computation has no side effects, so it can be repeated.
+//! If a revision is unfinished, the batch only continues its [pending steps](crate::rows::PendingSteps). Otherwise it
+//! removes some compacted rows, revokes the expired leases, and evaluates as many requests as fit, in that order. Each
+//! step sees the rows of the steps before it. The computation has no side effects, so it can be repeated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,12 +52,12 @@ pub(crate) struct BatchInput {
     pub(crate) is_record_new: bool,
     /// Whether the region's disks accept writes that add data.
     pub(crate) has_space: bool,
-    /// The current time on the tenant's clock.
+    /// The current time on the [tenant's clock](TenantState::clock_ms).
     pub(crate) clock_ms: u64,
     /// Whether the tenant's clock must be written even if nothing else is.
     pub(crate) must_save_clock: bool,
-    /// The new value of [`TenantState::removing`], if it is higher.
-    pub(crate) removing: i64,
+    /// The new value of [`TenantState::removing`], if a removal is due.
+    pub(crate) removing: Option<i64>,
     /// The key at which the first pending step continues.
     pub(crate) resume_key: Bytes,
     pub(crate) deadlines: Arc<Mutex<LeaseDeadlines>>,
@@ -81,8 +81,26 @@ pub(crate) struct BatchOutput {
     /// The responses to the requests that fitted, each with the revision for its header. If steps are pending, the last
     /// response must wait for them.
     pub(crate) responses: Vec<(Result<Outcome>, i64)>,
-    /// The ids of the changed leases, in order. A grant or a renewal has the TTL in seconds, and a revoke has `None`.
-    pub(crate) lease_updates: Vec<(i64, Option<u64>)>,
+    /// The changes to leases, in order.
+    pub(crate) lease_updates: Vec<LeaseUpdate>,
+}
+
+/// A change to a lease's deadline. A renewal counts as a grant.
+pub(crate) enum LeaseUpdate {
+    Granted { id: i64, ttl_s: u64 },
+    Revoked { id: i64 },
+}
+
+impl LeaseUpdate {
+    fn from_step(step: &WriteStep) -> Option<LeaseUpdate> {
+        match step {
+            WriteStep::Grant(lease) => {
+                Some(LeaseUpdate::Granted { id: lease.id, ttl_s: lease.ttl_s as u64 })
+            }
+            WriteStep::Revoke(id) => Some(LeaseUpdate::Revoked { id: *id }),
+            _ => None,
+        }
+    }
 }
 
 impl BatchInput {
@@ -126,7 +144,9 @@ impl BatchInput {
     /// Adds compaction, expired leases and requests to the batch until it is full.
     fn fill(&self, writer: &mut BatchWriter, output: &mut BatchOutput) -> Result<()> {
         let state = &mut writer.reader.state;
-        state.removing = state.removing.max(self.removing);
+        if let Some(revision) = self.removing {
+            state.removing = state.removing.max(revision);
+        }
         if state.removed < state.removing {
             compaction::remove_compacted_rows(
                 writer,
@@ -171,7 +191,8 @@ impl BatchInput {
             };
             output.responses.push((response, writer.reader.state.revision));
 
-            // A load may have opened the tenant. The sequencer must then read its leases before any further request.
+            // A restore or an import may have opened the tenant. The sequencer must then read its leases before any
+            // further request.
             if matches!(**request, Request::Load(_)) {
                 break;
             }
@@ -229,6 +250,7 @@ impl BatchInput {
             }
             Request::LeaseKeepAlive(request) => {
                 let id = request.id;
+                // The TTL 0 tells the client that the lease does not exist.
                 let ttl = reader.lease(request.id)?.map_or(0, |row| row.ttl_s as i64);
                 if ttl > 0 {
                     let lease = Lease { id, ttl_s: ttl, remaining_s: ttl };
@@ -253,11 +275,7 @@ impl BatchInput {
             self.check_space(&mut reader.state, quota_bytes)?;
         }
 
-        output.lease_updates.extend(steps.iter().filter_map(|step| match step {
-            WriteStep::Grant(lease) => Some((lease.id, Some(lease.ttl_s as u64))),
-            WriteStep::Revoke(id) => Some((*id, None)),
-            _ => None,
-        }));
+        output.lease_updates.extend(steps.iter().filter_map(LeaseUpdate::from_step));
         Ok((outcome, steps))
     }
 
@@ -287,7 +305,7 @@ impl BatchInput {
         };
         require(evaluation.reader.lease(id)?.is_none(), Error::LEASE_EXISTS)?;
 
-        // A shorter lease would not outlast an election.
+        // As in etcd, a lease lasts at least one and a half election timeouts, so that it outlasts an election.
         let ttl_min = self.host.config.election_timeout * 3 / 2;
         let ttl = request.ttl.max(ttl_min.as_millis().div_ceil(1000) as i64);
         evaluation.quota_bytes += OVERHEAD_BYTES;

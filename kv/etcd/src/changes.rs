@@ -23,6 +23,7 @@ impl TenantReader {
         hash: fn(&[u8]) -> u64,
     ) -> Result<ChangesResponse> {
         let needs_export = Ok(ChangesResponse { needs_export: true, ..ChangesResponse::default() });
+        // The log has all changes from the revision `removing` on, so a backup can continue from just before it.
         let oldest_revision = self.state.removing.max(1) - 1;
         if !(oldest_revision..=self.state.revision).contains(&request.revision) {
             return needs_export;

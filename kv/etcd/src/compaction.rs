@@ -16,14 +16,15 @@ use crate::reader::TenantReader;
 use crate::rows::{KeyVersion, LogPosition, LogRow, RevisionSample, RowKind, TenantState, stop_if};
 use crate::writer::BatchWriter;
 
-/// Automatic compaction runs this many times per retention period, and so keeps up to a tenth more history
-/// than required.
+/// Automatic compaction runs this many times per retention period, and so keeps at most one step more history than
+/// required.
 const STEPS_PER_RETENTION: u64 = 10;
 /// The most that the removals for one log row add to a batch, besides its key.
 const REMOVAL_BYTES: usize = 170;
 
 /// Raises the compacted revision as far as the tenant's retention allows. Call it after the last change of each batch.
 pub(crate) fn apply_retention(state: &mut TenantState, record: &Tenant) {
+    // A retention of 0 is disabled. `target` stays 0 if there is nothing to compact.
     let mut target = 0;
     if record.retention_revisions > 0 {
         let step = (record.retention_revisions / STEPS_PER_RETENTION).max(1);
@@ -60,7 +61,7 @@ fn take_sample(state: &mut TenantState, step_ms: u64) {
     }
 }
 
-/// Returns the time of the next automatic compaction, on the tenant's clock.
+/// Returns the time of the next automatic compaction, on the [tenant's clock](TenantState::clock_ms).
 pub(crate) fn retention_due_ms(state: &TenantState, record: &Tenant) -> Option<u64> {
     Some(state.samples.first()?.clock_ms.saturating_add(record.retention_ms))
 }
@@ -121,7 +122,7 @@ fn remove_superseded(
         planted_bug!(NewerHeadRemoved, let is_newest = true);
         if is_newest {
             rows.delete(RowKind::Head, &row.key);
-            last_head.take();
+            *last_head.get_mut() = None;
         }
     }
     Ok(())

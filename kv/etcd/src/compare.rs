@@ -20,7 +20,8 @@ pub(crate) struct CompareEvaluator {
 }
 
 impl CompareEvaluator {
-    /// Returns whether all `compares` hold, or `None` if the reader's slice is used up before that is known.
+    /// Returns whether all `compares` hold, or `None` if the reader's [slice](crate::scan) is used up before that is
+    /// known.
     pub(crate) fn advance(
         &mut self,
         reader: &TenantReader,

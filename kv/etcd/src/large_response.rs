@@ -2,7 +2,8 @@
 //!
 //! gRPC and protobuf put the length of a message before it. So:
 //!
-//! 1. The evaluation of the request leaves out its large listings, and keeps its view: a [`LargeResponse`].
+//! 1. The evaluation of the request leaves out its large [listings](crate::listing), and keeps its view: a
+//!    [`LargeResponse`].
 //! 2. [`LargeResponse::count`] finishes the first scan of each listing.
 //! 3. [`CountedResponse::measure`] computes the lengths, and encodes all but the pairs of the listings.
 //! 4. [`ResponseChunks::read_chunk`] reads and encodes the next pairs.
@@ -13,7 +14,7 @@
 //! **Invariant.** A client gets the announced number of bytes only if they are the whole response. Checked by
 //! `a_value_of_another_size_than_its_head_says_fails_the_response`.
 //!
-//! What it does not do: it reserves no memory, and sets no time limit. Each step reports the memory that
+//! This module reserves no memory, and sets no time limit. Each step reports the memory that
 //! the next needs.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -274,7 +275,7 @@ impl ResponseLayout {
         self.sections.push_back(Section::Pairs { listing: Box::new(listing), tag });
     }
 
-    /// Returns the listing of the next operation, if it was deferred.
+    /// Returns the listing of the next operation and the size of its encoded pairs, if the listing was deferred.
     fn next_listing(&mut self) -> Option<(Listing, usize)> {
         let listing = self.listings.remove(&self.next_operation);
         self.next_operation += 1;

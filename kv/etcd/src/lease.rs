@@ -1,11 +1,11 @@
 //! The deadlines of a tenant's leases, in its leader's memory and on that store's monotonic clock.
 //!
 //! * A keep-alive of a *short* lease changes only this memory. So a new leader gives it its whole TTL, as etcd does.
-//! * A *long* lease also has its deadline in its row, on the tenant's clock. Otherwise a balancer that moves leaders
-//!   would keep Kubernetes' one-hour leases alive for ever.
+//! * A *long* lease also has its deadline in its row, on the [tenant's clock](crate::rows::TenantState::clock_ms).
+//!   Otherwise a balancer that moves leaders would keep Kubernetes' one-hour leases alive forever.
 //! * A lease that has expired leaves this memory first, and is then revoked in the same term.
 //!
-//! **Invariant.** No lease ends early. A leader sees all keep-alives of its term. Those of earlier terms were
+//! **Invariant.** No lease ends early. A leader sees all keep-alives of its term. Keep-alives of earlier terms were
 //! acknowledged after leadership was confirmed, and so were sent before the new leader began to count. Checked by
 //! `scripts_give_what_they_gave`, and by the simulator's model.
 

@@ -6,7 +6,7 @@
 //! 3. Any replica serves reads and watches, from a view. No index lives in memory.
 //! 4. [`Etcd`] decides where a request runs, and retries the attempts that certainly had no effect.
 //!
-//! Layers, from the bottom:
+//! Layers, lowest first. A module uses only the modules of earlier rows.
 //!
 //! | module | purpose |
 //! | --- | --- |
@@ -28,7 +28,7 @@
 //! | `watch` | streams of events |
 //! | `concurrency` | locks and elections |
 //!
-//! What it does not do: it has no runtime, no clock and no socket. A [`Host`] provides them, so the simulator runs all
+//! This crate has no runtime, no clock and no socket. A [`Host`] provides them, so the simulator runs all
 //! of this. It knows neither users and roles, nor which tenant a caller belongs to.
 
 mod batch;

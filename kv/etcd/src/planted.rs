@@ -30,7 +30,7 @@ pub enum Planted {
     UnknownWriteRetried,
     /// A read sees the rows of a revision that is not finished.
     StateRowIgnored,
-    /// The rest of a long revision is dropped unless the leader has the resume key in memory.
+    /// The rest of a revision that spans several batches is dropped unless the leader has the resume key in memory.
     PendingStepsForgotten,
     /// Compaction removes the deletes of the compacted revision itself.
     DeleteAtCompactionRemoved,

@@ -1,7 +1,8 @@
 //! Reads one tenant from a view: its keys at a revision, its log, and its leases.
 //!
 //! **Invariant.** Only whole revisions are visible: every read is bounded by the state row of its own view, and the
-//! chain of a key leads past newer versions. Checked by `a_long_revision_is_invisible_until_a_leader_has_finished_it`.
+//! [version chain](crate::rows) of a key leads past newer versions. Checked by
+//! `a_long_revision_is_invisible_until_a_leader_has_finished_it`.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -86,7 +87,7 @@ impl TenantReader {
         }
     }
 
-    /// Fails if the tenant is deleted, or not yet loaded.
+    /// Fails if the tenant is deleted, or is still being restored or imported.
     pub fn check_open(&self, record: Option<&Tenant>) -> Result<()> {
         if self.state.is_deleted || record.is_some_and(|record| record.is_deleted) {
             return Err(Error::TENANT_DELETED);
@@ -198,7 +199,7 @@ impl TenantReader {
         })
     }
 
-    /// Visits the heads in `range`. It may leave out those of keys that were deleted by `revision`.
+    /// Visits the heads in `range`. It may leave out the heads of keys that were deleted by `revision`.
     pub(crate) fn scan_heads(
         &self,
         range: &KeyRange,

@@ -7,7 +7,7 @@
 //! | head | `h`, key | the key's newest [`KeyVersion`] |
 //! | log | `l`, revision, ordinal | [`LogRow`]: one put or delete, and the only copy of its value |
 //! | pending | `p` | [`PendingSteps`]: the rest of a revision that takes several batches |
-//! | record | `r` | a copy of the scheduler's record |
+//! | record | `r` | a copy of the tenant record: its settings at the scheduler |
 //! | state | `s` | [`TenantState`] |
 //!
 //! The versions of a key form a chain, from its head back through the log. An empty region is a tenant at revision 1.
@@ -122,7 +122,8 @@ pub struct TenantState {
     pub(crate) samples: Vec<RevisionSample>,
     #[prost(message, repeated, tag = 11)]
     pub alarms: Vec<AlarmMember>,
-    /// The size of the write that raised the NOSPACE alarm. The alarm is cleared once that write would fit.
+    /// The size of the write that raised the NOSPACE alarm, or 0 if no write has. The alarm is cleared once that write
+    /// would fit.
     #[prost(uint64, tag = 12)]
     pub(crate) refused_bytes: u64,
     /// Whether a restore or an import has completed.
@@ -308,7 +309,8 @@ pub(crate) struct LeaseRow {
     pub(crate) id: i64,
     #[prost(uint64, tag = 2)]
     pub(crate) ttl_s: u64,
-    /// The deadline on the tenant's clock. Only a long lease has one, and each of its keep-alives rewrites it.
+    /// The deadline on the tenant's clock. Only a [long lease](crate::lease) has one, and each of its keep-alives
+    /// rewrites it.
     #[prost(uint64, optional, tag = 3)]
     pub(crate) deadline_ms: Option<u64>,
 }
@@ -329,7 +331,7 @@ pub(crate) enum WriteStep {
     /// Adds a restored or imported key, with its original revisions.
     #[prost(message, tag = 5)]
     Load(KeyValue),
-    /// Ends a load, at this revision.
+    /// Ends a restore or an import, at this revision.
     #[prost(int64, tag = 6)]
     Open(i64),
     /// Replaces or deletes a loaded key, and leaves no history.
@@ -456,7 +458,8 @@ impl TenantRows {
         value.map(|value| self.decode(value)).transpose()
     }
 
-    /// Visits the rows in `range` in order. It may leave out those that are dead at `revision`.
+    /// Visits the rows in `range` in order. It may leave out rows that are obsolete at `revision`
+    /// ([`Row::obsolete_from`]). With the revision 0, it visits every row.
     pub(crate) fn scan<T: Row>(
         &self,
         range: &KeyRange,
@@ -476,7 +479,8 @@ impl TenantRows {
         // Locks and queues leave many deleted keys behind, which this cursor learns to skip.
         let target = ScanTarget::Keys(FAMILY);
         let range = KeyRange { start, end };
-        let mut stored = SkippingCursor::new(&*self.view, target, &range, revision as u64, false);
+        let reverse = false;
+        let mut stored = SkippingCursor::new(&*self.view, target, &range, revision as u64, reverse);
         let mut is_valid = stored.seek_to_start()?;
 
         loop {
@@ -556,7 +560,7 @@ impl TenantRows {
         .into()
     }
 
-    /// Counts a row of this size against the limits on a request's work.
+    /// Counts a row of this size against the limits on a request's work. With 0 bytes, it still counts as one row.
     pub(crate) fn count_read(&self, bytes: usize) -> Result<()> {
         #[cfg(test)]
         crate::tests::fixture::ROWS_READ.with(|count| count.update(|count| count + 1));

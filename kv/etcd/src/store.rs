@@ -23,7 +23,7 @@ use skerry_proto::etcdserverpb::{
 use skerry_raftstore::message::RegionView;
 
 use crate::error::{Error, Result, require};
-use crate::host::{Consistency, Host, Lane, MemoryAllowance, READ_TIME_MAX};
+use crate::host::{AcknowledgedRevisions, Consistency, Host, Lane, MemoryAllowance, READ_TIME_MAX};
 use crate::large_response::{Outcome, ResponseMemory};
 use crate::listing::{CountCache, has_filters, needs_sorting};
 use crate::planted::planted_bug;
@@ -42,6 +42,8 @@ const FIRST_CHUNK_PAIRS: i64 = 16;
 const CHUNK_PAIRS_MAX: i64 = 4_096;
 /// The largest factor by which the number of pairs in a chunk grows or shrinks in one step.
 const CHUNK_RESIZE_FACTOR: i64 = 4;
+/// A page of a RangeStream that exceeds its target size by this factor is read again with a lower limit.
+const PAGE_OVERSIZE_FACTOR: usize = 3;
 
 /// etcd's API on one store, for all tenants.
 pub struct Etcd {
@@ -55,7 +57,8 @@ pub struct Etcd {
 /// The result of an attempt that has succeeded.
 enum ServeProgress {
     Done(Outcome),
-    /// A read has its view, and needs further slices. The timeout of requests does not apply to those.
+    /// A read has its view, and needs further [slices](crate::scan). The request timeout does not apply to these
+    /// slices.
     Reading(Box<ReadTask>),
 }
 
@@ -158,7 +161,7 @@ impl Etcd {
         self.sequencers.wake(&self.host, tenant);
     }
 
-    /// Refuses an invalid request, and any write to a replaced cluster.
+    /// Refuses an invalid request, and any write to a cluster that a promoted standby has replaced.
     fn check_request(&self, request: &Request) -> Result<()> {
         validate(request, &self.host.config)?;
         if self.host.cluster.is_replaced() && reads::is_write(request) {
@@ -264,9 +267,11 @@ impl Etcd {
 
         let compacted = if let Request::Compact(compact) = request { compact.revision } else { -1 };
         let mut acknowledged = self.host.acknowledged.lock();
-        let (revision_max, compacted_max) = acknowledged.entry(tenant).or_insert((0, -1));
-        *revision_max = header.revision.max(*revision_max);
-        *compacted_max = compacted.max(*compacted_max);
+        let highest = acknowledged
+            .entry(tenant)
+            .or_insert(AcknowledgedRevisions { revision: 0, compacted: -1 });
+        highest.revision = header.revision.max(highest.revision);
+        highest.compacted = compacted.max(highest.compacted);
     }
 
     /// Makes one attempt to serve a request from this store's replica. A read runs only its first slice here.
@@ -325,7 +330,7 @@ impl Etcd {
         planted_bug!(KeepAliveAtDeposedLeader, let consistency = Consistency::Serializable);
         let Some(deadlines) = self.sequencers.deadlines(tenant) else { return Ok(None) };
 
-        // Confirm leadership first: a new leader would not know of a renewal at a deposed one.
+        // Confirm leadership first: a new leader would not know about a renewal at a deposed one.
         let view = host.replicas.view(tenant, consistency).await?;
         let renewed = deadlines.lock().keep_alive(id, view.term, host.runtime.now(), &host.config);
         let Some(ttl_s) = renewed else { return Ok(None) };
@@ -430,7 +435,7 @@ impl RangeStreamState {
         loop {
             let is_single_pair = self.page.limit == 1;
             let allowance = allowance.clone();
-            let bytes_max = 3 * self.etcd.host.config.batch_bytes;
+            let bytes_max = PAGE_OVERSIZE_FACTOR * self.etcd.host.config.batch_bytes;
             let allowance =
                 Arc::new(move |bytes| (is_single_pair || bytes <= bytes_max) && allowance(bytes));
 
@@ -455,7 +460,9 @@ impl Host {
     pub async fn recent_view(&self, tenant: TenantId) -> Result<RegionView> {
         let acknowledged = self.acknowledged.lock().get(&tenant).copied();
         let local = self.replicas.view(tenant, Consistency::Serializable).await?;
-        let Some((revision, compacted)) = acknowledged else { return Ok(local) };
+        let Some(AcknowledgedRevisions { revision, compacted }) = acknowledged else {
+            return Ok(local);
+        };
 
         let view = local.data.clone();
         let state =

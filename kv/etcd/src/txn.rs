@@ -3,7 +3,8 @@
 //!
 //! All compares, nested ones too, see the tenant as it was before the request. Its operations see its earlier writes.
 //! A deleted range is noted as a range, so memory grows only with the request and its response.
-//! A listing that is too large or too long is *deferred*: `large_response` reads it later, from the same view.
+//! A [listing](crate::listing) that is too large or too long is *deferred*: `large_response` reads it later, from the
+//! same view.
 //!
 //! **Invariant.** Evaluation changes nothing, so a request that fails halfway has no effect. Checked by
 //! `scripts_give_what_they_gave`.

@@ -22,7 +22,8 @@ const OPS_MAX: usize = 128;
 const TTL_S_MAX: i64 = 9_000_000_000;
 /// The bound on loaded revisions and versions. It is low enough that later writes cannot overflow them.
 const REVISION_MAX: i64 = 1 << 62;
-/// The extra size allowed for a load, so that any key that a put could write fits with its revisions and its lease.
+/// The extra size allowed for a request of a restore or an import, so that any key that a put could write fits with its
+/// revisions and its lease.
 const LOAD_EXTRA_BYTES: usize = 128;
 
 /// Checks that a request is well formed and within the size limits.
@@ -34,8 +35,8 @@ pub(crate) fn validate(request: &Request, config: &Config) -> Result<()> {
         Request::DeleteRange(request) => check_key(&request.key)?,
         Request::Txn(request) => {
             check_txn(request, OPS_MAX)?;
-            WriteSet::from_branch(&request.success)?;
-            WriteSet::from_branch(&request.failure)?;
+            check_no_duplicate_keys(&request.success)?;
+            check_no_duplicate_keys(&request.failure)?;
         }
         Request::LeaseGrant(request) => {
             require(request.ttl <= TTL_S_MAX, Error::LEASE_TTL_TOO_LARGE)?
@@ -48,6 +49,10 @@ pub(crate) fn validate(request: &Request, config: &Config) -> Result<()> {
     }
 
     require(request.encoded_len() <= bytes_max, Error::REQUEST_TOO_LARGE)
+}
+
+fn check_no_duplicate_keys(branch: &[RequestOp]) -> Result<()> {
+    WriteSet::from_branch(branch).map(drop)
 }
 
 fn check_key(key: &[u8]) -> Result<()> {

@@ -30,7 +30,8 @@ use crate::rows::{
 pub(crate) struct BatchWriter {
     pub(crate) reader: TenantReader,
     pub(crate) config: Config,
-    /// The first pending step has deleted all its keys below this one. That only saves work, so it is not stored.
+    /// The first of the [`PendingSteps`] has deleted all its keys below this key. The key only saves work, so it is not
+    /// stored.
     pub(crate) resume_key: Bytes,
 }
 
@@ -61,7 +62,7 @@ impl BatchWriter {
 
     /// Writes the steps of one request. Those that do not fit into the batch are saved in the pending row.
     pub(crate) fn write(&mut self, mut steps: VecDeque<WriteStep>) -> Result<()> {
-        // The keys of a load have their own revisions.
+        // Restored or imported keys have their own revisions.
         let takes_revision = matches!(
             steps.front(),
             Some(WriteStep::Put(_) | WriteStep::Delete(_) | WriteStep::Revoke(_))
@@ -149,7 +150,7 @@ impl BatchWriter {
         state.revision = state.revision.max(kv.mod_revision);
 
         if let Some(head) = head {
-            last_head.take();
+            *last_head.get_mut() = None;
             rows.delete(RowKind::Head, &kv.key);
             rows.delete(RowKind::Log, &head.position.key());
             state.bytes = state.bytes.saturating_sub(head.quota_bytes(&kv.key));
@@ -250,7 +251,7 @@ impl BatchWriter {
         state.ordinal += 1;
         state.bytes += version.quota_bytes(&key);
 
-        last_head.take();
+        *last_head.get_mut() = None;
         rows.put(RowKind::Head, &key, &version);
         let row = LogRow { version, previous_bytes: head.quota_bytes(&key), key, value };
         rows.put(RowKind::Log, &version.position.key(), &row);

@@ -16,6 +16,9 @@ use crate::reader::{Entry, TenantReader};
 use crate::rows::{CONTINUE, STOP, VisitResult};
 use crate::scan::Scan;
 
+/// A full window is trimmed to this many quarters of its limit, so that it is not sorted again for each further pair.
+const TRIMMED_WINDOW_QUARTERS: usize = 3;
+
 /// A position among the pairs of a listing.
 pub(crate) struct ListingCursor {
     /// The number of pairs that were not visited yet.
@@ -47,7 +50,7 @@ impl ListingCursor {
         self.remaining == 0
     }
 
-    /// Advances over the pairs of one slice, and returns their encoded size.
+    /// Advances over the pairs of one [slice](crate::scan), and returns their encoded size.
     pub(crate) fn measure(&mut self, listing: &Listing, reader: &TenantReader) -> Result<usize> {
         let mut bytes = 0;
         self.advance(listing, reader, |key, entry| {
@@ -132,9 +135,8 @@ impl ListingCursor {
                 window.push(query, pair);
             }
 
-            // Freeing a quarter keeps the number of sorts low.
             if window.memory_bytes > self.window_bytes_max {
-                window.trim(query, self.window_bytes_max / 4 * 3);
+                window.trim(query, self.window_bytes_max / 4 * TRIMMED_WINDOW_QUARTERS);
             }
             CONTINUE
         })?;

@@ -23,7 +23,7 @@ impl LeaseKeys {
         LeaseKeys { lease, next_key: Bytes::new() }
     }
 
-    /// Passes the encoded size of each key of one slice to `add`. Returns whether the scan has ended.
+    /// Passes the encoded size of each key of one [slice](crate::scan) to `add`. Returns whether the scan has ended.
     pub(crate) fn measure(
         &mut self,
         reader: &TenantReader,

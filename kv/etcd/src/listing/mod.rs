@@ -1,4 +1,5 @@
-//! A *listing*: the pairs that one operation returns. They are those of a Range, or the previous pairs of a write.
+//! A *listing*: the pairs that one operation returns. These are the result of a Range, or the previous pairs of a
+//! write.
 //!
 //! 1. The first scan counts the keys, and adds up the encoded sizes of the pairs. Head rows record the sizes of values,
 //!    so at the current revision no value is read for that.
@@ -67,7 +68,7 @@ struct Totals {
     checkpoint_bytes: usize,
 }
 
-/// The state of a listing after a slice of its first scan.
+/// The state of a listing after a [slice](crate::scan) of its first scan.
 pub(crate) enum ListingProgress {
     /// The slice is used up.
     Paused,

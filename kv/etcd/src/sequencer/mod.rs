@@ -1,19 +1,24 @@
-//! The task at a tenant's leader that puts its writes in order. It has **one batch in flight**:
+//! The task that orders the writes of a tenant (one virtual etcd) at its leader. It has **one batch in flight**:
 //!
-//! 1. It takes the waiting requests, and only then a leader's view.
-//! 2. `batch` evaluates them over that view. Each that changes a key takes the next revision.
-//! 3. It writes the rows, in the term of the view.
+//! 1. It takes the waiting requests, and only then a view: an engine snapshot with confirmed leadership.
+//! 2. `batch` evaluates the requests over that view. Each request that changes a key takes the next revision.
+//! 3. It writes the resulting [rows](crate::rows), in the term of the view.
 //! 4. If the batch commits, it responds to all its requests, including those that only read. If the batch is refused,
 //!    the callers retry. If the outcome is unknown, they time out, and the sequencer writes nothing more in that term.
 //!
 //! It also wakes by itself, to expire leases and to compact. Without such work it has no timer, and its region can
 //! hibernate.
 //!
-//! **Invariant.** Revisions are dense and unique, because each view has all earlier batches. Those of this term were
-//! awaited, a leader gives views only after it has applied those of older terms, and no batch commits in a later term.
-//! Checked by `after_an_unknown_outcome_nothing_is_written_in_that_term`, and by the simulator's model.
+//! The *tenant record* ([`Tenant`]) holds the settings that the scheduler keeps for a tenant. The *tenant's clock*
+//! ([`TenantState::clock_ms`]) adds up the time for which the tenant has had a leader. A request that does not fit into
+//! one batch leaves [*pending steps*](crate::rows::PendingSteps), which the next batches write.
 //!
-//! What it does not do: it never pipelines. Raft may refuse one batch and accept the next, which would leave a hole.
+//! **Invariant.** Revisions are dense and unique, because each view has all earlier batches. The sequencer has awaited
+//! the batches of this term. A leader gives views only after it has applied the batches of older terms. A batch is
+//! proposed only in the term of its view. Checked by `after_an_unknown_outcome_nothing_is_written_in_that_term`, and by
+//! the simulator's model.
+//!
+//! Batches are never pipelined. Raft may refuse one batch and accept the next, which would leave a hole.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -28,12 +33,13 @@ use skerry_base::time::MonotonicTime;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::Tenant;
 use skerry_proto::etcdpb::command::Request;
+use skerry_proto::etcdserverpb::ResponseHeader;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Term;
 use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::message::RegionView;
 
-use crate::batch::{BatchInput, BatchOutput};
+use crate::batch::{BatchInput, BatchOutput, LeaseUpdate};
 use crate::compaction::retention_due_ms;
 use crate::error::{Error, Result, require};
 use crate::host::{CLOCK_INTERVAL_MAX, Consistency, Host, Lane};
@@ -49,15 +55,21 @@ mod planted;
 pub(crate) const QUEUE_MAX: usize = 16_384;
 /// The maximum number of requests in one batch.
 const BATCH_REQUESTS_MAX: usize = 1_024;
+/// The most jobs that can wait: a full channel, which has one extra slot for its sender, and the jobs of one batch.
+const WAITING_JOBS_MAX: usize = QUEUE_MAX + 1 + BATCH_REQUESTS_MAX;
 /// The maximum number of expired leases that one batch revokes.
 const BATCH_EXPIRED_MAX: usize = 256;
 /// A batch with more requests than this is always computed on a blocking thread.
 const INLINE_REQUESTS_MAX: usize = 64;
-/// The number of attempts to write a batch that the store refuses.
-const WRITE_RETRIES: usize = 20;
+/// The number of attempts to write a batch that the store refuses. With their delays, the attempts outlast a brief
+/// overload, but take far less than a request's timeout.
+const WRITE_ATTEMPTS_MAX: usize = 20;
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// The delay before background work resumes after a failed batch.
 const FAILURE_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The shortest interval between two saves of the tenant's clock is the election timeout divided by this. So the clock
+/// advances even if each leader lasts only one election timeout.
+const CLOCK_SAVES_PER_ELECTION_TIMEOUT: u32 = 2;
 
 type Reply = oneshot::Sender<Result<Outcome>>;
 
@@ -66,6 +78,12 @@ struct Job {
     request: Arc<Request>,
     memory: ResponseMemory,
     reply: Reply,
+}
+
+enum Message {
+    Job(Job),
+    /// Wakes the sequencer without giving it a request.
+    Wake,
 }
 
 /// The running sequencers of a store.
@@ -77,8 +95,7 @@ pub(crate) struct Sequencers {
 }
 
 struct SequencerHandle {
-    /// Sending `None` wakes the sequencer without giving it a request.
-    queue: mpsc::Sender<Option<Job>>,
+    queue: mpsc::Sender<Message>,
     deadlines: Arc<Mutex<LeaseDeadlines>>,
 }
 
@@ -92,7 +109,7 @@ impl Sequencers {
         memory: ResponseMemory,
     ) -> Result<Outcome> {
         let (reply, response) = oneshot::channel();
-        self.send(host, tenant, Some(Job { request, memory, reply }))?;
+        self.send(host, tenant, Message::Job(Job { request, memory, reply }))?;
 
         // The sequencer drops the reply channel if the outcome is unknown.
         response.await.unwrap_or(Err(Error::TIMEOUT))
@@ -101,7 +118,7 @@ impl Sequencers {
     /// Makes the tenant's sequencer check its leadership and its background work.
     pub(crate) fn wake(&self, host: &Arc<Host>, tenant: TenantId) {
         // If the queue is full, the sequencer is awake anyway.
-        let _ = self.send(host, tenant, None);
+        let _ = self.send(host, tenant, Message::Wake);
     }
 
     /// Returns the lease deadlines of a tenant whose sequencer is running.
@@ -109,8 +126,8 @@ impl Sequencers {
         Some(self.running.lock().get(&tenant)?.deadlines.clone())
     }
 
-    /// Queues `job`. Starts the tenant's sequencer if there is none and this store is the leader.
-    fn send(&self, host: &Arc<Host>, tenant: TenantId, job: Option<Job>) -> Result<()> {
+    /// Queues `message`. Starts the tenant's sequencer if there is none and this store is the leader.
+    fn send(&self, host: &Arc<Host>, tenant: TenantId, message: Message) -> Result<()> {
         let mut running = self.running.lock();
         require(running.contains_key(&tenant) || host.is_leader(tenant), Error::REFUSED)?;
 
@@ -132,7 +149,7 @@ impl Sequencers {
             handle
         });
 
-        handle.queue.try_send(job).map_err(|error| {
+        handle.queue.try_send(message).map_err(|error| {
             if error.is_full() { Error::TOO_MANY_REQUESTS } else { Error::REFUSED }
         })
     }
@@ -142,7 +159,7 @@ impl Sequencers {
 struct Sequencer {
     host: Arc<Host>,
     tenant: TenantId,
-    queue: mpsc::Receiver<Option<Job>>,
+    queue: mpsc::Receiver<Message>,
     /// Shared with keep-alives, which renew short leases without going through the queue.
     deadlines: Arc<Mutex<LeaseDeadlines>>,
     lease_quota: LeaseQuota,
@@ -159,7 +176,7 @@ struct LeaderState {
     term: Term,
     /// The committed state row.
     state: TenantState,
-    /// The committed copy of the scheduler's record.
+    /// The committed copy of the tenant record.
     record: Option<Arc<Tenant>>,
     /// Set when the lease deadlines are loaded. Until then, the tenant's clock stands still.
     clock_origin: Option<ClockOrigin>,
@@ -196,7 +213,9 @@ impl Sequencer {
                     Some(due) => self.host.timeout_at(due, self.queue.next()).await.flatten(),
                     None => self.queue.next().await,
                 };
-                self.jobs.extend(message.flatten());
+                if let Some(Message::Job(job)) = message {
+                    self.jobs.push_back(job);
+                }
             }
 
             // Jobs are taken before the view, so that the view has every write that was acknowledged before
@@ -213,12 +232,14 @@ impl Sequencer {
             // Leadership is checked under the lock that `send` takes. So no job is queued after the sequencer has
             // ended, and the wake-up after a new election starts a new sequencer.
             let mut running = sequencers.running.lock();
-            let has_ended =
-                !self.host.is_leader(self.tenant) && running.remove(&self.tenant).is_some();
+            let has_ended = !self.host.is_leader(self.tenant);
+            if has_ended {
+                running.remove(&self.tenant);
+            }
             drop(running);
 
             // Fail all waiting jobs. None of them was written, so their callers may retry even after a timeout.
-            self.take_jobs(QUEUE_MAX + 1 + BATCH_REQUESTS_MAX);
+            self.take_jobs(WAITING_JOBS_MAX);
             let error = if error == Error::TIMEOUT { Error::REFUSED } else { error };
             for job in self.jobs.drain(..) {
                 let _ = job.reply.send(Err(error.clone()));
@@ -234,9 +255,11 @@ impl Sequencer {
     /// Fills `jobs` from the queue up to `count_max`, without waiting. Drops the jobs whose callers have gone.
     fn take_jobs(&mut self, count_max: usize) {
         while self.jobs.len() < count_max
-            && let Some(Some(job)) = self.queue.next().now_or_never()
+            && let Some(message) = self.queue.next().now_or_never().flatten()
         {
-            self.jobs.extend(job);
+            if let Message::Job(job) = message {
+                self.jobs.push_back(job);
+            }
         }
         self.jobs.retain(|job| !job.reply.is_canceled());
     }
@@ -257,7 +280,8 @@ impl Sequencer {
             _ => self.load_leader_state(&view).await?,
         };
         let Some(record) = host.cluster.tenant(tenant).or(leader_state.record.clone()) else {
-            // The region lies between two tenants, or the tenant's record has not arrived yet.
+            // The tenant record has not arrived yet, or no tenant has this id: the gap between two tenants' regions can
+            // be exactly the range of an unused id.
             let error =
                 if leader_state.state.is_deleted { Error::TENANT_DELETED } else { Error::REFUSED };
             return if self.jobs.is_empty() { Ok(None) } else { Err(error) };
@@ -267,6 +291,7 @@ impl Sequencer {
         }
         planted_bug!(ViewOlderThanRequests, self.take_jobs(BATCH_REQUESTS_MAX));
 
+        // Computing a batch only reads the view, so it is scheduled like any other read.
         let region = view.region.clone();
         let input = self.batch_input(&mut leader_state, view, record.clone());
         let mut output = if self.jobs.len() <= INLINE_REQUESTS_MAX {
@@ -285,8 +310,10 @@ impl Sequencer {
         planted_bug!(FailedCompareAnsweredEarly, self.respond_to_failed_compares(&output));
 
         // From here on, no keep-alive may succeed for a lease that the batch revokes.
-        for (id, _) in output.lease_updates.iter().filter(|(_, ttl_s)| ttl_s.is_none()) {
-            self.deadlines.lock().remove(*id);
+        for update in &output.lease_updates {
+            if let LeaseUpdate::Revoked { id } = *update {
+                self.deadlines.lock().remove(id);
+            }
         }
 
         let result =
@@ -299,7 +326,7 @@ impl Sequencer {
         result?;
 
         self.finish_batch(&mut leader_state, output);
-        let due = self.next_due(&mut leader_state, &record);
+        let due = self.schedule_background_work(&mut leader_state, &record);
         self.leader_state = Some(LeaderState { record: Some(record), ..leader_state });
         Ok(due)
     }
@@ -351,7 +378,7 @@ impl Sequencer {
     ) -> BatchInput {
         let now = self.host.runtime.now();
 
-        // No lease can be revoked during a long revision, so all may still be kept alive.
+        // No lease can be revoked while steps are pending, so every lease may still be kept alive.
         if leader_state.clock_origin.is_some() && !leader_state.state.has_pending {
             while leader_state.expired_leases.len() < BATCH_EXPIRED_MAX {
                 let Some(id) = self.deadlines.lock().take_expired(now) else { break };
@@ -372,8 +399,8 @@ impl Sequencer {
             },
             must_save_clock: self.next_clock_save(leader_state).is_some_and(|due| due <= now),
             removing: match leader_state.scheduled_removal {
-                Some(removal) if removal.due <= now => removal.revision,
-                _ => 0,
+                Some(removal) if removal.due <= now => Some(removal.revision),
+                _ => None,
             },
             resume_key: leader_state.resume_key.clone(),
             deadlines: self.deadlines.clone(),
@@ -403,7 +430,7 @@ impl Sequencer {
 
         // A busy store refuses writes for a moment. Giving up at once would drop the leader state, and so restart the
         // TTLs of all short leases each time.
-        for _ in 0..WRITE_RETRIES {
+        for _ in 0..WRITE_ATTEMPTS_MAX {
             let writing = self.host.replicas.write(region, term, batch.clone());
             planted_bug!(
                 SecondBatchInFlight,
@@ -423,18 +450,22 @@ impl Sequencer {
         let BatchOutput { state, resume_key, expired_count, responses, lease_updates, .. } = output;
 
         // The deadlines come first, so that a client which gets its lease can keep it alive at once.
-        for (id, ttl_s) in lease_updates {
-            match ttl_s {
-                Some(ttl_s) => self.deadlines.lock().renew(id, ttl_s, self.host.runtime.now()),
-                None => self.deadlines.lock().remove(id),
+        for update in lease_updates {
+            match update {
+                LeaseUpdate::Granted { id, ttl_s } => {
+                    self.deadlines.lock().renew(id, ttl_s, self.host.runtime.now())
+                }
+                // `run_batch` has removed the deadline, but an earlier grant in this batch may have set it again.
+                LeaseUpdate::Revoked { id } => self.deadlines.lock().remove(id),
             }
         }
 
+        // Each response replaces the revision 0 with its own.
         let header = self.host.header(self.tenant, 0, leader_state.term);
         let respond = |reply: Reply, mut response: Result<Outcome>, revision: i64| {
             if let Ok(response) = &mut response {
                 assert!(revision <= state.revision, "a response has an uncommitted revision");
-                response.header_mut().insert(header).revision = revision;
+                *response.header_mut() = Some(ResponseHeader { revision, ..header });
             }
             let _ = reply.send(response);
         };
@@ -452,6 +483,7 @@ impl Sequencer {
         } else if state.has_pending
             && let Some((job, (response, _))) = responses.next_back()
         {
+            // This overwrites no response, because a batch that continues pending steps takes no requests.
             leader_state.pending_response = Some((job.reply, response));
         }
         for (job, (response, revision)) in responses {
@@ -465,13 +497,22 @@ impl Sequencer {
     }
 
     /// Schedules the removal of newly compacted rows. Returns when background work next needs a batch, if ever.
-    fn next_due(&self, leader_state: &mut LeaderState, record: &Tenant) -> Option<MonotonicTime> {
+    fn schedule_background_work(
+        &self,
+        leader_state: &mut LeaderState,
+        record: &Tenant,
+    ) -> Option<MonotonicTime> {
         let state = &leader_state.state;
         let now = self.host.runtime.now();
 
-        // Removal is delayed, so that the watches of all replicas can pass the compacted revision first.
+        // Removal is delayed, so that the watches of all replicas can pass the compacted revision first. `removed`,
+        // `removing` and `compacted` are the revisions that the three stages of compaction have reached.
         let is_removing = state.removed < state.removing;
-        leader_state.scheduled_removal.take_if(|removal| removal.revision <= state.removing);
+        if leader_state.scheduled_removal.is_some_and(|removal| removal.revision <= state.removing)
+        {
+            // The scheduled removal has begun.
+            leader_state.scheduled_removal = None;
+        }
         if !is_removing && state.removing < state.compacted {
             leader_state.scheduled_removal.get_or_insert(ScheduledRemoval {
                 due: now + self.host.config.removal_delay,
@@ -500,12 +541,13 @@ impl Sequencer {
     fn next_clock_save(&self, leader_state: &LeaderState) -> Option<MonotonicTime> {
         let started_at = leader_state.clock_origin?.store_time;
         let saved_at = leader_state.to_store_time(leader_state.state.clock_ms)?;
-        let is_needed = !leader_state.state.samples.is_empty() || self.deadlines.lock().len() > 0;
+        let awaits_timed_compaction = !leader_state.state.samples.is_empty();
+        let is_needed = awaits_timed_compaction || self.deadlines.lock().len() > 0;
         if !is_needed {
             return None;
         }
 
-        let interval_min = self.host.config.election_timeout / 2;
+        let interval_min = self.host.config.election_timeout / CLOCK_SAVES_PER_ELECTION_TIMEOUT;
         let interval_max = self.host.config.lease_checkpoint_interval.unwrap_or(CLOCK_INTERVAL_MAX);
         Some(saved_at + (saved_at - started_at).max(interval_min).min(interval_max))
     }
@@ -513,7 +555,7 @@ impl Sequencer {
 
 impl LeaderState {
     /// Whether the lease deadlines should be loaded now. That waits for pending steps, which may be revoking a lease,
-    /// and for the end of a load, whose leases have no holders yet.
+    /// and for the end of a restore or an import, whose leases have no holders yet.
     fn can_start_leases(&self, record: &Tenant) -> bool {
         let TenantState { has_pending, is_deleted, is_loaded, .. } = self.state;
         self.clock_origin.is_none()

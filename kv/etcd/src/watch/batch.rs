@@ -1,8 +1,9 @@
 //! Collects the events of one response for `stream`, from the cache or from the log, and decides where it ends.
 //!
-//! A batch holds an eighth of `batch_bytes`, or one event. A response may need more, because it has whole revisions.
-//! Unless the watcher accepts fragments, the batch then only measures the remaining events, and further batches read
-//! them again as the client consumes the response. So neither a huge revision nor a stalled client needs much memory.
+//! A batch holds `batch_bytes` divided by [`BUFFER_DIVISOR`], or one event. A response may need more, because it has
+//! whole revisions. Unless the watcher accepts fragments, the batch then only measures the remaining events, and
+//! further batches read them again as the client consumes the response. So neither a huge revision nor a stalled client
+//! needs much memory.
 
 use std::ops::Range;
 use std::sync::Arc;

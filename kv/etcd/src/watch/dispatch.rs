@@ -69,6 +69,7 @@ async fn dispatch_chunk(
     };
 
     let view = host.replicas.view(tenant, Consistency::Serializable).await?;
+    // Each response replaces the revision 0 with its own.
     let header = host.header(tenant, 0, view.term);
     let record = host.cluster.tenant(tenant);
     let bytes_max = host.config.batch_bytes;

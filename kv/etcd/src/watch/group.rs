@@ -24,6 +24,13 @@ pub(super) struct Watcher {
     pub(super) is_idle: bool,
 }
 
+/// What a watcher was sent for a range of the log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sent {
+    Events,
+    Nothing,
+}
+
 /// The state that a stream shares with the tenant's tasks.
 #[derive(Default)]
 pub(super) struct StreamState {
@@ -167,7 +174,7 @@ impl WatcherGroup {
 
     /// Removes a watcher. Returns its specification if it existed.
     pub(super) fn remove(&mut self, id: WatcherId) -> Option<Arc<WatchSpec>> {
-        self.mark_sent(id, self.next_position, false);
+        self.mark_sent(id, self.next_position, Sent::Nothing);
         let Watcher { spec, .. } = self.watchers.remove(&id)?;
         self.watchers_with_prev_kv -= usize::from(spec.prev_kv);
         self.index.remove(&spec.range, id);
@@ -237,12 +244,12 @@ impl WatcherGroup {
     }
 
     /// Records that a watcher has been sent all its events before `next`.
-    pub(super) fn mark_sent(&mut self, id: WatcherId, next: LogPosition, had_events: bool) {
+    pub(super) fn mark_sent(&mut self, id: WatcherId, next: LogPosition, sent: Sent) {
         let (stream, watch_id) = id;
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         let Some(unsent) = watcher.unsent.take() else { return };
         assert!(next >= unsent.start, "a watcher must not return to events that it was sent");
-        watcher.is_idle &= !had_events;
+        watcher.is_idle &= sent == Sent::Nothing;
 
         let was_listed = self.unsynced.remove(&(stream, unsent.start.revision, watch_id));
         assert!(was_listed, "a watcher with unsent events must be listed as unsynced");

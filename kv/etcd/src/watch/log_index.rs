@@ -17,6 +17,10 @@ use crate::rows::LogPosition;
 
 /// One in this many scans is for the oldest request, so that new watchers cannot starve those ahead of them.
 const OLDEST_REQUEST_INTERVAL: u64 = 4;
+/// A new segment takes the free memory divided by this, so that some remains for other tenants.
+const FREE_MEMORY_DIVISOR: usize = 4;
+/// A segment may always take `batch_bytes` divided by this, so that scans make progress without free memory.
+const SMALLEST_SEGMENT_DIVISOR: usize = 16;
 
 /// The segments of one tenant's log that are in memory, and the requests for others.
 pub(super) struct LogIndex {
@@ -147,7 +151,8 @@ impl LogIndex {
 
         // A tenant keeps its newest segment in any case, so segments shrink when many tenants catch up at once.
         let batch_bytes = self.config.batch_bytes;
-        let bytes_max = (self.free_bytes() / 4).clamp(batch_bytes / 16, batch_bytes);
+        let bytes_max = (self.free_bytes() / FREE_MEMORY_DIVISOR)
+            .clamp(batch_bytes / SMALLEST_SEGMENT_DIVISOR, batch_bytes);
         Some(Scan { positions: start..end, bytes_max, generation: self.generation })
     }
 

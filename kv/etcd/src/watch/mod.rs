@@ -16,7 +16,7 @@
 //! is complete. Only `created` and `canceled` are exempt. Checked by
 //! `slow_and_fast_streams_get_every_event_once_and_progress_never_lies`.
 //!
-//! What it does not do: it serves no tenant without a replica on this store, and does not care about leaders.
+//! Only tenants with a replica on this store are served. That replica need not be the leader.
 
 mod batch;
 mod cache;
@@ -64,6 +64,8 @@ const PART_COMPACTED: Error = Error::new(
     UNAVAILABLE,
     "skerry: compaction has overtaken a watch response that was being sent",
 );
+/// How often a view is requested again from a replica that refuses it.
+const RETRIES_PER_ELECTION_TIMEOUT: u32 = 10;
 
 /// The watches of all tenants on one store.
 pub struct Watches {
@@ -180,7 +182,7 @@ impl Watches {
 
 /// Waits between attempts, while a replica installs a snapshot.
 fn sleep_before_retry(host: &Host) -> BoxFuture<'static, ()> {
-    host.runtime.sleep(host.config.election_timeout / 10)
+    host.runtime.sleep(host.config.election_timeout / RETRIES_PER_ELECTION_TIMEOUT)
 }
 
 /// Lets other tasks run once, on any runtime.

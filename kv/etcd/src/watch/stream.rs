@@ -14,7 +14,7 @@ use skerry_proto::etcdserverpb::watch_request::RequestUnion;
 use skerry_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 
 use super::batch::{BatchEnd, BatchStep, EventBatch, RESPONSE_BYTES_MAX, UNACCOUNTED_BYTES_MAX};
-use super::group::WatcherGroup;
+use super::group::{Sent, WatcherGroup};
 use super::output::{ResponsePart, StreamMemory, field_len};
 use super::spec::{StreamId, WatchSpec, watch_spec};
 use super::{NO_REPLICA, PART_COMPACTED, Watches, sleep_before_retry, yield_now};
@@ -43,6 +43,8 @@ const REQUEST_POLL_INTERVAL: u8 = 16;
 /// The interval of progress notifications for a tenant that sets none.
 const PROGRESS_INTERVAL_DEFAULT_MS: u64 = 600_000;
 const PROGRESS_INTERVAL_MIN_MS: u64 = 100;
+/// As in etcd, the jitter of progress notifications is at most their interval divided by this.
+const PROGRESS_JITTER_DIVISOR: u64 = 10;
 
 /// Why a watcher is not created. The message is sent as `cancel_reason`, where clients expect etcd's wording.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -232,7 +234,10 @@ impl WatchStream {
         }
 
         // All watchers have been sent their events up to `revision`, so it may be reported as progress.
-        self.progress_revision.take_if(|progress| *progress == revision)?;
+        if self.progress_revision != Some(revision) {
+            return None;
+        }
+        self.progress_revision = None;
 
         // As in etcd, there is no response if the stream has no watcher, or one that starts in the future.
         let watchers = group.watchers_from((self.id, i64::MIN));
@@ -270,7 +275,7 @@ impl WatchStream {
         };
 
         // Jitter spreads out the notifications of streams that were opened together.
-        let jitter_ms = host.runtime.random() % (interval_ms / 10);
+        let jitter_ms = host.runtime.random() % (interval_ms / PROGRESS_JITTER_DIVISOR);
         self.progress_timer =
             Some(host.runtime.sleep(Duration::from_millis(interval_ms + jitter_ms)));
     }
@@ -310,7 +315,7 @@ impl WatchStream {
                 }
 
                 // Request no scan yet, because it may evict segments that the stream's other watchers can still use.
-                group.mark_sent((self.id, id), batch.rows.start, false);
+                group.mark_sent((self.id, id), batch.rows.start, Sent::Nothing);
                 Some(Ok(Work::Idle))
             }
             step => Some(Ok(Work::Continue(id, Box::new(batch), step))),
@@ -429,7 +434,8 @@ impl WatchStream {
 
         let EventBatch { rows, revision, events, remainder, .. } = batch;
         let first_unsent = remainder.map_or(rows.start, |remainder| remainder.start);
-        group.mark_sent((self.id, id), first_unsent, !events.is_empty());
+        let sent = if events.is_empty() { Sent::Nothing } else { Sent::Events };
+        group.mark_sent((self.id, id), first_unsent, sent);
         if events.is_empty() {
             return Ok(Work::Idle);
         }
@@ -465,7 +471,7 @@ impl WatchStream {
             _ => return Err(PART_COMPACTED),
         }
 
-        group.mark_sent((self.id, id), rows.start, true);
+        group.mark_sent((self.id, id), rows.start, Sent::Events);
         let response = WatchResponse { events, ..WatchResponse::default() };
         Ok(Work::Respond(ResponsePart { response, remaining_bytes: remaining_bytes.unwrap_or(0) }))
     }
@@ -523,6 +529,7 @@ impl WatchStream {
             }
         };
 
+        // Each response replaces the revision 0 with its own.
         let header = host.header(tenant, 0, view.term);
         let record = host.cluster.tenant(tenant);
         self.group.lock().header = header;
@@ -602,6 +609,7 @@ impl WatchStream {
     fn remove(&mut self, group: &mut WatcherGroup, id: i64) -> bool {
         let Some(spec) = group.remove((self.id, id)) else { return false };
         self.watchers_bytes -= watcher_bytes(&spec);
+        // Release the watcher's part of the reservation.
         self.memory.try_reserve_watchers(self.watchers_bytes);
         true
     }
