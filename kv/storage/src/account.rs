@@ -1,4 +1,5 @@
-//! The account of the request that is being served: its resource group, and the memory that its response takes.
+//! The account of the request that is being served: its [resource group](ResourceGroup), and the memory that its
+//! response takes.
 //!
 //! The size of a response is not known before it is read, and code that reads cannot wait. So:
 //!
@@ -15,7 +16,6 @@
 
 use std::cell::RefCell;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use skerry_base::time::MonotonicTime;
@@ -31,6 +31,10 @@ pub const PAIR_BYTES: usize = 128;
 pub(crate) const LOCK_BYTES: usize = 2 << 10;
 /// A request that has run out of memory retries with this multiple of its usage, so that it restarts only a few times.
 const RETRY_GROWTH_FACTOR: usize = 4;
+/// The margin for the parts of a response that are not charged.
+const RESPONSE_MARGIN_BYTES: usize = UNACCOUNTED_BYTES_MAX / 4;
+/// A reservation grows by an extra part, its size divided by this, so that most charges avoid the budget's mutex.
+const HEADROOM_DIVISOR: usize = 8;
 
 thread_local!(static CURRENT: RefCell<Option<RequestAccount>> = const { RefCell::new(None) });
 
@@ -89,7 +93,7 @@ impl RequestAccount {
     /// Closes the account, and returns the reservation that covers the response.
     pub fn into_reservation(self) -> Reservation {
         let State { memory, used_bytes, .. } = &mut *self.0.lock();
-        // A retry may have reserved far more than it needed.
+        // A retry may have reserved far more than it needed. Shrinking cannot fail.
         let _shrunk = memory.try_resize(memory.bytes().min(*used_bytes + UNACCOUNTED_BYTES_MAX));
         std::mem::replace(memory, memory.empty_reservation(memory.resource_group()))
     }
@@ -136,12 +140,10 @@ pub fn charge(bytes: usize) -> Result<()> {
             return Err(Error::ResponseTooLarge { bytes_max: state.bytes_max });
         }
 
-        // Leave a margin for the rest of the response. Growing by an extra eighth lets most charges avoid the budget's
-        // mutex.
-        let needed_bytes = state.used_bytes + UNACCOUNTED_BYTES_MAX / 4;
+        let needed_bytes = state.used_bytes + RESPONSE_MARGIN_BYTES;
         let available_bytes = UNACCOUNTED_BYTES_MAX.max(state.memory.bytes());
         if needed_bytes > available_bytes
-            && !state.memory.try_resize(needed_bytes + needed_bytes / 8)
+            && !state.memory.try_resize(needed_bytes + needed_bytes / HEADROOM_DIVISOR)
         {
             state.is_out_of_memory = true;
             return Err(Error::ServerIsBusy(
@@ -180,7 +182,7 @@ impl ResponseSize {
         ResponseSize { bytes: 0, bytes_max }
     }
 
-    /// Counts and charges a pair of `bytes`.
+    /// Counts and charges a key-value pair whose size is `bytes`.
     pub(crate) fn add(&mut self, bytes: usize) -> Result<()> {
         self.bytes += bytes;
         if self.bytes > self.bytes_max {
@@ -203,5 +205,5 @@ pub(crate) fn with_keyspace_account<T>(
 ) -> T {
     let memory = skerry_base::budget::Budget::new(1 << 30)
         .empty_reservation(ResourceGroup::Keyspace(keyspace));
-    RequestAccount::new(memory, bytes_max, Duration::MAX).enter(work)
+    RequestAccount::new(memory, bytes_max, MonotonicTime::MAX).enter(work)
 }

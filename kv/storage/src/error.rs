@@ -115,7 +115,7 @@ pub enum Error {
     #[error("unknown checksum algorithm {0}: only 0 (Crc64_Xor) is supported")]
     UnknownAlgorithm(i32),
 
-    /// The backup must start a new cut: the store no longer has the requested one.
+    /// The backup must start a new [cut](crate::raw::cut): the store no longer has the requested one.
     #[error("the store has no such cut: it has restarted, or a write or the backup took too long")]
     CutNotFound,
 

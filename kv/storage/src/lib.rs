@@ -2,7 +2,7 @@
 //!
 //! This crate is internal to Skerry. Applications use `skerry-client`, or the embedded database in `skerry-kv`.
 //!
-//! Layers, from the bottom. A module uses only those of earlier rows.
+//! Layers, lowest first. A module uses only the modules of earlier rows.
 //!
 //! | module | purpose |
 //! | --- | --- |

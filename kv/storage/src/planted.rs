@@ -34,7 +34,7 @@ pub enum Planted {
     MaxTsNotFresh,
     /// A one-phase commit ignores other transactions' locks.
     OnePhaseIgnoresLock,
-    /// Latches are released before the command's write completes. Those of a published lock are kept, because
+    /// Latches are released before the command's write completes. The latches of an in-memory lock are kept, because
     /// publishing a key twice would panic at once.
     LatchReleasedEarly,
     /// A write does not carry the term of the view that it was computed from.
@@ -61,13 +61,15 @@ pub enum Planted {
     ExportIgnoresLocks,
     /// A backup skips a version that the previous one has seen, but left out as too new.
     NewerVersionSkipped,
-    /// A cut takes views after it has released raw writes, even of regions that those writes have changed.
+    /// A [cut](crate::raw::cut) takes views after it has released raw writes, even of regions that those writes have
+    /// changed.
     CutTakesLateView,
     /// A region keeps its resolved timestamp when it absorbs a neighbour.
     ResolvedAcrossMerge,
     /// A lock that cannot commit at the timestamp of its primary key is never resolved.
     FaultyLockStays,
-    /// A store with limited clients trusts the outcome that a client claims for a transaction, without verifying it.
+    /// A store with [limited clients](skerry_base::key_scope) trusts the outcome that a client claims for a
+    /// transaction, without verifying it.
     OutcomeBelieved,
     /// A limited client may read a little ahead of the scheduler, as other clients may.
     ReadAheadAllowed,

@@ -9,7 +9,7 @@
 //!    since its last scan is neither read nor woken, until the safe point reaches a version that the scan has seen. The
 //!    regions of etcd tenants are always skipped, because no transaction can lock their keys.
 //!
-//! What it does not do: it has no clock and no connection. It is driven by a task (`skerry_server::tasks::gc`), or by
+//! The worker has no clock and no connection. It is driven by a task (`skerry_server::tasks::gc`), or by
 //! the simulator.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,7 +61,9 @@ pub struct GcWorker {
 }
 
 /// The safe point reached, by region id and version. After a split, a region counts as new.
-type SafePointByRegion = BTreeMap<(u64, u64), u64>;
+type SafePointByRegion = BTreeMap<RegionIdAndVersion, u64>;
+
+type RegionIdAndVersion = (u64, u64);
 
 /// What a store remembers about a region from round to round.
 #[derive(Clone, Copy, Default)]
@@ -189,7 +191,8 @@ impl GcWorker {
         let mut last_error = String::new();
         let mut records_dropped = 0;
 
-        // Neither phase may go beyond the safe point that this store already enforces.
+        // Neither phase may go beyond the safe point that this store already enforces. A target of 0 means that the
+        // phase has no work.
         if task.resolve_to > 0 && task.resolve_to <= enforced {
             self.resolve(task.resolve_to, &mut last_error).await;
         }
@@ -330,7 +333,7 @@ impl GcWorker {
     /// Returns the regions still to be collected in the order of their turns, and updates the progress counters.
     fn pending_regions(&self, up_to: u64) -> Vec<Arc<metapb::Region>> {
         let mut regions = (self.deps.led_regions)();
-        let led_versions: BTreeSet<(u64, u64)> =
+        let led_versions: BTreeSet<RegionIdAndVersion> =
             regions.iter().map(|region| id_and_version(region)).collect();
         let mut progress = self.progress.lock();
 
@@ -372,6 +375,6 @@ impl GcWorker {
     }
 }
 
-fn id_and_version(region: &metapb::Region) -> (u64, u64) {
+fn id_and_version(region: &metapb::Region) -> RegionIdAndVersion {
     (region.id, region.epoch().version)
 }

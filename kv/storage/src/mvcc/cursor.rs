@@ -1,6 +1,6 @@
 //! A cursor that steps to nearby keys and seeks to distant ones, and counts both.
 //!
-//! The next version or key is usually close by, and a step costs a tenth of a seek. But a key may have thousands of
+//! The next version or key is usually close by, and a step is much cheaper than a seek. But a key may have thousands of
 //! versions. So each move takes up to [`STEPS_BEFORE_SEEK`] steps towards its target, and seeks only if it has not
 //! arrived.
 //!

@@ -163,7 +163,7 @@
 //! Asserted in `Mvcc::lock`. Checked by `locking_ends_as_the_header_says`,
 //! `commits_and_rollbacks_end_as_the_header_says` and `transactional_seeds_hold`.
 //!
-//! # What it does not do
+//! # What is left to the caller
 //!
 //! Nothing here waits or writes to the disk. [`crate::txn`] has the requests of TiKV's protocol. It runs one request
 //! per key at a time, calls these operations for each key, and replicates the batch. Two kinds of request have a

@@ -200,7 +200,8 @@ pub(super) fn seek_change_skipping(
 
     let Some((ts, _)) = current_record(writes, key)? else { return Ok(None) };
     let older = KeyRange { start: key.with_ts(ts), end: key.versions_end() };
-    let mut cursor = SkippingCursor::new(view, ScanTarget::Changes, &older, u64::MAX, false);
+    let reverse = false;
+    let mut cursor = SkippingCursor::new(view, ScanTarget::Changes, &older, u64::MAX, reverse);
     let mut is_valid = cursor.seek_to_start()?;
     while is_valid {
         let record = RecordRef::decode(cursor.value())?;

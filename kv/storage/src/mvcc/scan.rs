@@ -177,6 +177,7 @@ impl<'view> Scanner<'view> {
             }
         }
 
+        // At time 0 the cursor skips only tombstones, and so visits every lock.
         let mut locks = SkippingCursor::new(
             self.view,
             ScanTarget::Keys(ColumnFamily::Lock),
@@ -285,7 +286,7 @@ impl<'view> Scanner<'view> {
         Ok(Some(ScanItem::Value(key, Version { value, commit_ts: Ts::ZERO })))
     }
 
-    /// Returns the item for the newest visible record, or `None` if that is missing or a delete.
+    /// Returns the item for the newest visible record, or `None` if the record is missing or a delete.
     fn item_for_record(&mut self, key: Key, record: VisibleRecord) -> Result<Option<ScanItem>> {
         let Some((commit_ts, record)) = record else { return Ok(None) };
         self.processed.processed_versions += 1;

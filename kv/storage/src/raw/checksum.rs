@@ -42,9 +42,10 @@ impl RawStore {
 
         let now_seconds = self.now_seconds();
         let view = self.storage.async_snapshot(context).await?;
+        let reverse = false;
         let mut scanners = VecDeque::with_capacity(ranges.len());
         for (start, end) in &ranges {
-            scanners.extend(RangeScanner::new(&view, codec, start, end, false)?);
+            scanners.extend(RangeScanner::new(&view, codec, start, end, reverse)?);
         }
 
         let job = ChecksumJob { view, scanners, codec, now_seconds, sum: Checksum::default() };

@@ -23,7 +23,7 @@
 //! A backup that dies cannot block clients: a write that has waited for [`HOLD_TIMEOUT`] abandons the cut, and views
 //! that are no longer read are dropped.
 //!
-//! A backup that range deletions keep interrupting can also delay those ([`RawStore::delay_deletions`]).
+//! A backup that range deletions keep interrupting can also delay the deletions ([`RawStore::delay_deletions`]).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -64,6 +64,8 @@ const CUTS_MAX: usize = 4;
 const DELETION_DELAYS_MAX: usize = 64;
 /// The most regions that confirm their leadership concurrently.
 const CONCURRENT_VIEWS_MAX: usize = 256;
+/// How long lagging regions may catch up while writes are held. It ends well before a waiting write abandons the cut.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(HOLD_TIMEOUT.as_millis() as u64 / 2);
 
 /// The cuts of one store, by id.
 #[derive(Default)]
@@ -284,7 +286,7 @@ impl RawStore {
         store_id: StoreId,
         sleep: impl Fn(Duration) -> F,
     ) -> Result<(Vec<Arc<Region>>, Duration)> {
-        self.end_hold(id, store_id, sleep(HOLD_TIMEOUT / 2)).await?;
+        self.end_hold(id, store_id, sleep(CATCH_UP_TIMEOUT)).await?;
 
         let mut unpinned_regions = self.led_regions();
         let changes = self.storage.change_log();

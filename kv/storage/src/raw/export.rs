@@ -1,7 +1,7 @@
 //! Export: reads the raw pairs of a [cut](super::cut) for a backup, a page at a time, with their expiry times.
 //!
-//! An incremental export skips the spans that have not changed. For the others, it returns a checksum and the pairs
-//! that have changed.
+//! An incremental export skips the *spans* (key ranges of the earlier backup) that have not changed. For the other
+//! spans, it returns a checksum and the pairs that have changed.
 
 use std::sync::Arc;
 

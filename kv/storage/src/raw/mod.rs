@@ -36,7 +36,7 @@
 //! **Invariant.** An expired pair is absent for get, scan, checksum, TTL and compare-and-swap alike. Checked by
 //! `the_raw_api_is_a_map_with_expiry`.
 //!
-//! What it does not do: no coprocessor, no retries.
+//! Not supported: the coprocessor. Failed requests are not retried here.
 
 use std::sync::Arc;
 

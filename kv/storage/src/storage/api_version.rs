@@ -1,17 +1,19 @@
 //! The API version of a cluster, and the boundaries at which it splits its first region.
 //!
-//! With API V1 one region holds all keys in practical use, and a second the keys above eight bytes of
-//! 0xFF. With API V2 the DEFAULT keyspace (id 0) has a region of its own for raw data and one for
-//! transactions, with three more around them:
+//! With API V1 there are two regions, split at a key of eight 0xFF bytes, so nearly every key is in the first. With API
+//! V2 the DEFAULT keyspace (id 0) has a region of its own for raw data and one for transactions, with three more around
+//! them:
 //!
 //! ```text
-//! ""  ── enc(r000000) ── enc(r000001) ── enc(x000000) ── enc(x000001) ── ""
+//! ""  ── prefix(r, 0) ── prefix(r, 1) ── prefix(x, 0) ── prefix(x, 1) ── ""
 //!  before     raw data      between       transactions      after
 //! ```
 //!
-//! The boundaries at `enc(r000001)` and, with V1, at [`codec::V1_LAST_SPLIT_KEY`] are not for balancing. A scanning
-//! client moves from region to region until a boundary reaches the end of its range. If the raw data ended in an
-//! unbounded region, the client would restart at the empty key, and return pairs twice or never stop. A V1 scan
+//! `prefix(mode, id)` is the memcomparable encoding of the mode's letter and the three bytes of a keyspace id.
+//!
+//! The boundaries at `prefix(r, 1)` and, with V1, at [`codec::V1_LAST_SPLIT_KEY`] make sure that raw scans end. A
+//! scanning client moves from region to region until a boundary reaches the end of its range. If the raw data ended in
+//! an unbounded region, the client would restart at the empty key, and return pairs twice or never stop. A V1 scan
 //! *without* an end has no such boundary, and its behaviour is up to the client.
 
 use std::fmt;
@@ -55,18 +57,19 @@ impl ApiVersion {
     pub fn check(self, api_version: i32) -> Result<()> {
         use kvrpcpb::ApiVersion as Wire;
 
-        let (client_version, request) = match Wire::try_from(api_version) {
+        let (request_version, request_description) = match Wire::try_from(api_version) {
             Ok(Wire::V1) => (Some(ApiVersion::V1), "API V1"),
             Ok(Wire::V1ttl) => (Some(ApiVersion::V1), "API V1TTL"),
             Ok(Wire::V2) => (Some(ApiVersion::V2), "API V2"),
             Err(_unknown) => (None, "of an unknown API version"),
         };
-        if client_version == Some(self) {
+        if request_version == Some(self) {
             return Ok(());
         }
 
+        // The message reads "the request is {request}, ...: use {client}".
         Err(Error::ApiVersionNotMatch {
-            request,
+            request: request_description,
             cluster: self.number(),
             client: self.client_hint(),
         })

@@ -11,8 +11,17 @@ use crate::account::ResourceGroup;
 /// Multiplies the cost of background work, which thus gets one turn while each busy resource group gets this many.
 const BACKGROUND_COST_FACTOR: u128 = 4;
 
-/// Identifies a flow by its resource group, and by whether its items are the later slices of long work.
-pub type Flow = (ResourceGroup, bool);
+/// Identifies a flow. Each resource group has one flow for each kind of work.
+pub type Flow = (ResourceGroup, WorkKind);
+
+/// Separates new work from long work, so that new work does not wait behind it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WorkKind {
+    /// Work that has not run yet.
+    New,
+    /// The later slices of long work.
+    Continued,
+}
 
 /// Identifies a queued item. Items are served in the order of their tickets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,7 +64,10 @@ impl<T> FairQueue<T> {
 
     /// Returns the number of items of `group`.
     pub fn group_len(&self, group: ResourceGroup) -> usize {
-        self.flows.range((group, false)..=(group, true)).map(|(_, state)| state.item_count).sum()
+        self.flows
+            .range((group, WorkKind::New)..=(group, WorkKind::Continued))
+            .map(|(_, state)| state.item_count)
+            .sum()
     }
 
     /// Appends `item` to `flow`. Returns the ticket with which it can be removed early.
@@ -107,7 +119,7 @@ mod tests {
         let mut queue = FairQueue::default();
         let mut serve = |group, cost, name, turns| {
             for _ in 0..100 {
-                queue.push((group, false), cost, name);
+                queue.push((group, WorkKind::New), cost, name);
             }
             (0..turns).filter_map(|_| queue.pop()).collect::<String>()
         };

@@ -26,7 +26,7 @@ const PAGE_SECONDS_MAX: u64 = 60;
 /// The most spans that one request skips.
 const SPANS_MAX: usize = 64;
 
-/// Compares one view of a region with the spans of an earlier backup.
+/// Compares one view of a region with the *spans* of an earlier backup: key ranges of a page or two each.
 pub(crate) struct IncrementalExport<'a> {
     log: &'a ChangeLog,
     view: &'a RegionView,

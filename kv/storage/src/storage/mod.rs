@@ -30,7 +30,7 @@
 //! **Invariant.** Keys and [`KeyRange`]s here are *data keys*: they have the data prefix, as in the engine. Region
 //! boundaries and [`KeyBounds`] do not. Checked by `ranges_are_clamped_to_a_region_and_keys_are_checked`.
 //!
-//! What it does not do: it knows nothing of API versions, expiry or timestamps, and never retries.
+//! A storage knows nothing about API versions, expiry or timestamps, and never retries.
 
 use std::sync::Arc;
 
@@ -151,7 +151,7 @@ pub fn check_key(region: &Arc<metapb::Region>, key: &[u8]) -> Result<()> {
 }
 
 /// Refuses a value or a lock at a data key in the range of etcd's tenants. Their regions never split, and garbage
-/// collection skips them. A rollback is allowed there, or a lock that names such a primary key would stay for ever.
+/// collection skips them. A rollback is allowed there, or a lock that names such a primary key would stay forever.
 pub fn check_not_reserved(key: &[u8]) -> Result<()> {
     if keys::region_key(key).is_some_and(skerry_proto::etcd::is_reserved) {
         let reason = "this key is in the range that is reserved for etcd tenants";

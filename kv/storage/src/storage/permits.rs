@@ -22,7 +22,7 @@ use futures_util::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use skerry_raftstore::message::WriteReceipt;
 
-use super::fair_queue::{FairQueue, Ticket};
+use super::fair_queue::{FairQueue, Ticket, WorkKind};
 use super::stages::{Stage, SubmitFlag, wait_in_stage};
 use crate::account;
 
@@ -136,7 +136,7 @@ impl Permits {
             // A request costs its share of both limits.
             let cost = bytes + self.bytes_max / self.commands_max;
             let waiter = Waiter { bytes, granted: sender };
-            let ticket = state.queue.push((account::resource_group(), false), cost, waiter);
+            let ticket = state.queue.push((account::resource_group(), WorkKind::New), cost, waiter);
             guard = WaitGuard { permits: self, ticket };
 
             // Fair queueing may have put this request at the head, where it may fit immediately.

@@ -1,6 +1,7 @@
 //! A store's side of the quotas on stored bytes.
 //!
-//! 1. The store measures the bytes that it holds for each keyspace and limited client (`kv/server/src/node/usage.rs`).
+//! 1. The store measures the bytes that it holds for each keyspace and [limited client](skerry_base::key_scope)
+//!    (`kv/server/src/node/usage.rs`).
 //! 2. Heartbeats carry this usage to the scheduler, which adds it up and responds with the scopes that exceed their
 //!    quotas.
 //! 3. The [`Permit`](super::Permit) of a write in such a scope is marked, and the write is refused if it would add a
@@ -9,7 +10,7 @@
 //! A keyspace's quota applies to every client that writes into it. A limited client's quota applies only to that
 //! client, so that it cannot block others with which it shares a range.
 //!
-//! What it does not do: it does not count individual writes, so a scope can overshoot until the next heartbeats.
+//! Individual writes are not counted, so a scope can overshoot until the next heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 

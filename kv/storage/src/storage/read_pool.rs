@@ -21,7 +21,7 @@ use parking_lot::{Condvar, Mutex};
 use skerry_base::time;
 use skerry_raftstore::engine::cache_only;
 
-use super::fair_queue::FairQueue;
+use super::fair_queue::{FairQueue, WorkKind};
 use super::future::{ResultSender, StorageFuture};
 use super::permits::{Permit, Permits};
 use super::stages::{Stage, wait_in_stage};
@@ -45,6 +45,8 @@ const DISK_THREADS_MAX: usize = 256;
 /// The number of reads that a resource group may queue without a permit, because the long reads of another group can
 /// hold all permits for minutes.
 const GROUP_JOBS_MIN: usize = 4;
+/// All slices count the same in the fair queue, because the work of each is bounded.
+const SLICE_COST: usize = 1;
 
 /// A read that does its work in bounded slices, between which other reads can run.
 pub trait ReadJob: Send + 'static {
@@ -271,7 +273,7 @@ impl WorkerPool {
             return false;
         }
 
-        queue.jobs.push((group, false), 1, (group, task));
+        queue.jobs.push((group, WorkKind::New), SLICE_COST, (group, task));
         if queue.jobs.len() > queue.idle_threads && queue.threads.len() < self.threads_max {
             let name = format!("{}-{}", self.name, queue.threads.len());
             let pool = self.clone();
@@ -306,7 +308,7 @@ impl WorkerPool {
     /// Runs one slice of a task. If work remains, queues the task again in its group's flow for long work.
     fn run_slice(&self, (group, task): (ResourceGroup, Box<dyn Task>)) {
         if let Some(task) = task.run_slice() {
-            self.queue.lock().jobs.push((group, true), 1, (group, task));
+            self.queue.lock().jobs.push((group, WorkKind::Continued), SLICE_COST, (group, task));
             self.job_available.notify_one();
         }
     }

@@ -1,7 +1,7 @@
 //! Finds the replicas of a restarted store that have not caught up, for its readiness probe.
 //!
-//! The scheduler knows only of replicas that need a snapshot. A replica read is exact: it succeeds once the replica has
-//! applied all that its leader had committed when the read began.
+//! The scheduler knows only about replicas that need a snapshot. A replica read is exact: it succeeds once the replica
+//! has applied all that its leader had committed when the read began.
 
 use std::collections::BTreeSet;
 

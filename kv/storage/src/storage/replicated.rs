@@ -17,7 +17,7 @@
 //! **Invariant.** Each outcome of raftstore keeps its meaning: *done*, *refused* (certainly not done) or *unknown*,
 //! which alone becomes [`Error::Unknown`]. Checked by `done_refused_and_unknown_stay_what_they_are`.
 //!
-//! What it does not do: it never retries; clients follow redirects themselves.
+//! Requests are never retried here. Clients follow redirects themselves.
 
 use std::sync::Arc;
 

@@ -13,7 +13,8 @@
 //! Checked by `a_read_waits_for_a_small_young_transaction_and_sees_its_commit` and
 //! `conflicts_on_a_key_take_turns_unless_their_transaction_blocks_another`.
 //!
-//! What it does not do: it promises no order among transactions. Pessimistic ones have that ([`super::lock_waits`]).
+//! Optimistic transactions are served in no particular order. Only pessimistic transactions are queued
+//! ([`super::lock_waits`]).
 
 use std::collections::BTreeMap;
 use std::pin::pin;

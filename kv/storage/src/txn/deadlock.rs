@@ -10,11 +10,12 @@
 //! 3. When a lock changes hands, the edges of the remaining waiters change. That can close a cycle too, so a changed
 //!    edge is checked like a new one. An unchanged edge is not checked again.
 //!
-//! As on each store, a cycle counts only if the same limited clients may use all its keys ([`super::lock_waits`]).
+//! As on each store, a cycle counts only if the same [limited clients](skerry_base::key_scope) may use all its keys
+//! ([`super::lock_waits`]).
 //!
 //! A new detector starts empty. The repeated reports rebuild the graph, and the last edge to arrive closes the cycle.
 //!
-//! What it does not do: it has no clock and no streams, sends no requests, and does not know whether it is the active
+//! The detector has no clock and no streams, sends no requests, and does not know whether it is the active
 //! detector.
 
 use std::collections::{BTreeMap, VecDeque};

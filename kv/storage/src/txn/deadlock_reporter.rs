@@ -10,7 +10,7 @@
 //! Any message may be lost: reports are repeated, and stale edges expire. Waits continue in the meantime, and some may
 //! time out instead.
 //!
-//! What it does not do: it has no clock and no streams, and does not know where the detector is. Real stores and the
+//! The reporter has no clock and no streams, and does not know where the detector is. Real stores and the
 //! simulator therefore run the same code.
 
 use std::collections::BTreeMap;
@@ -113,6 +113,7 @@ impl DeadlockReporter {
     async fn report_until_deadlock(&self, wait_info: WaitInfo) -> Vec<LockWaitEdge> {
         let Ok(key) = wait_info.key.user_key() else { return pending().await };
         let started_at = self.runtime.now();
+        // The holder and the wait time are filled in before each report.
         let entry = WaitForEntry {
             txn: wait_info.waiter.get(),
             wait_for_txn: 0,

@@ -5,7 +5,7 @@
 //! 2. Retry when its turn comes. A deadlock fails it with the cycle, and a timeout with the blocking lock. So a wait
 //!    never ends with an *unknown* outcome.
 //!
-//! What it does not do: it has no clock. The caller supplies the timeout as a future.
+//! This module has no clock. The caller supplies the timeout as a future.
 
 use std::future::Future;
 use std::pin::pin;

@@ -14,8 +14,9 @@
 //! cluster's detector finds those ([`DeadlockWatcher`], [`super::deadlock_reporter`]), so a wait ends with either a
 //! turn or a deadlock ([`LockWait::turn_or_deadlock`]).
 //!
-//! A limited client can lock and wait at its own keys under any start timestamps. So a cycle counts only if the same
-//! limited clients may use all its keys. Otherwise it could be forged, and its error would show the keys of others.
+//! A [limited client](skerry_base::key_scope) can lock and wait at its own keys under any start timestamps. So a cycle
+//! counts only if the same limited clients may use all its keys. Otherwise it could be forged, and its error would show
+//! the keys of others.
 //!
 //! On a shared lock, the queue waits for the oldest holder, then the next. A cycle through a younger holder is found
 //! once the older ones have finished; the waiter could not have proceeded before then anyway.
@@ -23,7 +24,7 @@
 //! **Invariant.** A waiter is either in its queue or has been sent its turn. A turn is either kept or passed on.
 //! Checked by `every_transaction_that_waits_gets_its_turn` and `a_waiter_that_gives_up_leaves_its_turn_to_the_next`.
 //!
-//! What it does not do: it has no clock. The caller decides how long to wait, and leaves the queue by dropping its
+//! The queues have no clock. The caller decides how long to wait, and leaves the queue by dropping its
 //! wait.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -24,7 +24,7 @@
 //! **Invariant.** Any command may arrive twice, late, or out of order. A duplicate either returns the same result
 //! without changing anything, or fails. Checked by `money_is_neither_made_nor_lost`.
 //!
-//! What a command does not do: it never waits, takes latches, proposes, or reads a clock; all timestamps come with the
+//! A command never waits, takes latches, proposes, or reads a clock; all timestamps come with the
 //! request. Latches and waiting belong to the executor, helped by [`timestamps`], [`contention`], [`lock_waits`],
 //! [`lock_retry`], [`resolved`], [`resolver`], [`deadlock_reporter`] and [`deadlock`].
 

@@ -3,10 +3,11 @@
 //! The protocol names a transaction by its start timestamp, but any client can write locks under any timestamp. It
 //! cannot name a primary key outside its scope, though. So only the two together identify a transaction.
 //!
-//! Clients do not know that. One that has met a forged lock applies its outcome to all locks of that start timestamp,
-//! by ResolveLock or by the lists in a read's context. So in a cluster with limited clients, such requests only select
-//! locks, and a [`LockResolver`] decides. Garbage collection always uses one, and so do the requests whose outcomes
-//! some clients get wrong (`kv/server/src/server/kv_service/txn/lock_resolution.rs`).
+//! Clients do not know that. A client that has met a forged lock applies its outcome to all locks of that start
+//! timestamp, by ResolveLock or by the lists in a read's context. So in a cluster with [limited
+//! clients](skerry_base::key_scope), such requests only select locks, and a [`LockResolver`] decides. Garbage
+//! collection always uses one, and so do the requests whose outcomes some clients get wrong
+//! (`kv/server/src/server/kv_service/txn/lock_resolution.rs`).
 //!
 //! 1. Find the locks that match a filter, a few at a time and without latches.
 //! 2. Look up the status of each transaction ([`txn_status`]), which ends it if it has expired.
@@ -248,7 +249,7 @@ impl<'a> LockResolver<'a> {
         TxnStatus::Alive
     }
 
-    /// Commits each lock at the timestamp given with it, or rolls it back if that is 0.
+    /// Commits each lock at the timestamp given with it, or rolls it back if that timestamp is 0.
     async fn write(&self, context: &RequestContext, locks: &[(Key, Lock, Ts)]) -> Result<()> {
         if locks.is_empty() {
             return Ok(());

@@ -18,7 +18,10 @@ use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange, Operation};
 use skerry_raftstore::shared::replica_table::{RegionTransition, space_of};
 use skerry_raftstore::store::stored::StoredReplicas;
 
-use super::{ITEM_BYTES, READ_BYTES_MAX, ResponseBudget, WatchRange, commit_change, to_boundary};
+use super::{
+    ITEM_BYTES, READ_BYTES_MAX, ResponseBudget, WatchRange, commit_change, has_long_value,
+    to_boundary,
+};
 use crate::mvcc::key::split_version;
 use crate::mvcc::{Key, RecordRef};
 use crate::txn::commands::delete_range::parse_range_deletion;
@@ -173,9 +176,7 @@ impl LogReader<'_> {
                     let record = RecordRef::decode(record)?;
                     let key = Key::from_encoded(key);
                     match commit_change(&key, ts, &record)? {
-                        Some((change, needs_long_value))
-                            if needs_long_value && ts > self.after_ts =>
-                        {
+                        Some(change) if has_long_value(&record) && ts > self.after_ts => {
                             let Some(value) =
                                 self.load_value(&key.with_ts(record.start_ts), next)?
                             else {
@@ -183,7 +184,7 @@ impl LogReader<'_> {
                             };
                             Some(Change { value, ..change })
                         }
-                        other => other.map(|(change, _)| change),
+                        other => other,
                     }
                 }
                 Operation::Put(ColumnFamily::Raw, key, value) if data_range.contains(key) => {

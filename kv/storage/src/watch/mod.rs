@@ -7,10 +7,10 @@
 //! 3. stored data, for ranges in which it has no position or the log is already truncated ([`page`]);
 //! 4. the locks that have blocked it for a long time ([`locks`]), and the range deletions that it may have missed.
 //!
-//! **Invariant.** No response has a key outside the request's subject, which is all that a client's rights are checked
-//! for. Checked by `no_request_reaches_beyond_its_subject`.
+//! **Invariant.** No response has a key outside the request's [`Subject`], the only keys for which the client's rights
+//! are checked. Checked by `no_request_reaches_beyond_its_subject`.
 //!
-//! What it does not do: it keeps nothing between requests, and never waits for a consumer. It does not check the safe
+//! The store keeps nothing between requests, and never waits for a consumer. It does not check the safe
 //! point: the client fetches that after each scan.
 
 use bytes::Bytes;
@@ -185,8 +185,8 @@ fn to_boundary(data_key: &[u8]) -> &[u8] {
     region_key(data_key).unwrap_or_default()
 }
 
-/// Returns the change that a record makes, if any, and whether its long value must still be added.
-fn commit_change(key: &Key, ts: Ts, record: &RecordRef<'_>) -> Result<Option<(Change, bool)>> {
+/// Returns the change that a record makes, if any. The caller must add a long value ([`has_long_value`]).
+fn commit_change(key: &Key, ts: Ts, record: &RecordRef<'_>) -> Result<Option<Change>> {
     let kind = match record.kind {
         RecordKind::Put => Kind::Put,
         RecordKind::Delete => Kind::Delete,
@@ -201,8 +201,12 @@ fn commit_change(key: &Key, ts: Ts, record: &RecordRef<'_>) -> Result<Option<(Ch
         expires_at: 0,
         may_repeat: record.overlapped_rollback,
     };
-    let needs_long_value = kind == Kind::Put && record.short_value.is_none();
-    Ok(Some((change, needs_long_value)))
+    Ok(Some(change))
+}
+
+/// Whether the record is a put whose value is stored separately.
+fn has_long_value(record: &RecordRef<'_>) -> bool {
+    record.kind == RecordKind::Put && record.short_value.is_none()
 }
 
 #[cfg(test)]

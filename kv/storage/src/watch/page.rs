@@ -11,7 +11,7 @@ use skerry_proto::watchpb::{Cursor, PageRequest, PageResponse, Position};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
 use skerry_raftstore::store::stored::StoredReplica;
 
-use super::{ResponseBudget, WatchRange, commit_change, to_boundary};
+use super::{ResponseBudget, WatchRange, commit_change, has_long_value, to_boundary};
 use crate::mvcc::cursor::SteppingCursor;
 use crate::mvcc::key::split_version;
 use crate::mvcc::reader::{load_long_value, seek_change};
@@ -94,7 +94,8 @@ impl PageReader<'_> {
             }
             self.budget.count_read(version.len());
 
-            // The previous page may have ended in the middle of the first key's history.
+            // The previous page may have ended in the middle of the first key's history. A `resume_ts` of 0 skips
+            // nothing.
             let resume_ts = if key.as_bytes() == range.start { request.resume_ts } else { 0 };
             match request.after_ts.map(|after_ts| Ts::from(after_ts.max(resume_ts))) {
                 Some(after_ts) if newest_ts > after_ts && ts > after_ts => {
@@ -142,10 +143,10 @@ impl PageReader<'_> {
     fn add_version(&mut self, key: &Key, ts: Ts, record: &[u8]) -> Result<()> {
         self.budget.count_read(key.as_bytes().len() + record.len());
         let record = RecordRef::decode(record)?;
-        let Some((mut change, needs_long_value)) = commit_change(key, ts, &record)? else {
+        let Some(mut change) = commit_change(key, ts, &record)? else {
             return Ok(());
         };
-        if needs_long_value {
+        if has_long_value(&record) {
             change.value = load_long_value(self.view, key, record.start_ts)?;
         }
         self.response.changes.push(self.budget.count_sent(change));

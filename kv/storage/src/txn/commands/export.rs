@@ -6,7 +6,8 @@
 //! A range deletion leaves no versions to return. So an incremental export also computes a checksum of the keys as they
 //! now appear at the earlier timestamp. If it differs from the earlier export's, the backup reads the range in full.
 //!
-//! Spans without a new commit record are skipped, and only checked for locks ([`crate::storage::incremental`]).
+//! Spans (key ranges of the earlier backup) without a new commit record are skipped, and only checked for locks
+//! ([`crate::storage::incremental`]).
 
 use std::sync::Arc;
 
@@ -87,12 +88,14 @@ impl ReadCommand for Export {
             return Ok(ExportPage::default().into_response(end.clone()));
         };
 
+        // Transactional keys do not expire, so the time does not matter.
+        let now_seconds = 0;
         let incremental = IncrementalExport::new(
             &self.change_log,
             view,
             ColumnFamily::Write,
             DataSpace::Main,
-            0,
+            now_seconds,
         )?;
         let (page, range) = match incremental.skip_unchanged(&self.start, &self.spans) {
             Some(skipped) => {

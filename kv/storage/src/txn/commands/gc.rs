@@ -228,7 +228,8 @@ impl GcRegion {
         let mut keys = Vec::new();
         let mut current_key: Option<Key> = None;
         let mut filter = GcFilter::default();
-        // The timestamp of the record above the current one, if that is of the same key and above the safe point.
+        // The timestamp of the record before the current one, if it has the same key and is above the safe point.
+        // Otherwise `Ts::MAX`.
         let mut newer_ts = Ts::MAX;
         let mut is_valid = cursor.seek_to_first()?;
         let mut scanned_records = 0;

@@ -8,7 +8,7 @@
 //! **Invariant.** A lock's generation never decreases, so a delayed flush changes nothing. Checked by
 //! `kv/storage/src/txn/scripts/pipelined`.
 //!
-//! What it does not do: there is no scan over what was flushed, and no pessimistic lock.
+//! Not supported: scans over flushed changes, and pessimistic locks.
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;

@@ -4,7 +4,7 @@
 //! the read timestamp, and it fails on a blocking in-memory lock. Every write that the read must see is then applied on
 //! the leader, as an acknowledged commit or as a lock, so the leader's applied index is enough.
 //!
-//! What it does not do: it guarantees nothing for reads without a timestamp. A follower may have applied more than its
+//! The command guarantees nothing for reads without a timestamp. A follower may have applied more than its
 //! leader; only raft's own ReadIndex keeps the leader from falling behind that.
 
 use bytes::Bytes;

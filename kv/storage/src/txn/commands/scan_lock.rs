@@ -1,8 +1,8 @@
 //! ScanLock: lists the locks of transactions that started at or below a timestamp, so that the caller can resolve them.
 //! Before old versions are dropped, no transaction may remain that could still read or commit below it.
 //!
-//! In-memory locks are included, since they are about to be written. Those of one-phase commits are not: they are never
-//! written, so there is nothing to resolve.
+//! In-memory locks are included, since they are about to be written. The locks of one-phase commits are not: they are
+//! never written, so there is nothing to resolve.
 //!
 //! Each holder of a shared lock is listed as a separate lock, which even old clients can resolve.
 

@@ -41,7 +41,7 @@
 //! `of_two_that_race_for_a_key_the_second_finds_the_lock_of_the_first` and
 //! `what_was_decided_in_a_former_term_is_written_in_none`.
 //!
-//! What it does not do: it knows no wire format, tracks no deadlines, and never retries a failed command. It starts
+//! The executor knows no wire format, tracks no deadlines, and never retries a failed command. It starts
 //! over only to wait for the scheduler: to renew the safe point's lease, or to refresh `max_ts`.
 
 use std::borrow::Cow;

@@ -1,4 +1,4 @@
-//! The follower's side of resolved timestamps: tracks the read states of the local replicas.
+//! The follower's side of resolved timestamps: tracks the [read states](super) of the local replicas.
 //!
 //! Each leading store, including this one, sends a *claim* for each region that it leads: its term, epoch and read
 //! state. A claim is rejected unless the local replica has the same term and epoch.

@@ -1,5 +1,5 @@
-//! The read states of the regions that this store leads. A round acts as a read of all of them at `round_ts`, and
-//! follows the same steps as any other read ([`crate::txn::timestamps::concurrency`]).
+//! The [read states](super) of the regions that this store leads. A round acts as a read of all of them at `round_ts`,
+//! and follows the same steps as any other read ([`crate::txn::timestamps::concurrency`]).
 //!
 //! | a transaction that has not committed up to the index | commits above the resolved timestamp, because |
 //! | --- | --- |

@@ -22,9 +22,10 @@
 //! region has keys whose locks it has not seen. Checked by
 //! `a_read_for_another_range_or_store_goes_the_usual_way_and_a_replica_that_left_is_forgotten`.
 //!
-//! What it does not do: it persists nothing, so a restarted store has no resolved timestamp for two rounds, nor has a
-//! region after a split or merge. It resolves no locks: an abandoned lock holds its region back until a reader, a watch
-//! or garbage collection resolves it. It has no clock and no network (`skerry_server::tasks::resolved`).
+//! Nothing is persisted, so a restarted store has no resolved timestamp for two rounds. The same holds for a region
+//! after a split or merge. This module resolves no locks: an abandoned lock holds its region back until a reader, a
+//! watch or garbage collection resolves it. The caller supplies the clock and the network
+//! (`skerry_server::tasks::resolved`).
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;

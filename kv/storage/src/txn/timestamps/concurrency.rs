@@ -17,7 +17,7 @@
 //! This works only within one store. A new leader must raise `max_ts` above all reads of its predecessors before it
 //! publishes ([`crate::txn::WriteCommand::needs_synced_max_ts`]).
 //!
-//! What it does not do: it never waits. Regions matter only for follower reads, which check a whole region at once.
+//! Nothing here waits. Regions matter only for follower reads, which check a whole region at once.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -11,11 +11,11 @@
 //!    clocks did. One fetch is in flight at a time, and callers that arrive meanwhile share the next.
 //! 3. A timestamp that is still beyond the horizon is rejected.
 //!
-//! A commit may be a little further ahead ([`TsHorizon::check_commit`]). One in the far future would block the writers
-//! of its key, and watches and standbys would have to keep it until then.
+//! A commit may be a little further ahead ([`TsHorizon::check_commit`]). A commit in the far future would block the
+//! writers of its key, and watches and standbys would have to keep it until then.
 //!
-//! The timestamps of a limited client are checked without estimate or tolerance ([`TsHorizon::check_strictly`]).
-//! Otherwise it could keep hiding the latest commits of others.
+//! The timestamps of a [limited client](skerry_base::key_scope) are checked without estimate or tolerance
+//! ([`TsHorizon::check_strictly`]). Otherwise that client could keep hiding the latest commits of others.
 //!
 //! The same fetches serve [`super::max_ts_sync`]. The store also fetches periodically
 //! (`skerry_server::scheduler_client::timestamps`), so that clock drift does not accumulate.
@@ -24,7 +24,7 @@
 //! `a_scheduler_whose_clock_was_set_forward_is_believed` and
 //! `a_shared_answer_is_above_all_that_was_given_before_it_was_asked_for`.
 //!
-//! What it does not do: it does not know the scheduler's exact time. Accepted timestamps, and so commits, can be ahead
+//! The store does not know the scheduler's exact time. Accepted timestamps, and so commits, can be ahead
 //! by the tolerance, plus however much the local clock gained or the scheduler's was set back since the last fetch. A
 //! read accepted by another replica is trusted. A lock based on a timestamp that another store chose is checked against
 //! this store's horizon.
@@ -119,7 +119,8 @@ impl TsHorizon {
         if is_within_horizon() { Ok(()) } else { Err(Error::TsNotIssued { ts, newest }) }
     }
 
-    /// Rejects a timestamp above all that the scheduler has issued. Any above the last fetched one needs a fetch.
+    /// Rejects a timestamp above all that the scheduler has issued. A timestamp above the last fetched one needs a
+    /// fetch.
     pub async fn check_strictly(&self, ts: Ts) -> Result<()> {
         if ts <= self.last_fetch.lock().newest {
             return Ok(());

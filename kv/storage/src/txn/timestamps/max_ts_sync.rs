@@ -10,7 +10,7 @@
 //!
 //! This is done lazily, because most regions never see such a command.
 //!
-//! What it does not do: it never returns *max timestamp not synced*, which clients pass on to the application. If the
+//! The store never returns *max timestamp not synced*, which clients pass on to the application. If the
 //! scheduler is unreachable, the request waits until its deadline.
 
 use std::collections::BTreeMap;

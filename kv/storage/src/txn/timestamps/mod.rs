@@ -16,7 +16,7 @@
 //! `what_commits_while_a_view_is_on_its_way_to_a_reader_commits_above_it` and
 //! `a_read_is_served_only_from_a_view_that_was_complete`.
 //!
-//! What it does not do: it issues no timestamps and chooses no safe point. Both come from the scheduler.
+//! A store issues no timestamps and chooses no safe point. Both come from the scheduler.
 
 pub mod concurrency;
 pub mod horizon;

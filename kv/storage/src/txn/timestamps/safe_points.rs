@@ -12,7 +12,7 @@
 //!
 //! **Invariant.** The safe point never decreases. Checked by `what_is_below_the_safe_point_is_refused`.
 //!
-//! What it does not do: it sends no requests and knows no regions.
+//! This module sends no requests and knows no regions.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};

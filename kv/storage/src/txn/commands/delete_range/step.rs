@@ -159,6 +159,7 @@ impl DeletionPlanner<'_> {
                 delete_records(batch, unneeded_from.take(), cursor.key());
                 let record = RecordRef::decode(cursor.value())?;
                 if record.kind.changes_data() {
+                    // The last key may add `bytes_max` to an almost full step. Beyond that, it needs its own steps.
                     if has_newer_change && batch.byte_size() >= 2 * self.bytes_max {
                         return Ok(ScanEnd::Within(Key::from_encoded(key), ts));
                     }

@@ -87,7 +87,10 @@ impl Prewrite {
         let has_constraints = mutation.op.must_not_exist() || mutation.assertion != Assertion::None;
         let newest =
             if has_constraints { Some(mvcc.reader.newest_record(key, Ts::MAX)?) } else { None };
-        self.check_constraints(&mut mvcc.reader, mutation, None, newest, true)
+
+        // `check_lock` has ruled out any record that is newer than the transaction's start.
+        let is_newest_seen = true;
+        self.check_constraints(&mut mvcc.reader, mutation, None, newest, is_newest_seen)
     }
 
     /// Checks a key of a pessimistic transaction, which may or may not have locked it in advance.
