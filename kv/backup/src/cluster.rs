@@ -1,5 +1,10 @@
 //! The interface to a cluster, which is all that this crate needs besides the object store. `skerry-admin` implements
 //! it over the network, and the simulator in memory. All waiting goes through the client's runtime.
+//!
+//! A *stamp* identifies a point in a cluster's history, so that diverged copies of the cluster can be told apart. A
+//! [standby](crate::standby) is a cluster that continuously restores another's backup. The standby's *writer* is the
+//! one command that may change it. A *tenant* is one virtual etcd cluster. *Loading* a tenant means filling it in bulk
+//! before it is opened to clients.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

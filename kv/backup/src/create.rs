@@ -1,5 +1,9 @@
 //! Makes a backup while the cluster serves clients.
 //!
+//! A *location* is the directory or bucket that holds the backups. A *piece* is a key range of a backup, with the files
+//! that hold its data. A *cut* is a consistent set of engine snapshots (*views*) of all regions. A *stamp* identifies a
+//! point in a cluster's history, so that diverged copies of the cluster can be told apart.
+//!
 //! 1. Claim the location (`owner`). Begin with an interrupted backup, with the previous one, or with nothing (`draft`).
 //!    Check the files that are reused.
 //! 2. Set a barrier, so that garbage collection keeps the versions that are still to be read. It expires soon unless it
@@ -44,7 +48,7 @@ use crate::owner::Ownership;
 use crate::range::describe_range;
 use crate::repository::Repository;
 
-/// How often a backup takes a new cut before it gives up.
+/// How many times a backup takes a new cut before it gives up.
 const ATTEMPTS_MAX: usize = 5;
 /// The limit on attempts after a range deletion. It is higher, because such an attempt does not wait for a timeout.
 const DELETION_ATTEMPTS_MAX: usize = 30;
@@ -70,7 +74,7 @@ pub struct BackupOptions {
     pub next_within: Duration,
     /// Whether the backup is made by the cluster's schedule, which keeps retrying after failures.
     pub is_scheduled: bool,
-    /// Within this many backups, each old file is read once and compared with its checksum.
+    /// Within this many backups, each old file is read once and compared with its checksum. 0 is treated as 1.
     pub verify_cycle_backups: u64,
 }
 
@@ -172,7 +176,8 @@ fn barrier_name(repository: &Repository, options: BackupOptions) -> String {
     }
 }
 
-/// Returns the progress of an interrupted attempt at backup `number`, unless another history has made it.
+/// Returns the progress of an interrupted attempt at backup `number`, unless another cluster, or a diverged copy of
+/// this one, saved it.
 async fn find_resumable(
     repository: &Repository,
     owner: &Ownership<'_>,
@@ -209,7 +214,7 @@ struct BackupRun<'a> {
     barrier_name: String,
     /// How long the barrier lasts without renewal.
     barrier_ttl: Duration,
-    /// The barrier keeps all versions from this timestamp on.
+    /// The barrier keeps all versions from this timestamp on. 0 until `hold_versions` has run.
     barrier_ts: u64,
     /// The timestamp at which this run started, which also identifies it.
     start_ts: Ts,

@@ -1,5 +1,8 @@
 //! Reads a range from the stores page by page, and writes its files. Used by `export`.
 //!
+//! A *sum* is the count and the hash of some pairs. A *piece* is a key range of a backup, with the files that hold its
+//! data. A *cut* is a consistent set of engine snapshots (*views*) of all regions.
+//!
 //! The pages are remembered as *spans*, each with its sum and the position of the replica that served it. The next
 //! backup sends them along, and the store skips those that have not changed (`kv/storage/src/storage/incremental.rs`).
 
@@ -21,7 +24,7 @@ use crate::repository::{Repository, size_of_record};
 const FILE_BYTES: u64 = 8 << 20;
 /// The memory of a record besides its key and value.
 pub(crate) const RECORD_OVERHEAD_BYTES: u64 = 128;
-/// A file also ends after this many pages, so that no file takes long to produce.
+/// A file also ends after this many pages, which bounds the time to produce it.
 pub(crate) const FILE_PAGES_MAX: usize = 64;
 /// The size limit of a span: two full pages. A store reads a whole span again if one of its keys has changed, and each
 /// span takes about 80 bytes in the manifest.
@@ -172,7 +175,8 @@ impl ExportCursor {
             self.compare_with_old_span(&next, sum.unwrap_or_default(), page.has_all_changes);
         }
 
-        // Raw pairs have no commit timestamps. A change gets that of the backup, which hides it from earlier moments.
+        // Raw pairs have no commit timestamps. A change gets the backup's timestamp, which hides it from earlier
+        // moments.
         if self.request.sum_only {
             for record in &mut records {
                 record.commit_ts = self.request.ts;

@@ -1,5 +1,5 @@
-//! Takes a *cut*: views of all regions that show the raw pairs of one moment. `kv/storage/src/raw/cut.rs` has the
-//! stores' side, and says why that is consistent.
+//! Takes a *cut*: engine snapshots (*views*) of all regions that show the raw pairs of one moment.
+//! `kv/storage/src/raw/cut.rs` has the stores' side, and says why that is consistent.
 //!
 //! The backup's timestamp is taken while raw writes are held, so both kinds of data are of the same moment.
 
@@ -165,7 +165,7 @@ async fn prepare(
             None => None,
         };
 
-        // Any store with a replica may be a leader, and may know of further regions.
+        // Any store with a replica may be a leader, and may know about further regions.
         let known_regions = regions.iter().map(|(region, _)| region).chain(&missing_region);
         let previous_store_count = stores.len();
         stores.extend(known_regions.flat_map(|region| &region.peers).map(|peer| peer.store()));
@@ -175,7 +175,7 @@ async fn prepare(
     }
 }
 
-/// Repeats [`Step::Pin`] until the confirmed views cover all keys. `responses` are those to the first `Pin`.
+/// Repeats [`Step::Pin`] until the confirmed views cover all keys. `responses` are the responses to the first `Pin`.
 async fn confirm_all(client: &Client, id: u64, mut responses: StepResponses) -> Result<Regions> {
     let mut backoff = Backoff::linear(Duration::ZERO, RETRY_DELAY_MIN);
     let mut stalls = 0;
@@ -249,7 +249,8 @@ async fn broadcast_step(
 
     merged.regions.retain(|(region, _)| !bounds_without_tenants(region).is_empty());
 
-    // After a move, a split or a merge, several stores may have views of the same keys. Any of them will do.
+    // After a move, a split or a merge, several stores may have views of the same keys. Any one of these views is
+    // sufficient.
     merged.regions.sort_by(|(one, _), (other, _)| {
         one.start_key.cmp(&other.start_key).then(compare_ends(&other.end_key, &one.end_key))
     });

@@ -1,5 +1,9 @@
 //! The manifest of a backup in progress.
 //!
+//! A *piece* is a key range of a backup, with the files that hold its data. A *retired* piece was replaced, and is kept
+//! only to restore earlier times. A *gap* is a key range that cannot be restored for some period, because of a range
+//! deletion. A *space* is one kind of keys: transactional keys, or the raw keys of one column family.
+//!
 //! A draft begins as a copy of the previous backup, and each of its pieces is then brought up to the new timestamp.
 //! Every piece records the timestamp that it has reached. So an interrupted backup resumes exactly as an incremental
 //! one begins, and a first backup is a draft without pieces.

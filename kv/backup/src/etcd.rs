@@ -1,5 +1,7 @@
 //! Backs up and loads etcd tenants. Each tenant is saved at a single revision of its own, without its history.
 //!
+//! A *tenant* is one virtual etcd cluster. *Loading* a tenant means filling it in bulk before it is opened to clients.
+//!
 //! A store sends a tenant in *parts*, and leaves out those whose digests the previous backup has. Each part is a data
 //! file with one record, whose value is a [`Load`].
 
@@ -23,7 +25,7 @@ use crate::manifest::{DataFile, EtcdPart, EtcdTenant};
 use crate::meter::ProgressMeter;
 use crate::repository::Repository;
 
-/// How often the export of a tenant is attempted. The retries outlast an election and its report to the scheduler.
+/// How many times the export of a tenant is attempted. The retries outlast an election and its report to the scheduler.
 const ATTEMPTS_MAX: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 

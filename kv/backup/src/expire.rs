@@ -1,5 +1,7 @@
 //! Deletes old backups, and the files and segments that only they need. Safe while another backup is being made.
 //!
+//! The [log](crate::log) holds the changes between backups, in numbered files called *segments*.
+//!
 //! A backup reuses files only from the backup before it. So if a file is no newer than the oldest remaining backup, and
 //! that backup does not list it, no later backup needs it either, finished or not. This rule also finds the files of
 //! interrupted backups. Manifests are deleted first, so an interrupted expiry leaves only unused files behind.
@@ -29,7 +31,7 @@ const DELETE_CONCURRENCY: usize = 16;
 pub struct ExpireReport {
     pub backups: usize,
     pub files: usize,
-    /// The number of the oldest remaining backup.
+    /// The number of the oldest remaining backup, or 0 if none was found.
     pub oldest: u64,
 }
 

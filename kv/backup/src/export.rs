@@ -1,4 +1,8 @@
 //! Brings one piece of a backup up to the backup's timestamp: reads its range from the stores, and writes its files.
+//!
+//! A *piece* is a key range of a backup, with the files that hold its data. A piece's first *layer* has its pairs, and
+//! each further layer has later changes. A *gap* is a key range that cannot be restored for some period, because of a
+//! range deletion. A *cut* is a consistent set of engine snapshots (*views*) of all regions.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -18,6 +22,8 @@ use crate::repository::Repository;
 
 /// A piece with more layers is rewritten, so that manifests and restores do not grow with the number of backups.
 const LAYERS_MAX: usize = 64;
+/// A piece is also rewritten once it exceeds this multiple of its first layer: the changes then outweigh that layer.
+const GROWTH_FACTOR_MAX: u64 = 2;
 
 /// The work of a backup for one key range.
 pub(crate) enum ExportTask {
@@ -54,6 +60,13 @@ pub(crate) enum PieceHistory {
     Lost,
 }
 
+/// The result of adding a layer to a piece.
+struct PieceUpdate {
+    updated: Piece,
+    /// `false` if the range has changed in a way that the new layer does not record.
+    is_intact: bool,
+}
+
 /// Runs export tasks at the timestamp of one cut.
 pub(crate) struct Exporter<'a> {
     pub(crate) cluster: &'a dyn Cluster,
@@ -84,7 +97,7 @@ impl Exporter<'_> {
         let result = match task {
             ExportTask::Read(..) => read_in_full(PieceHistory::Kept).await,
             ExportTask::Update(piece) if is_raw(space) => {
-                let (updated, is_intact) = self.add_layer(piece.clone()).await?;
+                let PieceUpdate { updated, is_intact } = self.add_layer(piece.clone()).await?;
                 if is_intact && !needs_rewrite(&updated) {
                     Ok(ExportOutput {
                         pieces: vec![updated],
@@ -137,7 +150,7 @@ impl Exporter<'_> {
         let mut retired = Vec::new();
         let mut gaps = Vec::new();
 
-        let (updated, is_intact) = self.add_layer(old.clone()).await?;
+        let PieceUpdate { updated, is_intact } = self.add_layer(old.clone()).await?;
         if is_intact {
             updated_pieces.push(updated);
         } else {
@@ -147,7 +160,7 @@ impl Exporter<'_> {
             let end = old.end.clone();
             let from = old.until + 1;
             for base in self.read(old.space, start.clone(), end.clone(), old.until).await? {
-                let (updated, _) = self.add_layer(Piece { from, ..base }).await?;
+                let PieceUpdate { updated, .. } = self.add_layer(Piece { from, ..base }).await?;
                 updated_pieces.push(updated);
             }
             gaps.push(Gap { after: old.until, before: self.cut.ts, start, end });
@@ -194,9 +207,8 @@ impl Exporter<'_> {
         Ok(pieces)
     }
 
-    /// Adds a layer with the changes since the piece was last updated. Also returns whether the result is intact, which
-    /// it is not if the range has changed in a way that the layer does not record.
-    async fn add_layer(&self, mut piece: Piece) -> Result<(Piece, bool)> {
+    /// Adds a layer with the changes since the piece was last updated.
+    async fn add_layer(&self, mut piece: Piece) -> Result<PieceUpdate> {
         let mut cursor = self
             .new_cursor(piece.space, piece.start.clone(), piece.end.clone())
             .incremental_from(&piece);
@@ -219,7 +231,7 @@ impl Exporter<'_> {
         piece.until = self.cut.ts;
         piece.pairs = cursor.sum.pairs;
         piece.hash = cursor.sum.hash;
-        Ok((piece, is_intact))
+        Ok(PieceUpdate { updated: piece, is_intact })
     }
 
     fn new_cursor(&self, space: Space, start: Bytes, end: Bytes) -> ExportCursor {
@@ -267,5 +279,5 @@ impl Exporter<'_> {
 fn needs_rewrite(piece: &Piece) -> bool {
     let base_bytes: u64 = piece.layers[0].iter().map(|file| file.bytes).sum();
     let total_bytes: u64 = piece.files().map(|file| file.bytes).sum();
-    total_bytes > 2 * base_bytes || piece.layers.len() > LAYERS_MAX
+    total_bytes > GROWTH_FACTOR_MAX * base_bytes || piece.layers.len() > LAYERS_MAX
 }

@@ -1,6 +1,9 @@
 //! The marker files `owner` and `promoted`, which record whose history a location holds, and the check that keeps
 //! readers from mixing two histories. [`crate::owner`] has the checks for writers.
 //!
+//! A *location* is the directory or bucket that holds the backups. A *stamp* identifies a point in a cluster's history,
+//! so that diverged copies of the cluster can be told apart.
+//!
 //! Both files are written once, by a conditional write. They hold no user data, and are not encrypted.
 
 use bytes::Bytes;

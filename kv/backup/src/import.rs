@@ -27,6 +27,8 @@ const BATCH_CONCURRENCY: usize = 4;
 const TTL_CONCURRENCY: usize = 64;
 /// A pair that expires within this time may be gone on one side only.
 const EXPIRY_MARGIN_SECONDS: u64 = 60;
+/// A chunk ends once it fills this many eighths of a batch. The rest is room for the pair that crosses this threshold.
+const CHUNK_FILL_EIGHTHS: usize = 7;
 
 /// A source of pairs that can be read more than once.
 pub trait PairSource {
@@ -77,6 +79,7 @@ impl ClusterSource {
         };
 
         let expires_at = match ttl {
+            // In both a TTL and an expiry time, 0 means that the pair never expires.
             Some(0) => 0,
             Some(seconds) => (self.now_seconds)() + seconds,
             // The pair has expired or was deleted since the scan.
@@ -205,7 +208,7 @@ fn chunks<'a>(
     keys: &'a KeySelection,
     meter: &ProgressMeter<'_>,
 ) -> LocalBoxStream<'a, Result<Vec<Pair>>> {
-    let bytes_min = batch_bytes(meter) / 8 * 7;
+    let bytes_min = batch_bytes(meter) / 8 * CHUNK_FILL_EIGHTHS;
     let chunks = stream::try_unfold(source.pairs(keys).fuse(), move |mut pairs| async move {
         let mut chunk = Vec::new();
         let mut bytes = 0;
@@ -222,12 +225,13 @@ fn chunks<'a>(
 
 /// Fails unless the target has all `pairs` with the same values. Pairs that are about to expire may differ.
 async fn compare(target: &Target<'_>, pairs: Vec<Pair>, meter: &ProgressMeter<'_>) -> Result<()> {
-    let keys = |are_raw: bool| -> Vec<Vec<u8>> {
-        let matching_pairs = pairs.iter().filter(|pair| is_raw(pair.space) == are_raw);
+    let keys = |kind: Space| -> Vec<Vec<u8>> {
+        let matching_pairs = pairs.iter().filter(|pair| is_raw(pair.space) == is_raw(kind));
         matching_pairs.map(|pair| target.keys.rewrite_key(&pair.key)).collect()
     };
-    let raw_values = target.client.get_many(keys(true)).await?;
-    let transactional_values = target.client.begin().await?.get_many(keys(false)).await?;
+    let raw_values = target.client.get_many(keys(Space::Raw)).await?;
+    let transactional_values =
+        target.client.begin().await?.get_many(keys(Space::Transactional)).await?;
 
     let expiry_horizon = (target.now_seconds)() + EXPIRY_MARGIN_SECONDS;
     for Pair { space, key, value, expires_at } in &pairs {

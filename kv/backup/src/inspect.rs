@@ -1,15 +1,18 @@
 //! Finds the *recovery point* of a location: the newest moment that can be restored from its current files.
 //!
+//! A *location* is the directory or bucket that holds the backups. The [log](crate::log) holds the changes between
+//! backups, in numbered files called *segments*.
+//!
 //! 1. Take the newest backup whose manifest and files are all there.
 //! 2. Follow the log from that backup to its end, or to the first segment that is lost, corrupted or foreign.
 //!
 //! A schedule does this twice a minute, so it relies on listings. It reads each segment once, and a data file only if
-//! that is newer than its manifest or segment. Both are read again when their size, time or entity tag changes.
+//! the file is newer than its manifest or segment. Both are read again when their size, time or entity tag changes.
 //!
 //! **Invariant.** The recovery point could be restored at some time during the inspection. Checked by
 //! `disaster_seeds_hold`.
 //!
-//! What it does not do: it does not notice bytes that change without a trace in the listing. Backups verify the old
+//! An inspection does not notice bytes that change without a trace in the listing. Backups verify the old
 //! data files in turn, and `verify` reads everything.
 
 use std::collections::BTreeMap;
@@ -34,7 +37,7 @@ const BACKUPS_TRIED_MAX: usize = 10;
 #[derive(Debug, Default)]
 pub struct Inspection {
     pub recovery_point: Option<RecoveryPoint>,
-    /// The timestamp of the recovery point's backup.
+    /// The timestamp of the recovery point's backup, or 0 if there is no recovery point.
     pub backup_ts: u64,
     /// Why the newest backup cannot be restored.
     pub backup_damage: Option<Error>,

@@ -1,6 +1,8 @@
 //! Delegates the reading and writing of files in an object store to the stores, so that the data does not pass through
 //! one machine. The *coordinator* is the process that runs the backup or restore.
 //!
+//! A *piece* is a key range of a backup, with the files that hold its data.
+//!
 //! 1. The coordinator divides its work into *jobs*: write one file, check one piece, or restore one piece.
 //! 2. It sends each job to the store that leads its keys, with the [`access`] to the repository.
 //! 3. The store runs the same code as the coordinator would (`serve`), as a client of its own cluster. So leaders may
@@ -15,7 +17,7 @@
 //! Checked by `stores_move_the_files_of_an_object_store_and_keep_no_secret` and
 //! `settling_outlasts_a_job_whose_response_was_lost`.
 //!
-//! What it does not do: it sends no jobs for a local directory, whose files must all be on one machine.
+//! The coordinator sends no jobs for a local directory, whose files must all be on one machine.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -69,7 +69,7 @@
 //! `expiry_deletes_only_what_no_later_backup_needs`, `any_flipped_byte_is_found_and_its_file_named` and
 //! `a_lost_file_is_skipped_by_a_restore_and_replaced_by_the_next_backup`.
 //!
-//! What it does not do: it has no clock, thread or socket of its own, so it also runs in the simulator. It does not
+//! This crate has no clock, thread or socket of its own, so it also runs in the simulator. It does not
 //! read the formats of TiKV's `br`.
 //!
 //! The entry points return boxed futures. An `async fn` would be compiled again in each crate that awaits it, and

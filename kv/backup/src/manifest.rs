@@ -1,5 +1,7 @@
 //! The manifest of a backup: which files hold which keys, and for which moments. [The crate's header](crate) has an
 //! example.
+//!
+//! A *space* is one kind of keys: transactional keys, or the raw keys of one column family.
 
 use std::collections::BTreeMap;
 
@@ -57,7 +59,7 @@ pub struct Manifest {
     pub verified_to: String,
     /// The timestamp at which the backup ended or, if it is unfinished, last updated one of its oldest pieces.
     pub progress_ts: u64,
-    /// How often the current run has saved its progress. Set only in an unfinished backup.
+    /// How many times the current run has saved its progress. Set only in an unfinished backup.
     pub saves: u64,
 }
 
@@ -93,7 +95,7 @@ pub struct ClusterMetadata {
     pub timestamp_lead: Option<[u64; 2]>,
     /// Whether the cluster may have deleted ranges without recording the deletions.
     pub lacks_deletion_records: bool,
-    /// The scheduler's settings and placement rules, for people to read.
+    /// The scheduler's settings and placement rules, in human-readable form.
     pub settings: serde_json::Value,
     pub online_settings: OnlineSettings,
 }
@@ -139,6 +141,7 @@ pub struct EtcdTenant {
     pub name: String,
     /// The tenant's settings, in the scheduler's JSON format.
     pub settings: serde_json::Value,
+    /// The revision at which the tenant was read, or 0 if it has not been read yet.
     pub revision: i64,
     pub keys: u64,
     /// The digest of the whole tenant, by which a store recognises that the tenant has not changed.
@@ -206,9 +209,15 @@ impl Manifest {
         self.etcd_tenants.iter().map(|tenant| tenant.keys).sum()
     }
 
-    /// Returns the number of transactional or raw pairs at the backup's timestamp.
-    pub fn pair_count(&self, are_raw: bool) -> u64 {
-        let pieces = self.pieces.iter().filter(|piece| is_raw(piece.space) == are_raw);
+    /// Returns the number of raw pairs at the backup's timestamp.
+    pub fn raw_pair_count(&self) -> u64 {
+        let pieces = self.pieces.iter().filter(|piece| is_raw(piece.space));
+        pieces.map(|piece| piece.pairs).sum()
+    }
+
+    /// Returns the number of transactional pairs at the backup's timestamp.
+    pub fn transactional_pair_count(&self) -> u64 {
+        let pieces = self.pieces.iter().filter(|piece| !is_raw(piece.space));
         pieces.map(|piece| piece.pairs).sum()
     }
 }

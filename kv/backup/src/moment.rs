@@ -1,5 +1,9 @@
 //! Reconstructs the pairs of one point in time from a backup's pieces and layers.
 //!
+//! A *piece* is a key range of a backup, with the files that hold its data. A piece's first *layer* has its pairs, and
+//! each further layer has later changes. A *gap* is a key range that cannot be restored for some period, because of a
+//! range deletion.
+//!
 //! Transactional pairs can be read at any timestamp since the previous backup. Raw pairs have no history: at any
 //! timestamp before the backup's own, they are read as of the previous backup.
 

@@ -1,11 +1,14 @@
 //! Ensures that each location has one owner and one history. `scheduler/src/state/history.rs` explains the stamps.
 //!
+//! A *location* is the directory or bucket that holds the backups. A *stamp* identifies a point in a cluster's history,
+//! so that diverged copies of the cluster can be told apart.
+//!
 //! 1. Before a cluster writes anything else, it *claims* the location: it creates the file `owner`, and tests that a
 //!    second conditional write of that file fails.
 //! 2. When the data of a manifest or a segment has been read, the writer shows the scheduler the stamps of the newest
 //!    manifest and segment. If the cluster's history contains them, it gets a new stamp for its object.
-//! 3. The object takes the next number by a conditional write. Of two copies of a cluster that have both passed step 2,
-//!    only one succeeds, and the other never passes it again.
+//! 3. The object takes the next number by a conditional write. If two copies of a cluster have both passed step 2,
+//!    only one succeeds, and the other never passes step 2 again.
 //!
 //! One copy may add a manifest in the very moment in which the other adds a segment. Then both are refused from there
 //! on, and readers see by the two stamps that they must not be combined.
@@ -25,9 +28,17 @@ use crate::history::{OWNER_FILE, Origin};
 use crate::planted::planted_bug;
 use crate::repository::Repository;
 
-/// How often to poll a new scheduler that is waiting for the stores. The polls outlast their first heartbeats.
+/// How many times to poll a new scheduler that is waiting for the stores. The polls outlast their first heartbeats.
 const REPORT_POLLS_MAX: usize = 60;
 const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Why the scheduler is asked to confirm the ownership.
+#[derive(Clone, Copy)]
+enum Purpose {
+    CheckOnly,
+    /// The caller is about to write an object, and needs a stamp for it.
+    NewStamp,
+}
 
 /// A cluster's right to write to a location.
 pub(crate) struct Ownership<'a> {
@@ -50,7 +61,8 @@ impl<'a> Ownership<'a> {
         let mut owner =
             Ownership { cluster, repository, claim: None, last_backup: 0, uncertain_until_ms: 0 };
         let origins = owner.read_newest().await?;
-        owner.uncertain_until_ms = owner.request_grant(&origins, false).await?.uncertain_until_ms;
+        owner.uncertain_until_ms =
+            owner.request_grant(&origins, Purpose::CheckOnly).await?.uncertain_until_ms;
         Ok(owner)
     }
 
@@ -82,7 +94,7 @@ impl<'a> Ownership<'a> {
     pub(crate) async fn stamp_manifest(&mut self) -> Result<HistoryStamp> {
         let previous_claim = self.claim.clone();
         let origins = self.read_newest().await?;
-        let grant = self.request_grant(&origins, true).await?;
+        let grant = self.request_grant(&origins, Purpose::NewStamp).await?;
 
         // If the directory was unmounted meanwhile, both the claim and the files of this backup are gone.
         if self.claim != previous_claim {
@@ -115,18 +127,18 @@ impl<'a> Ownership<'a> {
         if has_changed || last_origin.stamp.is_none() {
             origins.extend(self.read_newest().await?);
         }
-        Ok(self.request_grant(&origins, true).await?.stamp)
+        Ok(self.request_grant(&origins, Purpose::NewStamp).await?.stamp)
     }
 
     /// Returns a stamp for the saved progress of a backup. It needs no check against the location, because an
     /// unfinished backup is not part of the history.
     pub(crate) async fn stamp_draft(&self) -> Result<HistoryStamp> {
-        Ok(self.request_grant(&[], true).await?.stamp)
+        Ok(self.request_grant(&[], Purpose::NewStamp).await?.stamp)
     }
 
     /// Whether the cluster's history contains an object.
     pub(crate) async fn has_written(&self, origin: Origin) -> Result<bool> {
-        match self.request_grant(&[origin], false).await {
+        match self.request_grant(&[origin], Purpose::CheckOnly).await {
             Err(Error::NotOwner { .. }) => Ok(false),
             other => other.map(|_| true),
         }
@@ -137,7 +149,7 @@ impl<'a> Ownership<'a> {
         let repository = self.repository;
         let ts = self.cluster.client().timestamp().await?.get();
         let origins = self.read_newest().await?;
-        let grant = self.request_grant(&origins, true).await?;
+        let grant = self.request_grant(&origins, Purpose::NewStamp).await?;
         let claim = Origin {
             name: "the owner of the location".to_string(),
             cluster_id: self.cluster.id(),
@@ -173,7 +185,7 @@ impl<'a> Ownership<'a> {
 
     /// Has the scheduler confirm that the cluster's history contains all `origins`. Waits if too few stores have
     /// reported for it to decide.
-    async fn request_grant(&self, origins: &[Origin], wants_stamp: bool) -> Result<OwnerGrant> {
+    async fn request_grant(&self, origins: &[Origin], purpose: Purpose) -> Result<OwnerGrant> {
         planted_bug!(OwnerUnchecked, let origins = &origins[..0]);
         let mut objects = Vec::new();
         for origin in origins {
@@ -181,6 +193,7 @@ impl<'a> Ownership<'a> {
             objects.push(StampedObject { stamp: origin.stamp.clone(), ts: origin.ts });
         }
 
+        let wants_stamp = matches!(purpose, Purpose::NewStamp);
         for _ in 0..REPORT_POLLS_MAX {
             let check =
                 OwnerCheck { found: objects.clone(), wants_stamp, nonce: self.cluster.random() };

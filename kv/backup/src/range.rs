@@ -1,5 +1,7 @@
 //! Selects ranges of keys, and converts between the three forms of a key: the *user key* that an application sees, the
 //! *wire key* in requests, and the *region boundary* in manifests.
+//!
+//! A *space* is one kind of keys: transactional keys, or the raw keys of one column family.
 
 use std::sync::LazyLock;
 

@@ -271,7 +271,8 @@ impl Repository {
         }
     }
 
-    /// Returns the manifest of backup `number`, or of the newest backup if that is `None`. Fails if it does not exist.
+    /// Returns the manifest of backup `number`, or of the newest backup if `number` is `None`. Fails if it does not
+    /// exist.
     pub async fn require_manifest(&self, number: Option<u64>) -> Result<Manifest> {
         let (manifest, missing) = match number {
             Some(number) => (self.manifest(number).await?, format!("no backup {number}")),
@@ -462,6 +463,7 @@ impl Repository {
     ) -> Result<()> {
         for file in files {
             if listing.get(&file.name).is_none_or(|meta| meta.bytes != file.stored_bytes) {
+                // The listing may be stale. The read fails if the file is really missing or damaged.
                 self.read_verified(file).await?;
             }
         }

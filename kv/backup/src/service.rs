@@ -8,6 +8,9 @@
 //! Each task saves its outcome in the scheduler, and everything else that a new leader needs is in the location. The
 //! tasks are cancelled when the schedule changes or the leadership is lost. If an old and a new leader overlap, the
 //! location accepts each manifest and segment from only one of them.
+//!
+//! A *location* is the directory or bucket that holds the backups. The [log](crate::log) holds the changes between
+//! backups, in numbered files called *segments*.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -47,6 +50,10 @@ pub const INSPECTION_INTERVAL: Duration = Duration::from_secs(30);
 const INSPECTION_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long [`set_schedule`] waits for the first backup. A wrong credential, key or directory makes it fail early.
 const FIRST_ATTEMPT_WAIT: Duration = Duration::from_secs(10);
+/// How often [`set_schedule`] polls for the outcome of the first backup, while the user waits.
+const FIRST_ATTEMPT_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How often the inspection task checks whether another task has requested an early inspection.
+const INSPECTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Old versions are kept for this many intervals, so that a late backup is still incremental.
 const INTERVALS_KEPT: u32 = 3;
 /// Each old file is verified once in this time.
@@ -65,7 +72,7 @@ pub fn set_schedule(cluster: &dyn Admin, schedule: BackupSchedule) -> CallFuture
 
         let first_attempt = async {
             loop {
-                sleep(cluster, POLL_INTERVAL / 5).await;
+                sleep(cluster, FIRST_ATTEMPT_POLL_INTERVAL).await;
                 if let Ok(BackupState { status: Some(status), .. }) = cluster.backup_state().await
                     && status.set_ms == Some(set_ms)
                 {
@@ -147,6 +154,7 @@ async fn wait_for_schedule_change(cluster: &dyn Admin, schedule: Option<&BackupS
             return;
         }
 
+        // A TTL of zero removes the barrier.
         if state.has_stopped_log
             && cluster.set_barrier(LOG_BARRIER.into(), 0, Duration::ZERO).await.is_ok()
         {
@@ -353,7 +361,7 @@ impl Service<'_> {
             };
             let inspection_due = async {
                 while !self.is_inspection_due.get() {
-                    sleep(self.cluster, POLL_INTERVAL / 4).await;
+                    sleep(self.cluster, INSPECTION_POLL_INTERVAL).await;
                 }
             };
             timeout(self.cluster.client().runtime(), delay, inspection_due).await;
@@ -383,14 +391,12 @@ impl Service<'_> {
 
         let inspection = inspect(&repository, &window.verified).await?;
         let last_backup_ts = state.last_backup_ts();
-        let damage = |reason: String, is_in_backup| {
-            Some(BackupDamage { reason, is_in_backup, last_backup_ts })
-        };
+        let is_in_backup = inspection.backup_damage.is_some();
+        let damage = |reason: String| Some(BackupDamage { reason, is_in_backup, last_backup_ts });
         window.damage = match (&inspection.backup_damage, &inspection.log_damage) {
-            (Some(error), _) => damage(error.to_string(), true),
-            (None, Some(error)) => damage(error.to_string(), false),
+            (Some(error), _) | (None, Some(error)) => damage(error.to_string()),
             (None, None) if inspection.backup_ts < last_backup_ts => {
-                damage("the last backup is missing".into(), false)
+                damage("the last backup is missing".into())
             }
             (None, None) => None,
         };

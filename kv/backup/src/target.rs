@@ -1,9 +1,11 @@
 //! Writes the pairs of a restore or an import to one keyspace of a cluster, optionally under another prefix.
 //!
+//! A *space* is one kind of keys: transactional keys, or the raw keys of one column family.
+//!
 //! Pairs are written as any client writes them, and get new timestamps. So the cluster can be in use, and have any
 //! number of stores. Writing a pair twice does no harm, so a write with an unknown outcome is repeated.
 //!
-//! Batches are large and sorted, so that replicas ingest them as tables (`raftstore/src/apply/ingest.rs`).
+//! Batches are large and sorted, so that replicas ingest them as SST files (`raftstore/src/apply/ingest.rs`).
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -33,7 +35,7 @@ const PAIR_OVERHEAD_BYTES: usize = 128;
 pub(crate) const REGION_BYTES: u64 = 64 << 20;
 /// How many keys one transaction counts or deletes. Garbage collection could overtake a single transaction for all.
 const SCAN_PAGE_KEYS: usize = 10_000;
-/// How often a write is attempted. The client also retries within each attempt.
+/// How many times a write is attempted. The client also retries within each attempt.
 const WRITE_ATTEMPTS_MAX: usize = 5;
 
 /// A key-value pair. The key is a user key, without a keyspace prefix.
@@ -49,7 +51,8 @@ pub struct Pair {
 impl Pair {
     /// Estimates the pair's size in a raft log entry. A transaction writes the key twice, encoded as 9 bytes per 8.
     pub(crate) fn entry_bytes(&self) -> usize {
-        self.value.len() + self.key.len() * 9 / 4 + PAIR_OVERHEAD_BYTES
+        let encoded_keys_bytes = 2 * self.key.len() * 9 / 8;
+        self.value.len() + encoded_keys_bytes + PAIR_OVERHEAD_BYTES
     }
 }
 
@@ -293,7 +296,7 @@ impl<'a> Target<'a> {
 
     async fn put_raw(&self, space: Space, pairs: &[Pair]) -> Result<()> {
         let now = (self.now_seconds)();
-        // A TTL of 0 would make a pair that has just expired stay for ever.
+        // A TTL of 0 would make a pair that has just expired stay forever.
         let ttl = |expires_at: u64| {
             if expires_at == 0 { 0 } else { expires_at.saturating_sub(now).max(1) }
         };

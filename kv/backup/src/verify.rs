@@ -1,4 +1,7 @@
-//! Checks backups without a cluster: that none is missing, that all are of one history, and every file's checksum.
+//! Checks backups without a cluster: that none is missing, that all come from one [history](crate::history), and every
+//! file's checksum.
+//!
+//! The [log](crate::log) holds the changes between backups, in numbered files called *segments*.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +31,7 @@ pub struct VerifyReport {
     pub corrupted: Vec<Error>,
 }
 
-/// Checks backup `number` or, if that is `None`, all backups and the log. A shared file is read only once.
+/// Checks backup `number` or, without a number, all backups and the log. A shared file is read only once.
 pub fn verify<'a>(
     repository: &'a Repository,
     number: Option<u64>,

@@ -1,7 +1,10 @@
 //! Stores, finds, verifies and deletes the segments of the log in a repository.
 //!
-//! `log/000012/345` is segment 12,345. Each file is compressed, and sealed like a manifest. A year of log has ten
-//! million segments, so they are found by binary search, and no listing covers more than one directory.
+//! A *run* is a sequence of segments with no changes missing between them.
+//!
+//! `log/000012/345` is segment 12,345. Each file is compressed, and *sealed* like a manifest: checksummed, and
+//! encrypted if there is a key. A year of log has ten million segments, so they are found by binary search, and no
+//! listing covers more than one directory.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -378,7 +381,8 @@ impl Repository {
                     self.read_verified(&file).await?;
                 }
 
-                // Stamps know only the recent timelines, so compare with the backups just before and after.
+                // A stamp records only the recent part of its cluster's history, so compare with the backups just
+                // before and after.
                 let next = backups.partition_point(|backup| backup.ts < header.closed_ts);
                 for backup in backups.iter().skip(next.saturating_sub(1)).take(2) {
                     header.origin().check_same_history(backup)?;

@@ -1,5 +1,8 @@
 //! Continuous backup for point-in-time recovery: a *log* of all changes, stored beside the backups of a repository.
 //!
+//! A *space* is one kind of keys: transactional keys, or the raw keys of one column family. A *tenant* is one virtual
+//! etcd cluster.
+//!
 //! 1. [`record`] watches each space, and reads the logs of etcd's tenants. Every three seconds it stores the changes as
 //!    a numbered *segment*, with the checkpoints that they reach and all that it needs to resume.
 //! 2. It then moves a GC barrier to the checkpoint. If the barrier has expired and changes are lost, it begins a new
@@ -28,7 +31,7 @@
 //! `no_segment_follows_one_that_is_gone_or_replaced` and
 //! `every_moment_is_replayed_in_any_memory_and_twice`.
 //!
-//! What it does not do: it does not spread the work. One process carries all changes.
+//! The recorder does not spread the work. One process carries all changes.
 
 mod files;
 mod recorder;

@@ -1,5 +1,9 @@
 //! Writes the log: buffers the changes from watches and from etcd tenants, and flushes them as segments.
 //!
+//! A *run* is a sequence of segments with no changes missing between them. A *space* is one kind of keys: transactional
+//! keys, or the raw keys of one column family. A *reload* is a full copy of a key range, which a watch sends when it
+//! cannot list the changes.
+//!
 //! The last stored segment has all the state that is needed to resume. After any error, the caller therefore simply
 //! starts a new recorder.
 

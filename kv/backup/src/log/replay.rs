@@ -1,5 +1,8 @@
 //! Reads the log: finds the segments between two moments, and turns them into writes.
 //!
+//! A *run* is a sequence of segments with no changes missing between them. A *reload* is a full copy of a key range,
+//! which a watch sends when it cannot list the changes.
+//!
 //! Changes of raw keys and of tenants are passed on in log order. Commits may be out of order or repeated, so the
 //! newest version of each key is collected first. If these versions exceed the memory limit, the highest keys are left
 //! for a further *pass* over the same segments. A long replay is divided into *steps* that end at checkpoints, so

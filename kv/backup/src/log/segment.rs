@@ -1,4 +1,7 @@
 //! The contents of a segment. Keys and ranges are as requests carry them, with the prefix of their keyspace.
+//!
+//! A *run* is a sequence of segments with no changes missing between them. A *reload* is a full copy of a key range,
+//! which a watch sends when it cannot list the changes.
 
 use std::collections::BTreeMap;
 
@@ -189,7 +192,7 @@ pub struct TenantEntry {
     pub id: u32,
     #[prost(string, tag = 2)]
     pub name: String,
-    /// The tenant's revision before the change.
+    /// The tenant's revision before the change, or 0 if none was recorded.
     #[prost(int64, tag = 3)]
     pub previous: i64,
     /// The tenant's revision after the change.

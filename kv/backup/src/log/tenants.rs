@@ -1,5 +1,7 @@
 //! Records the changes of etcd tenants in the log, and selects those that a restore applies.
 //!
+//! A *tenant* is one virtual etcd cluster. *Loading* a tenant means filling it in bulk before it is opened to clients.
+//!
 //! A tenant has no timestamps, but it keeps its own log with consecutive revisions. A revision number is therefore
 //! enough to resume copying it, for as long as it keeps that history, and its region need not be watched.
 //!
@@ -9,8 +11,8 @@
 //! 3. The next revision may be compacted, be larger than a response, or belong to another history after a forced
 //!    recovery. The tenant is then exported to data files, as for a backup, and one entry names them. The revisions in
 //!    between cannot be restored. A backup therefore never delays a compaction, and never fills a tenant's quota.
-//! 4. A replay loads the changes into a tenant that is not yet open. Each replaces its key and leaves no history, so a
-//!    standby needs no compaction. The tenant is opened like any restored one, at a much higher revision.
+//! 4. A replay loads the changes into a tenant that is not yet open. A change replaces its key and leaves no history,
+//!    so a standby needs no compaction. The tenant is opened like any restored one, at a much higher revision.
 //!
 //! Leases have no revisions, and are not in a tenant's log. A put carries its lease's TTL, and a replay removes a lease
 //! with its last key. Leases do not run before the tenant is opened. A lease that never had a key is not copied.
@@ -18,7 +20,7 @@
 //! **Invariant.** Every entry takes a tenant from one whole revision to another, and a restore applies only those that
 //! continue the revision it has. Checked by `a_tenant_takes_only_the_revisions_that_continue_it`.
 //!
-//! What it does not do: it finds no common moment of several tenants, or of a tenant and other keys.
+//! The log finds no common moment of several tenants, or of a tenant and other keys.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -35,11 +37,14 @@ use crate::repository::Repository;
 
 /// The most tenants that are read at once. Each read holds a few megabytes.
 const CONCURRENT_READS_MAX: usize = 16;
+/// The files of an export are dated this many [`retention_margin`]s ahead. The segment that names them is written only
+/// after the export has ended, and is then kept for one margin longer than data files are.
+const EXPORT_RETENTION_MARGINS: u64 = 3;
 
 /// Decides which tenants the recorder reads.
 #[derive(Default)]
 pub(super) struct TenantBacklog {
-    /// The timestamp of the last listing.
+    /// The timestamp of the last listing, or 0 before the first.
     listed_ts: u64,
     /// The tenants that may have unrecorded changes, each with the timestamp up to which the log is complete for it.
     lagging: BTreeMap<u32, u64>,
@@ -173,7 +178,12 @@ pub(super) async fn read_changes(
     }
 
     // Expiry goes by the timestamp in a file's name. These files must stay for as long as the segment after the export.
-    let ts = cluster.client().timestamp().await?.get().saturating_add(3 * retention_margin());
+    let ts = cluster
+        .client()
+        .timestamp()
+        .await?
+        .get()
+        .saturating_add(EXPORT_RETENTION_MARGINS * retention_margin());
     let exporter = EtcdExporter { cluster, repository, meter: &ProgressMeter::silent(), ts };
     let id = request.tenant_id;
     let tenant = exporter.run(&EtcdTenant { id, ..EtcdTenant::default() }).await?;

@@ -1,5 +1,8 @@
 //! Restores etcd tenants. Each is loaded into a newly created tenant.
 //!
+//! A *tenant* is one virtual etcd cluster. *Loading* a tenant means filling it in bulk before it is opened to clients.
+//! The [log](crate::log) holds the changes between backups, in numbered files called *segments*.
+//!
 //! An existing tenant that has ever been written to is deleted only if the operator requests its replacement, and only
 //! after the backup has been verified.
 
@@ -140,6 +143,7 @@ impl EtcdRestore {
                 && let Some(TenantChange::Export(json)) =
                     filter.admit(entry).and_then(|entry| entry.change)
             {
+                // Read the parts only to verify them, so that damage is found before anything is written.
                 for part in parse_parts(&json)? {
                     read_part(repository, &part).await?;
                 }
@@ -324,6 +328,7 @@ impl EtcdRestore {
             settings.certificate_id.get_or_insert(tenant.id);
         }
 
+        // An id of 0 leaves the choice to the scheduler.
         let preferred_id = if self.is_renamed { 0 } else { tenant.id };
         Ok(NewEtcdTenant { name: tenant.name.clone(), preferred_id, settings, needs_load: true })
     }

@@ -1,4 +1,6 @@
 //! The part of a restore that replays the log.
+//!
+//! The [log](crate::log) holds the changes between backups, in numbered files called *segments*.
 
 use std::collections::BTreeMap;
 

@@ -1,14 +1,16 @@
-//! Restores the data of one point in time from a backup location into a running cluster.
+//! Restores the data of one point in time from a backup location into a running cluster. [`restore`], in `plan`, drives
+//! all of these steps:
 //!
-//! 1. Find the backup for the moment, and the part of the log that follows it (`source`).
-//! 2. Read all of that without writing. Check that it fits the cluster, and that its destination is empty (`plan`).
+//! 1. Find the backup for the requested time, and the part of the [change log](crate::log) after it (`source`).
+//! 2. Read both without writing. Check that the data fits the cluster, and that its destination is empty.
 //! 3. Record the restore in the scheduler, so that an interruption raises an alarm and can be resumed (`tracker`).
 //! 4. Write etcd's tenants (`etcd`), the pairs of the backup (`pieces`), and the changes of the log (`log`).
 //!
-//! An empty cluster that gets all keys of another is that one's *successor*: it also takes over its timestamps and its
-//! quotas (`prepare`).
+//! An empty cluster that receives all keys of another cluster becomes its *successor*: it also takes over the old
+//! cluster's timestamps and quotas (`prepare`).
 //!
-//! **Invariant.** A restore that reports success has written a state of one history. Checked by `disaster_seeds_hold`.
+//! **Invariant.** A restore that reports success has not mixed the backups or logs of different clusters, or of copies
+//! of a cluster that have diverged. Checked by `disaster_seeds_hold`.
 
 mod etcd;
 mod log;

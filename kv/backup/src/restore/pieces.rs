@@ -1,5 +1,8 @@
 //! Writes one moment of a backup to a cluster.
 //!
+//! A *piece* is a key range of a backup, with the files that hold its data. A *gap* is a key range that cannot be
+//! restored for some period, because of a range deletion.
+//!
 //! 1. Read all pairs without writing, so that a corrupted backup changes nothing.
 //! 2. Take the pieces for one *round* of regions. Split off these regions, and scatter them while they are empty.
 //! 3. Write these pieces, alternating between the regions so that all stores are busy. Go back to step 2.
@@ -107,7 +110,7 @@ pub(crate) struct CheckReport<'a> {
 }
 
 impl<'a> PieceRestore<'a> {
-    /// Selects `keys` in each of `keyspaces`, or in all keyspaces if that is `None`.
+    /// Selects `keys` in each of `keyspaces`, or in all keyspaces for `None`.
     pub(crate) fn new(
         moment: &'a Moment<'a>,
         keyspaces: Option<&'a [Keyspace]>,

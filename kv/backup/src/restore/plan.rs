@@ -1,4 +1,8 @@
 //! Runs a restore from start to end. Every check is made before anything is written.
+//!
+//! A *piece* is a key range of a backup, with the files that hold its data. A *gap* is a key range that cannot be
+//! restored for some period, because of a range deletion. The [log](crate::log) holds the changes between backups, in
+//! numbered files called *segments*.
 
 use std::collections::BTreeMap;
 
@@ -125,7 +129,8 @@ impl<'a> RestorePlan<'a> {
     /// Restores the one etcd tenant that the request names.
     async fn restore_tenant(&self, report: &mut RestoreReport) -> Result<()> {
         let etcd = self.check_tenants(report).await?;
-        self.begin(false).await?;
+        let is_successor = false;
+        self.begin(is_successor).await?;
 
         let write = etcd.run(self.cluster, self.moment.repository, report, self.meter);
         let result = self.tracker.track(write).await;

@@ -1,5 +1,7 @@
 //! Prepares a cluster for the keys of another: its limits, keyspaces, timestamps and settings. Restores and standbys
 //! use it.
+//!
+//! A *successor* is a cluster that replaces the one that was backed up.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,6 @@
 //! The options of a restore, and the report of its result.
+//!
+//! The [log](crate::log) holds the changes between backups, in numbered files called *segments*.
 
 use crate::range::KeySelection;
 

@@ -1,4 +1,6 @@
 //! Finds the backup that holds a moment, and the part of the log that leads from it to that moment.
+//!
+//! The [log](crate::log) holds the changes between backups, in numbered files called *segments*.
 
 use std::time::Duration;
 

@@ -1,4 +1,8 @@
 //! Makes a cluster a standby, and keeps it current.
+//!
+//! The standby's *writer* is the one command that may change it. A standby advances in *steps*: batches of changes that
+//! it stores in a write-ahead *journal* before applying them. A step is *pending* from the commit of its journal until
+//! it is fully applied. A *location* is the directory or bucket that holds the backups.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,9 +1,11 @@
 //! The write-ahead journal of a standby: the changes of one step, stored in the standby itself before any is applied.
 //!
+//! A standby advances in *steps*: batches of changes that it stores in a write-ahead *journal* before applying them.
+//!
 //! It is a stream of compressed frames, cut into chunks that are raw keys of the default keyspace. So it is replicated
 //! like the data that it protects. No client sees these keys: a standby serves none, and a promotion deletes them.
 //!
-//! Each finished step also leaves a *marker* key. If that is gone, the stores or the scheduler were rolled back.
+//! Each finished step also leaves a *marker* key. If the marker is gone, the stores or the scheduler were rolled back.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -19,6 +21,8 @@ use crate::repository::decompress;
 
 /// The size of a chunk, unless the entry size limit of a store requires smaller ones.
 const CHUNK_BYTES_MAX: u64 = 512 << 10;
+/// A chunk is at most a store's entry size limit divided by this number, which leaves room for the rest of the entry.
+const ENTRY_SIZE_DIVISOR: u64 = 2;
 /// The number of chunks that are written or read at once.
 const CHUNK_CONCURRENCY: usize = 8;
 /// A journal with more chunks is deleted as a range. A range deletion for every step would slow the stores' reads.
@@ -134,7 +138,11 @@ impl JournalWriter {
     /// Begins a journal. `version` is the current version of the standby's record.
     pub(super) async fn begin(cluster: &dyn Admin, version: u64) -> Result<JournalWriter> {
         // A store that has not reported yet has a limit of 0.
-        let limits = cluster.stores().await?.into_iter().map(|store| store.entry_size_max / 2);
+        let limits = cluster
+            .stores()
+            .await?
+            .into_iter()
+            .map(|store| store.entry_size_max / ENTRY_SIZE_DIVISOR);
         let chunk_bytes = limits.filter(|limit| *limit > 0).fold(CHUNK_BYTES_MAX, u64::min);
         Ok(JournalWriter {
             store: JournalStore::new(cluster),

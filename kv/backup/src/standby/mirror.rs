@@ -1,5 +1,8 @@
 //! Writes the data of a standby: its keyspaces, keys and tenants. Every method may be interrupted and repeated.
 //!
+//! A standby advances in *steps*: batches of changes that it stores in a write-ahead *journal* before applying them.
+//! *Loading* a tenant means filling it in bulk before it is opened to clients.
+//!
 //! The *original* is the cluster that the standby follows. A *local* id is the standby's id for one of its keyspaces.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -247,7 +250,8 @@ impl<'a> Mirror<'a> {
     /// Creates a keyspace, or changes its configuration and state to `desired`.
     async fn update_keyspace(&self, name: &str, desired: &KeyspaceSettings) -> Result<()> {
         let Some(current) = self.metadata.keyspace_settings.get(name) else {
-            restore_keyspace(self.cluster, name, desired, None, true).await?;
+            let is_successor = true;
+            restore_keyspace(self.cluster, name, desired, None, is_successor).await?;
             return Ok(());
         };
 

@@ -1,5 +1,8 @@
 //! A standby: a cluster that restores a continuous backup as it grows. `docs/operate/standby.md` is the guide.
 //!
+//! A *location* is the directory or bucket that holds the backups. The [log](crate::log) holds the changes between
+//! backups, in numbered files called *segments*.
+//!
 //! 1. A command becomes the cluster's *writer*: it puts a random id into the scheduler's record. Stores learn it from
 //!    their next heartbeat, and then refuse every request without that id.
 //! 2. It restores the newest backup, and leaves etcd's tenants closed.
@@ -19,10 +22,11 @@
 //! | `writer` | takes over the standby, and commits and applies its steps |
 //! | `follow`, `promote` | the two commands |
 //!
-//! **Invariant.** Once it has restored its first backup, a standby can be promoted without the location, to a state of
-//! one history. Unless forced, that state never gets older. Checked by `disaster_seeds_hold`.
+//! **Invariant.** Once it has restored its first backup, a standby can be promoted without the location, to a state
+//! that does not mix the data of different or diverged clusters. Unless forced, that state never gets older. Checked by
+//! `disaster_seeds_hold`.
 //!
-//! What it does not do: it has no link to the other cluster, which learns of a promotion only through the location.
+//! A standby has no link to the other cluster, which learns of a promotion only through the location.
 
 mod follow;
 mod journal;

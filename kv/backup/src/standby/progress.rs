@@ -1,4 +1,7 @@
 //! The progress of a standby. The scheduler stores it, with all that a promotion needs if the location is lost.
+//!
+//! The standby's *writer* is the one command that may change it. A standby advances in *steps*: batches of changes that
+//! it stores in a write-ahead *journal* before applying them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -75,7 +78,7 @@ pub(super) struct PendingStep {
 pub(super) struct AppliedState {
     /// The number and the timestamp of the backup that the standby began with.
     pub(super) backup: (u64, u64),
-    /// The timestamp by which the initial backup had read its last tenant.
+    /// The timestamp by which the initial backup had read its last tenant, or 0 if the record lacks it.
     #[serde(default)]
     pub(super) backup_end_ts: u64,
     pub(super) position: LogPosition,

@@ -1,5 +1,9 @@
 //! Opens a standby to clients, in place of the cluster that it has followed. It may be interrupted and repeated.
 //!
+//! A *location* is the directory or bucket that holds the backups. A standby advances in *steps*: batches of changes
+//! that it stores in a write-ahead *journal* before applying them. A step is *pending* from the commit of its journal
+//! until it is fully applied.
+//!
 //! 1. Watch the location for a few seconds. If the log grows, the other cluster is alive, and nothing is changed.
 //! 2. Take over from the command that follows, finish its step, and apply the rest of the log.
 //! 3. Close the location. The other cluster refuses writes as soon as it sees that, and no second standby is promoted.

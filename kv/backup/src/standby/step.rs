@@ -1,5 +1,8 @@
 //! Reads a step of a standby from the location into a journal. Nothing here changes the standby's data, so any failure
 //! leaves it at its last complete step.
+//!
+//! A standby advances in *steps*: batches of changes that it stores in a write-ahead *journal* before applying them. A
+//! *location* is the directory or bucket that holds the backups.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,8 @@
 //! The one command that may change a standby. It takes the standby from one [`Stage`] to the next.
+//!
+//! A standby advances in *steps*: batches of changes that it stores in a write-ahead *journal* before applying them. A
+//! *location* is the directory or bucket that holds the backups. A *stamp* identifies a point in a cluster's history,
+//! so that diverged copies of the cluster can be told apart.
 
 use std::time::Duration;
 
@@ -30,6 +34,8 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(15);
 const STORE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of replicas that is assumed when the disk space for a restart is estimated.
 const DEFAULT_REPLICAS: usize = 3;
+/// A restart stores the backup twice: in the journal, and as the new data.
+const RESTART_COPIES: u64 = 2;
 
 pub(super) const NOT_EMPTY_MESSAGE: &str =
     "a cluster cannot become a standby while it has keys or etcd tenants";
@@ -95,7 +101,7 @@ impl StandbyWriter {
             return Err(Error::WriterReplaced);
         }
 
-        // The cluster is open even if this fails.
+        // Probe as an ordinary client, which has writer id 0. The cluster is open even if this fails.
         let _ = wait_for_stores(&*self.cluster.as_standby_writer(0)).await;
         Ok(())
     }
@@ -352,7 +358,7 @@ impl StandbyWriter {
     async fn check_space(&self, start: &StartPoint) -> Result<()> {
         let stores = self.cluster.stores().await?;
         let backup_bytes: u64 = start.manifest.files().map(|file| file.stored_bytes).sum();
-        let needed = 2 * backup_bytes * stores.len().min(DEFAULT_REPLICAS) as u64;
+        let needed = RESTART_COPIES * backup_bytes * stores.len().min(DEFAULT_REPLICAS) as u64;
         let available = stores.iter().map(|store| store.available).fold(0, u64::saturating_add);
 
         let have_all_reported = stores.iter().all(|store| store.capacity > 0);
@@ -392,7 +398,8 @@ pub(super) fn check_no_data_loss(
         None => {}
     }
 
-    // Stamps are compared only over their last timelines. Within one location, its owner has compared the rest.
+    // Stamps are compared only over the recent history that they record. Within one location, its owner has compared
+    // the rest.
     let applied_stamp = reached.origin.as_ref().and_then(|origin| origin.stamp.as_ref());
     let stamps = start.header.stamp.as_ref().zip(applied_stamp);
     let continues_history = stamps.is_some_and(|(new, applied)| new.contains(applied));

@@ -290,8 +290,8 @@ fn manifest_json(manifest: &Manifest) -> Value {
         "earliest_ts": manifest.earliest_ts(),
         "gaps": gaps.collect::<Value>(),
         "repaired_files": manifest.corrupted,
-        "transactional_pairs": manifest.pair_count(false),
-        "raw_pairs": manifest.pair_count(true),
+        "transactional_pairs": manifest.transactional_pair_count(),
+        "raw_pairs": manifest.raw_pair_count(),
         "etcd_keys": manifest.etcd_key_count(),
         "files": manifest.files().count(),
         "stored_bytes": stored_bytes(manifest),
@@ -311,8 +311,8 @@ fn describe_restorable_period(manifest: &Manifest) -> String {
 
 fn describe_backup(manifest: &Manifest) -> CommandOutput {
     let keyspaces: Vec<_> = manifest.cluster.keyspaces.keys().map(String::as_str).collect();
-    let transactional = manifest.pair_count(false);
-    let raw = manifest.pair_count(true);
+    let transactional = manifest.transactional_pair_count();
+    let raw = manifest.raw_pair_count();
     let quotas = &manifest.cluster.online_settings.quotas;
     let quota_sizes = quotas.iter().map(|(name, bytes)| format!("{name} {}", format_size(*bytes)));
     let tenants = &manifest.etcd_tenants;
@@ -390,8 +390,9 @@ async fn list(repository: &Repository) -> Result<CommandOutput> {
             .then(|| format!("CORRUPTED: {corrupted_count} of its files are missing or corrupt"));
         let mut json = manifest_json(&manifest);
         json["error"] = json!(error);
-        let key_count =
-            manifest.pair_count(false) + manifest.pair_count(true) + manifest.etcd_key_count();
+        let key_count = manifest.transactional_pair_count()
+            + manifest.raw_pair_count()
+            + manifest.etcd_key_count();
         rows.push(vec![
             number.to_string(),
             format_ts(manifest.ts),
