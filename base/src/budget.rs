@@ -222,6 +222,12 @@ impl Reservation {
         self.budget.state.lock().used + bytes <= self.budget.capacity / 3
     }
 
+    /// Like [`Reservation::try_resize`], for memory that is used either way. If the reservation cannot grow, it keeps
+    /// its size, and the excess is not accounted for.
+    pub fn resize_best_effort(&mut self, bytes: usize) {
+        let _ = self.try_resize(bytes);
+    }
+
     /// Changes the size, unless that would need a wait. Shrinking always succeeds.
     #[must_use]
     pub fn try_resize(&mut self, bytes: usize) -> bool {

@@ -89,7 +89,7 @@ skerry_base::section! {
         /// The minimum log level: `error`, `warn`, `info` or `debug`. A playground uses `warn` unless this or
         /// `--log-level` is given.
         stable level: LogLevel = LogLevel::default(),
-        /// `text` for people or `json` for machines, one object per line.
+        /// `text` for human-readable lines, or `json` for one object per line.
         stable format: LogFormat = LogFormat::default(),
         /// Hides keys and values of users in the log, in error texts and in `/status`. `false` shows them, and
         /// `"marker"` shows them between ‹ and ›, so that they can be removed before a log is passed on.

@@ -52,7 +52,7 @@ impl Barrier<'_> {
 
 impl Drop for Barrier<'_> {
     fn drop(&mut self) {
-        // If this fails, the barrier expires later.
+        // A TTL of 0 removes the barrier. If this fails, the barrier expires later.
         let _ = self.set(0, 0);
     }
 }

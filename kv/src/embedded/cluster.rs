@@ -10,7 +10,7 @@
 //! Ports are consecutive from `port`: the servers', the scheduler's, then each server's status port. If `port` is 0,
 //! free ports are picked.
 //!
-//! What it does not do: remove servers, as a real cluster can.
+//! Unlike a standalone cluster, an embedded database cannot remove servers.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -157,7 +157,8 @@ impl ClusterSpec {
             config.storage.disk_reserve_size = ByteSize(0);
             config.storage.disk_free_min = ByteSize::mib(512);
             if *servers == 1 {
-                // No other store could take over from a hung one, and there are no followers to serve stale reads.
+                // No other store could take over from a hung one, and there are no followers to serve stale reads. 0
+                // turns off the hang check and the periodic advance of resolved timestamps.
                 config.raftstore.hang_ticks_max = 0;
                 config.storage.resolved_ts_interval_ms = 0;
             }

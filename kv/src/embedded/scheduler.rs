@@ -31,7 +31,7 @@ use tonic::transport::{Channel, Endpoint};
 
 /// The buffer size of an in-process connection.
 const PIPE_BYTES: usize = 64 << 10;
-/// How often the saved time is brought up to date.
+/// How often the current time is saved, so that the next start can detect a clock that has gone back.
 const SAVE_TIME_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The source of a scheduler's connections.

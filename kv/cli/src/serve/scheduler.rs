@@ -143,7 +143,8 @@ async fn serve_with_backups(
 
 /// Prints the plan of `--lost-majority`, and carries it out if `is_confirmed`.
 fn recover_lost_majority(directory: &Path, is_confirmed: bool) -> Result<()> {
-    let (plan, applied) = member::recover::from_survivor(directory, is_confirmed)?;
+    let member::recover::SurvivorRecovery { plan, applied_index: applied } =
+        member::recover::from_survivor(directory, is_confirmed)?;
     let next_step = if is_confirmed {
         "Done. Start this scheduler as usual. Remove the scheduler data of the others before they join again."
     } else {

@@ -304,7 +304,7 @@ impl<'a> ConfigParser<'a> {
         }
     }
 
-    /// Returns all problems in the order of the file. Those without a position come last.
+    /// Returns all problems in the order of the file. Problems without a position come last.
     fn into_problems(mut self) -> Vec<Problem> {
         self.problems.sort_by_key(|(position, _)| position.unwrap_or(usize::MAX));
         self.problems

@@ -11,7 +11,7 @@
 //! Each section is declared with [`skerry_base::section!`], which takes a setting's text from its doc comment.
 //! `reference` prints these as `docs/reference/configuration.md`.
 //!
-//! What it does not do: it does not inspect the machine (files, memory); that happens at startup.
+//! This module does not inspect the machine (files, memory); that happens at startup.
 
 use std::sync::LazyLock;
 

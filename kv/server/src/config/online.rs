@@ -12,7 +12,7 @@
 //! **Invariant.** Whatever the overrides are, the result is valid and differs from the file only in online keys.
 //! Checked by `a_store_refuses_overrides_that_ctl_has_not_checked`.
 //!
-//! What it does not do: a store saves no overrides, so it uses only its file until the scheduler first responds.
+//! A store saves no overrides, so it uses only its file until the scheduler first responds.
 
 use serde::Deserialize;
 use serde_json::{Value, json};

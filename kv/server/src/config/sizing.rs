@@ -22,18 +22,46 @@ const MIB: u64 = 1 << 20;
 /// The approximate memory of an etcd client connection whose buffers are full.
 const ETCD_CONNECTION_BYTES: u64 = 32 << 10;
 
+/// The default budget, in percent of the machine's memory. The page cache needs the rest.
+const DEFAULT_BUDGET_PERCENT: u64 = 75;
+/// The budget that a store needs for each core that it uses.
+const BUDGET_BYTES_PER_CORE: u64 = 128 * MIB;
+const OPEN_FILES_PER_BUDGET_MIB: u64 = 4;
+
+/// The part of the budget of which the block cache gets no share.
+const UNCACHED_BYTES: u64 = 320 * MIB;
+/// The block cache's share of the budget beyond [`UNCACHED_BYTES`].
+const BLOCK_CACHE_EIGHTHS: u64 = 3;
+
+// Each of these components gets 1/N of the budget, within its own bounds.
+const WRITE_BUFFER_DIVISOR: u64 = 32;
+const IN_FLIGHT_DIVISOR: u64 = 16;
+const PENDING_WRITES_DIVISOR: u64 = 32;
+const ETCD_CONNECTIONS_DIVISOR: u64 = 16;
+const RAFT_QUEUE_DIVISOR: u64 = 64;
+const ENTRY_CACHES_DIVISOR: u64 = 32;
+const HTTP_BUDGET_DIVISOR: u64 = 128;
+
+// RocksDB's other sizes follow from the size of one write buffer.
+const WRITE_BUFFERS_IN_MEMORY: u64 = 4;
+const WRITE_BUFFERS_IN_WAL: u64 = 8;
+const WRITE_BUFFERS_IN_BASE_LEVEL: u64 = 4;
+const FILES_PER_WRITE_BUFFER: u64 = 2;
+
+/// How many responses of the largest size fit into the memory for responses in flight.
+const LARGEST_RESPONSES_IN_FLIGHT: u64 = 2;
+
 impl LoadedConfig {
     /// Sizes a store that has `memory` bytes and `cores` to itself.
     pub fn size_for_machine(&mut self, memory: u64, cores: usize) {
         let limit = &mut self.config.storage.memory_usage_limit;
         if limit.bytes() == 0 {
-            // The page cache needs the rest.
-            *limit = ByteSize(memory / MIB * 3 / 4 * MIB).max(BUDGET_MIN);
+            *limit = ByteSize(memory / MIB * DEFAULT_BUDGET_PERCENT / 100 * MIB).max(BUDGET_MIN);
         }
 
         let budget = limit.bytes().clamp(BUDGET_MIN.bytes(), BUDGET_MAX.bytes());
         // Each thread needs memory, so a small budget limits how many cores are used.
-        let cores = (cores as u64).min(budget / (128 * MIB)).clamp(2, 128);
+        let cores = (cores as u64).min(budget / BUDGET_BYTES_PER_CORE).clamp(2, 128);
 
         let sizing = Sizing { budget, cores, explicit_keys: &self.explicit_keys };
         sizing.size_threads(&mut self.config);
@@ -48,7 +76,7 @@ impl Config {
     pub fn http_budget(&self) -> ByteSize {
         ByteSize::mib(match self.storage.memory_usage_limit.bytes() {
             0 => 128,
-            budget => (budget / 128 / MIB).clamp(32, 128),
+            budget => (budget / HTTP_BUDGET_DIVISOR / MIB).clamp(32, 128),
         })
     }
 }
@@ -81,7 +109,7 @@ impl Sizing<'_> {
         self.set_count(
             "rocksdb.open-files-max",
             &mut rocksdb.open_files_max,
-            (budget / MIB * 4).min(1_000_000),
+            (budget / MIB * OPEN_FILES_PER_BUDGET_MIB).min(1_000_000),
         );
         self.set_size(
             "gc.io-bytes-per-second",
@@ -97,7 +125,7 @@ impl Sizing<'_> {
         self.set_size(
             "rocksdb.block-cache-size",
             &mut rocksdb.block_cache_size,
-            budget.saturating_sub(320 * MIB) / 8 * 3,
+            budget.saturating_sub(UNCACHED_BYTES) / 8 * BLOCK_CACHE_EIGHTHS,
         );
 
         // One write buffer must fit into both totals, whichever of the three settings the file has fixed.
@@ -106,7 +134,8 @@ impl Sizing<'_> {
         let buffer_size_max = self
             .explicit_limit(buffers_key, rocksdb.write_buffers_total_size)
             .min(self.explicit_limit(wal_key, rocksdb.wal_total_size_max));
-        let preferred_buffer_size = (budget / 32).min(8 * MIB * cores.clamp(4, 16));
+        let preferred_buffer_size =
+            (budget / WRITE_BUFFER_DIVISOR).min(8 * MIB * cores.clamp(4, 16));
         let buffer_size = self.set_size(
             "rocksdb.write-buffer-size",
             &mut rocksdb.write_buffer_size,
@@ -115,12 +144,12 @@ impl Sizing<'_> {
         self.set_size(
             buffers_key,
             &mut rocksdb.write_buffers_total_size,
-            (4 * preferred_buffer_size).max(buffer_size),
+            (WRITE_BUFFERS_IN_MEMORY * preferred_buffer_size).max(buffer_size),
         );
         self.set_size(
             wal_key,
             &mut rocksdb.wal_total_size_max,
-            (8 * preferred_buffer_size).max(buffer_size),
+            (WRITE_BUFFERS_IN_WAL * preferred_buffer_size).max(buffer_size),
         );
 
         // One table file must fit into the base level.
@@ -128,12 +157,12 @@ impl Sizing<'_> {
         let file_size = self.set_size(
             "rocksdb.target-file-size",
             &mut rocksdb.target_file_size,
-            (preferred_buffer_size / 2).min(file_size_max),
+            (preferred_buffer_size / FILES_PER_WRITE_BUFFER).min(file_size_max),
         );
         self.set_size(
             "rocksdb.level-base-size",
             &mut rocksdb.level_base_size,
-            (4 * preferred_buffer_size).max(file_size),
+            (WRITE_BUFFERS_IN_BASE_LEVEL * preferred_buffer_size).max(file_size),
         );
     }
 
@@ -142,7 +171,7 @@ impl Sizing<'_> {
         let Sizing { budget, cores, .. } = *self;
         let entry_size = storage.entry_size_max.bytes();
 
-        let in_flight_size = (budget / 16).min(64 * MIB * cores.max(4));
+        let in_flight_size = (budget / IN_FLIGHT_DIVISOR).min(64 * MIB * cores.max(4));
         let request_size = self.set_size(
             "server.request-size-max",
             &mut server.request_size_max,
@@ -156,23 +185,23 @@ impl Sizing<'_> {
         self.set_size(
             "storage.response-size-max",
             &mut storage.response_size_max,
-            (in_flight_size / 2).min(64 * MIB),
+            (in_flight_size / LARGEST_RESPONSES_IN_FLIGHT).min(64 * MIB),
         );
 
         self.set_size(
             "storage.pending-writes-size-max",
             &mut storage.pending_writes_size_max,
-            (budget / 32).min(16 * MIB * cores.max(4)).max(entry_size),
+            (budget / PENDING_WRITES_DIVISOR).min(16 * MIB * cores.max(4)).max(entry_size),
         );
         self.set_count(
             "security.etcd-connections-max",
             &mut security.etcd_connections_max,
-            (budget / 16 / ETCD_CONNECTION_BYTES).min(65_536),
+            (budget / ETCD_CONNECTIONS_DIVISOR / ETCD_CONNECTION_BYTES).min(65_536),
         );
 
         // Each worker has its own queues, so the number of workers must be known first.
         *raftstore = raftstore.clone().for_cores(cores as usize);
-        let queue_size = (budget / 64 / raftstore.workers as u64)
+        let queue_size = (budget / RAFT_QUEUE_DIVISOR / raftstore.workers as u64)
             .min(64 * MIB)
             .max(raftstore.message_size_max.bytes());
         self.set_size(
@@ -193,7 +222,7 @@ impl Sizing<'_> {
         self.set_size(
             "raftstore.entry-caches-size-max",
             &mut raftstore.entry_caches_size_max,
-            (budget / 32).min(16 * MIB * cores.max(4)),
+            (budget / ENTRY_CACHES_DIVISOR).min(16 * MIB * cores.max(4)),
         );
     }
 
@@ -239,6 +268,8 @@ mod tests {
                 let queues = raft.messages_waiting_size_max.0
                     + raft.log_waiting_size_max.0
                     + raft.apply_waiting_size_max.0;
+                // Encoded requests, decoded requests and responses each have a whole in-flight budget. Connections add
+                // a half, and watches a quarter.
                 let sum = rocksdb.block_cache_size.0
                     + rocksdb.write_buffers_total_size.0
                     + server.requests_in_flight_size_max.0 * 15 / 4
@@ -247,6 +278,7 @@ mod tests {
                     + queues * raft.workers as u64;
                 let budget = storage.memory_usage_limit.0;
                 let of_node = sum + config.http_budget().0 * 13 / 4;
+                // Each of etcd's three caches has a quarter of the in-flight budget.
                 let of_etcd = server.requests_in_flight_size_max.0 / 4 * 3
                     + u64::from(config.security.etcd_connections_max) * ETCD_CONNECTION_BYTES;
                 assert!(

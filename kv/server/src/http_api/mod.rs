@@ -6,7 +6,8 @@
 //!    do not delay the scheduler's timestamp requests.
 //! 3. `request` and `txn_plan` parse the request. `client_pool` provides a client with the caller's identity.
 //! 4. `operations` executes the request. The size of a value is unknown until it is read, so the first attempt
-//!    reserves little memory and passes that limit to the stores. If they refuse, it is retried with a higher limit.
+//!    reserves little memory and passes that limit to the stores. If the stores refuse, the request is retried with a
+//!    higher limit.
 //! 5. The `reply` keeps its memory reserved until it is sent.
 //!
 //! A `watch` replaces steps 4 and 5, and sends [`watch_messages`] until its caller disconnects.
@@ -18,7 +19,7 @@
 //!
 //! **Invariant.** Stores see the caller, not the node. Checked by `roles_ranges_and_quotas_hold_over_http`.
 //!
-//! What it does not do: transactions or snapshots that span requests; CORS.
+//! Not supported: transactions or snapshots that span requests; CORS.
 
 mod client_pool;
 mod operations;
@@ -68,6 +69,10 @@ const READ_LIMITS: [usize; 5] = [8 << 10, 128 << 10, operations::PAGE_BYTES, 4 <
 /// The memory reserved per byte read or written: once in a gRPC message, once as a value, and twice as JSON.
 const MEMORY_FACTOR: usize = 4;
 const MEMORY_FACTOR_WITHOUT_JSON: usize = 2;
+/// Watches may keep 1/N of the budget for decoded bodies, so that the rest stays available to requests.
+const WATCH_BUDGET_DIVISOR: usize = 2;
+/// The API's runtime has one thread for this many cores.
+const CORES_PER_THREAD: usize = 4;
 /// The buckets of the request duration histogram, in seconds.
 const BUCKETS_S: [f64; 9] = [0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0];
 
@@ -98,7 +103,10 @@ impl HttpApi {
         HttpApi {
             admission: Admission::new(BODY_BYTES_MAX, budget.as_usize(), "the memory for HTTP"),
             client_pool: Arc::new(ClientPool::new(config, security)),
-            watches: WatchService { budget: Budget::new(budget.as_usize() / 2), stopping },
+            watches: WatchService {
+                budget: Budget::new(budget.as_usize() / WATCH_BUDGET_DIVISOR),
+                stopping,
+            },
             runtime: OnceLock::new(),
             durations: durations.expect("the metric and label names are valid"),
         }
@@ -192,7 +200,10 @@ impl HttpApi {
     fn runtime(&self) -> Result<&Runtime> {
         if self.runtime.get().is_none() {
             let mut builder = Builder::new_multi_thread();
-            builder.worker_threads(cores().div_ceil(4)).thread_name("skerry-http").enable_all();
+            builder
+                .worker_threads(cores().div_ceil(CORES_PER_THREAD))
+                .thread_name("skerry-http")
+                .enable_all();
             let runtime =
                 builder.build().map_err(|error| Refusal::unavailable(error.to_string()))?;
 
@@ -296,7 +307,7 @@ async fn run_operation(
 
     let mut reply = reply?;
     if !reply.body.is_empty() {
-        let _ = memory.try_resize(reply.body.len());
+        memory.resize_best_effort(reply.body.len());
         reply.body = call.track_outgoing(reply.body, memory);
     }
     Ok(reply)

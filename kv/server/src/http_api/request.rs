@@ -240,7 +240,7 @@ impl Query {
         }
     }
 
-    /// Returns the key from a path of the form `/kv/MODE/KEY` or, if that is empty, from the `key` parameter.
+    /// Returns the key from a path of the form `/kv/MODE/KEY` or, if the path has no key, from the `key` parameter.
     fn key(&mut self, path: &str) -> Result<Vec<u8>> {
         match path.splitn(4, '/').nth(3).unwrap_or_default() {
             "" => Ok(self.bytes("key").unwrap_or_default()),

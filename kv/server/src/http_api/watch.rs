@@ -33,6 +33,11 @@ const BASE_BYTES: usize = 128 << 10;
 /// The limit on a watch's buffered changes. A larger transaction is delivered as a reload. The limit equals the largest
 /// reservation that the smallest budget allows.
 const BUFFERED_BYTES_MAX: usize = 8 << 20;
+/// The memory for commits that wait for earlier ones. It is below the hard limit, [`BUFFERED_BYTES_MAX`], because a
+/// single transaction may exceed it.
+const WAITING_COMMITS_BYTES_MAX: usize = BUFFERED_BYTES_MAX / 4;
+/// The size limit of a store's response to a watch. [`BASE_BYTES`] has to cover the responses in flight.
+const RESPONSE_BYTES_MAX: u32 = BASE_BYTES as u32 / 4;
 /// The size of changes and cursors that [`BASE_BYTES`] already covers, so that small commits are delivered even when
 /// the budget is exhausted.
 const UNACCOUNTED_BYTES_MAX: usize = 16 << 10;
@@ -78,14 +83,15 @@ impl WatchService {
 
         subscriber.call.mark_as_watch();
         let mut memory = WatchMemory::new(subscriber.call.clone(), &self.budget);
+        // The watch has no changes or regions yet, so this reserves only `BASE_BYTES`.
         memory
             .reserve(0, 0)
             .map_err(|error| Refusal::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()))?;
 
-        options.buffer_bytes_max = BUFFERED_BYTES_MAX / 4;
+        options.buffer_bytes_max = WAITING_COMMITS_BYTES_MAX;
         options.rescans_max = RESCANS_MAX;
         let mut watch = client
-            .with_response_limit(BASE_BYTES as u32 / 4)
+            .with_response_limit(RESPONSE_BYTES_MAX)
             .watch(options)
             .await
             .map_err(to_refusal)?;

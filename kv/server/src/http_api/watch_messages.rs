@@ -97,7 +97,7 @@ fn convert_changes(changes: Vec<Change>) -> Vec<WatchItem> {
         .collect()
 }
 
-/// Splits an event into its timestamp and the body of its message.
+/// Splits an event into its timestamp and the body of its message. A raw change has [`Ts::ZERO`].
 fn convert_event(event: Event) -> (Ts, WatchMessageBody) {
     match event {
         Event::Commit { ts, changes } => {

@@ -9,7 +9,7 @@
 //! **Invariant.** Memory is bounded however long heartbeats fail. Only slow and sampled requests take the mutex.
 //! Checked by `only_the_slowest_requests_are_reported_and_their_keys_are_cut`.
 //!
-//! What it does not do: it sees only the first key of a request, and not the time before the request was decoded.
+//! Only the first key of a request is recorded. Durations exclude the time before the request was decoded.
 
 use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU32, Ordering};

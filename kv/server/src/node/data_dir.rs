@@ -9,7 +9,7 @@
 //! **Invariant.** No cluster is bootstrapped above, below or in place of the data of a stopped cluster. Checked by
 //! `no_start_founds_a_cluster_beside_old_data`.
 //!
-//! What it does not do: find data at an unrelated path, or on a volume that is not mounted.
+//! The search cannot find data at an unrelated path, or on a volume that is not mounted.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs;
@@ -188,7 +188,7 @@ impl DataDir {
     }
 
     /// Fails if a process without data would abandon old data by joining the cluster `cluster_id`, or by bootstrapping
-    /// a cluster if that is `None`.
+    /// a cluster if `cluster_id` is `None`.
     pub fn check_cluster(&self, cluster_id: Option<u64>) -> Result<()> {
         if self.has_cluster() {
             return Ok(());

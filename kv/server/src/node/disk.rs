@@ -14,8 +14,8 @@
 //! 4. In every state, ranges with much deleted or expired data are compacted ([`RocksEngine::compact_garbage`]).
 //! 5. A scheduler writes very little, but other processes can fill its disk. It keeps a reserve and logs warnings.
 //!
-//! **Invariant.** A state is left only when free space is an eighth above its threshold, so states do not flap.
-//! Checked by `a_disk_that_fills_up_and_is_emptied_goes_through_all_states`.
+//! **Invariant.** A state is left only when free space exceeds its threshold by a margin ([`HYSTERESIS_DIVISOR`]), so
+//! states do not flap. Checked by `a_disk_that_fills_up_and_is_emptied_goes_through_all_states`.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -54,6 +54,20 @@ const FREED_BYTES_PER_EXTRA_SECOND: f64 = (40 << 20) as f64;
 const FREE_SPACE_DIVISOR: u64 = 5;
 /// At most 1/N of a disk is used for the reserve.
 const RESERVE_DIVISOR: u64 = 10;
+/// A disk is short while its free space exceeds the minimum by less than 1/N of the minimum.
+const SHORT_MARGIN_DIVISOR: u64 = 2;
+/// A disk is exhausted if its free space is below 1/N of the reserve's size.
+const EXHAUSTED_RESERVE_DIVISOR: u64 = 4;
+/// A disk is also exhausted if its free space is below 1/N of the minimum. This covers a store without a reserve.
+const EXHAUSTED_FREE_MIN_DIVISOR: u64 = 16;
+/// Leaving a state takes 1/N more free space than entering it.
+const HYSTERESIS_DIVISOR: u64 = 8;
+/// The reserve is released when the free space falls below 1/N of the reserve's size.
+const RELEASE_DIVISOR: u64 = 2;
+/// The reserve is created only if this multiple of the larger of the [`DiskLimits`] stays free.
+const RESERVE_HEADROOM_FACTOR: u64 = 2;
+/// [`FAST_CHECK_INTERVAL`] applies while less than this multiple of the larger of the [`DiskLimits`] is free.
+const FAST_CHECK_FACTOR: u64 = 4;
 /// The largest reserve that a scheduler needs.
 const SCHEDULER_RESERVE_BYTES_MAX: u64 = 64 << 20;
 
@@ -89,12 +103,12 @@ impl DiskLimits {
 
     /// The threshold of [`DiskUsage::Short`].
     fn short_threshold(self) -> u64 {
-        self.free_min + self.free_min / 2
+        self.free_min + self.free_min / SHORT_MARGIN_DIVISOR
     }
 
     /// The threshold of [`DiskUsage::Exhausted`]: the store itself needs the remaining space.
     fn exhausted_threshold(self) -> u64 {
-        (self.reserve / 4).max(self.free_min / 16)
+        (self.reserve / EXHAUSTED_RESERVE_DIVISOR).max(self.free_min / EXHAUSTED_FREE_MIN_DIVISOR)
     }
 
     /// Returns how much of the `free` bytes snapshots may take. They stop well before the disk is exhausted, which
@@ -117,9 +131,11 @@ impl DiskLimits {
     /// same point as snapshots, and get no part of a released reserve.
     fn append_limits(self, free: u64, reserve_size: u64) -> AppendLimits {
         let threshold = self.exhausted_threshold();
+        // Replicas that have caught up may go below the threshold, so that their deletes continue.
+        let caught_up_free_min = threshold / 2;
         AppendLimits {
             general: self.snapshot_bytes_max(self.spare_bytes(free, reserve_size)),
-            caught_up: free.saturating_sub(threshold / 2).min(threshold),
+            caught_up: free.saturating_sub(caught_up_free_min).min(threshold),
         }
     }
 
@@ -137,7 +153,7 @@ impl DiskLimits {
         ];
         for (state, available, threshold) in states {
             // Leaving a state takes more space than entering it, so that states do not flap.
-            let margin = if previous >= state { threshold / 8 } else { 0 };
+            let margin = if previous >= state { threshold / HYSTERESIS_DIVISOR } else { 0 };
             if available < threshold + margin {
                 return state;
             }
@@ -351,14 +367,15 @@ impl DiskMonitor {
         self.snapshot_bytes_max = limits.snapshot_bytes_max(free);
         self.append_limits = Some(limits.append_limits(free, reserve_size));
 
-        let target_size = if free < reserve_size / 2 { 0 } else { limits.reserve };
+        let target_size = if free < reserve_size / RELEASE_DIVISOR { 0 } else { limits.reserve };
         // Creating the reserve must not make the disk look nearly full to the scheduler.
-        let has_space = free >= 2 * limits.free_min.max(limits.reserve) + limits.reserve;
+        let has_space =
+            free >= RESERVE_HEADROOM_FACTOR * limits.free_min.max(limits.reserve) + limits.reserve;
         if reserve_size != target_size && (target_size == 0 || has_space) {
             self.resize_reserve(target_size).await;
         }
 
-        let may_fill_soon = free < 4 * limits.free_min.max(limits.reserve);
+        let may_fill_soon = free < FAST_CHECK_FACTOR * limits.free_min.max(limits.reserve);
         if may_fill_soon { FAST_CHECK_INTERVAL } else { CHECK_INTERVAL }
     }
 

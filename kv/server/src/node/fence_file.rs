@@ -1,6 +1,6 @@
 //! Keeps a store's [`Fence`] in its data directory, so that a standby or a replaced cluster still refuses clients after
-//! a restart while no scheduler responds. The same holds for scopes that are over their [`Quotas`]. The scheduler's
-//! first responses override the file.
+//! a restart while no scheduler responds. The file also lists the quota scopes that are over their [`Quotas`]. The
+//! scheduler's first responses override the file.
 
 use std::collections::BTreeSet;
 use std::io;

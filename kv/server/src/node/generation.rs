@@ -1,5 +1,6 @@
 //! A store's part in detecting [old copies](skerry_scheduler::cluster::old_copy): a file with the generation of its
-//! data directory, and the last watermark that it has received from the scheduler.
+//! data directory, and the last watermark that it has received from the scheduler. The *generation* is a counter that
+//! grows while the store runs. The [`Watermark`] bounds the timestamps and ids that the scheduler has issued.
 //!
 //! The generation grows only while the scheduler accepts the store, so an old copy cannot catch up by running.
 

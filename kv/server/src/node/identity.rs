@@ -46,7 +46,7 @@ pub(super) async fn load_identity(
 
     scheduler.expect_cluster(cluster_id);
     if let Err(SchedulerError::WrongCluster(_)) = scheduler.cluster_id().await {
-        // Repeat the call without an expected cluster id, so that the error can name both clusters.
+        // Repeat the call with the cluster id 0, which matches any cluster, so that the error can name both clusters.
         scheduler.expect_cluster(0);
         check_cluster(directory, scheduler).await?;
         scheduler.expect_cluster(cluster_id);

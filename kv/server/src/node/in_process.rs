@@ -30,6 +30,7 @@ pub struct LocalStores {
     pub scheduler: Arc<SchedulerClient>,
     pub timestamps: Arc<dyn TimestampSource>,
     /// Transactions that started before this timestamp are known to be dead ([`Transport::txns_expired_before`]).
+    /// [`Ts::ZERO`] if no transaction is known to be dead.
     pub dead_before: Ts,
 }
 

@@ -29,7 +29,8 @@ pub fn raise_open_files_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Returns the memory of the machine, or of this process's control group if that is less; 2 GiB if neither is known.
+/// Returns the lower of the machine's memory and the limit of this process's control group, or 2 GiB if neither is
+/// known.
 pub fn memory_limit() -> u64 {
     read_memory_limit(Path::new("/")).unwrap_or(DEFAULT_MEMORY_BYTES)
 }

@@ -181,7 +181,7 @@ struct HeartbeatTask {
 }
 
 impl Node {
-    /// Starts a store on the opened engines. On return, it serves clients and the scheduler knows of it.
+    /// Starts a store on the opened engines. On return, it serves clients and the scheduler knows about it.
     /// `requested_version` is the API version that the operator chose; an existing store keeps its own. If `cancelled`
     /// becomes true during startup, stops the store again and returns `None`.
     ///
@@ -303,7 +303,7 @@ impl Node {
     }
 
     /// Starts the tasks that collect garbage, advance resolved timestamps, poll the scheduler's time, clean up
-    /// after backups, save the fence, and search for the oldest lock.
+    /// after backups, save the [`FenceFile`], and search for the oldest lock.
     fn start_tasks(
         &mut self,
         connectivity: &Connectivity,
@@ -315,7 +315,7 @@ impl Node {
         let stores = Arc::new(GrpcTransport::new(Arc::clone(&scheduler), GrpcOptions::UNARY));
 
         let client = match connectivity {
-            // Locks name their keys in full, so this client reaches those of all keyspaces.
+            // Locks name their keys in full, so this client reaches the keys of all keyspaces.
             Connectivity::Network(_) => Client::new(
                 stores.clone(),
                 (api_version == ApiVersion::V2).then_some(KeyspaceId::DEFAULT),
@@ -499,7 +499,7 @@ impl Node {
 
             // The etcd port stops before the others, because its calls need raft messages, even on a follower.
             if let Some(etcd) = &self.etcd {
-                etcd.end_streams();
+                etcd.begin_shutdown();
             }
             if let Some(server) = self.etcd_server.take() {
                 let _ = server.await;
@@ -539,8 +539,10 @@ impl Node {
 
 /// Periodically releases the engine views that an abandoned backup still holds. Runs until the future is dropped.
 async fn release_idle_cuts(raw: Arc<RawStore>) {
+    // A view outlives its idle timeout by at most this interval.
+    let check_interval = skerry_storage::raw::cut::IDLE_TIMEOUT / 2;
     loop {
-        tokio::time::sleep(skerry_storage::raw::cut::IDLE_TIMEOUT / 2).await;
+        tokio::time::sleep(check_interval).await;
         raw.release_idle_cuts();
     }
 }

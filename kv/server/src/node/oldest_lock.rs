@@ -1,4 +1,5 @@
-//! Finds the oldest lock that holds back a resolved timestamp on this store, for its heartbeats (`report`).
+//! Finds the oldest lock that holds back a resolved timestamp on this store. The store's heartbeats carry that lock to
+//! the scheduler; see [`super::report`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,25 +25,27 @@ pub(super) type SharedOldestLock = Arc<Mutex<Option<OldLock>>>;
 /// Searches periodically, and publishes each result in `latest`. Runs until the future is dropped.
 pub(super) async fn run(
     txn: Arc<TxnStore>,
-    scopes: KeyScopes,
+    key_scopes: KeyScopes,
     latest: SharedOldestLock,
     logger: Logger,
 ) {
     loop {
         tokio::time::sleep(SCAN_INTERVAL).await;
-        match search(&txn, &scopes).await {
+        match search(&txn, &key_scopes).await {
             Ok(lock) => *latest.lock() = lock,
+            // The previous result stays published until a search succeeds.
             Err(error) => debug!(logger, "the search for old locks failed"; "reason" => %error),
         }
     }
 }
 
 /// Returns the oldest lock that is old enough to report, with the quota scopes that its key belongs to.
-async fn search(txn: &TxnStore, scopes: &KeyScopes) -> Result<Option<OldLock>> {
-    let Some(resolved_ts) = txn.resolved_ts().cloned() else { return Ok(None) };
-    let now_ms = resolved_ts.round_ts().physical_ms();
+async fn search(txn: &TxnStore, key_scopes: &KeyScopes) -> Result<Option<OldLock>> {
+    let Some(tracker) = txn.resolved_ts().cloned() else { return Ok(None) };
+    // The timestamp of the tracker's latest round comes from the scheduler, like the timestamps of locks.
+    let now_ms = tracker.round_ts().physical_ms();
     let cutoff = Ts::compose(now_ms.saturating_sub(LOCK_AGE_MS_MIN), 0);
-    let Some(lock) = txn.run_on_read_pool(move || resolved_ts.oldest_lock(cutoff)).await? else {
+    let Some(lock) = txn.run_on_read_pool(move || tracker.oldest_lock(cutoff)).await? else {
         return Ok(None);
     };
 
@@ -52,7 +55,7 @@ async fn search(txn: &TxnStore, scopes: &KeyScopes) -> Result<Option<OldLock>> {
     {
         quota_scopes.push(QuotaScope::Keyspace(keyspace.get()));
     }
-    for (name, scope) in scopes.current() {
+    for (name, scope) in key_scopes.current() {
         if scope.contains_key(&lock.key) {
             quota_scopes.push(QuotaScope::Client(name));
         }

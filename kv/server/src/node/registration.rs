@@ -9,8 +9,8 @@
 //!    a new directory at the address of a store that is still needed. The scheduler's error then explains why that
 //!    store is needed and what to do if its disk is lost. It also rejects an old copy of the directory.
 //!
-//! What it does not do: if the scheduler is unreachable, the store starts unchecked. Nor does it detect a copy whose
-//! original is not running: that is a move, which is safe if the original never comes back.
+//! If the scheduler is unreachable, the store starts unchecked. A copy whose original is not running goes undetected:
+//! that is a move, which is safe if the original never comes back.
 
 use std::time::Duration;
 

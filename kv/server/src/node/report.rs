@@ -1,5 +1,5 @@
 //! Builds the part of a store heartbeat that extends PD's protocol (`proto/proto/nodepb.proto`), and handles the
-//! corresponding part of the response: the watermark, the quotas and the cluster's time.
+//! corresponding part of the response: the [watermark](super::generation), the quotas and the cluster's time.
 
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
@@ -22,6 +22,8 @@ use crate::tasks::scrub::InconsistentRegions;
 /// A random id of this process, by which the scheduler recognises nodes that share a clock.
 pub(super) static PROCESS_ID: LazyLock<u64> = LazyLock::new(entropy);
 
+/// A heartbeat response that takes longer is late. A smaller delay leaves the store's clock well within the tolerance.
+const LATE_RESPONSE_DELAY: Duration = Duration::from_millis(CLOCK_TOLERANCE_MS / 2);
 /// The shortest interval over which CPU usage is measured. The kernel counts CPU time only in hundredths of a second.
 const CPU_SAMPLE_MS_MIN: u64 = 2_000;
 
@@ -122,7 +124,7 @@ impl ReportSources {
         // TiKV's PD does not send its time, so fall back to the local clock.
         let now_ms = response.now_ms.unwrap_or_else(|| self.clock.steady_ms());
         // The time in a late response may be stale by the whole delay, so it may only move the clock forward.
-        let is_late = delay > Duration::from_millis(CLOCK_TOLERANCE_MS / 2);
+        let is_late = delay > LATE_RESPONSE_DELAY;
         let floor_ms = if is_late { self.clock.wall_ms() } else { 0 };
         if now_ms > floor_ms {
             self.clock.set(now_ms);

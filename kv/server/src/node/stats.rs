@@ -163,6 +163,7 @@ impl StoreStatsSource {
 
     /// Describes a region for `/status`.
     fn region_status(&self, region: &metapb::Region, store: Option<&StoreHandle>) -> Value {
+        // The page shows 0 if the region lists no peer on this store.
         let peer_id = region.peer_on_store(self.identity.store_id).map_or(0, |peer| peer.id);
         let leadership = store.and_then(|store| store.local_leader(region.region_id()));
         let peers = region.peers.iter().map(|peer| {
@@ -224,6 +225,7 @@ impl StoreStatsSource {
             "newest_timestamp": self.txn.horizon().map(Ts::get),
             "gc_safe_point": self.txn.safe_points().enforced().get(),
             "data_format": self.data_format(),
+            // Only a standby has a writer id, which identifies the command that replays a backup into it.
             "is_standby": self.reporter.fence().standby_writer() != 0,
             "is_replaced": self.reporter.fence().is_replaced(),
             "regions": regions.collect::<Vec<_>>(),

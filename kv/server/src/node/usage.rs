@@ -1,12 +1,13 @@
-//! Measures how many bytes each keyspace and each limited client has on this store, for [`Quotas`].
+//! Measures how many bytes each keyspace and each limited client has on this store, for [`Quotas`]. A *limited client*
+//! may use only certain key ranges ([`KeyScopes`]). Each keyspace and each limited client is a [`QuotaScope`].
 //!
-//! The sizes of regions would not do, because limited clients share regions. So a quota scope's ranges are measured as
+//! Region sizes are too coarse, because limited clients share regions. So a quota scope's ranges are measured as
 //! a whole, by sampling if they are large. Followers count too, and the result is divided by the number of replicas:
 //! the sum over all stores then stays the same while leaders move.
 //!
-//! A quota scope is measured again only if one of its regions has applied something, and rarely enough that all
-//! measurements take at most a tenth of one thread. It is measured at once if the size of its table files has changed
-//! by more than a tenth.
+//! A quota scope is measured again only if one of its regions has applied an entry or a snapshot. [`IDLE_FACTOR`]
+//! limits the CPU time of these measurements. A quota scope is measured at once if the size of its table files has
+//! changed considerably ([`SIZE_CHANGE_DIVISOR`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -32,7 +33,12 @@ use tokio::task::{block_in_place, yield_now};
 
 /// The minimum time between two passes over all quota scopes.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The meter stays idle for this many times as long as it has worked.
+/// The maximum time between two passes.
+const INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// A quota scope is measured at once if the size of its table files has changed by more than 1/N.
+const SIZE_CHANGE_DIVISOR: u64 = 10;
+/// The meter stays idle for this many times as long as it has worked. The factor applies separately to the measurements
+/// and to the rest of each pass, so each takes about 5 % of one thread.
 const IDLE_FACTOR: u32 = 20;
 /// Replaces [`IDLE_FACTOR`] for a quota scope that has no quota.
 const IDLE_FACTOR_WITHOUT_QUOTA: u32 = 100;
@@ -47,7 +53,7 @@ pub(super) struct UsageMeter {
     engine: Arc<dyn Engine>,
     version: ApiVersion,
     /// The key ranges to which clients are limited.
-    scopes: KeyScopes,
+    key_scopes: KeyScopes,
     measurements: BTreeMap<QuotaScope, Measurement>,
 }
 
@@ -59,7 +65,8 @@ struct Measurement {
     table_bytes: u64,
     /// The result of [`hash_apply_states`] at the time of the measurement.
     apply_state_hash: u64,
-    /// Whether the last pass has measured the quota scope, or found a different hash.
+    /// Whether the quota scope may have changed since this measurement. This is assumed until a later pass finds the
+    /// same hash.
     is_changing: bool,
     /// When the measurement began, on the monotonic clock.
     measured_at: MonotonicTime,
@@ -81,10 +88,11 @@ impl Measurement {
             return MEASUREMENT_AGE_MAX;
         }
 
-        // Use the lower of two estimates of a pass, so that a small quota scope does not wait for large ones, nor a
-        // large one for many that cost nothing.
-        let pass_duration =
-            (cost.scope_count * self.duration).min(cost.duration).max(self.duration);
+        // Estimate a pass in two ways: as if every quota scope cost as much as this one, and from the actual costs.
+        // With the lower estimate, a small quota scope does not wait for large ones, and a large one does not wait for
+        // many that cost nothing.
+        let extrapolated_duration = cost.scope_count * self.duration;
+        let pass_duration = extrapolated_duration.min(cost.duration).max(self.duration);
         MEASUREMENT_AGE_MAX.min(idle_factor * pass_duration)
     }
 }
@@ -93,9 +101,9 @@ impl UsageMeter {
     pub(super) fn new(
         engine: Arc<dyn Engine>,
         version: ApiVersion,
-        scopes: KeyScopes,
+        key_scopes: KeyScopes,
     ) -> UsageMeter {
-        UsageMeter { engine, version, scopes, measurements: BTreeMap::new() }
+        UsageMeter { engine, version, key_scopes, measurements: BTreeMap::new() }
     }
 
     /// Measures the quota scopes that are due, and publishes their usage to `quotas`. Runs until the future is dropped.
@@ -106,19 +114,19 @@ impl UsageMeter {
         logger: Logger,
     ) {
         // With API version 1 there is nothing to measure until the first limited client is configured.
-        while self.version == ApiVersion::V1 && self.scopes.count() == 0 {
+        while self.version == ApiVersion::V1 && self.key_scopes.count() == 0 {
             tokio::time::sleep(INTERVAL).await;
         }
 
         loop {
             let started_at = SystemClock.monotonic();
             let regions = storage.regions();
-            let scopes = self.quota_scopes(&regions);
-            self.measurements.retain(|scope, _| scopes.contains_key(scope));
+            let quota_scopes = self.quota_scopes(&regions);
+            self.measurements.retain(|scope, _| quota_scopes.contains_key(scope));
 
             let cost = self.measurement_cost();
             let mut measuring_time = Duration::ZERO;
-            for (scope, ranges) in &scopes {
+            for (scope, ranges) in &quota_scopes {
                 let idle_factor =
                     if quotas.has_quota(scope) { IDLE_FACTOR } else { IDLE_FACTOR_WITHOUT_QUOTA };
                 let result = block_in_place(|| {
@@ -142,8 +150,9 @@ impl UsageMeter {
 
             // Measurements have their own intervals, so only the rest of the pass is throttled here.
             let overhead = SystemClock.monotonic() - started_at - measuring_time;
-            // The upper limit is for a process that was suspended.
-            tokio::time::sleep((IDLE_FACTOR * overhead).clamp(INTERVAL, 10 * INTERVAL)).await;
+            // If the process was suspended during the pass, that time counts as overhead. Without the upper limit, the
+            // meter would then sleep for a multiple of the suspension.
+            tokio::time::sleep((IDLE_FACTOR * overhead).clamp(INTERVAL, INTERVAL_MAX)).await;
         }
     }
 
@@ -162,7 +171,7 @@ impl UsageMeter {
     /// Returns the ranges of all limited clients, and of the keyspaces in which one of `regions` starts.
     fn quota_scopes(&self, regions: &[Arc<Region>]) -> BTreeMap<QuotaScope, Ranges> {
         let mut quota_scopes = BTreeMap::new();
-        for (name, scope) in self.scopes.current() {
+        for (name, scope) in self.key_scopes.current() {
             let bounds: Vec<_> =
                 scope.ranges().iter().map(|(start, end)| KeyBounds::new(start, end)).collect();
             quota_scopes.insert(QuotaScope::Client(name), self.data_ranges(&bounds));
@@ -199,10 +208,8 @@ impl UsageMeter {
             let encode = |key: &[u8]| {
                 if is_plain || key.is_empty() { key.to_vec() } else { encode_bytes(key) }
             };
-            for space in DataSpace::RAW {
-                if !is_plain && space != DataSpace::Main {
-                    continue;
-                }
+            let spaces: &[DataSpace] = if is_plain { &DataSpace::RAW } else { &[DataSpace::Main] };
+            for space in spaces {
                 for bounds in user_ranges {
                     let (start, end) = space.range(&encode(bounds.start), &encode(bounds.end));
                     ranges.push((family, KeyRange { start, end }));
@@ -222,7 +229,8 @@ impl UsageMeter {
         ranges
     }
 
-    /// Measures a quota scope if that is due, and returns how long it took. `regions` are in the order of their keys.
+    /// Measures a quota scope if a measurement is due. Returns how long the measurement took, or zero if none was due.
+    /// `regions` are in the order of their keys.
     fn update(
         &mut self,
         scope: &QuotaScope,
@@ -243,7 +251,8 @@ impl UsageMeter {
         if let Some(last) = self.measurements.get_mut(scope) {
             last.is_changing = last.apply_state_hash != apply_state_hash;
             let is_recent = measured_at < last.measured_at + last.interval(idle_factor, cost);
-            let has_similar_size = table_bytes.abs_diff(last.table_bytes) <= last.table_bytes / 10;
+            let has_similar_size =
+                table_bytes.abs_diff(last.table_bytes) <= last.table_bytes / SIZE_CHANGE_DIVISOR;
             if is_recent && has_similar_size {
                 return Ok(Duration::ZERO);
             }
@@ -302,7 +311,9 @@ fn add_usage(share: &mut Share, bytes: u64, regions: &[Arc<Region>]) {
         let replica_bytes = bytes / regions.len() as u64 / replicas;
         share.bytes += replica_bytes;
 
-        // While a store does not report, the other replicas account for its part in equal shares.
+        // If a store does not report, the other replicas account for its part in equal shares. `in_place_of` holds the
+        // bytes that the scheduler then adds, by the id of the missing store. The entry for this store is never used,
+        // because it arrives with this store's report.
         if replicas > 1 {
             for peer in &region.peers {
                 *share.in_place_of.entry(peer.store_id).or_default() +=
@@ -331,7 +342,7 @@ mod tests {
 
     use super::*;
 
-    /// Writes a pair of `bytes`.
+    /// Writes a key and a value whose sizes add up to `bytes`.
     fn put(meter: &UsageMeter, family: ColumnFamily, key: Bytes, bytes: usize) {
         let mut batch = WriteBatch::new();
         batch.put(family, key.clone(), vec![0; bytes - key.len()]);
@@ -365,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn each_own_pair_counts_once_and_is_measured_only_when_due() {
+    fn each_pair_in_the_scope_counts_once_and_is_measured_only_when_due() {
         let meter = &mut UsageMeter::new(
             Arc::new(MemoryEngine::new()),
             ApiVersion::V1,
@@ -378,10 +389,11 @@ mod tests {
             }
             put(meter, ColumnFamily::Lock, keys::data_key(&encode_bytes(key)), 1_000);
         }
+        // The keys `b`, `c` and `d` have four pairs of 1,000 bytes each, which two replicas share.
         assert_eq!(usage(meter, &clock), 6_000);
         for (bytes, written, seconds, expected, why) in [
-            (100, keys::apply_state(1), 19, 6_000, "it rests"),
-            (200, keys::apply_state(1), 1, 6_100, "it has rested"),
+            (100, keys::apply_state(1), 19, 6_000, "the idle time has not passed"),
+            (200, keys::apply_state(1), 1, 6_100, "the idle time has passed"),
             (300, keys::apply_state(2), 3_599, 6_100, "its region is unchanged"),
             (400, keys::apply_state(2), 1, 6_200, "an hour has passed"),
             (500, keys::region_state(1), 20, 6_250, "a snapshot"),

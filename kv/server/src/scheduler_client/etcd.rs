@@ -1,9 +1,10 @@
-//! A store's copy of the scheduler's records of etcd's tenants.
+//! A store's copy of the scheduler's *tenant records* ([`Tenant`]). A tenant is one etcd that the cluster serves, and
+//! its record holds its id, name and settings.
 //!
-//! 1. One task works in *rounds*. Each reports on the tenants that are led here and have changed, and fetches the
+//! 1. One task works in *rounds*. Each round reports on the tenants that are led here and have changed, and fetches the
 //!    records that have changed. An idle tenant therefore costs nothing.
 //! 2. A lookup that misses waits for the next round. All lookups share it, so unknown names cannot flood the scheduler.
-//! 3. A store that starts without a scheduler takes the records from the rows of its own replicas.
+//! 3. A store that starts without a scheduler takes the records from the data of its own replicas.
 //!
 //! **Invariant.** A scheduler that has lost a record does not make a store drop it.
 //! Checked by `a_record_is_dropped_only_by_a_scheduler_that_knows_all_tenants`.
@@ -58,9 +59,17 @@ pub struct EtcdTenants {
     last_round: watch::Sender<SyncRound>,
 }
 
+/// Whether a lookup has the scheduler create the default tenant if the record is missing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfMissing {
+    ReturnNone,
+    CreateDefault,
+}
+
 /// The result of a round, for the lookups that wait for it.
 #[derive(Clone, Default)]
 struct SyncRound {
+    /// Counts from 1. It is 0 before the scheduler's first response.
     number: u64,
     /// Whether the scheduler is certain that it has lost no record.
     is_complete: bool,
@@ -99,23 +108,28 @@ impl EtcdTenants {
 
     /// Returns a tenant that is not deleted. Queries the scheduler on a cache miss.
     pub async fn find(&self, id: TenantId) -> Result<Arc<Tenant>> {
-        let record = self.look_up(|| self.get(id), false).await?;
+        let record = self.look_up(|| self.get(id), IfMissing::ReturnNone).await?;
         record.filter(|tenant| !tenant.is_deleted).ok_or(Error::TENANT_DELETED)
     }
 
     /// Returns the tenant to which a certificate with this name and id grants access: the tenant that it was issued
     /// for, or a restored tenant that has replaced it.
     pub async fn find_by_certificate(&self, name: &str, id: u32) -> Result<Arc<Tenant>> {
+        // A `certificate_id` of 0 means that the tenant has replaced no other.
         let is_certified =
             |tenant: &Arc<Tenant>| tenant.id == id || (id != 0 && tenant.certificate_id == id);
-        let record = self.look_up(|| self.get_by_name(name).filter(is_certified), false).await?;
+        let record = self
+            .look_up(|| self.get_by_name(name).filter(is_certified), IfMissing::ReturnNone)
+            .await?;
         record.ok_or(Error::TENANT_DELETED)
     }
 
     /// Returns the tenant with this name, querying the scheduler on a cache miss. Creates the default tenant on demand.
     pub async fn find_by_name(&self, name: &str) -> Result<Arc<Tenant>> {
         check_name(name).map_err(|error| refusal(Code::NotFound, &error.to_string()))?;
-        let record = self.look_up(|| self.get_by_name(name), name == DEFAULT_NAME).await?;
+        let if_missing =
+            if name == DEFAULT_NAME { IfMissing::CreateDefault } else { IfMissing::ReturnNone };
+        let record = self.look_up(|| self.get_by_name(name), if_missing).await?;
         record.ok_or_else(|| {
             let advice = format!("`skerry ctl etcd create {name}` creates it");
             refusal(Code::NotFound, &format!("there is no etcd tenant {name}; {advice}"))
@@ -126,12 +140,13 @@ impl EtcdTenants {
     async fn look_up(
         &self,
         cached: impl Fn() -> Option<Arc<Tenant>>,
-        is_default: bool,
+        if_missing: IfMissing,
     ) -> Result<Option<Arc<Tenant>>> {
         if let Some(tenant) = cached() {
             return Ok(Some(tenant));
         }
 
+        let is_default = if_missing == IfMissing::CreateDefault;
         let lookup = async {
             loop {
                 self.is_default_requested.fetch_or(is_default, Ordering::SeqCst);
@@ -281,7 +296,8 @@ impl EtcdTenants {
         host.read(id, read).await
     }
 
-    /// Updates the cache, and schedules a report on each tenant in `response`. Returns those whose records changed.
+    /// Updates the cache, and schedules a report on each tenant in `response`. Returns the tenants whose records
+    /// changed.
     fn install(&self, response: &SyncResponse) -> Vec<TenantId> {
         let changed = self.records.write().install(response);
         let ids =

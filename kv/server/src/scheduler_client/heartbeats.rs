@@ -192,7 +192,7 @@ impl Heartbeats {
         let mut needs_stream = !self.has_stream();
         if needs_stream {
             self.scheduler.put_store(self.stats_source.registration()).await?;
-            // If the leader is unreachable, that call has failed over to another member. If that is the member which
+            // If the leader is unreachable, that call has failed over to another member. If that member already
             // forwards the existing stream, the stream can stay.
             needs_stream = !self.has_stream();
         }
@@ -202,10 +202,11 @@ impl Heartbeats {
             let stats_source = self.stats_source.clone();
             let on_response = move |response| stats_source.on_region_heartbeat_response(response);
             self.stream = Some(RegionHeartbeatStream::open(&self.scheduler, store_id, on_response));
-            self.stats_source.request_region_reports(true);
-            self.region_report_countdown = self.intervals.region;
-        } else if self.region_report_countdown.is_zero() {
-            self.stats_source.request_region_reports(false);
+        }
+
+        if needs_stream || self.region_report_countdown.is_zero() {
+            let include_hibernating = needs_stream;
+            self.stats_source.request_region_reports(include_hibernating);
             self.region_report_countdown = self.intervals.region;
         }
         self.region_report_countdown =

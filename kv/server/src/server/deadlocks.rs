@@ -41,7 +41,8 @@ impl DeadlockService {
         DeadlockService { detector: Arc::default(), is_detector, stopping }
     }
 
-    /// Gives the detector the key scopes of limited clients, so that it keeps the waits in different scopes apart.
+    /// Gives the detector the key ranges to which some clients are limited, so that it keeps the waits in different
+    /// scopes apart.
     pub fn with_scopes(self, scopes: KeyScopes) -> DeadlockService {
         DeadlockService { detector: Arc::new(Mutex::new(Detector::new(scopes))), ..self }
     }

@@ -148,7 +148,7 @@ impl Dispatcher {
                 .unwrap_or_else(Status::into_http);
         }
 
-        // Only the calls of clients have a shape and go through admission.
+        // Only the calls of clients go through admission. They have a `Shape`, which estimates a request's memory.
         let response = match Admission::shape_of(head.uri.path()) {
             Some(shape) => {
                 match (self.admit(peer, shape, &head, body), forwarding::target(&head)) {

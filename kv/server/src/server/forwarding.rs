@@ -7,8 +7,8 @@
 //!    quotas.
 //! 4. Responses are passed back in chunks, as fast as the client reads them.
 //!
-//! Each connection of a client has its own [`Upstreams`]. So a client that does not read holds up no other, and when
-//! its certificate is revoked its streams end with its connection.
+//! Each connection of a client has its own [`Upstreams`]. So a client that does not read holds up no other client, and
+//! when its certificate is revoked its streams end with its connection.
 //!
 //! **Invariant.** A call is forwarded only once, and only to a store of the cluster.
 //! Checked by `calls_are_forwarded_once_and_only_to_stores`.
@@ -16,7 +16,7 @@
 //! **Invariant.** A forwarded call has the rights of its client.
 //! Checked by `a_forwarded_call_has_the_rights_of_its_client_until_that_is_revoked`.
 //!
-//! What it does not do: it never retries or chooses a target. Health checks and the calls between nodes are served
+//! The forwarder never retries or chooses a target. Health checks and the calls between nodes are served
 //! here, whatever their headers.
 
 use std::pin::pin;

@@ -64,7 +64,7 @@ pub(crate) fn config_json(config: &Config) -> Value {
         "enable-region-bucket": false,
     });
 
-    // Show only the number of limited clients, because their key ranges contain user keys.
+    // Show only the number of clients that are limited to key ranges, because those ranges contain user keys.
     page["security"]["limited-clients"] = json!(config.security.limited_clients.len());
     page["storage"]["engine"] = json!("raft-kv");
     page["storage"]["enable-ttl"] = json!(true);

@@ -102,6 +102,7 @@ impl GcTask {
             scheduler,
             worker: GcWorker::new(worker_deps),
             config,
+            // The collect loop sets the configured rate before each use.
             rate: RateLimiter::new(0),
             progress_made,
             work_available: Notify::new(),

@@ -52,12 +52,17 @@ pub(crate) struct ResolvedTsAdvancer {
     pub logger: Logger,
 }
 
+/// The result of one `CheckLeader` request.
+struct CheckOutcome {
+    store: StoreId,
+    has_responded: bool,
+}
+
 /// The `CheckLeader` requests in flight, at most one per store. A round ends as soon as it has a quorum, so a request
 /// may outlive its round.
 #[derive(Default)]
 struct LeaderChecks {
-    /// Each task returns its store, and whether that store has responded.
-    tasks: JoinSet<(StoreId, bool)>,
+    tasks: JoinSet<CheckOutcome>,
     /// The stores with a request in flight.
     running: BTreeSet<StoreId>,
     /// The stores whose last request failed. No round waits for them, or a region without a quorum would slow down all
@@ -66,7 +71,7 @@ struct LeaderChecks {
 }
 
 impl LeaderChecks {
-    fn on_finished(&mut self, (store, has_responded): (StoreId, bool)) {
+    fn on_finished(&mut self, CheckOutcome { store, has_responded }: CheckOutcome) {
         self.running.remove(&store);
         if has_responded {
             self.failed.remove(&store);
@@ -153,7 +158,8 @@ impl ResolvedTsAdvancer {
                 checks.on_finished(outcome);
             }
 
-            // A store that is still busy with an earlier request gets this round's request once that has finished.
+            // A store that is still busy with an earlier request gets this round's request once the earlier one has
+            // finished.
             let sendable: Vec<_> =
                 round.requests.extract_if(.., |store, _| !checks.running.contains(store)).collect();
             for (store, request) in sendable {
@@ -185,7 +191,7 @@ impl ResolvedTsAdvancer {
         store: StoreId,
         request: CheckLeaderRequest,
         backoff: Duration,
-    ) -> impl Future<Output = (StoreId, bool)> + use<> {
+    ) -> impl Future<Output = CheckOutcome> + use<> {
         let stores = self.stores.clone();
         let logger = self.logger.clone();
         let request = CheckLeaderRequest { cluster_id: self.cluster_id, ..request };
@@ -202,7 +208,7 @@ impl ResolvedTsAdvancer {
             let reason = match timeout(RESPONSE_TIMEOUT, call).await {
                 Ok(Ok(response)) => {
                     resolved.on_response(&request, response.into_inner());
-                    return (store, true);
+                    return CheckOutcome { store, has_responded: true };
                 }
                 Ok(Err(reason)) => reason,
                 Err(_) => "the request timed out".to_string(),
@@ -212,7 +218,7 @@ impl ResolvedTsAdvancer {
             // The store may have moved, or the connection may be open at this end only.
             stores.disconnect(store);
             sleep(backoff).await;
-            (store, false)
+            CheckOutcome { store, has_responded: false }
         }
     }
 
@@ -239,7 +245,7 @@ mod tests {
         let mut checks = LeaderChecks::default();
         let store = StoreId::new(1);
         let backoffs = [false, false, false, false, false, true].map(|has_responded| {
-            checks.on_finished((store, has_responded));
+            checks.on_finished(CheckOutcome { store, has_responded });
             checks.backoff(store).as_millis()
         });
         assert_eq!(backoffs, [100, 200, 400, 500, 500, 50]);

@@ -1,7 +1,7 @@
 //! The format of a *raft connection*, which carries raft messages from one store to another, without gRPC.
 //!
-//! A connection uses the store's usual port, and TLS if that is on. The listener distinguishes it from HTTP by its
-//! first byte, or by the protocol named in the TLS handshake ([`skerry_net::Protocol`]).
+//! A connection uses the store's usual port, with TLS if the port has it. The listener distinguishes the connection
+//! from HTTP by its first byte, or by the protocol named in the TLS handshake ([`skerry_net::Protocol`]).
 //!
 //! ```text
 //! sender                                        receiver
@@ -14,7 +14,7 @@
 //! Length and checksum (CRC-32C) are those of the batch, and have four bytes each, big-endian. A sender that has heard
 //! nothing for a while sends an empty batch, so either end notices if the other has vanished.
 //!
-//! What it does not do: it has no flow control of its own. The receiver drops what its store has no space for.
+//! The protocol has no flow control of its own. The receiver drops what its store has no space for.
 
 use std::time::Duration;
 
@@ -37,6 +37,8 @@ pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(2);
 const HEADER_BYTES: usize = 8;
 /// The limit for a line of text.
 const LINE_BYTES_MAX: u64 = 1 << 10;
+/// A step beyond [`READ_BYTES`] grows the receiver's buffer by at most this multiple of the bytes in it.
+const GROWTH_FACTOR: usize = 8;
 /// The receiver's buffer grows in steps of this size at least.
 const READ_BYTES: usize = 64 << 10;
 
@@ -136,7 +138,7 @@ pub fn decode(
     if missing > 0 {
         if received.capacity() - received.len() < missing.min(READ_BYTES) {
             // Grow in proportion to the bytes received, so that a false length cannot allocate much memory.
-            received.reserve(missing.min(8 * received.len()).max(READ_BYTES));
+            received.reserve(missing.min(GROWTH_FACTOR * received.len()).max(READ_BYTES));
         }
         return Ok(None);
     }

@@ -10,11 +10,11 @@
 //!
 //! Snapshots use their own connection (see `snapshots`), so that they do not delay other messages.
 //!
-//! **Invariant.** Messages on one connection arrive in order or not at all. Those from a broken one may interleave with
-//! those of the next, which raft tolerates. Checked by
+//! **Invariant.** Messages on one connection arrive in order or not at all. Messages from a broken connection may
+//! interleave with messages from the next, which raft tolerates. Checked by
 //! `messages_arrive_in_their_order_with_the_name_of_their_sender_and_the_space_on_its_disk`.
 //!
-//! What it does not do: it never retries, and does not know whether a message was processed.
+//! The transport never retries, and does not know whether a message was processed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -17,7 +17,7 @@
 //! `a_sender_that_pauses_in_the_middle_is_waited_for` and
 //! `a_sender_that_goes_in_the_middle_leaves_nothing_and_the_next_one_begins_again`.
 //!
-//! What it does not do: it does not interpret snapshots (see `raftstore/src/snapshot`), and it never retries.
+//! This module does not interpret snapshots (see `raftstore/src/snapshot`), and it never retries.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

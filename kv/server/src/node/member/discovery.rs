@@ -42,7 +42,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A process's view of the other schedulers.
 #[derive(Default)]
 pub(super) struct DiscoveryState {
-    /// This process's identity, or `None` while it is empty. A single scheduler has member id 0.
+    /// This process's identity, or `None` while it is *empty*, which means that it has no data. A scheduler that serves
+    /// alone, without raft, has member id 0.
     pub(super) identity: Option<MemberIdentity>,
     known_addresses: KnownSchedulers,
     /// The last hello message of each other member, by member id.
@@ -82,7 +83,7 @@ impl Members for SchedulerMember {
             Some(leader_state) => leader_state.confirm_leadership().await.is_ok(),
             None => false,
         };
-        Ok(Response::new(self.hello(leads)))
+        Ok(Response::new(HelloMessage { leads, ..self.own_hello() }))
     }
 
     async fn join(
@@ -132,8 +133,8 @@ impl SchedulerMember {
         self.discovery.lock()
     }
 
-    /// Builds this process's hello message. `leads` is whether it presents itself as the leader.
-    pub(super) fn hello(&self, leads: bool) -> HelloMessage {
+    /// Builds this process's hello message. The message does not claim leadership.
+    pub(super) fn own_hello(&self) -> HelloMessage {
         let discovery = self.discovery();
         HelloMessage {
             process: self.process_id,
@@ -141,7 +142,7 @@ impl SchedulerMember {
             name: self.config.member_name().to_string(),
             identity: discovery.identity,
             known: discovery.known_addresses.direct_addresses(),
-            leads,
+            leads: false,
             wall_ms: self.clock.wall_ms(),
             node: Some(self.clock.own_report(&self.security.dialer())),
             is_slow: self.replica.get().is_some_and(MemberReplica::is_slow),
@@ -152,7 +153,7 @@ impl SchedulerMember {
     async fn probe(&self, address: &str) -> Option<HelloMessage> {
         let mut client = MembersClient::new(self.discovery().channel(address)?);
         let leads = self.gateway.leader_state().is_some_and(|state| !state.has_ended());
-        let hello = self.hello(leads);
+        let hello = HelloMessage { leads, ..self.own_hello() };
 
         match timeout(HELLO_TIMEOUT, client.hello(hello)).await {
             Ok(Ok(response)) => Some(response.into_inner()),
@@ -220,7 +221,7 @@ impl SchedulerMember {
             self.clock.on_hello(response);
         }
 
-        let own_hello = self.hello(false);
+        let own_hello = self.own_hello();
         let mut discovery = self.discovery();
         let decision = discovery
             .known_addresses
@@ -240,7 +241,7 @@ impl SchedulerMember {
         let mut client = MembersClient::new(
             self.discovery().channel(leader).expect("the leader was just probed"),
         );
-        let response = timeout(JOIN_TIMEOUT, client.join(self.hello(false))).await;
+        let response = timeout(JOIN_TIMEOUT, client.join(self.own_hello())).await;
         let response = response.map_err(|_| JoinError::Timeout { leader: leader.to_string() })?;
         Ok(response?.into_inner())
     }
@@ -308,11 +309,11 @@ impl SchedulerMember {
         Ok(None)
     }
 
-    /// Learns the members' addresses from the local rows, and forgets those of former members.
+    /// Learns the members' addresses from the local copy of the scheduler's state, and forgets those of former members.
     fn read_member_list(&self, replica: &MemberReplica) -> Result<()> {
         let member_list = Layout::Group.member_list(&*self.engine)?;
         if member_list.members.is_empty() {
-            // This member has no rows yet, or was removed. It relies on the leader's hello messages.
+            // This member has no data yet, or was removed. It relies on the leader's hello messages.
             return Ok(());
         }
 

@@ -324,6 +324,7 @@ impl SchedulerMember {
     /// Waits until a leader responds, and fails unless it leads the cluster of the old data. Also fails once all other
     /// schedulers turn out to have no cluster.
     async fn wait_for_old_cluster(&self, data_dir: &DataDir) -> Result<Stage> {
+        // A process with the cluster id 0 has no cluster yet.
         let cluster_of = |hello: &HelloMessage| {
             hello.identity.map(|identity| identity.cluster_id).filter(|id| *id != 0)
         };
@@ -390,6 +391,7 @@ impl SchedulerMember {
         self.set_identity(MemberIdentity {
             cluster_id: leader_state.cluster_id.get(),
             generation,
+            // Only the members of a scheduler group have an id.
             member_id: 0,
         })?;
         Ok(Stage::Single(leader_state))
@@ -397,11 +399,8 @@ impl SchedulerMember {
 
     /// Converts this single scheduler into a raft group of one, so that others can join.
     fn become_group(&self) -> Result<Stage> {
-        let identity = identity::become_group(
-            &*self.engine,
-            &*open_log(&self.directory)?,
-            &self.hello(false),
-        )?;
+        let identity =
+            identity::become_group(&*self.engine, &*open_log(&self.directory)?, &self.own_hello())?;
         info!(self.logger, "this scheduler is now the first member of a group");
         self.set_identity(identity)?;
         Ok(Stage::Member(identity))

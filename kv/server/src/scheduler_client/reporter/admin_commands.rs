@@ -23,11 +23,12 @@ use tokio::sync::oneshot;
 
 use super::Reporter;
 
-/// How often a command is retried while the leader is busy: about a second in total.
+/// How many times a command is retried while the leader is busy: about a second in total.
 const RETRIES_MAX: u32 = 14;
 /// The first delay is roughly the time from an election to the new leader's first entry.
 const BACKOFF: Backoff = Backoff::exponential(Duration::from_millis(5), Duration::from_millis(100));
-/// How long to wait before checking whether a split at a fixed boundary has to be requested again.
+/// How long to wait before checking whether a split at a fixed boundary has to be requested again. A *fixed boundary*
+/// is one that every cluster of an API version must have.
 const FIXED_SPLIT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Reporter {
@@ -58,7 +59,8 @@ impl Reporter {
     fn retry_fixed_splits(&self) {
         let Some(store) = self.store() else { return };
         if store.regions().iter().any(|region| !self.missing_boundaries(region).is_empty()) {
-            store.report_regions(true);
+            let include_hibernating = true;
+            store.report_regions(include_hibernating);
         }
     }
 

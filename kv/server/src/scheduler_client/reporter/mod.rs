@@ -14,7 +14,7 @@
 //! **Invariant.** Only tasks spawned here wait for the scheduler, so a scheduler outage never stops a region from
 //! serving. Checked by `a_cluster_serves_while_the_scheduler_or_one_store_is_away`.
 //!
-//! What it does not do: it makes no placement decisions and does not track operations in progress. The scheduler sees
+//! The reporter makes no placement decisions and does not track operations in progress. The scheduler sees
 //! their results in heartbeats.
 
 use std::collections::BTreeSet;

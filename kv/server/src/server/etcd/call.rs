@@ -198,7 +198,7 @@ impl EtcdCall {
 
         // The reservation nearly always shrinks. If it cannot grow, the response is still sent, because the command has
         // already run.
-        let _ = memory.try_resize(accounted_bytes);
+        memory.resize_best_effort(accounted_bytes);
         self.admitted.track_outgoing(bytes, memory)
     }
 

@@ -2,8 +2,8 @@
 //!
 //! | the connection has | its tenant |
 //! | --- | --- |
-//! | a tenant's certificate | that one |
-//! | the certificate of a client of all keys | `default` |
+//! | a tenant's certificate | the certificate's tenant |
+//! | the certificate of a client that may use all keys | `default` |
 //! | an admin's certificate, or no TLS | `NAME` for the host `NAME.etcd.ANYTHING` or `NAME.localhost`, else `default` |
 //! | any other certificate | none |
 
@@ -42,16 +42,19 @@ impl Caller {
         let (tenant, authority) = self.resolve_tenant(head).await?;
 
         let mut cached_session = self.session.lock();
-        cached_session.take_if(|session| {
-            session.tenant != tenant || session.authority.as_deref() != authority
+        let is_reusable = cached_session.as_ref().is_some_and(|session| {
+            session.tenant == tenant && session.authority.as_deref() == authority
         });
+        if !is_reusable {
+            *cached_session = None;
+        }
         let session = cached_session.get_or_insert_with(|| {
             Arc::new(Session::direct(&self.service, &self.peer, tenant, authority))
         });
         session.clone().open_call(&self.service, head)
     }
 
-    /// Returns the tenant of a request, and also the request's authority if that selected the tenant.
+    /// Returns the tenant of a request, and also the request's authority if the authority selected the tenant.
     async fn resolve_tenant<'a>(&self, head: &'a Parts) -> Result<(TenantId, Option<&'a str>)> {
         let tenants = &self.service.tenants;
         if let Some((name, id)) = self.peer.etcd_tenant() {

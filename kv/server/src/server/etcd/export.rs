@@ -94,11 +94,12 @@ impl Backup for ExportService {
                     let _ = result_sender.send(result);
                 }
                 () = export.parts.closed() => {}
-                () = service.stopped() => {}
+                () = service.shutdown_begun() => {}
             }
         }));
 
-        // For a tenant that is deleted or still loading, the stream ends without a final response.
+        // For a tenant that is deleted or still being filled by a restore or an import, the stream ends without a final
+        // response.
         let final_response = futures_util::stream::once(result_receiver).filter_map(|result| {
             match result.unwrap_or(Err(STOPPED)) {
                 Err(error) if [Error::TENANT_DELETED, Error::TENANT_LOADING].contains(&error) => {
@@ -215,6 +216,7 @@ fn read_part(reader: &TenantReader, start: &Bytes) -> Result<(ExportResponse, Op
     Ok((encode_part(&load), next_start))
 }
 
+/// Builds the response for one part. Its revision is 0, because only the final response has one.
 fn encode_part(load: &Load) -> ExportResponse {
     let part = Bytes::from(load.encode_to_vec());
     ExportResponse { digest: digest_of(&part), part, keys: load.kvs.len() as u64, revision: 0 }

@@ -47,6 +47,15 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// A stream that is open or being opened. It resolves to `None` if opening has failed.
 type StreamFuture = Shared<BoxFuture<'static, Option<Arc<ForwardStream>>>>;
 
+/// Which commands a stream carries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StreamKind {
+    /// The small commands of all tenants.
+    Shared,
+    /// One command that is large, or has a large reply.
+    Dedicated,
+}
+
 /// Sends the commands that this store cannot execute itself to their leaders.
 pub(super) struct CommandForwarder {
     tenants: Arc<EtcdTenants>,
@@ -139,7 +148,7 @@ impl CommandForwarder {
             let stream = if command.len().max(reply_bytes) <= SHARED_BYTES_MAX {
                 self.shared_stream(leader).await
             } else {
-                self.open(leader, false).await
+                self.open(leader, StreamKind::Dedicated).await
             };
             let request = ForwardRequest {
                 // `ForwardStream::call` assigns the id.
@@ -177,7 +186,7 @@ impl CommandForwarder {
         });
 
         if !is_usable {
-            streams.insert(store, self.open(store, true).shared());
+            streams.insert(store, self.open(store, StreamKind::Shared).shared());
         }
         streams[&store].clone()
     }
@@ -186,11 +195,11 @@ impl CommandForwarder {
     fn open(
         &self,
         store: StoreId,
-        is_shared: bool,
+        kind: StreamKind,
     ) -> BoxFuture<'static, Option<Arc<ForwardStream>>> {
         let leaders = self.leaders.clone();
         Box::pin(async move {
-            let opening = ForwardStream::open(&leaders.stores, store, is_shared);
+            let opening = ForwardStream::open(&leaders.stores, store, kind);
             let stream = tokio::time::timeout(OPEN_TIMEOUT, opening).await.ok().flatten();
             if stream.is_none() {
                 leaders.stores.invalidate(store);
@@ -214,8 +223,12 @@ struct ForwardStream {
 
 impl ForwardStream {
     /// Returns once the store has accepted the stream, so a failure here has sent no command.
-    async fn open(stores: &StoreClients, store: StoreId, is_shared: bool) -> Option<ForwardStream> {
-        let client = if is_shared {
+    async fn open(
+        stores: &StoreClients,
+        store: StoreId,
+        kind: StreamKind,
+    ) -> Option<ForwardStream> {
+        let client = if kind == StreamKind::Shared {
             EtcdClient::new(stores.dial(store, |endpoint| endpoint).await?)
         } else {
             stores.client(store).await?
@@ -256,8 +269,11 @@ async fn dispatch_responses(
             Ok(None) => break None,
             Err(status) => break Some(from_status(status)),
         };
-        let result =
-            if code == 0 { Ok(reply) } else { Err(Error { code, message: message.into() }) };
+        let result = if code == tonic::Code::Ok as i32 {
+            Ok(reply)
+        } else {
+            Err(Error { code, message: message.into() })
+        };
         if let Some(sender) = pending.lock().as_mut().and_then(|commands| commands.remove(&id)) {
             let _ = sender.send(result);
         }

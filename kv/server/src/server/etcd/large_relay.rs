@@ -110,7 +110,10 @@ impl Upstream {
         let mut received = Vec::new();
         while received.len() < WINDOW_BYTES as usize {
             received.extend_from_slice(&self.read_frame().await?.ok_or(Error::TIMEOUT)?);
-            let Some((mut header, rest_length, rest)) = split_header(&received) else { continue };
+            let Some(ResponseStart { mut header, rest_length, rest }) = split_header(&received)
+            else {
+                continue;
+            };
             self.call.service.etcd.on_forwarded_response(self.call.tenant, command, &mut header);
 
             let mut prefix = grpc_header(message::encoded_len(HEADER_TAG, &header) + rest_length);
@@ -134,9 +137,18 @@ impl Upstream {
     }
 }
 
-/// Parses the beginning of a gRPC message. Returns etcd's response header, the total length of the fields after it, and
-/// the bytes of those fields received so far. Returns `None` if the header is incomplete.
-fn split_header(received: &[u8]) -> Option<(ResponseHeader, usize, &[u8])> {
+/// The beginning of an etcd response.
+struct ResponseStart<'a> {
+    header: ResponseHeader,
+    /// The total length of the fields after the header.
+    rest_length: usize,
+    /// The bytes of those fields that have been received so far.
+    rest: &'a [u8],
+}
+
+/// Parses the beginning of a gRPC message. Returns `None` if etcd's response header is incomplete.
+fn split_header(received: &[u8]) -> Option<ResponseStart<'_>> {
+    // The length follows the one-byte compression flag.
     let length = received.get(1..GRPC_HEADER_BYTES)?.get_u32() as usize;
     let mut rest = &received[GRPC_HEADER_BYTES..];
     if decode_key(&mut rest).ok()? != (HEADER_TAG, WireType::LengthDelimited) {
@@ -145,7 +157,7 @@ fn split_header(received: &[u8]) -> Option<(ResponseHeader, usize, &[u8])> {
 
     let header = ResponseHeader::decode_length_delimited(&mut rest).ok()?;
     let header_length = received.len() - GRPC_HEADER_BYTES - rest.len();
-    Some((header, length.checked_sub(header_length)?, rest))
+    Some(ResponseStart { header, rest_length: length.checked_sub(header_length)?, rest })
 }
 
 #[cfg(test)]

@@ -16,6 +16,8 @@ use skerry_net::admission::{Reservation, UNACCOUNTED_BYTES_MAX};
 
 use crate::response_budget::{Attempt, ReservedMemory, ResponseBudget};
 
+/// A reservation grows by 1/N more than requested, so that most calls do not need to lock the budget.
+const HEADROOM_DIVISOR: usize = 8;
 /// A command that ran out of memory waits for this multiple of the refused size, so that it needs few retries.
 const GROWTH_FACTOR: usize = 4;
 
@@ -103,8 +105,8 @@ impl State {
             return false;
         }
 
-        // Reserve an extra eighth, so that most calls do not need to lock the budget.
-        let fits = bytes <= self.reserved.bytes() || self.reserved.try_resize(bytes + bytes / 8);
+        let fits = bytes <= self.reserved.bytes()
+            || self.reserved.try_resize(bytes + bytes / HEADROOM_DIVISOR);
         if !fits {
             self.retry_bytes = Some((GROWTH_FACTOR * bytes).min(self.bytes_max));
         }

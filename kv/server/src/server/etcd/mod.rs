@@ -1,17 +1,27 @@
-//! Serves etcd's API on a store. This is the network layer around [`skerry_etcd`].
+//! Serves etcd's API on a store. This is the network layer around [`skerry_etcd`]. A *tenant* is one etcd that the
+//! cluster serves, with its own keys, revisions and leases.
 //!
-//! 1. `port` accepts gRPC and HTTP/1.1, and `caller` finds the tenant of each request. The `gateway` converts JSON.
-//! 2. The request is admitted as a `call`, which uses its tenant's share of the store's `memory` and threads.
-//! 3. `methods` dispatches the call, usually to [`Etcd::execute`]. `members` serves the membership methods, and
-//!    `watch` the methods that need a local replica. `large_response` sends a large response in chunks.
-//! 4. Work that this store cannot do goes to the leader, which `leaders` finds: commands through `forward`, streams
-//!    through `relay`, and calls with large responses through `large_relay`. `receiver` handles all three on the
-//!    leader's main port.
-//! 5. `activity` counts each tenant's calls, and ends its streams when they cannot continue.
-//! 6. `export` exports a tenant for a backup.
+//! | module | purpose |
+//! | --- | --- |
+//! | `port` | accepts gRPC and HTTP/1.1 |
+//! | `gateway` | converts between JSON and protobuf |
+//! | `caller` | finds the tenant of a request |
+//! | `call` | admits a request within its tenant's share of memory and threads |
+//! | `methods` | dispatches a call, usually to [`Etcd::execute`] |
+//! | `members` | serves the membership methods |
+//! | `watch` | serves the methods that need a local replica |
+//! | `large_response` | sends a large response in chunks |
+//! | `memory`, `watch_memory` | account for the memory of responses and watches |
+//! | `leaders`, `stores` | find a tenant's leader and connect to it, for work that this store cannot do |
+//! | `forward` | sends commands to the leader |
+//! | `relay`, `large_relay` | pass streams, and calls with large responses, to the leader |
+//! | `receiver` | handles forwarded and relayed work on the leader's main port |
+//! | `activity` | counts each tenant's calls, and ends its streams when they cannot continue |
+//! | `export` | exports a tenant for a backup |
+//! | `runtime` | runs tasks and blocking reads |
 //!
-//! **Invariant.** A call reaches only the tenant of its caller. Between stores a tenant is named by its id, which only
-//! nodes and admins may do. Checked by `a_certificate_reaches_only_its_tenant_on_any_store_and_port`.
+//! **Invariant.** A call reaches only the tenant of its caller. Only nodes and admins may select a tenant by its id, as
+//! calls between stores do. Checked by `a_certificate_reaches_only_its_tenant_on_any_store_and_port`.
 //!
 //! Client deadlines are not tracked, because a client resets the stream of a call that it abandons.
 
@@ -70,6 +80,21 @@ const STREAMS_PER_CONNECTION: usize = 2;
 /// The minimum budget of streams. Even if few connections are allowed, each may have many streams.
 const STREAMS_MIN: usize = 1_024;
 
+/// A response may take this multiple of `storage.response-size-max` while it is built, because keys take more space in
+/// memory than on the wire.
+const RESPONSE_MEMORY_FACTOR: usize = 2;
+
+// Each of these limits is 1/N of `server.requests-in-flight-size-max`.
+
+/// For [`EtcdService::retained_budget`], which is a part of the budget for decoded requests.
+const RETAINED_DIVISOR: usize = 2;
+/// For [`EtcdService::evaluation_bytes_max`], which is the largest reservation in the budget for encoded requests.
+const EVALUATION_DIVISOR: usize = 2;
+/// For [`EtcdService::buffer_budget`], which is additional memory.
+const BUFFER_DIVISOR: usize = 2;
+/// For each of the caches of leases, events and values, which are additional memory.
+const CACHE_DIVISOR: usize = 4;
+
 const STOPPED: Error = Error::new(tonic::Code::Unavailable as i32, "etcdserver: server stopped");
 
 /// The components of a store that the service uses.
@@ -99,14 +124,15 @@ pub struct EtcdService {
     admission: Arc<Admission>,
     /// Limits the number of open streams and long-waiting calls.
     stream_budget: Arc<Budget>,
-    /// The part of the memory for decoded requests that watchers and the waiters of locks may keep.
+    /// The part of the memory for decoded requests that watchers, and calls that wait for a lock, may keep.
     retained_budget: Arc<Budget>,
-    /// The memory for sorting and relaying large responses. It is held for a long time, so it has a separate budget,
-    /// where it cannot block chunks that wait for memory.
+    /// The memory for sorting and relaying large responses. A response holds this memory until its last chunk is sent.
+    /// In the budget for responses, it could leave no memory for those chunks.
     buffer_budget: Arc<Budget>,
     /// The memory limit of a response that is built as a whole.
     response_bytes_max: usize,
-    /// The memory limit of the state that a streamed response retains from evaluating its command.
+    /// Evaluating a command leaves state behind that a streamed response needs until it is sent. This limits the size
+    /// of that state.
     evaluation_bytes_max: usize,
     /// The advertised address of the etcd port.
     address: Option<String>,
@@ -118,14 +144,14 @@ pub struct EtcdService {
 }
 
 impl EtcdService {
-    /// Starts the service and its background tasks. To shut it down, the owner must call [`EtcdService::end_streams`]
-    /// and then [`EtcdService::stop`].
+    /// Starts the service and its background tasks. To shut it down, the owner must call
+    /// [`EtcdService::begin_shutdown`] and then [`EtcdService::stop`].
     pub(crate) fn start(deps: EtcdServiceDeps, config: &Config) -> Arc<EtcdService> {
         let EtcdServiceDeps { identity, replicas, scheduler, resolver, .. } = deps;
         let store_id = StoreId::new(identity.store_id);
         let tenants = EtcdTenants::new(scheduler.clone(), store_id);
-        // Keys take more space in memory than on the wire.
-        let response_bytes_max = 2 * config.storage.response_size_max.as_usize();
+        let response_bytes_max =
+            RESPONSE_MEMORY_FACTOR * config.storage.response_size_max.as_usize();
         let stores = StoreClients::new(identity, scheduler, resolver);
         let leaders = Arc::new(LeaderCache::new(replicas.clone(), stores));
         let runtime = Arc::new(EtcdRuntime::new(deps.read_pool));
@@ -134,6 +160,7 @@ impl EtcdService {
             store_id,
             config: host_config(config),
             replicas: replicas.clone(),
+            // The forwarder is the host's access to the rest of the cluster: leaders and tenant records.
             cluster: Arc::new(CommandForwarder::new(
                 tenants.clone(),
                 leaders.clone(),
@@ -157,10 +184,10 @@ impl EtcdService {
             reporter: deps.reporter,
             admission: deps.admission,
             stream_budget: Admission::budget_for_calls(streams_max.max(STREAMS_MIN)),
-            retained_budget: Budget::new(in_flight_bytes / 2),
-            buffer_budget: Budget::new(in_flight_bytes / 2),
+            retained_budget: Budget::new(in_flight_bytes / RETAINED_DIVISOR),
+            buffer_budget: Budget::new(in_flight_bytes / BUFFER_DIVISOR),
             response_bytes_max,
-            evaluation_bytes_max: in_flight_bytes / 2,
+            evaluation_bytes_max: in_flight_bytes / EVALUATION_DIVISOR,
             address: config.server.advertised_etcd(),
             scheme: if config.security.tls_mode().is_some() { "https" } else { "http" },
             metrics: deps.metrics,
@@ -168,9 +195,9 @@ impl EtcdService {
         });
 
         replicas.set_observer(Arc::<EtcdService>::downgrade(&service));
-        let observer = service.clone();
+        let record_listener = service.clone();
         let metrics_source = service.clone();
-        let on_change = move |tenant| observer.on_record_change(tenant);
+        let on_change = move |tenant| record_listener.on_record_change(tenant);
         let sync_records = service.tenants.clone().run(
             service.host.clone(),
             move || replicas.tenants(),
@@ -183,8 +210,8 @@ impl EtcdService {
         service
     }
 
-    /// Returns the cached record of a tenant that this store has already looked up. Fails if the tenant has been
-    /// deleted.
+    /// Returns the tenant record, the scheduler's entry for a tenant, which this store must already have looked up.
+    /// Fails if the tenant has been deleted.
     fn tenant_record(&self, tenant: TenantId) -> Result<Arc<Tenant>> {
         self.tenants.get(tenant).filter(|record| !record.is_deleted).ok_or(Error::TENANT_DELETED)
     }
@@ -199,13 +226,13 @@ impl EtcdService {
     }
 
     /// Closes the port, and ends all streams. Raft must keep running, so that the calls in progress can finish.
-    pub(crate) fn end_streams(&self) {
+    pub(crate) fn begin_shutdown(&self) {
         self.stopping.send_replace(true);
         self.activities.end_all_streams();
     }
 
-    /// Resolves after [`EtcdService::end_streams`].
-    fn stopped(&self) -> impl Future<Output = ()> + Send + use<> {
+    /// Resolves after [`EtcdService::begin_shutdown`].
+    fn shutdown_begun(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut stopping = self.stopping.subscribe();
         async move {
             let _ = stopping.wait_for(|is_stopping| *is_stopping).await;
@@ -228,10 +255,12 @@ impl Observer for EtcdService {
     fn on_role_change(&self, range: RangeId) {
         let tenant = TenantId(range.0);
         self.etcd.wake(tenant);
+        // As after a write, watches must check the replica again, and a new leader must report to the scheduler.
         self.on_apply(range);
     }
 
     fn on_remove(&self, range: RangeId) {
+        // Wake the same tasks as for a role change, so that they find that the replica is gone.
         self.on_role_change(range);
     }
 }
@@ -240,18 +269,24 @@ impl Observer for EtcdService {
 fn host_config(Config { server, storage, raftstore, .. }: &Config) -> host::Config {
     let election_timeout = Duration::from_millis(raftstore.election_ms());
     let defaults = host::Config::new(storage.entry_size_max.as_usize(), election_timeout);
-    // The caches scale with the store's memory budget. Each gets at most a 64th of it.
-    let share_bytes = server.requests_in_flight_size_max.as_usize() / 4;
+    let in_flight_bytes = server.requests_in_flight_size_max.as_usize();
+    let cache_bytes = in_flight_bytes / CACHE_DIVISOR;
+
+    // A sort must fit into the largest reservation of `buffer_budget`, which is half of that budget. A quarter of the
+    // reservation is left for three pairs that `sort_bytes` excludes: the newest pair, and the two bounds of the window
+    // that is being sorted.
+    let reservation_bytes_max = in_flight_bytes / BUFFER_DIVISOR / 2;
+    let sort_bytes = reservation_bytes_max / 4 * 3;
+
     let checkpoint_interval = Duration::from_secs(server.etcd_lease_checkpoint_seconds.into());
 
     host::Config {
         request_bytes_max: server.etcd_request_size_max.as_usize().min(defaults.load_bytes_max),
         lease_checkpoint_interval: (!checkpoint_interval.is_zero()).then_some(checkpoint_interval),
-        leases_bytes: share_bytes,
-        watch_cache_bytes: share_bytes,
-        value_cache_bytes: share_bytes,
-        // The largest reservation of `buffer_budget` must also hold the bounds of a sort window.
-        sort_bytes: share_bytes / 4 * 3,
+        leases_bytes: cache_bytes,
+        watch_cache_bytes: cache_bytes,
+        value_cache_bytes: cache_bytes,
+        sort_bytes,
         ..defaults
     }
 }

@@ -34,7 +34,7 @@ struct EtcdRouter {
     gateway: Router,
 }
 
-/// Serves `listener` until [`EtcdService::end_streams`] is called, and then finishes the calls in progress.
+/// Serves `listener` until [`EtcdService::begin_shutdown`] is called, and then finishes the calls in progress.
 pub(crate) async fn serve(
     listener: TcpListener,
     security: Security,
@@ -60,7 +60,7 @@ pub(crate) async fn serve(
     };
     let server =
         HttpServer { http1_buffer_bytes: Some(HTTP1_BUFFER_BYTES), ..http_server(&config.server) };
-    server.serve_with(security.accept_etcd(listener), handler_for, service.stopped()).await;
+    server.serve_with(security.accept_etcd(listener), handler_for, service.shutdown_begun()).await;
 }
 
 impl EtcdRouter {

@@ -58,7 +58,7 @@ impl etcd_server::Etcd for ForwardService {
         let service = self.0.clone();
         service.leaders.stores.check_receiver(request.metadata())?;
 
-        let requests = request.into_inner().take_until(service.stopped());
+        let requests = request.into_inner().take_until(service.shutdown_begun());
         let responses = requests.map_ok(move |request| {
             let service = service.clone();
             let id = request.id;

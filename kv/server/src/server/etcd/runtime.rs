@@ -15,7 +15,8 @@ use skerry_net::admission::ResourceGroup;
 use skerry_storage::storage::ReadPool;
 use tokio::task::JoinSet;
 
-/// One read may occupy a thread for seconds, so each lane of a tenant gets only a few of the pool's 32 or more threads.
+/// One read may occupy a thread for seconds, so each [`Lane`] (a tenant's queue for one kind of work) gets only a few
+/// of the pool's 32 or more threads.
 const THREADS_PER_LANE: usize = 4;
 
 type LaneKey = (TenantId, Lane);

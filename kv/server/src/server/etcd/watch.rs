@@ -144,7 +144,7 @@ impl Framer {
 
         bytes.shrink_to_fit();
         let covered_bytes = part_reservations.iter().map(Reservation::bytes).sum();
-        let _ = memory.try_resize(bytes.len().saturating_sub(covered_bytes));
+        memory.resize_best_effort(bytes.len().saturating_sub(covered_bytes));
         self.memory.call.track_outgoing(bytes, (memory, part_reservations))
     }
 

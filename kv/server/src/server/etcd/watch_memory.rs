@@ -9,8 +9,8 @@ use skerry_net::admission::{AdmittedCall, Budget, Reservation, UNACCOUNTED_BYTES
 
 /// Memory for state that outlives its request, possibly by days: watchers, or the name and value of a lock's waiter.
 ///
-/// It counts against the budget for decoded requests and also against a smaller budget, so that most of the former
-/// always remains available to other requests.
+/// It counts against the budget for decoded requests and also against a smaller budget, so that most of the memory for
+/// decoded requests always remains available to other requests.
 pub(super) struct RetainedMemory {
     /// The reservation in the smaller budget, which is only for retained state.
     retained: Reservation,
@@ -39,7 +39,8 @@ impl RetainedMemory {
 
         let fits = self.decoded.try_resize(bytes);
         if !fits {
-            let _ = self.retained.try_resize(self.decoded.bytes());
+            // Undo the first resize. Shrinking always succeeds.
+            self.retained.resize_best_effort(self.decoded.bytes());
         }
         fits
     }

@@ -116,6 +116,7 @@ impl KvService {
 }
 
 fn export_command(request: ExportRequest, change_log: Arc<ChangeLog>) -> txn::Result<Export> {
+    // On the wire, 0 means that a timestamp is not set.
     let optional_ts = |ts: u64| (ts != 0).then(|| Ts::from(ts));
     Ok(Export {
         rules: txn_wire::read_rules(&request.context, request.ts)?,

@@ -22,7 +22,7 @@
 //! **Invariant.** Every command of a frame that was read is answered exactly once, unless the stream ends first.
 //! Checked by `a_thousand_commands_on_one_stream_are_each_answered_once`.
 //!
-//! What it does not do: commands are not ordered, and the stream has no deadline (each command has its own).
+//! Commands are not ordered, and the stream has no deadline (each command has its own).
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -113,6 +113,7 @@ async fn drive(
     let mut reader = CommandReader::new(Some(inbound));
     let mut running = FuturesUnordered::new();
     let mut finished = VecDeque::new();
+    // Slow scores begin at 1, so the first frame always carries health feedback.
     let mut last_score = 0;
     let mut final_status = None;
 

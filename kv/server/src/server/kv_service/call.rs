@@ -37,6 +37,9 @@ use crate::scheduler_client::Fence;
 
 /// The time limit of a call without a deadline, so that calls do not pile up forever behind a stuck disk.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// The part of the client's timeout that a call may use. The rest is left for the response to travel back: a precise
+/// error is more useful than a client-side timeout.
+const CLIENT_TIMEOUT_TENTHS: u32 = 9;
 /// How long a large write may hold its part of the capacity for large writes. After that it lets others proceed,
 /// because it may be waiting for a latch or for a region without a quorum.
 const SHARE_TIME_MAX: Duration = Duration::from_millis(500);
@@ -91,7 +94,7 @@ impl CallError for txn::Error {
 pub(super) struct Call<'a> {
     /// The target region, as the client knows it.
     pub(super) context: RequestContext,
-    /// The caller, if it is a limited client.
+    /// The caller, if it is a *limited client*: one that may use only certain key ranges.
     pub(super) limited_peer: Option<Peer>,
     /// The deadline, on the monotonic clock.
     deadline: MonotonicTime,
@@ -142,6 +145,7 @@ impl<'a> Call<'a> {
             resource_group(T::METHOD, wire_context, limited_peer.is_some()),
             deadline,
         );
+        // 0 means that the client sets no limit of its own.
         if wire_context.response_bytes_max != 0 {
             account::lower_limit(wire_context.response_bytes_max as usize);
         }
@@ -288,7 +292,8 @@ impl<'a> Call<'a> {
             deadline.await;
         };
 
-        // Once the write is submitted to the storage it may take effect, so a timeout can no longer deny that it has.
+        // Once the write is submitted to the storage it may take effect, so a timeout must then report an unknown
+        // outcome.
         let submitted = SubmitFlag::default();
         let write = pin!(write(permit.notify_on_submit(&submitted)));
         tokio::select! {
@@ -311,7 +316,8 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Refuses all clients of a standby except its current writer, and refuses a former writer in any cluster.
+/// Refuses all clients of a standby except its current *writer*, the command that replays a backup into it. Refuses a
+/// former writer in any cluster.
 ///
 /// `claimed_writer` is the writer id in the request, which is 0 for ordinary clients. `current_writer` is 0 if the
 /// cluster is not a standby.
@@ -359,7 +365,7 @@ fn resource_group(
     context: &kvrpcpb::Context,
     is_limited: bool,
 ) -> Option<ResourceGroup> {
-    // The keyspace of a limited client is ignored, because it could name any.
+    // The keyspace of a limited client is ignored, because that client could name any keyspace.
     let has_keyspace = context.api_version() == kvrpcpb::ApiVersion::V2 && !is_limited;
     match method {
         "Export" => Some(ResourceGroup::Background),
@@ -434,12 +440,11 @@ pub(super) fn finish_txn<T, R>(
     })
 }
 
-/// Returns a call's time limit. A tenth of the client's timeout is left for the response to travel back: a precise
-/// error is more useful than a client-side timeout.
+/// Returns a call's time limit. A `max_execution_duration_ms` of 0 sets no limit.
 fn call_timeout(client_timeout: Option<Duration>, max_execution_duration_ms: u64) -> Duration {
     let mut timeout = TIMEOUT_MAX;
     if let Some(client_timeout) = client_timeout {
-        timeout = timeout.min(client_timeout / 10 * 9);
+        timeout = timeout.min(client_timeout / 10 * CLIENT_TIMEOUT_TENTHS);
     }
     if max_execution_duration_ms > 0 {
         timeout = timeout.min(Duration::from_millis(max_execution_duration_ms));

@@ -11,7 +11,7 @@
 //!   ([`skerry_storage::txn::lock_waits`]).
 //! * A huge TTL could block backups long after the client has gone. So the TTL is shortened.
 //!
-//! What it does not do: it does not separate clients that may write the same keys. The outcomes that a limited client
+//! Clients that may write the same keys are not isolated from each other. The outcomes that a limited client
 //! reports for its keys are therefore trusted: it has encountered only locks in its own scope.
 
 use skerry_proto::kvrpcpb::{LockInfo, Op};

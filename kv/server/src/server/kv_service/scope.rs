@@ -1,5 +1,5 @@
-//! Restricts a limited client to the keys in its scope. `Call::open` accepts only [`Keyed`] requests, so a new call
-//! cannot omit the check.
+//! Restricts a *limited client*, one that `security.limited-clients` lists, to the key ranges of its [`KeyScope`].
+//! `Call::open` accepts only [`Keyed`] requests, so a new call cannot omit the check.
 //!
 //! The primary and secondary keys of a transaction are checked too, because resolving its locks writes to them.
 

@@ -69,7 +69,8 @@ pub(super) async fn regions(
         let (range, resolved) = validated?;
         let region_states =
             |may_wait| resolved.region_states(range.space, range.bounds(), &request, may_wait);
-        let (mut response, wait) = region_states(true);
+        let may_wait = true;
+        let (mut response, wait) = region_states(may_wait);
         if let Some(wait) = wait {
             // Do not hold the memory of the outdated response during the wait.
             drop(response);
@@ -79,7 +80,8 @@ pub(super) async fn regions(
                 () = service.store.stopped() => return Err(txn::Error::from(Error::Stopping)),
                 () = service.env.sleep(LONG_POLL_TIMEOUT) => {}
             }
-            (response, _) = region_states(false);
+            let may_wait = false;
+            (response, _) = region_states(may_wait);
         }
         Ok(RegionsResponse { cluster_id: service.env.cluster_id, ..response })
     };

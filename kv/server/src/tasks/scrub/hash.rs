@@ -114,7 +114,8 @@ pub(crate) fn hash_chunk(
         let key = cursor.key();
         let value = cursor.value();
 
-        // Other stores may already have dropped a pair that is about to expire. Reserved rows have no expiry.
+        // Other stores may already have dropped a pair that is about to expire. The reserved data space holds the data
+        // of etcd tenants, which has no expiry.
         let expires_soon = family == ColumnFamily::Raw
             && !DataSpace::Reserved.contains(key)
             && expiry_of(value).is_some_and(|expiry| expiry < request.expiry_min);

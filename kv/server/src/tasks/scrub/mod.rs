@@ -98,7 +98,8 @@ impl Scrubber {
 
             let mut pass = ScrubPass::default();
             for region in self.store.regions() {
-                // Until the cluster's time is known, expired pairs that other stores have dropped would be compared.
+                // The clock reads 0 until the cluster's time is known. Without that time, expired pairs that other
+                // stores have dropped would be compared.
                 if self.clock.wall_ms() == 0 {
                     continue;
                 }
@@ -236,6 +237,7 @@ impl Scrubber {
         };
         pass.failed_stores.remove(&store);
 
+        // An applied index of 0 marks a digest that must not be compared.
         let digest = response.into_inner();
         (digest.applied_index > 0).then_some(digest)
     }

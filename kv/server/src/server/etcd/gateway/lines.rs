@@ -76,6 +76,7 @@ impl JsonLineEncoder {
         }
 
         if self.remaining_bytes == 0 {
+            // The length follows the one-byte compression flag.
             self.remaining_bytes =
                 self.frame.get(1..GRPC_HEADER_BYTES).ok_or(MALFORMED)?.get_u32() as usize;
             self.frame.advance(GRPC_HEADER_BYTES);

@@ -2,11 +2,12 @@
 //!
 //! 1. `schema` maps the path to a gRPC method.
 //! 2. `json` converts the request to protobuf. From there it is a gRPC call, with the same tenant, limits and memory.
-//! 3. `printer` converts the response back. A stream has a line for each response, and one for its error.
+//! 3. `printer` converts the response back. For a stream, `lines` produces one line for each response. An error becomes
+//!    the last line.
 //!
 //! `health` serves the paths outside the API. Cross-site requests have already been rejected by `port`.
 //!
-//! What it does not do: WebSockets, CORS, and `/metrics`.
+//! Not supported: WebSockets, CORS, and `/metrics`.
 
 mod health;
 mod json;
@@ -43,6 +44,7 @@ use super::from_status;
 use super::methods::unsupported_method;
 
 const NOT_FOUND: Error = Error::new(Code::NotFound as i32, "Not Found");
+/// The HTTP status follows from the gRPC code ([`http_status`]), so this error is sent as 501, not 405.
 const METHOD_NOT_ALLOWED: Error = Error::new(Code::Unimplemented as i32, "Method Not Allowed");
 const MALFORMED: Error = Error::new(Code::Internal as i32, "skerry: the response is malformed");
 
@@ -92,6 +94,7 @@ async fn serve_call(
             .boxed()
     } else {
         let text = admitted.read_body(&head.headers, body).await.map_err(from_status)?;
+        // Converting a large request takes CPU time, which counts against the tenant's time slices.
         let request = admitted
             .time_slices()
             .run(pin!(convert_request(call.clone(), path, input_type, text)))
@@ -103,8 +106,9 @@ async fn serve_call(
     if !method.server_streaming() {
         return unary_response(admitted, method.output_type(), responses?).await;
     }
-    let frames = stream::iter([responses]).try_flatten().boxed();
-    Ok(streaming_response(lines::lines(admitted, method.output_type(), frames)).await)
+    // Move a failure to open the call into the stream, so that it is sent in the format of a stream's errors.
+    let responses = stream::iter([responses]).try_flatten().boxed();
+    Ok(streaming_response(lines::lines(admitted, method.output_type(), responses)).await)
 }
 
 /// Builds the response of a streaming method. The first line determines the HTTP status, and an error becomes the last
@@ -125,15 +129,15 @@ async fn streaming_response(mut lines: MessageStream) -> Response {
 /// Splits the body of a streaming request into JSON values. A body of known length is read whole. Otherwise, each value
 /// is returned as soon as it has arrived.
 async fn split_json_values(
-    call: &AdmittedCall,
+    admitted: &AdmittedCall,
     headers: &HeaderMap,
     body: Body,
 ) -> Result<MessageStream> {
     let (buffer, chunks) = match body.size_hint().exact() {
         Some(_) => {
-            (call.read_body(headers, body).await.map_err(from_status)?, stream::empty().boxed())
+            (admitted.read_body(headers, body).await.map_err(from_status)?, stream::empty().boxed())
         }
-        None => (Bytes::new(), call.read_chunks(body).map_err(from_status).boxed()),
+        None => (Bytes::new(), admitted.read_chunks(body).map_err(from_status).boxed()),
     };
 
     Ok(Box::pin(stream::try_unfold((buffer, chunks), |(mut buffer, mut chunks)| async {
@@ -174,21 +178,24 @@ async fn convert_request(
     text: Bytes,
 ) -> Result<Bytes> {
     let message = json::parse(type_name, &text).map_err(invalid)?;
+    // The message has already been read. The reader only applies the method's limits, so it needs no body.
     let reader = call.request_reader(path, &HeaderMap::new(), Body::empty())?;
     Ok(reader.admit_converted(message, text).await.map_err(from_status)?.bytes)
 }
 
 /// Converts the response of a unary call to JSON. The first chunk must contain the whole gRPC header.
 async fn unary_response(
-    call: Arc<AdmittedCall>,
+    admitted: Arc<AdmittedCall>,
     type_name: &str,
     mut chunks: MessageStream,
 ) -> Result<Response> {
     let first = chunks.try_next().await?.ok_or(MALFORMED)?;
+    // The length follows the one-byte compression flag.
     let length = first.get(1..GRPC_HEADER_BYTES).ok_or(MALFORMED)?.get_u32() as usize;
     if first.len() == GRPC_HEADER_BYTES + length {
-        let text = pin!(async { convert_response(&call, type_name, first) });
-        return Ok(json_response(StatusCode::OK, call.time_slices().run(text).await?));
+        // The conversion is wrapped in a future, so that its CPU time counts against the tenant's time slices.
+        let text = pin!(async { convert_response(&admitted, type_name, first) });
+        return Ok(json_response(StatusCode::OK, admitted.time_slices().run(text).await?));
     }
 
     let mut text = Vec::new();
@@ -202,17 +209,22 @@ async fn unary_response(
             text.shrink_to_fit();
 
             // The text holds on to its chunk, so the next chunk is not read until the text is sent.
-            // While it holds that memory, it must not wait for more.
-            let mut memory = call.response_memory();
-            let _ = memory.try_resize(text.len());
-            Ok(call.track_outgoing(std::mem::take(&mut text), (memory, chunk)))
+            // Waiting for memory while holding the chunk's reservation could deadlock. If no memory is free, the text
+            // is therefore sent without a reservation of its own.
+            let mut memory = admitted.response_memory();
+            memory.resize_best_effort(text.len());
+            Ok(admitted.track_outgoing(std::mem::take(&mut text), (memory, chunk)))
         },
     );
     Ok(json_response(StatusCode::OK, axum::body::Body::from_stream(texts)))
 }
 
 /// Converts a complete gRPC message, including its header, to JSON.
-fn convert_response(call: &Arc<AdmittedCall>, type_name: &str, message: Bytes) -> Result<Bytes> {
+fn convert_response(
+    admitted: &Arc<AdmittedCall>,
+    type_name: &str,
+    message: Bytes,
+) -> Result<Bytes> {
     let payload = message.get(GRPC_HEADER_BYTES..).ok_or(MALFORMED)?;
     let mut text = Vec::new();
     printer::print(type_name, payload, &mut text).ok_or(MALFORMED)?;
@@ -220,9 +232,9 @@ fn convert_response(call: &Arc<AdmittedCall>, type_name: &str, message: Bytes) -
 
     // The command has already run, so the text is always sent. If no memory can be reserved for it, it holds on to the
     // message's reservation.
-    let mut memory = call.response_memory();
+    let mut memory = admitted.response_memory();
     let retained_message = (!memory.try_resize(text.len())).then_some(message);
-    Ok(call.track_outgoing(text, (memory, retained_message)))
+    Ok(admitted.track_outgoing(text, (memory, retained_message)))
 }
 
 /// Formats the error that ends a stream. It includes the fields of etcd 3.4, which Patroni and APISIX read.

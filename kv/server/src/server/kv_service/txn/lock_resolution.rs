@@ -13,7 +13,7 @@
 //! **Invariant.** These requests end a prewritten lock only as its primary key has ended. Checked by
 //! `the_locks_of_a_region_end_as_their_primary_keys_do`.
 //!
-//! What it does not do: it does not verify a ResolveLock that names keys, or a BatchRollback from Skerry's client.
+//! The store does not verify a ResolveLock that names keys, or a BatchRollback from Skerry's client.
 //! Their senders follow the protocol, and need not wait for the region of the primary key.
 
 use std::sync::Arc;
@@ -54,6 +54,7 @@ impl TxnHandler {
             }
         };
 
+        // A commit timestamp of 0 tells the client that the transaction was rolled back.
         let result = match cleanup.await {
             Ok(()) => Ok(Ts::ZERO),
             // For cleanup, "already committed" is a result, not an error.
@@ -74,6 +75,7 @@ impl TxnHandler {
     ) -> Reply<ResolveLockResponse> {
         let (call, request) = Call::open(&self.env, request)?;
         let start_ts = Ts::from(request.start_version);
+        // A commit timestamp of 0 requests a rollback.
         let commit_ts = Ts::from(request.commit_version);
 
         // Only a request for the whole region can list several transactions.
@@ -93,7 +95,7 @@ impl TxnHandler {
 
         let keys = self.store.key_codec().encode_keys(&request.keys);
         let result = if let Some(resolver) = call.resolver(&self.store) {
-            // A limited client's forged locks may have misled the caller.
+            // A client that is limited to certain keys may have forged locks that misled the caller; see `isolation`.
             call.resolve_checked(resolver, keys, lock_filter(outcomes)).await
         } else if !request.keys.is_empty() {
             let command = keys.map(|keys| ResolveLockLite { keys, start_ts, commit_ts });

@@ -150,7 +150,8 @@ impl TxnHandler {
             };
             let entries =
                 call.read_with_rules(&self.store, command.rules.clone(), scan).await?.entries;
-            to_kv_pairs(entries, false)
+            let need_commit_ts = false;
+            to_kv_pairs(entries, need_commit_ts)
         };
         let result = call.read(read).await;
 
@@ -641,7 +642,8 @@ fn mutations_cost(mutations: &[Mutation]) -> usize {
         .sum()
 }
 
-/// Converts read results to pairs, each with a value or a lock error.
+/// Converts read results to pairs, each with a value or a lock error. Commit timestamps are 0 unless `need_commit_ts`
+/// is set.
 fn to_kv_pairs(entries: Vec<(Key, Result<Version>)>, need_commit_ts: bool) -> Result<Vec<KvPair>> {
     let to_pair = |(key, result): (Key, Result<Version>)| {
         let key = key.user_key()?;
