@@ -7,9 +7,9 @@
 //! 2. The committed writes of a key, ordered by commit timestamp, are its *versions*. Because the timestamps define
 //!    the order, no search is needed.
 //! 3. Each read must have found the newest committed version at or below its timestamp.
-//! 4. Of two transactions that wrote one key, the later must have begun to hold the key after the earlier had
-//!    committed.
-//! 5. A transaction that began after another had ended must see that one's writes.
+//! 4. If two transactions wrote the same key, the later transaction must have acquired the key after the earlier
+//!    transaction committed.
+//! 5. A transaction must see the writes of every transaction that ended before it began.
 //!
 //! | anomaly | how it shows |
 //! | --- | --- |

@@ -9,7 +9,7 @@
 //! 3. The faults end. The primary must become healthy, and the standby must catch up.
 //! 4. The standby is promoted (`promotion`).
 //!
-//! What it does not do: a `site` has one store and two fixed regions, collects no garbage, and has a correct clock.
+//! Limitations: a `site` has one store and two fixed regions, collects no garbage, and has a correct clock.
 //! Other kinds of seed cover those. Etcd's `tenants` are a model, and no run is long enough for segments to expire.
 
 use std::cell::{Cell, RefCell};

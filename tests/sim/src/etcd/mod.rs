@@ -13,7 +13,7 @@
 //! 3. `history` checks every batch and every response immediately, against a `model` of etcd.
 //! 4. `faults` adds faults that target tenants. It also checks that all work finishes, and that no rows are leaked.
 //!
-//! What it does not do: it has no port, so a store without a replica relays no watch. The tenants' records never
+//! The simulation has no port, so a store without a replica relays no watch. The tenants' records never
 //! change, and no tenant is loaded or deleted.
 
 use std::cell::{Cell, RefCell};

@@ -13,7 +13,7 @@
 //! A failure message begins with one of [`NAMES`]. This module remembers everything that it has observed on *any*
 //! store, even after that store has lost it in a power failure.
 //!
-//! What it does not do: it never looks inside an actor, only at `Store::peer_statuses`, disks, messages and responses.
+//! The checker never looks inside an actor, only at `Store::peer_statuses`, disks, messages and responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -8,7 +8,7 @@
 //! 5. A new lock wait must not close a cycle ([`TxnInvariants::check_no_wait_cycle`]).
 //! 6. `max_ts` never decreases while a store runs ([`TxnInvariants::check_max_ts`]).
 //!
-//! What it does not do: it does not check in-memory state, or the clients' history ([`crate::checker::isolation`]
+//! This module does not check in-memory state, or the clients' history ([`crate::checker::isolation`]
 //! does).
 
 use std::collections::{BTreeMap, BTreeSet};

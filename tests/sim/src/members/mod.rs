@@ -7,7 +7,7 @@
 //!
 //! Time advances in fixed steps, because a leader state's futures are polled rather than woken.
 //!
-//! What it does not do: it has no gateway, and hello messages are function calls. `tests/tests/drills/members.rs`
+//! The simulation has no gateway, and hello messages are function calls. `tests/tests/drills/members.rs`
 //! covers those.
 
 use std::collections::BTreeMap;

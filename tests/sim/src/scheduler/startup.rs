@@ -7,7 +7,7 @@
 //!
 //! After a start, the scheduler is unavailable until the clock readings in heartbeats have established the time.
 //!
-//! What it does not do: it restores the copy only while every store has a recent watermark, and it never rolls back a
+//! The simulation restores the copy only while every store has a recent watermark, and it never rolls back a
 //! store's disk.
 
 use std::collections::BTreeMap;

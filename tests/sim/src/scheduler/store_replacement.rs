@@ -44,7 +44,7 @@ impl StoreReplacement {
 }
 
 impl Scheduler {
-    /// Starts to drain a random store if that is due, and returns the store.
+    /// Starts to drain a random store once the scheduled time has come, and returns the store.
     fn maybe_drain_store(&mut self, now: Moment) -> Option<StoreId> {
         let replacement = self.replacement.as_mut()?;
         if replacement.leaving_store.is_some() || now < replacement.leaves_at {
@@ -70,7 +70,7 @@ impl Scheduler {
         self.decide(|cluster| cluster.remove_store(store, false, clock_reading(now)));
     }
 
-    /// Registers the new store if that is due, and returns its id.
+    /// Registers the new store once the scheduled time has come, and returns its id.
     fn maybe_add_store(&mut self, now: Moment) -> Option<StoreId> {
         let replacement = self.replacement.as_mut()?;
         if replacement.has_joined || now < replacement.joins_at {
