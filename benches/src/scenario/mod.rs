@@ -55,7 +55,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         program: arguments.program.clone(),
         system: arguments.system(),
         stores,
-        is_separate: true,
+        has_separate_processes: true,
         settings: match &arguments.config {
             Some(path) => read_file(path)?,
             None => arguments.name.settings().to_string(),

@@ -7,7 +7,7 @@
 //!
 //! The public modules are for the benchmarks in `benches/`. They are not a stable API.
 //!
-//! Layers, from the bottom:
+//! Each module uses only the modules in earlier rows:
 //!
 //! | module | purpose |
 //! | --- | --- |
@@ -29,6 +29,8 @@
 //! | `bench` | `skerry bench` |
 //! | `demo` | `skerry demo` |
 //! | `ctl` | `skerry ctl` |
+//!
+//! Throughout this crate, `eprintln!` is the macro defined below, which ignores write errors.
 
 use std::process::ExitCode;
 use std::sync::LazyLock;
@@ -76,7 +78,7 @@ static VERSION: LazyLock<String> = LazyLock::new(|| match option_env!("SKERRY_GI
 /// The words for which a usage error suggests `skerry ctl raw`.
 const RAW_SUBCOMMANDS: [&str; 6] = ["get", "put", "set", "delete", "del", "scan"];
 
-/// A replicated, transactional key-value store that speaks TiKV's protocol.
+/// A replicated, transactional key-value store that speaks TiKV's protocol and etcd's API.
 #[derive(Debug, Parser)]
 #[command(name = "skerry", version = VERSION.as_str(), max_term_width = 100)]
 struct CommandLine {
@@ -124,7 +126,7 @@ pub fn clap_command() -> clap::Command {
 
 /// Runs the command that the process was started with.
 pub fn main() -> ExitCode {
-    // The first call records the start time.
+    // The start time is initialized on first use, so read it before doing anything else.
     metrics::process_started_at();
     let line = CommandLine::try_parse().unwrap_or_else(|error| with_suggestion(error).exit());
     match run(line.command) {
@@ -159,8 +161,8 @@ fn run(command: Command) -> Result<()> {
         Command::Scheduler(arguments) => scheduler::run(arguments),
         Command::Config(command) => config::run(command),
         Command::Cert(arguments) => cert::run(arguments),
-        Command::Ctl(line) => {
-            ctl::run(line.arguments, &line.files).map_err(security::with_tls_refusal)
+        Command::Ctl(tls_flags::WithTlsFiles { arguments, files }) => {
+            ctl::run(arguments, &files).map_err(security::with_tls_refusal)
         }
         Command::Monitoring(command) => monitoring::run(command),
         Command::Bench(arguments) => bench::run(arguments).map_err(security::with_tls_refusal),

@@ -15,6 +15,9 @@ use tokio::sync::watch;
 
 use crate::error::{Error, Result};
 
+/// The thread count that makes [`build_runtime`] derive the number of workers from the CPU cores.
+pub(crate) const AUTO_THREADS: u32 = 0;
+
 /// Up to this many cores, each gets a request thread. A larger machine leaves half of them to raft and the engines.
 const SMALL_MACHINE_CORES: usize = 4;
 /// How long shutdown waits for leftover tasks, which no longer hold any resources.
@@ -66,7 +69,7 @@ fn trim_heap() {
 /// Builds the Tokio runtime. If `threads` is 0, the number of workers depends on the CPU cores.
 pub fn build_runtime(threads: u32) -> Result<Runtime> {
     let threads = match threads {
-        0 => cores().min(SMALL_MACHINE_CORES).max(cores() / 2),
+        AUTO_THREADS => cores().min(SMALL_MACHINE_CORES).max(cores() / 2),
         threads => threads as usize,
     };
 

@@ -23,6 +23,11 @@ use tempfile::TempDir;
 use crate::error::{Error, Result};
 use crate::security;
 
+/// The number of ports at which [`free_ports`] may start its search. The process id selects one.
+const PORT_SEARCH_STARTS: u32 = 500;
+/// The distance between two such starting ports.
+const PORT_SEARCH_SPACING: u16 = 20;
+
 /// Owns the server processes and their scratch directory. Dropping it kills the processes and removes the directory.
 pub(crate) struct Supervisor {
     /// The processes by name. Declared before `directory`, so that they are killed before it is removed.
@@ -118,7 +123,8 @@ pub fn free_ports(range: Range<u16>, count: u16, is_taken: impl Fn(u16) -> bool)
     let is_free = |port| !is_taken(port) && TcpListener::bind(("127.0.0.1", port)).is_ok();
 
     // Concurrent runs start searching at different ports.
-    let start = range.start + (std::process::id() % 500) as u16 * 20;
+    let start =
+        range.start + (std::process::id() % PORT_SEARCH_STARTS) as u16 * PORT_SEARCH_SPACING;
     let mut candidates = (start..range.end).chain(range.start..start).step_by(usize::from(count));
     candidates
         .find(|first| (0..count).all(|offset| is_free(first + offset)))

@@ -14,7 +14,7 @@
 //! The run ends early on an interrupt or if one of its servers exits; the results so far are printed and marked as
 //! partial. If this process is killed, the kernel kills the servers ([`crate::supervisor`]).
 //!
-//! What it does not do: interpret results. Rates from a shared machine mean little alone; `make bench WHAT=compare`
+//! Results are not interpreted. Rates from a shared machine mean little alone; `make bench WHAT=compare`
 //! adds other systems and baselines from the same run (`docs/benchmarks.md`).
 
 use std::path::PathBuf;
@@ -54,6 +54,8 @@ pub mod stats;
 pub mod target;
 pub mod workload;
 
+/// How many copies of the data set a store needs room for: compaction writes new files before it deletes old ones.
+const DISK_COPIES_PER_STORE: u64 = 2;
 /// Default number of stores.
 const DEFAULT_STORES: u16 = 3;
 /// The number of keys sampled to find out whether the key space spans several regions.
@@ -236,7 +238,7 @@ impl LoadArguments {
         Ok(ServerSpec {
             system: self.target,
             stores: self.stores(),
-            is_separate: self.separate,
+            has_separate_processes: self.separate,
             has_tls: self.tls,
             program: self.program.clone(),
             settings,
@@ -321,8 +323,10 @@ fn check_disk_space(spec: &ServerSpec, params: &RunParams, workloads: &[Workload
     let disk = rustix::fs::statvfs(&spec.scratch)
         .map_err(|error| Error(format!("cannot store data in {directory}: {error}")))?;
     let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
-    let needed_bytes =
-        params.pair_bytes().saturating_mul(params.keys).saturating_mul(2 * u64::from(spec.stores));
+    let needed_bytes = params
+        .pair_bytes()
+        .saturating_mul(params.keys)
+        .saturating_mul(DISK_COPIES_PER_STORE * u64::from(spec.stores));
 
     let needs_preload = workloads.iter().any(|workload| workload.needs_preload());
     if needs_preload && needed_bytes > free_bytes {
@@ -345,7 +349,8 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         return Err(Error(advice.to_string()));
     }
 
-    crate::process::build_runtime(0)?.block_on(run_load(&arguments.load.with_env_defaults()))
+    crate::process::build_runtime(crate::process::AUTO_THREADS)?
+        .block_on(run_load(&arguments.load.with_env_defaults()))
 }
 
 /// Runs the workloads and prints their results.
@@ -455,7 +460,8 @@ async fn measure(
 
     let params = arguments.params();
     if !arguments.no_load && arguments.workloads.iter().any(|workload| workload.needs_preload()) {
-        load(&params, 0, &target, &interrupted).await?;
+        let first_key_number = 0;
+        load(&params, first_key_number, &target, &interrupted).await?;
     }
 
     let mut outcomes = Vec::new();

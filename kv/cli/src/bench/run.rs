@@ -166,7 +166,7 @@ impl WorkloadRun {
             || self.bank.as_ref().is_some_and(Bank::has_violation)
     }
 
-    /// Bytes of keys and values that one operation writes.
+    /// Bytes of keys and values that one operation writes; 0 if not every operation writes.
     fn user_bytes(&self) -> u64 {
         self.workload.writes_per_operation()
             * self.params.batch_size as u64

@@ -109,7 +109,7 @@ pub struct Outcome {
     pub(super) raft_log_bytes: Option<u64>,
     /// Keys per operation; `None` for scans and transactions.
     pub(super) batch_size: Option<u64>,
-    /// Bytes of keys and values that one operation writes.
+    /// Bytes of keys and values that one operation writes; 0 if not every operation writes.
     pub(super) user_bytes: u64,
     /// The result of the audits, for the `bank` workload.
     pub(super) bank: Option<AuditReport>,

@@ -26,21 +26,21 @@ pub(super) enum Command {
     List,
     /// Enable a balancer: balance-leader, balance-region, balance-hot-region, evict-slow-store, evict-leader, ...
     Add {
-        /// The balancer
+        /// Balancer name, such as balance-leader
         name: String,
-        /// The store, for balancers that take one
+        /// Store id, host or address, for balancers that take one
         store: Option<StoreName>,
     },
     /// Disable a balancer, or remove a store from it
     Remove {
-        /// The balancer
+        /// Balancer name, such as balance-leader
         name: String,
-        /// The store
+        /// Id, host or address of the store to remove from the balancer
         store: Option<StoreName>,
     },
     /// Pause a balancer for TIME; 0 resumes it
     Pause {
-        /// The balancer, or `all`
+        /// Balancer name, or `all`
         name: String,
         /// How long to pause, such as 10m
         #[arg(value_name = "TIME", value_parser = parse_seconds::<u64>)]

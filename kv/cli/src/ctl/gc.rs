@@ -1,4 +1,6 @@
 //! `skerry ctl gc`: shows the progress of garbage collection, starts rounds, and manages barriers.
+//!
+//! A *barrier* keeps the versions from a timestamp on from being collected, like a service safe point in TiKV.
 
 use clap::Subcommand;
 use skerry_proto::types::Ts;
@@ -58,7 +60,7 @@ pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOu
     }
 }
 
-/// Formats a timestamp with its physical time.
+/// Formats a timestamp with its physical time. The scheduler reports 0 for a timestamp that is not set.
 fn format_timestamp(ts: u64) -> String {
     match ts {
         0 => "none".to_string(),

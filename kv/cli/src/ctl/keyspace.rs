@@ -27,7 +27,7 @@ pub(super) enum Command {
     },
     /// Enable a disabled keyspace, so that clients can use it
     Enable {
-        /// The keyspace
+        /// Keyspace name, as `list` shows it
         #[arg(value_parser = parse_name)]
         name: String,
     },

@@ -1,5 +1,5 @@
 //! `skerry ctl txn locks`: lists the transactions that hold locks, and aborts one. Also finds the key of the lock that
-//! `ctl health` warns of.
+//! `ctl health` warns about.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -95,8 +95,8 @@ pub(super) async fn run(
     }
 }
 
-/// Adds the key of the oldest lock to a health report that warns of one, if this client may read it. The scheduler
-/// does not know the key.
+/// Adds the key of the oldest lock to a health report that warns about a lock, if this client may read the key. The
+/// scheduler does not know the key.
 pub(super) async fn add_to_health(report: &mut CommandOutput, schedulers: &[String]) {
     let mut findings = report.json["findings"].as_array().into_iter().flatten();
     let finding = findings.find(|finding| finding["check"] == "locks");
@@ -242,8 +242,8 @@ impl LockScanner {
             )));
         };
 
-        // A start timestamp need not be unique: a limited client can lock its own keys under the start timestamp of
-        // another client's transaction.
+        // A start timestamp need not be unique: a client that is restricted to some keys can lock them under the start
+        // timestamp of another client's transaction.
         if !by_primary.is_empty() {
             return Err(Error(format!(
                 "several transactions began at {start_ts}; choose one with --primary or --keyspace"

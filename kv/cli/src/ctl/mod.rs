@@ -163,7 +163,7 @@ struct StoreArguments {
 
 #[derive(Debug, Args)]
 struct RegionArguments {
-    /// The region; default: all
+    /// Region id; default: all
     id: Option<u64>,
     #[command(subcommand)]
     command: Option<RegionCommand>,
@@ -306,6 +306,7 @@ async fn list_regions(
         let Some(region) = &info.region else { continue };
         let epoch = region.epoch();
         let tenant = tenants.get(&region.id);
+        // The JSON reports store 0 for a region without a leader.
         let leader = info.leader.map_or(0, |leader| leader.store_id);
         let stores: Vec<u64> = region.peers.iter().map(|peer| peer.store_id).collect();
         let [start, end] = match tenant {

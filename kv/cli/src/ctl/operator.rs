@@ -1,5 +1,7 @@
 //! `skerry ctl operator`: lists, adds, cancels and explains operators. An operator is a sequence of steps by which the
 //! scheduler changes a region.
+//!
+//! PD is TiKV's placement driver, whose HTTP API the scheduler implements.
 
 use clap::{Subcommand, ValueEnum};
 use skerry_base::hex::to_hex;
@@ -25,12 +27,12 @@ pub(super) enum Command {
     Add(NewOperator),
     /// Cancel a region's operator
     Cancel {
-        /// The region
+        /// Region id
         region: u64,
     },
     /// Explain why a region has an operator, or has none
     Explain {
-        /// The region
+        /// Region id
         region: u64,
     },
 }
@@ -39,52 +41,52 @@ pub(super) enum Command {
 pub(super) enum NewOperator {
     /// Add a voter on STORE
     AddPeer {
-        /// The region
+        /// Region id
         region: u64,
-        /// The store
+        /// Store id, host or address
         store: StoreName,
     },
     /// Add a learner on STORE; it stays a learner until it is promoted (add-peer) or removed
     AddLearner {
-        /// The region
+        /// Region id
         region: u64,
-        /// The store
+        /// Store id, host or address
         store: StoreName,
     },
     /// Remove the replica on STORE
     RemovePeer {
-        /// The region
+        /// Region id
         region: u64,
-        /// The store
+        /// Store id, host or address
         store: StoreName,
     },
     /// Transfer leadership to STORE
     TransferLeader {
-        /// The region
+        /// Region id
         region: u64,
-        /// The new leader's store
+        /// Id, host or address of the new leader's store
         store: StoreName,
     },
     /// Move the replica on FROM to TO
     TransferPeer {
-        /// The region
+        /// Region id
         region: u64,
-        /// The source store
+        /// Id, host or address of the source store
         from: StoreName,
-        /// The destination store
+        /// Id, host or address of the destination store
         to: StoreName,
     },
     /// Place the voters on exactly these stores
     TransferRegion {
-        /// The region
+        /// Region id
         region: u64,
-        /// The stores
+        /// Store ids, hosts or addresses
         #[arg(required = true)]
         stores: Vec<StoreName>,
     },
     /// Split a region
     SplitRegion {
-        /// The region
+        /// Region id
         region: u64,
         /// How to find the split key; default: usekey with --key, otherwise approximate
         #[arg(long, value_enum)]
@@ -92,20 +94,21 @@ pub(super) enum NewOperator {
         /// A key to split at, as an application writes it; may be repeated
         #[arg(long, value_name = "KEY")]
         key: Vec<String>,
-        /// Treat the keys as raw keys. With API version 1, keys over eight bytes need raftstore.raw-boundaries = allow
+        /// Treat the keys as RawKV keys. With API version 1, keys over eight bytes need raftstore.raw-boundaries =
+        /// allow, because they sort apart from their encoded form
         #[arg(long, requires = "key")]
         raw: bool,
     },
     /// Merge a region into a neighbour, whatever their sizes
     MergeRegion {
-        /// The region that is merged away
+        /// Id of the region that is merged away
         source: u64,
-        /// The neighbour that takes its keys
+        /// Id of the neighbour that takes its keys
         target: u64,
     },
     /// Scatter a region over the stores, regardless of what else they hold
     ScatterRegion {
-        /// The region
+        /// Region id
         region: u64,
     },
 }
@@ -223,6 +226,7 @@ pub(super) async fn run(
 }
 
 async fn list(http: &HttpClient) -> Result<CommandOutput> {
+    // `object=true` requests each operator as a JSON object instead of a line of text.
     let WithJson::<Vec<OperatorInfo>> { decoded: operators, json } =
         http.get(&format!("{}?object=true", paths::OPERATORS)).await?;
 

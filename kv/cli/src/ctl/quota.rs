@@ -1,4 +1,7 @@
 //! `skerry ctl quota`: shows the storage usage of keyspaces, limited clients and etcd tenants, and sets quotas.
+//!
+//! A *limited client* is a certificate that `security.limited-clients` restricts to some of the keys. An *etcd tenant*
+//! is one virtual etcd cluster inside Skerry.
 
 use clap::Subcommand;
 use skerry_base::config::ByteSize;

@@ -39,7 +39,7 @@ pub(super) enum Command {
     /// Set KEY to VALUE
     #[command(visible_alias = "set")]
     Put {
-        /// The key
+        /// The key. \xNN is a byte
         #[arg(allow_negative_numbers = true)]
         key: String,
         /// The new value. \xNN is a byte, in keys too; any other backslash is literal
@@ -48,13 +48,13 @@ pub(super) enum Command {
         /// Read the exact bytes of the value from FILE; - is standard input
         #[arg(long, value_name = "FILE", conflicts_with = "value")]
         file: Option<String>,
-        /// Expire the key after this long, such as 10m or 1h30m
+        /// Expire the key after this long, such as 10m or 1h30m; 0 means never
         #[arg(long, default_value_t = 0, value_name = "TIME", value_parser = parse_seconds::<u64>)]
         ttl: u64,
     },
     /// Compare and swap: set KEY to VALUE if its value equals --old; without --old, if KEY does not exist
     Cas {
-        /// The key
+        /// The key. \xNN is a byte
         #[arg(allow_negative_numbers = true)]
         key: String,
         /// The new value
@@ -75,14 +75,14 @@ pub(super) enum Command {
     },
     /// Print the remaining TTL of KEY in seconds; 0 means that the key never expires
     Ttl {
-        /// The key
+        /// The key. \xNN is a byte
         #[arg(allow_negative_numbers = true)]
         key: String,
     },
     /// Delete each KEY; a key need not exist
     #[command(visible_alias = "del")]
     Delete {
-        /// The keys
+        /// The keys. \xNN is a byte
         #[arg(allow_negative_numbers = true, required = true, value_name = "KEY")]
         keys: Vec<String>,
         /// Delete every key that begins with KEY, however many there are

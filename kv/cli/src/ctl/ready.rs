@@ -27,6 +27,8 @@ use crate::security::dialer;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The timeout of one attempt, so that a health check never hangs.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of the read. It is shorter than [`ATTEMPT_TIMEOUT`], so that a failed read can report its own error.
+const READ_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The key that is read. It need not exist.
 const PROBE_KEY: &[u8] = b"ready";
 
@@ -45,7 +47,7 @@ pub(super) async fn run(arguments: Arguments, addresses: &[String]) -> Result<Co
     loop {
         let attempt = check_ready(addresses, arguments.replicas);
         let failure = match tokio::time::timeout(ATTEMPT_TIMEOUT, attempt).await {
-            Ok(Ok((regions, replicas))) => {
+            Ok(Ok(ReadyCluster { regions, replicas })) => {
                 let replica_text =
                     if replicas == 1 { "1 replica" } else { &format!("{replicas} replicas") };
                 let text =
@@ -64,8 +66,15 @@ pub(super) async fn run(arguments: Arguments, addresses: &[String]) -> Result<Co
     }
 }
 
-/// Returns the region count and the lowest replica count, if the cluster is ready.
-async fn check_ready(addresses: &[String], required_replicas: usize) -> Result<(usize, usize)> {
+/// The size of a cluster that serves clients.
+struct ReadyCluster {
+    regions: usize,
+    /// The lowest number of healthy replicas in any region.
+    replicas: usize,
+}
+
+/// Fails with the reason if the cluster is not ready.
+async fn check_ready(addresses: &[String], required_replicas: usize) -> Result<ReadyCluster> {
     let scheduler = SchedulerClient::connect_with(addresses, dialer()).await?;
     let regions = scheduler.scan_regions(b"", REGIONS_MAX).await?;
 
@@ -88,8 +97,8 @@ async fn check_ready(addresses: &[String], required_replicas: usize) -> Result<(
     }
 
     let client = Client::from_scheduler(scheduler.into(), GrpcOptions::UNARY).await?;
-    client.with_deadline(ATTEMPT_TIMEOUT / 2).get(PROBE_KEY).await?;
-    Ok((region_count, replicas))
+    client.with_deadline(READ_TIMEOUT).get(PROBE_KEY).await?;
+    Ok(ReadyCluster { regions: region_count, replicas })
 }
 
 /// Counts the replicas that are neither down nor pending.

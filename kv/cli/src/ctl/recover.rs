@@ -1,6 +1,8 @@
 //! `skerry ctl recover`: rebuilds the regions that have lost their majority. It surveys the replicas of the surviving
 //! stores, and [`skerry_scheduler::recovery::majority`] derives a plan from them. Without `--yes` the plan is only
 //! printed. The command is safe to interrupt and to repeat.
+//!
+//! A *survey* asks every surviving store to list its replicas. An *order* is one step of the plan, for one store.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

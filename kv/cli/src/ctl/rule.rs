@@ -1,5 +1,7 @@
 //! `skerry ctl rule`: lists, sets and deletes placement rules. Users type and read the keys of their applications;
 //! this module converts them to and from the encoded keys of PD's API.
+//!
+//! PD is TiKV's placement driver, whose HTTP API the scheduler implements.
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
@@ -25,7 +27,7 @@ const DEFAULT_GROUP: &str = "pd";
 pub(super) enum Command {
     /// List the placement rules; --json prints PD's format
     List,
-    /// Add a rule, or replace the one with this name
+    /// Add a rule, or replace the rule with this id
     Set(Box<NewRule>),
     /// Delete a rule
     Delete(Name),
@@ -33,7 +35,7 @@ pub(super) enum Command {
 
 #[derive(Debug, Args)]
 pub(super) struct Name {
-    /// The name of the rule within its group
+    /// The id of the rule within its group
     id: String,
     /// The group of the rule
     #[arg(long, default_value = DEFAULT_GROUP)]
@@ -53,7 +55,8 @@ pub(super) struct NewRule {
     /// Treat --start and --end as raw keys; default: transactional keys
     #[arg(long)]
     raw: bool,
-    /// The keyspace of the range, with API version 2; default: DEFAULT
+    /// The keyspace of the range, with API version 2; default: DEFAULT if --start, --end or --raw is given, otherwise
+    /// the rule covers the whole cluster
     #[arg(long, value_name = "NAME")]
     keyspace: Option<String>,
     /// The number of replicas
@@ -74,7 +77,7 @@ pub(super) struct NewRule {
     /// The position of the rule within its group; default: 0, or 1 with --override
     #[arg(long)]
     index: Option<i64>,
-    /// Replace the group's rules with a lower index in this range, instead of adding to them
+    /// In this range, disable the group's rules that have a lower index, instead of adding to them
     #[arg(long = "override")]
     overrides: bool,
 }
@@ -188,10 +191,12 @@ async fn set(
 ) -> Result<CommandOutput> {
     let constraints: Vec<Constraint> =
         rule.label.iter().map(|text| Constraint::parse(text)).collect();
+    // An overriding rule must rank above the rules that it overrides, whose index is 0 by default.
+    let default_index = if rule.overrides { 1 } else { 0 };
     let mut body = json!({
         "group_id": rule.name.group,
         "id": rule.name.id,
-        "index": rule.index.unwrap_or(i64::from(rule.overrides)),
+        "index": rule.index.unwrap_or(default_index),
         "override": rule.overrides,
         "role": rule.role,
         "count": rule.count,
@@ -234,7 +239,8 @@ fn encode_bound(codec: KeyCodec, key: &[u8]) -> Result<String> {
     // With API version 1, raw keys are compared with region boundaries without being encoded. A long key sorts far from
     // its encoded form, so the rule would cover the wrong keys.
     let encoded = encode_bytes(key);
-    if key.len() > SHORT_KEY_BYTES && *codec.to_boundary(key) != *encoded {
+    let is_v1_raw_key = *codec.to_boundary(key) != *encoded;
+    if is_v1_raw_key && key.len() > SHORT_KEY_BYTES {
         return Err(Error(format!(
             "a rule cannot start or end at the raw key \"{}\": with API version 1, use at most {SHORT_KEY_BYTES} bytes",
             escape(key)

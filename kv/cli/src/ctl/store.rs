@@ -52,7 +52,7 @@ pub(super) enum Command {
         /// The store: its id, host or address
         #[arg(value_name = "STORE")]
         name: StoreName,
-        /// The labels
+        /// Labels to set, such as zone=a
         #[arg(required = true, value_name = "KEY=VALUE")]
         labels: Vec<String>,
     },

@@ -29,7 +29,7 @@ pub(super) enum Command {
     /// Delete each KEY atomically; a key need not exist
     #[command(visible_alias = "del")]
     Delete {
-        /// The keys
+        /// The keys. \xNN is a byte
         #[arg(allow_negative_numbers = true, required = true, value_name = "KEY")]
         keys: Vec<String>,
     },

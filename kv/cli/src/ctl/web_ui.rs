@@ -11,7 +11,7 @@
 //! **Invariant.** A request without the token, or for anything but the web UI, never reaches a scheduler.
 //! Checked by `ctl_page_passes_on_only_reads_of_the_page_with_its_token`.
 //!
-//! What it does not do: it sets no cookie, which a browser would send to every port of this machine, and it starts no
+//! The command sets no cookie, which a browser would send to every port of this machine, and it starts no
 //! browser, whose arguments other users could read.
 
 use std::net::Ipv4Addr;
@@ -71,6 +71,7 @@ pub(super) async fn run(
     let flags = format!("--scheduler-addr {}{tls_flags}", shell_quote(&addresses.join(",")));
     let flags = HeaderValue::try_from(flags)?;
 
+    // Port 0 lets the operating system choose.
     let port = arguments.port.unwrap_or(0);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener =

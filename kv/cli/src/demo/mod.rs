@@ -94,7 +94,7 @@ impl Scenario {
 
 /// Runs `skerry demo`.
 pub(super) fn run(arguments: Arguments) -> Result<()> {
-    let runtime = crate::process::build_runtime(0)?;
+    let runtime = crate::process::build_runtime(crate::process::AUTO_THREADS)?;
     let result = runtime.block_on(run_scenario(&arguments));
 
     // By now the terminal is restored and the cluster stopped.

@@ -299,6 +299,7 @@ impl DemoRunner {
     /// Displays the cluster until the user quits.
     pub(super) async fn run_until_quit(&mut self) -> StopReason {
         loop {
+            // Any duration well below the timeout works here; a longer step would fail the demo.
             if let Err(reason) = self.run_for(STEP_TIMEOUT / 2).await {
                 return reason;
             }

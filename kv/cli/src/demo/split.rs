@@ -13,7 +13,7 @@ use super::cluster::REPLICAS;
 use super::cluster_view::ClusterView;
 use super::runner::{DemoRunner, StopReason};
 
-/// Regions split at a two-hundredth of their usual size.
+/// Regions split at a tiny size, so that a short demo writes enough for many splits.
 pub(super) const CONFIG: &str = r#"
 [raftstore]
 split-check-size = "64KiB"

@@ -4,6 +4,8 @@
 //! 2. The leader's store is killed. Its watchers resume on the next store after their last event, as etcd's clients do.
 //!    The other watches continue.
 //! 3. Every watcher must have received each acknowledged write at its revision, in order, and once.
+//!
+//! A *tenant* is one virtual etcd cluster inside Skerry, with its own keys, revisions and leases.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -80,7 +82,8 @@ pub(super) async fn run(runner: &mut DemoRunner, stores: u16) -> Result<String, 
     let clients = Arc::new(Clients::new(runner.cluster().etcd_addresses(), watchers));
     let mut writers: JoinSet<_> = (0..stores).map(|index| clients.clone().write(index)).collect();
     let _watchers: JoinSet<_> = (0..watchers).map(|index| clients.clone().watch(index)).collect();
-    clients.run_until(runner, WRITE_DURATION, 1, is_all_up).await?;
+    let first_revision = 1;
+    clients.run_until(runner, WRITE_DURATION, first_revision, is_all_up).await?;
 
     let leader = clients.leader().await?;
     let victim = runner.view().stores.iter().find(|store| store.id == leader);
@@ -153,7 +156,7 @@ impl Clients {
         Clients { channels: addresses.iter().map(dial).collect(), history: Mutex::new(history) }
     }
 
-    /// Returns the newest revision that was acknowledged.
+    /// Returns the newest revision that was acknowledged, or 0 if there is none.
     fn revision(&self) -> i64 {
         self.history.lock().acknowledged.last().map_or(0, |write| write.revision)
     }

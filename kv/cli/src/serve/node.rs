@@ -29,7 +29,7 @@ use crate::security::{self, check_ports, scheme};
 use crate::serve::etcd_port::{EtcdFlags, etcdctl_example, ready_line_suffix};
 use crate::serve::lifecycle::{Lifecycle, LifecycleFlags};
 use crate::serve::ready_file::{ReadyFile, ReadyInfo};
-use crate::serve::scheduler::SchedulerTasks;
+use crate::serve::scheduler::{SchedulerTasks, StopMode};
 use crate::serve::server::default_status_address;
 
 const PORT_FLAGS: PortFlags = PortFlags { store: "--store-addr", status: "--status-addr" };
@@ -138,7 +138,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
         let result = run_store.await;
 
         // The scheduler stops last, even if the store has failed, because the store needs it until then.
-        signals.or_force_exit(scheduler_tasks.stop(true)).await;
+        signals.or_force_exit(scheduler_tasks.stop(StopMode::TransferLeadership)).await;
         result
     })
 }

@@ -116,7 +116,9 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
         ready_file.write(&ReadyInfo { scheduler, data: directory, ..ReadyInfo::default() })?;
         print_stdout(&ready_line);
 
-        let result = serve_with_backups(opened, listener, signals.next().map(|()| true)).await;
+        let transfers_leadership = true;
+        let stop = signals.next().map(move |()| transfers_leadership);
+        let result = serve_with_backups(opened, listener, stop).await;
         disk_monitor.abort();
         Ok(result?)
     })
@@ -163,10 +165,19 @@ fn recover_lost_majority(directory: &Path, is_confirmed: bool) -> Result<()> {
     Ok(())
 }
 
+/// What a leading scheduler does when it is stopped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StopMode {
+    /// Hands over to another member first, for a group that keeps running.
+    TransferLeadership,
+    /// Stops without a handover, for a group that stops as a whole.
+    Immediate,
+}
+
 /// Schedulers that run beside stores, each on its own task.
 pub(super) struct SchedulerTasks {
-    /// Becomes `Some` to stop the schedulers. The value says whether a leader transfers its leadership first.
-    stop: watch::Sender<Option<bool>>,
+    /// Becomes `Some` to stop the schedulers.
+    stop: watch::Sender<Option<StopMode>>,
     tasks: JoinSet<()>,
 }
 
@@ -180,7 +191,9 @@ impl SchedulerTasks {
         for (opened, listener) in schedulers {
             let mut stop = stop.subscribe();
             let stop = async move {
-                stop.wait_for(Option::is_some).await.is_ok_and(|request| *request == Some(true))
+                stop.wait_for(Option::is_some)
+                    .await
+                    .is_ok_and(|request| *request == Some(StopMode::TransferLeadership))
             };
             tasks.spawn(
                 serve_with_backups(opened, listener, stop)
@@ -191,8 +204,8 @@ impl SchedulerTasks {
     }
 
     /// Stops the schedulers, and waits for their tasks to end.
-    pub(super) async fn stop(self, transfers_leadership: bool) {
-        self.stop.send_replace(Some(transfers_leadership));
+    pub(super) async fn stop(self, mode: StopMode) {
+        self.stop.send_replace(Some(mode));
         self.tasks.join_all().await;
     }
 }

@@ -1,5 +1,5 @@
-//! The command lines of Skerry's servers: a playground, or a scheduler and one process per store. All listen on
-//! loopback.
+//! The command lines of a benchmark's servers. Skerry runs on loopback, as a playground or as a scheduler and one
+//! process per store. A system that Skerry is compared with supplies its own command lines.
 
 use std::ffi::OsString;
 use std::ops::Range;
@@ -19,6 +19,23 @@ const CONFIG_FILE: &str = "settings.toml";
 /// Printed by Skerry servers when they are ready.
 const READY_LINE: &str = "Ready:";
 
+/// Describes the servers to start.
+#[derive(Clone, Debug)]
+pub struct ServerSpec {
+    pub system: System,
+    /// Number of stores, or of members of another system.
+    pub stores: u16,
+    /// Whether each server has its own process, as in production. Otherwise all run in one playground.
+    pub has_separate_processes: bool,
+    pub has_tls: bool,
+    /// The build of Skerry to start, if not this one.
+    pub program: Option<PathBuf>,
+    /// Skerry's configuration, as TOML.
+    pub settings: String,
+    /// The parent of the temporary directory that holds the servers' data.
+    pub scratch: PathBuf,
+}
+
 /// Returns one command per process to start. For Skerry, also writes the configuration file into `directory`.
 pub(super) fn server_commands(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCommand>> {
     match spec.system {
@@ -26,7 +43,7 @@ pub(super) fn server_commands(spec: &ServerSpec, directory: &Path) -> Result<Vec
             let path = directory.join(CONFIG_FILE);
             std::fs::write(&path, &spec.settings)
                 .map_err(|error| Error(format!("cannot write {}: {error}", path.display())))?;
-            if spec.is_separate {
+            if spec.has_separate_processes {
                 separate_commands(spec, directory)
             } else {
                 Ok(vec![playground_command(spec, directory)?])
@@ -34,6 +51,13 @@ pub(super) fn server_commands(spec: &ServerSpec, directory: &Path) -> Result<Vec
         }
         System::Other(other) => other.commands(spec.stores, directory),
     }
+}
+
+/// Returns the first of a new cluster's consecutive free ports: the scheduler's port, then the stores' client ports,
+/// then their status ports.
+fn find_cluster_ports(store_count: u16) -> Result<u16> {
+    let is_already_assigned = |_port: u16| false;
+    free_ports(PORTS, 1 + 2 * store_count, is_already_assigned)
 }
 
 fn loopback_address(port: u16) -> String {
@@ -65,8 +89,7 @@ fn with_paths(mut args: Vec<OsString>, directory: &Path, data_name: &str) -> Vec
 /// Returns the command for one process that runs the scheduler and all stores.
 fn playground_command(spec: &ServerSpec, directory: &Path) -> Result<ServerCommand> {
     let stores = spec.stores;
-    // The ports are consecutive: the scheduler's, then the stores' client ports, then their status ports.
-    let first_port = free_ports(PORTS, 1 + 2 * stores, |_| false)?;
+    let first_port = find_cluster_ports(stores)?;
     let first_status_port = first_port + 1 + stores;
     let scheduler = loopback_address(first_port);
     let store = loopback_address(first_port + 1);
@@ -89,8 +112,7 @@ fn playground_command(spec: &ServerSpec, directory: &Path) -> Result<ServerComma
 
 /// Returns the scheduler's command, followed by one command per store.
 fn separate_commands(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCommand>> {
-    // The ports are consecutive: the scheduler's, then the stores' client ports, then their status ports.
-    let first_port = free_ports(PORTS, 1 + 2 * spec.stores, |_| false)?;
+    let first_port = find_cluster_ports(spec.stores)?;
     let scheduler = loopback_address(first_port);
 
     let args = to_args(["scheduler", "--addr", &scheduler]);
@@ -140,21 +162,4 @@ pub(super) fn store_command(
         ready_line: Some(READY_LINE),
         status_addresses: vec![status],
     })
-}
-
-/// Describes the servers to start.
-#[derive(Clone, Debug)]
-pub struct ServerSpec {
-    pub system: System,
-    /// Number of stores, or of members of another system.
-    pub stores: u16,
-    /// Whether each server has its own process, as in production. Otherwise all run in one playground.
-    pub is_separate: bool,
-    pub has_tls: bool,
-    /// The build of Skerry to start, if not this one.
-    pub program: Option<PathBuf>,
-    /// Skerry's configuration, as TOML.
-    pub settings: String,
-    /// The parent of the temporary directory that holds the servers' data.
-    pub scratch: PathBuf,
 }

@@ -86,7 +86,7 @@ impl Servers {
 
     /// Returns the resource usage of the server `name`, which is zero if it is not running.
     pub fn resource_usage_of(&self, name: &str) -> Result<ResourceUsage> {
-        self.index_of(name)?;
+        self.check_exists(name)?;
         Ok(ResourceUsage::from_pids(self.supervisor.process_id(name).as_slice()))
     }
 
@@ -129,7 +129,7 @@ impl Servers {
 
     /// Kills a server with SIGKILL.
     pub fn kill(&mut self, name: &str) -> Result<()> {
-        self.index_of(name)?;
+        self.check_exists(name)?;
         self.supervisor.kill(name);
         Ok(())
     }
@@ -167,6 +167,11 @@ impl Servers {
             let status_addresses = server.status_addresses.iter();
             status_addresses.chain([&server.address]).any(|address| address.ends_with(&suffix))
         })
+    }
+
+    /// Fails if there is no server `name`.
+    fn check_exists(&self, name: &str) -> Result<()> {
+        self.index_of(name).map(|_| ())
     }
 
     /// Returns the position of the server `name`. Fails if there is no such server.
@@ -237,7 +242,7 @@ pub async fn start(spec: &ServerSpec, signals: &mut StopSignals) -> Result<Serve
     let mut servers = Servers::start(spec)?;
     let addresses = servers.addresses().join(",");
     match spec.system {
-        System::Skerry if spec.is_separate => {
+        System::Skerry if spec.has_separate_processes => {
             eprintln!("starting {} stores, scheduler {addresses}", spec.stores);
         }
         System::Skerry => eprintln!("starting a playground, scheduler {addresses}"),

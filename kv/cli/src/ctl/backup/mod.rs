@@ -1,5 +1,8 @@
 //! `skerry ctl backup`: creates, lists, verifies and deletes backups, and sets their schedule. The commands that only
 //! work on a backup location need no running cluster.
+//!
+//! The *log* is the record of all changes that a continuous backup writes. A *standby* is a second cluster that keeps
+//! applying this log, until it is *promoted* to serve clients.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,7 +16,6 @@ use skerry_backup::cluster::Admin as _;
 use skerry_backup::create::{BackupOptions, BackupReport, create};
 use skerry_backup::encryption::EncryptionKey;
 use skerry_backup::expire::{ExpireReport, verify_and_expire};
-use skerry_backup::manifest::Gap;
 use skerry_backup::restore::refuse_if_standby;
 use skerry_backup::service::set_schedule;
 use skerry_backup::text::{format_ts, join_truncated};
@@ -477,6 +479,7 @@ fn build_schedule(
         interval_seconds: interval.as_secs(),
         keep_seconds: keep.map(|keep| keep.as_secs()),
         bytes_per_second: rate.bytes_per_second(),
+        // `set_schedule` fills in the current time.
         set_ms: 0,
         has_log,
     })

@@ -1,4 +1,7 @@
 //! The arguments and the output of `ctl backup restore --follow` and `ctl backup promote`.
+//!
+//! A *standby* is a cluster that keeps applying the log of another cluster's continuous backup. *Promotion* ends this,
+//! and opens the standby to clients.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,7 @@
 //! `skerry ctl backup status`: shows the backup schedule, the recovery point or a standby's lag, and any problems.
+//!
+//! The *recovery point* is the newest point in time that can be restored. A *standby* is a cluster that keeps applying
+//! the log of another cluster's continuous backup.
 
 use std::time::Duration;
 

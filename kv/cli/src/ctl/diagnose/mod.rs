@@ -8,7 +8,7 @@
 //! **Invariant.** The archive has no key, value or secret, whatever `log.redact` is. Checked by
 //! `an_archive_for_a_bug_report_has_no_canary`.
 //!
-//! What it does not do: it reads no files, so it collects nothing from a process that has exited.
+//! The command reads no files, so it collects nothing from a process that has exited.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -163,6 +163,13 @@ async fn with_timeout<T, E: Into<Error>>(
     }
 }
 
+/// The kind of process behind an address.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Role {
+    Scheduler,
+    Store,
+}
+
 /// The responses of one scheduler or store.
 struct ProcessReport {
     address: String,
@@ -173,11 +180,12 @@ struct ProcessReport {
 }
 
 impl ProcessReport {
-    async fn fetch(address: String, is_store: bool) -> ProcessReport {
+    async fn fetch(address: String, role: Role) -> ProcessReport {
         let get_text = async |path| with_timeout(get_ok_body(&address, path)).await;
         let get_json = async |path| Result::<Value>::Ok(get_text(path).await?.parse()?);
 
-        let status = async { if is_store { Some(get_json("/status").await) } else { None } };
+        let status =
+            async { if role == Role::Store { Some(get_json("/status").await) } else { None } };
         let (diagnostics, metrics, status) =
             tokio::join!(get_json(paths::DIAGNOSTICS), get_text("/metrics"), status);
         ProcessReport {
@@ -197,26 +205,28 @@ async fn fetch_processes(
     http: &HttpClient,
 ) -> Vec<ProcessReport> {
     let scheduler_reports = join_all(
-        schedulers.iter().map(|address| ProcessReport::fetch(normalize_address(address), false)),
+        schedulers
+            .iter()
+            .map(|address| ProcessReport::fetch(normalize_address(address), Role::Scheduler)),
     );
     // The store list is a fallback for schedulers that deny `/diagnostics` to this certificate, or predate it.
     let store_list = with_timeout(http.get::<StoreList>(paths::STORES));
     let (mut reports, store_list) = tokio::join!(scheduler_reports, store_list);
 
-    // Each entry is the address of a process, and whether it is a store.
     let mut remaining: BTreeSet<_> =
-        stores.iter().map(|address| (normalize_address(address), true)).collect();
+        stores.iter().map(|address| (normalize_address(address), Role::Store)).collect();
     for info in store_list.unwrap_or_default().stores {
-        remaining.insert((info.store.status_address, true));
+        remaining.insert((info.store.status_address, Role::Store));
     }
     for diagnostics in reports.iter().flat_map(|report| &report.diagnostics) {
-        remaining.extend(diagnostics.schedulers.iter().map(|address| (address.clone(), false)));
-        remaining.extend(diagnostics.stores.iter().map(|address| (address.clone(), true)));
+        remaining.extend(
+            diagnostics.schedulers.iter().map(|address| (address.clone(), Role::Scheduler)),
+        );
+        remaining.extend(diagnostics.stores.iter().map(|address| (address.clone(), Role::Store)));
     }
     remaining.retain(|(address, _)| reports.iter().all(|report| report.address != *address));
 
-    let requests =
-        remaining.into_iter().map(|(address, is_store)| ProcessReport::fetch(address, is_store));
+    let requests = remaining.into_iter().map(|(address, role)| ProcessReport::fetch(address, role));
     reports.extend(join_all(requests).await);
     reports
 }

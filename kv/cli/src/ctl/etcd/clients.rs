@@ -1,5 +1,7 @@
 //! Provides what the clients of an etcd tenant need to connect: endpoints, a certificate, and the matching flags for
 //! `etcdctl` and `kube-apiserver`.
+//!
+//! A *tenant* is one virtual etcd cluster inside Skerry, with its own keys, revisions and leases.
 
 use std::net::IpAddr;
 

@@ -1,5 +1,7 @@
 //! `skerry ctl etcd import`: copies a running etcd into a new tenant, through etcd's API. All keys are read at one
 //! revision. Leases have no history, so they are read just after that revision is chosen.
+//!
+//! A *tenant* is one virtual etcd cluster inside Skerry, with its own keys, revisions and leases.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

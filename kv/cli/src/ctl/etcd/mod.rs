@@ -1,4 +1,6 @@
 //! `skerry ctl etcd`: creates and manages etcd tenants, and prints how their clients connect.
+//!
+//! A *tenant* is one virtual etcd cluster inside Skerry, with its own keys, revisions and leases.
 
 use std::collections::BTreeMap;
 use std::path::Path;

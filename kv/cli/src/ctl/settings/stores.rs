@@ -1,5 +1,7 @@
 //! The store settings of `skerry ctl config` (see [`skerry_server::config::online`]). The command talks only to the
 //! scheduler, and shows what the stores last reported there.
+//!
+//! An *override* is a value that the scheduler stores, and that takes precedence over a store's configuration file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -289,7 +291,7 @@ fn check(change: &OverridesChange, status: OverridesStatus) -> Result<BTreeSet<S
     overrides.apply(change);
     stores.retain(|settings| !settings.file.is_empty());
     if stores.is_empty() {
-        // No store has reported its configuration file, so validate against the defaults.
+        // No store has reported its configuration file, so validate against the defaults. Id 0 means any store.
         stores.push(StoreSettings { id: change.store.unwrap_or(0), ..Default::default() });
     }
 

@@ -16,6 +16,9 @@ use skerry_scheduler::state::activity::Sample;
 use crate::ctl::output::text_row;
 use crate::output::text::table;
 
+/// The age, in sampling intervals, at which the newest sample shows that reports have stopped. Up to two is normal.
+const STALE_SAMPLE_STEPS: u64 = 3;
+
 /// The row limit of the tables of operators, hot keys and slow requests.
 const ROWS_MAX: usize = 5;
 /// The maximum width of a sparkline, in characters.
@@ -103,9 +106,8 @@ fn rates(activity: &ActivityResponse, now_ms: u64) -> Lines {
     let samples = &activity.samples;
     let Some(latest) = samples.last() else { return Lines::new() };
 
-    // The newest sample is normally up to two steps old. An older one means that the reports have stopped.
     let step_ms = activity.step_seconds * 1_000;
-    if now_ms.saturating_sub(latest.at_ms) >= 3 * step_ms {
+    if now_ms.saturating_sub(latest.at_ms) >= STALE_SAMPLE_STEPS * step_ms {
         return Lines::new();
     }
 

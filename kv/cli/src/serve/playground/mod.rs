@@ -1,11 +1,11 @@
 //! `skerry playground`: a whole cluster in one process, for development, tests and trying Skerry out.
 //!
-//! 1. The [`plan`] sets the number of stores and their addresses. All ports are bound, then the scheduler and the
+//! 1. The [`plan`] sets the number of stores and their addresses. All ports are bound, then the schedulers and the
 //!    stores open their data concurrently ([`skerry_server::node::multi_store`]). The stores then start as usual, and
-//!    talk to the scheduler and each other over loopback.
+//!    talk to the schedulers and each other over loopback.
 //! 2. `Ready:` is printed when every region has its replicas and a leader ([`ready`]), with commands that
 //!    can be pasted ([`banner`]).
-//! 3. A signal stops the stores first, then the scheduler, even during startup.
+//! 3. A signal stops the stores first, then the schedulers, even during startup.
 
 use std::path::{Path, PathBuf};
 
@@ -27,13 +27,14 @@ use crate::error::{Error, Result};
 use crate::process::{StopSignals, print_stdout, serve};
 use crate::security::{self, check_ports};
 use crate::serve::ready_file::{ReadyFile, ReadyInfo};
-use crate::serve::scheduler::SchedulerTasks;
+use crate::serve::scheduler::{SchedulerTasks, StopMode};
 
 mod banner;
 pub(crate) mod plan;
 mod ready;
 
-/// The hint shown when the port of this flag is in use.
+/// Builds the end of the error for a port that is in use. That error ends with the flag that selects another port, so
+/// the playground passes the flag followed by its own advice wherever a flag name is expected.
 macro_rules! port_hint {
     ($flag:literal) => {
         concat!(
@@ -71,7 +72,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
     };
 
     let files = PlaygroundFiles {
-        data,
+        data_dir: data,
         config_file: arguments.common.config,
         certs,
         is_ephemeral: arguments.ephemeral,
@@ -82,7 +83,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<()> {
 
 /// The playground's files on disk.
 struct PlaygroundFiles {
-    data: PathBuf,
+    data_dir: PathBuf,
     config_file: Option<PathBuf>,
     certs: Option<CertDirectory>,
     /// Whether the data is removed at the end.
@@ -93,9 +94,9 @@ struct PlaygroundFiles {
 /// Starts the schedulers and the stores, serves until a signal, and stops them.
 async fn run_cluster(mut plan: Plan, files: &PlaygroundFiles, logger: Logger) -> Result<()> {
     let mut signals = StopSignals::install()?;
-    signals.temporary_directory = files.is_ephemeral.then(|| files.data.clone());
+    signals.temporary_directory = files.is_ephemeral.then(|| files.data_dir.clone());
     if !files.is_ephemeral {
-        data_dir::check_single_process_cluster(&files.data, &logger)?;
+        data_dir::check_single_process_cluster(&files.data_dir, &logger)?;
     }
 
     let security = security::open(
@@ -104,12 +105,13 @@ async fn run_cluster(mut plan: Plan, files: &PlaygroundFiles, logger: Logger) ->
         &[plan.first_store().server.advertised()],
         &logger,
     )?;
-    let (scheduler_listeners, stores) = bind(&mut plan, &files.data, &security, &logger).await?;
+    let (scheduler_listeners, store_specs) =
+        bind(&mut plan, &files.data_dir, &security, &logger).await?;
 
     // The schedulers open their data while the stores open theirs, to shorten the startup.
     let opening_schedulers = spawn_blocking({
         let configs = plan.schedulers.clone();
-        let data = files.data.clone();
+        let data = files.data_dir.clone();
         let logger = logger.clone();
         let http_budget = plan.first_store().http_budget();
         let open = move |(config, number)| {
@@ -123,28 +125,28 @@ async fn run_cluster(mut plan: Plan, files: &PlaygroundFiles, logger: Logger) ->
         };
         move || configs.into_iter().zip(1..).map(open).collect::<skerry_server::Result<Vec<_>>>()
     });
-    let stores = multi_store::open(stores).await;
-    // If both fail, the cause is the same, so one error is enough.
+    let opened_stores = multi_store::open(store_specs).await;
+    // If both fail, only the schedulers' error is reported.
     let opened_schedulers = opening_schedulers
         .await
         .map_err(|error| Error(format!("the scheduler failed to open: {error}")))??;
-    let stores = stores?;
+    let opened_stores = opened_stores?;
 
     let schedulers = SchedulerTasks::start(opened_schedulers.into_iter().zip(scheduler_listeners));
     let mut nodes = Vec::new();
     let serve_result =
-        serve_until_signal(&plan, stores, files, &logger, &mut signals, &mut nodes).await;
+        serve_until_signal(&plan, opened_stores, files, &logger, &mut signals, &mut nodes).await;
 
     // The stores that have started are stopped cleanly even if the startup has failed.
     let stopping = async {
         multi_store::stop(nodes).await?;
-        schedulers.stop(false).await;
+        schedulers.stop(StopMode::Immediate).await;
         Ok(())
     };
     let stop_result = signals.or_force_exit(stopping).await;
 
     if !files.is_ephemeral && serve_result.is_ok() && stop_result.is_ok() {
-        print_stdout(&format!("Stopped. The data stays in {}\n", files.data.display()));
+        print_stdout(&format!("Stopped. The data stays in {}\n", files.data_dir.display()));
     }
     serve_result.and(stop_result)
 }
@@ -187,6 +189,7 @@ async fn bind(
         Connectivity::Network(listeners) => listeners.all().collect(),
         Connectivity::InProcess(_) => Vec::new(),
     });
+    // Refuse to expose a new cluster without TLS. The first scheduler's directory shows whether the cluster is new.
     let directory = data.join(plan::scheduler_directory(1));
     check_ports(
         scheduler_listeners.iter().chain(store_listeners),
@@ -206,9 +209,9 @@ async fn serve_until_signal(
     signals: &mut StopSignals,
     nodes: &mut Vec<Node>,
 ) -> Result<()> {
-    let (halt, cancelled) = watch::channel(false);
+    let (cancel, cancelled) = watch::channel(false);
     let options = StartOptions { api_version: plan.api_version, cancelled };
-    signals.halt_on_signal(&halt, multi_store::start(stores, &options, nodes)).await?;
+    signals.halt_on_signal(&cancel, multi_store::start(stores, &options, nodes)).await?;
     for node in nodes.iter() {
         node.enable_backup_jobs(skerry_admin::worker::start);
     }
@@ -217,7 +220,7 @@ async fn serve_until_signal(
         return Ok(());
     }
     tokio::select! {
-        ready = ready::wait_until_ready(plan, nodes, &files.data, logger) => ready?,
+        ready = ready::wait_until_ready(plan, nodes, &files.data_dir, logger) => ready?,
         () = signals.next() => return Ok(()),
     }
 
@@ -227,11 +230,11 @@ async fn serve_until_signal(
         stores: servers().map(|server| server.advertised().to_string()).collect(),
         status: servers().map(|server| server.advertised_status()).collect(),
         etcd: servers().filter_map(|server| server.advertised_etcd()).collect(),
-        data: files.data.clone(),
+        data: files.data_dir.clone(),
     })?;
     print_stdout(&banner::format_banner(
         &plan.stores,
-        &files.data,
+        &files.data_dir,
         files.is_ephemeral,
         files.certs.as_ref(),
     ));

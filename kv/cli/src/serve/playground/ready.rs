@@ -1,6 +1,6 @@
 //! Waits until every region of a playground has its replicas and a leader.
 //!
-//! Polls the scheduler. If that takes long, a line on stderr says what is missing, and whether the disk is the cause: a
+//! Polls the scheduler. During a long wait, a line on stderr says what is missing, and whether the disk is the cause: a
 //! nearly full store gets no replicas.
 
 use std::path::Path;
