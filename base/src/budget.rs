@@ -1,9 +1,9 @@
-//! A memory budget that resource groups share.
+//! A memory budget that [resource groups](ResourceGroup), such as certificates or connections, share.
 //!
 //! Reserved memory usually cannot be taken back, and a group may keep it for a long time. So a group may hold only a
 //! multiple of the memory that remains free, like the ports of a network switch with dynamic buffer thresholds. One
-//! group gets two thirds, two groups get two fifths each, and something is always left for the next. The number of
-//! groups does not have to be known.
+//! group gets two thirds, two groups get two fifths each, and something is always left for the next group (see
+//! `SHARE_FACTOR`). The number of groups does not have to be known.
 //!
 //! 1. Each group's waiters are served in order. Among groups, the one that holds the least comes first.
 //! 2. While a group waits, nothing goes to groups that hold more than it would hold once served. This keeps large
@@ -28,7 +28,13 @@ const SMALL_BYTES: usize = 256 << 10;
 const SHARE_FACTOR: usize = 2;
 /// The upper limit of that factor, which applies to small reservations and to a group's only large one.
 const SHARE_FACTOR_MAX: usize = 7;
-/// A group gets this much even if very many others have left nothing.
+/// Small reservations may exceed a group's usual share by the capacity divided by this number.
+const SMALL_HEADROOM_DIVISOR: usize = 8;
+/// One reservation is at most the capacity divided by this number, so that it always fits an otherwise empty budget.
+const RESERVATION_DIVISOR: usize = 2;
+/// A budget has memory to spare while its usage is at most the capacity divided by this number.
+const SPARE_USAGE_DIVISOR: usize = 3;
+/// A group gets this much even if other groups have left nothing.
 const GROUP_BYTES_MIN: usize = 32 << 10;
 /// A request or response up to this size needs no reservation of its own.
 pub const UNACCOUNTED_BYTES_MAX: usize = 4 << 10;
@@ -103,7 +109,7 @@ impl Budget {
 
     /// The size of the largest reservation. A larger request counts as this size, so a group gets only one at a time.
     pub fn bytes_max(&self) -> usize {
-        self.capacity / 2
+        self.capacity / RESERVATION_DIVISOR
     }
 
     /// Returns an empty reservation.
@@ -116,7 +122,8 @@ impl Budget {
         let free = self.capacity.saturating_sub(state.used + extra);
         let threshold = if total <= SMALL_BYTES {
             // The headroom lets small reservations through when large ones have used up the group's share.
-            (SHARE_FACTOR * free + self.capacity / 8).min(SHARE_FACTOR_MAX * free)
+            (SHARE_FACTOR * free + self.capacity / SMALL_HEADROOM_DIVISOR)
+                .min(SHARE_FACTOR_MAX * free)
         } else if held + extra - total <= SMALL_BYTES {
             // The group holds little besides this reservation.
             SHARE_FACTOR_MAX * free
@@ -216,10 +223,10 @@ impl Reservation {
         self.budget.empty_reservation(group)
     }
 
-    /// Returns whether two thirds of the budget would still be free with `bytes` more. A caller that can do with less
-    /// memory should not take more than that.
+    /// Returns whether the budget would still be mostly free (`SPARE_USAGE_DIVISOR`) with `bytes` more in use. If not,
+    /// a caller that can work with less memory should do so.
     pub fn can_spare(&self, bytes: usize) -> bool {
-        self.budget.state.lock().used + bytes <= self.budget.capacity / 3
+        self.budget.state.lock().used + bytes <= self.budget.capacity / SPARE_USAGE_DIVISOR
     }
 
     /// Like [`Reservation::try_resize`], for memory that is used either way. If the reservation cannot grow, it keeps
@@ -285,7 +292,7 @@ impl Reservation {
     /// Waits for `granted`, and reclaims memory while that takes too long.
     async fn reclaim_until(&self, mut granted: oneshot::Receiver<()>, reclaimer: &dyn Reclaimer) {
         while let Either::Right(_) = select(&mut granted, reclaimer.starvation_timer()).await {
-            // A group that has used up its share must not close the connections of those that hold less.
+            // A group that has used up its share must not close the connections of groups that hold less.
             let held_by = |group| self.budget.state.lock().held_by(group);
             let smaller_shares = 1..held_by(self.resource_group);
             reclaimer.reclaim(self.bytes, &|group| !smaller_shares.contains(&held_by(group)));

@@ -1,20 +1,20 @@
-//! The few utilities that several crates need. Nothing here knows of regions, raft or the network.
+//! The few utilities that several crates need. Nothing here knows about regions, raft or the network.
 //!
 //! Layers, from the bottom:
 //!
 //! | module | purpose |
 //! | --- | --- |
-//! | `time` | the only access to clocks, randomness and threads |
-//! | `random` | the seeded random number generator |
+//! | `time` | the only access to the operating system's clocks, entropy and threads |
+//! | `random` | a deterministic random number generator, for a given seed |
 //! | `rate` | a limit on bytes per second |
 //! | `backoff` | growing delays between attempts |
 //! | `runtime` | timers, timeouts and tasks for async code that the simulator runs too |
-//! | `budget` | memory that resource groups share |
-//! | `key_scope` | the key ranges of limited clients |
+//! | `budget` | memory that is shared fairly between clients (`ResourceGroup`, unrelated to TiKV's) |
+//! | `key_scope` | the key ranges of clients whose certificates allow only some keys |
 //! | `hex` | keys as hexadecimal text |
-//! | `planted` | the mechanism of the bugs that a test plants |
+//! | `planted` | deliberate bugs that tests enable, to check that the simulator finds them |
 //! | `config` | the building blocks of the configuration |
-//! | `size` | sizes as text for people |
+//! | `size` | human-readable sizes |
 //! | `metrics` | the parts of `/metrics` that stores and schedulers share |
 
 pub mod backoff;

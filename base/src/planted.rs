@@ -1,7 +1,7 @@
 //! Bugs that a test plants, to show that the simulator would find them.
 //!
-//! Each is one `planted_bug!` line where the real mistake would be made. **Skip those lines when reading**: the code around
-//! them is complete and correct.
+//! Each bug is one `planted_bug!` line where the real mistake would be made. **Skip those lines when reading**: the
+//! code around them is complete and correct.
 //!
 //! Every site is type-checked, but becomes code only if [`ENABLED`] is true. That is so in development builds of this
 //! repository (see `.cargo/rustc`), and neither in a release nor in an application that uses the library.

@@ -29,11 +29,13 @@ impl RateLimiter {
         }
     }
 
+    /// Returns the rate, or 0 if it is unlimited.
     pub fn bytes_per_second(&self) -> u64 {
         self.bytes_per_second.load(Ordering::Relaxed)
     }
 
-    /// Changes the rate. Earlier reservations are dropped, or those made at too low a rate would still delay callers.
+    /// Changes the rate; 0 means unlimited. Earlier reservations are dropped, because reservations made at a lower rate
+    /// would go on delaying callers.
     pub fn set_rate(&self, bytes_per_second: u64) {
         if self.bytes_per_second.swap(bytes_per_second, Ordering::Relaxed) != bytes_per_second {
             *self.next_free_at.lock() = Duration::ZERO;

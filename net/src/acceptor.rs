@@ -3,7 +3,8 @@
 //! 1. Each new socket gets a handshake task with a timeout, so that a silent peer delays no other. If there are too
 //!    many handshakes, the address with the most loses its oldest one, so a flood only evicts itself.
 //! 2. The first byte distinguishes TLS from plain HTTP. The TLS mode decides whether plain connections are allowed.
-//! 3. The connection must fit the `limits`. Certified nodes are exempt, so that clients cannot lock replication out.
+//! 3. The connection must fit the `limits`. Nodes with a certificate are exempt, so that clients cannot lock
+//!    replication out.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -149,6 +150,7 @@ impl Acceptor {
         tasks[0].abort();
         self.remove_handshake(address, tasks[0].id());
 
+        // Handshakes are tracked by IP address only, so the log shows port 0.
         let counters = &self.security.0.counters;
         counters.record_refusal(
             RefusalReason::TooMany,

@@ -8,7 +8,7 @@
 pub enum Access {
     /// Any role but that of an etcd tenant.
     Any,
-    /// A client. If it is limited, the store checks the keys of the request.
+    /// A client. If it is [limited to some keys](crate::LimitedClient), the store checks the keys of the request.
     Client,
     /// A client of all keys: the request has no keys to check, or is not served by a store.
     UnlimitedClient,
@@ -70,7 +70,8 @@ pub(crate) const RPC_METHODS: &[(&str, Access, &[&str])] = &[
     ("etcdserverpb.Cluster", Any, &["MemberList"]),
     ("etcdserverpb.KV", Client, &["Range"]),
     ("etcdserverpb.KV", Admin, &["Put", "DeleteRange", "Txn"]),
-    // On the etcd port the tenant decides instead of a role. Elsewhere these only name that port, unless a node calls.
+    // On the etcd port the tenant decides instead of a role. On other ports these calls only refer the client to the
+    // etcd port, unless a node makes them.
     ("etcdserverpb.KV", Client, &["RangeStream", "Compact"]),
     ("etcdserverpb.Watch", Client, &["Watch"]),
     ("etcdserverpb.Lease", Client, &["LeaseGrant", "LeaseRevoke", "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases"]),
@@ -88,7 +89,7 @@ pub(crate) const RPC_METHODS: &[(&str, Access, &[&str])] = &[
     ("gcpb.Gc", Node, &["Report"]),
     ("gcpb.Gc", Admin, &["RecordRangeDeletion"]),
     ("gcpb.Gc", Client, &["ListRangeDeletions", "CheckTimeline"]),
-    // A barrier holds back the collection of all keyspaces.
+    // A watch's GC barrier holds back garbage collection in all keyspaces.
     ("gcpb.Gc", UnlimitedClient, &["SetWatchBarrier"]),
     ("memberpb.Members", Node, &["Hello", "Join"]),
 ];

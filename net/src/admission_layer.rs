@@ -1,4 +1,4 @@
-//! Admission as a layer in front of tonic's and axum's routers.
+//! [Admission control](crate::admission) as a layer in front of tonic's and axum's routers.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        // The HTTP API for keys has budgets of its own, so that it cannot use up those for timestamps.
+        // The HTTP API for keys has budgets of its own, so that it cannot use up the budgets of timestamp requests.
         let path = request.uri().path();
         let is_counted = !access_table::is_kv_api_path(path)
             && access_table::required_for_rpc(path) != Some(Access::Node);

@@ -58,10 +58,17 @@ pub(crate) enum SecurityEvent<'a> {
     ReloadFailed { reason: &'a str },
 }
 
+/// The numbers of open connections.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct OpenConnections {
+    pub(crate) plain: u64,
+    pub(crate) tls: u64,
+}
+
 /// The security events of one process. The arrays are indexed by [`RefusalReason`].
 pub(crate) struct SecurityCounters {
     refusals: [AtomicU64; LABELS.len()],
-    /// The start of the interval in which each reason was last logged.
+    /// The start of the interval in which each reason was last logged, or 0 if it never was.
     logged_at_s: [AtomicU64; LABELS.len()],
     remote_refusal_logged_at_s: AtomicU64,
     /// By server: when a certificate last made a connection to it fail, and why.
@@ -138,9 +145,9 @@ impl SecurityCounters {
         }
     }
 
-    /// Returns the text for `/metrics`. `open` has the numbers of plain connections and of those with TLS.
+    /// Returns the text for `/metrics`.
     #[cfg(feature = "server")]
-    pub(crate) fn metrics(&self, open: [u64; 2], validity: Option<ChainValidity>) -> String {
+    pub(crate) fn metrics(&self, open: OpenConnections, validity: Option<ChainValidity>) -> String {
         let mut samples = Vec::new();
         let mut add = |name, help, label, values: &[(&'static str, u64)]| {
             for &(label_value, value) in values {
@@ -149,7 +156,7 @@ impl SecurityCounters {
         };
 
         let help = "Connections that this process has accepted and that are open.";
-        add("skerry_connections", help, "kind", &[("plain", open[0]), ("tls", open[1])]);
+        add("skerry_connections", help, "kind", &[("plain", open.plain), ("tls", open.tls)]);
 
         let counts = self.refusals.iter().map(|count| count.load(Relaxed));
         let refusals: Vec<_> = LABELS.into_iter().zip(counts).collect();

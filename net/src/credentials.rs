@@ -33,7 +33,7 @@ const FAILURES_TO_REPORT: u32 = 2;
 pub(crate) struct Credentials {
     /// `None` if the roles are fixed.
     pub(crate) role_file: Mutex<Option<RoleFile>>,
-    /// The key ranges of all limited clients.
+    /// The key ranges of all [limited clients](LimitedClient).
     pub(crate) scopes: KeyScopes,
     /// The hosts that a node advertises. `None` for a client.
     pub(crate) node_hosts: Option<Vec<String>>,
@@ -209,9 +209,8 @@ impl Credentials {
                 .or_else(|_| self.install(&old.files, new_config))?;
         }
 
-        files?;
-        config?;
-        installed
+        // Errors from reading are reported only now, after the usable parts were installed.
+        files.and(config).and(installed)
     }
 
     /// Uses these files and roles from now on, unless they are in use already or cannot be used.

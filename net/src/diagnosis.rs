@@ -209,7 +209,7 @@ pub(crate) fn explain_tls_error(error: &rustls::Error) -> (RefusalReason, String
     (reason, message.to_string())
 }
 
-/// Returns why a server has refused this process's certificate, if that is the cause of `error`.
+/// Returns why a server has refused this process's certificate, or `None` if `error` has another cause.
 pub(crate) fn refusal_by_server(error: &std::io::Error) -> Option<&'static str> {
     let rustls::Error::AlertReceived(alert) = error.get_ref()?.downcast_ref()? else { return None };
     Some(match alert {

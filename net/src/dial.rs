@@ -158,8 +158,8 @@ pub trait DialerExt {
     /// Dials TLS with the files that `config` names.
     fn from_config(config: &SecurityConfig) -> Result<Dialer>;
 
-    /// Returns how often the files have changed. A client that then reconnects at its leisure is not cut off when the
-    /// servers stop trusting its old certificate.
+    /// Returns how many times the TLS files have changed; 0 without TLS. A client that then reconnects at its leisure
+    /// is not cut off when the servers stop trusting its old certificate.
     fn generation(&self) -> u64;
 
     /// Returns a channel that connects on first use. The scheme of `endpoint` must be `http`, even with TLS.

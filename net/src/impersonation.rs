@@ -13,7 +13,7 @@
 //! **Invariant.** With TLS, no such call reaches an older program, which would ignore the header and grant a node's
 //! rights. Checked by `a_server_that_would_ignore_the_caller_is_not_dialled`.
 //!
-//! What it does not do: the receiver does not see the certificate. The first node cuts the connection of a revoked
+//! The receiver does not see the caller's certificate. The first node cuts the connection of a revoked
 //! caller, so it must make calls only for requests that arrive on a connection.
 
 use std::net::{IpAddr, SocketAddr};
@@ -42,7 +42,7 @@ impl Peer {
     /// Returns the value of [`CALLER_HEADER`] for this peer. Peers with equal values may share a stream.
     pub fn identity(&self) -> AsciiMetadataValue {
         let PeerInfo { address, roles, .. } = &*self.0;
-        // All connections with a client's certificate form one resource group, so their ports are left out.
+        // All connections with a client's certificate form one resource group, so their ports are replaced by 0.
         let port = if roles.is_node { address.port() } else { 0 };
         self.identity_with_address(SocketAddr::new(address.ip(), port))
     }

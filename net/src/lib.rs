@@ -2,14 +2,15 @@
 //!
 //! A client needs only a [`Dialer`]. A server process has one [`Security`], which needs the feature `server`.
 //!
-//! 1. `credentials` reads the authorities, the own certificate and the revocation lists, and reads them again when they
-//!    change. `tls_context` turns them into the checks of both ends.
+//! 1. `credentials` reads the authorities, the process's certificate and the revocation lists, and reads them again
+//!    when they change. `tls_context` turns them into the checks of both ends.
 //! 2. [`Security::accept`] (`acceptor`) detects TLS by the first byte, runs each handshake in its own task, and
 //!    limits the number of connections. Each `connection` carries its [`Peer`], whose names decide its `roles`.
 //!    [`HttpServer`] serves the connections of every port, with one policy for `http2`.
 //! 3. [`Security::auth_layer`] (`auth_layer`) looks every request up in the [`access_table`], and logs the changes that
 //!    admins make.
-//! 4. [`admission`] bounds the memory of requests and responses, and shares it between resource groups.
+//! 4. [`admission`] bounds the memory of requests and responses, and shares it between resource groups (certificates,
+//!    connections or etcd tenants).
 //! 5. [`Dialer`] (`dial`) opens connections. Both ends of HTTP/2 send many small writes as one (`write_coalescer`).
 //!
 //! Layers, from the bottom:
@@ -56,7 +57,7 @@
 //! their roles. Checked by `a_change_of_roles_cuts_the_connections_concerned_and_no_others` and
 //! `a_forwarded_caller_does_not_keep_its_old_roles`.
 //!
-//! What it does not do: passwords or tokens, which TiKV's clients cannot send; limits on request rates; closing a
+//! Not supported: passwords or tokens, which TiKV's clients cannot send; limits on request rates; closing a
 //! connection because its certificate has expired since the handshake.
 
 // The modules that both ends share have parts that only a server calls.

@@ -7,11 +7,13 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::config::SecurityConfig;
+use crate::counters::OpenConnections;
 
-/// On the etcd port, one owner may hold this many times the number of slots that are still free.
+/// On the etcd port, one [`SlotOwner`] may hold this many times the number of slots that are still free. That is seven
+/// eighths of the slots that other owners leave.
 const ETCD_SHARE: u64 = 7;
 
-/// The open connections of a process: those of its etcd ports, or those of all its other ports.
+/// The open connections of either the etcd ports of a process, or all its other ports.
 pub(crate) struct ConnectionLimiter {
     limits: Limits,
     counts: Mutex<ConnectionCounts>,
@@ -23,7 +25,8 @@ enum Limits {
         total: u64,
         per_address: u64,
     },
-    /// One machine may host hundreds of control planes with 63 connections each, so no fixed share would suit.
+    /// One machine may host hundreds of Kubernetes control planes with 63 connections each, so no fixed share would
+    /// suit.
     Etcd {
         total: u64,
     },
@@ -38,8 +41,7 @@ enum SlotOwner {
 
 #[derive(Default)]
 struct ConnectionCounts {
-    /// The number of plain connections, and the number of TLS connections.
-    by_kind: [u64; 2],
+    by_kind: OpenConnections,
     by_owner: BTreeMap<SlotOwner, u64>,
 }
 
@@ -78,7 +80,7 @@ impl ConnectionLimiter {
     }
 
     /// Returns the number of open plain connections, and the number of open TLS connections.
-    pub(crate) fn open_counts(&self) -> [u64; 2] {
+    pub(crate) fn open_counts(&self) -> OpenConnections {
         self.counts.lock().by_kind
     }
 
@@ -95,7 +97,7 @@ impl ConnectionLimiter {
         };
 
         let mut counts = self.counts.lock();
-        let open_count: u64 = counts.by_kind.iter().sum();
+        let open_count = counts.by_kind.plain + counts.by_kind.tls;
         let owner_count = counts.by_owner.get(&owner).copied().unwrap_or(0);
         match self.limits {
             _ if is_exempt => {}
@@ -115,7 +117,11 @@ impl ConnectionLimiter {
 
         let is_tls = certificate.is_some();
         counts.by_owner.insert(owner.clone(), owner_count + 1);
-        counts.by_kind[usize::from(is_tls)] += 1;
+        if is_tls {
+            counts.by_kind.tls += 1;
+        } else {
+            counts.by_kind.plain += 1;
+        }
         Ok(ConnectionSlot { limiter: self.clone(), owner, is_tls })
     }
 }
@@ -123,7 +129,11 @@ impl ConnectionLimiter {
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut counts = self.limiter.counts.lock();
-        counts.by_kind[usize::from(self.is_tls)] -= 1;
+        if self.is_tls {
+            counts.by_kind.tls -= 1;
+        } else {
+            counts.by_kind.plain -= 1;
+        }
 
         let owner_count = counts.by_owner.get_mut(&self.owner).expect("every slot is counted");
         *owner_count -= 1;

@@ -55,7 +55,7 @@ impl Peer {
         self.0.name.is_some()
     }
 
-    /// Returns the keys of a limited client, or `None` for any other peer.
+    /// Returns the keys of a [limited client](crate::LimitedClient), or `None` for any other peer.
     pub fn scope(&self) -> Option<&KeyScope> {
         self.0.roles.scope.as_ref()
     }

@@ -1,7 +1,7 @@
 //! The cache of connections to other servers, for clients, stores and tools.
 //!
 //! * **Isolation.** Callers share a connection only if they use the same key. The key names the server, and also
-//!   whatever must not share a flow control window, such as a tenant.
+//!   whatever must not share a flow control window, such as an etcd tenant.
 //! * **Address refresh.** A connection is replaced when its server has moved. Calls in progress finish on the old one.
 //!
 //! The pool does no I/O and never retries. Its callers create lazy channels, which reconnect by themselves.
@@ -44,7 +44,8 @@ enum Entry<C> {
 pub struct Pooled<C = Channel> {
     connection: C,
     address: String,
-    /// The generation of the certificates with which the connection was created.
+    /// The generation of the certificates with which the connection was created, or 0 if the pool does not follow
+    /// certificates.
     generation: u64,
     is_address_stale: AtomicBool,
 }
@@ -120,7 +121,7 @@ impl<K: Ord + Clone, C> ConnectionPool<K, C> {
         Ok(pooled)
     }
 
-    /// Like [`ConnectionPool::get_or_connect`], but calls `lookup` for the address if that is unknown or was
+    /// Like [`ConnectionPool::get_or_connect`], but calls `lookup` if the address is unknown or was
     /// invalidated. If the lookup fails or hangs, an old address stays in use.
     pub async fn resolve<E, F>(
         &self,

@@ -62,8 +62,9 @@ impl CertNames {
     }
 }
 
-/// The certificates whose rights a connection has used: that of its peer, and those of the callers that the peer has
-/// impersonated. Open streams keep their rights, so the connection must be closed when one of these changes its roles.
+/// The certificates whose rights a connection has used: its peer's certificate, and the certificates of the callers
+/// that the peer has impersonated. Open streams keep their rights, so the connection must be closed when one of these
+/// changes its roles.
 #[derive(Default)]
 pub(crate) struct Identities {
     names: BTreeSet<CertNames>,
@@ -99,7 +100,7 @@ pub(crate) struct Roles {
     is_admin: bool,
     is_client: bool,
     can_read_metrics: bool,
-    /// The keys of a limited client. `None` for all others.
+    /// The keys of a [limited client](LimitedClient). `None` for all others.
     pub(crate) scope: Option<KeyScope>,
     /// The keys at which a limited client may split regions.
     pub(crate) split_scope: KeyScope,

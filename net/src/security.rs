@@ -8,7 +8,7 @@ use slog::{Discard, Logger, error, info, o, warn};
 
 use crate::Result;
 use crate::config::{SecurityConfig, TlsMode};
-use crate::counters::{SecurityCounters, SecurityEvent};
+use crate::counters::{OpenConnections, SecurityCounters, SecurityEvent};
 use crate::credentials::Credentials;
 use crate::dial::Dialer;
 use crate::limits::ConnectionLimiter;
@@ -77,7 +77,7 @@ impl Security {
         self.0.config.tls_mode()
     }
 
-    /// Returns the keys of all limited clients.
+    /// Returns the keys of all [limited clients](crate::LimitedClient).
     pub fn scopes(&self) -> KeyScopes {
         match &self.0.credentials {
             Some(credentials) => credentials.scopes.clone(),
@@ -107,9 +107,10 @@ impl Security {
         let context = self.0.credentials.as_ref().map(|credentials| credentials.current());
         let validity = context.and_then(|context| context.validity());
 
-        let [etcd_plain, etcd_tls] = self.0.etcd_limiter.open_counts();
-        let [plain, tls] = self.0.limiter.open_counts();
-        self.0.counters.metrics([etcd_plain + plain, etcd_tls + tls], validity)
+        let etcd = self.0.etcd_limiter.open_counts();
+        let other = self.0.limiter.open_counts();
+        let open = OpenConnections { plain: etcd.plain + other.plain, tls: etcd.tls + other.tls };
+        self.0.counters.metrics(open, validity)
     }
 }
 

@@ -7,7 +7,7 @@
 //! tonic's own server is not used, because it has no hook for that policy, and because it clones and boxes all its
 //! layers for every call (`docs/decisions/performance.md`).
 //!
-//! What it does not do: it tracks no deadlines. Handlers do, and a client resets the stream of a call that it gives up.
+//! Deadlines are left to the handlers. A client resets the stream of a call that it gives up.
 
 use std::convert::Infallible;
 use std::future::{poll_fn, ready};
@@ -32,7 +32,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Service, ServiceExt as _};
 
-use crate::admission::attach_guard;
+use crate::admission::{RETRY_PUSHBACK_MS, attach_guard};
 use crate::auth_layer;
 use crate::connection::Connection;
 use crate::counters::RefusalReason;
@@ -69,6 +69,7 @@ impl Default for HttpServer {
         HttpServer {
             streams_max: 128,
             streams_limit_name: "the limit of this port",
+            // This is hyper's default.
             http1_buffer_bytes: Some(408 << 10),
             keepalive_interval: Duration::from_secs(30),
             keepalive_timeout: Duration::from_secs(10),
@@ -155,7 +156,7 @@ impl HttpServer {
         }
 
         let mut status = Status::resource_exhausted(message);
-        status.metadata_mut().insert(RETRY_HEADER, 100.into());
+        status.metadata_mut().insert(RETRY_HEADER, RETRY_PUSHBACK_MS.into());
         auth_layer::refusal_response(status, request)
     }
 }

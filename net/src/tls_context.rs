@@ -3,7 +3,8 @@
 //! Sessions are never resumed, because resuming skips the check of the certificate.
 //!
 //! The file of authorities may be a company's whole bundle. Roots that have expired or cannot be parsed are left out,
-//! except for the root of the process's own chain: its expiry is a fault in the verdict, but cuts no node off.
+//! except for the root of the process's own chain: the cluster's health check reports its expiry as a fault, but no
+//! node is cut off.
 
 use std::sync::Arc;
 
@@ -69,10 +70,18 @@ pub(crate) struct TlsContext {
     own_chain: Vec<CertificateDer<'static>>,
     /// The authorities that have signed `own_chain`, up to the root.
     issuers: Vec<CertificateDer<'static>>,
-    /// The expiry of each root in the file, and whether it had passed when this context was built.
-    root_expiries_s: Vec<(u64, bool)>,
+    /// The expiry of each root in the file.
+    root_expiries: Vec<RootExpiry>,
     client_verifier: Arc<RoleVerifier>,
     server_verifier: Arc<WebPkiServerVerifier>,
+}
+
+/// The expiry of a root certificate.
+#[derive(Debug, PartialEq, Eq)]
+struct RootExpiry {
+    expiry_s: u64,
+    /// Whether the root had expired when the context was built.
+    had_expired: bool,
 }
 
 /// The certificates that a peer has presented, and the parameters with which they were verified.
@@ -98,11 +107,11 @@ impl TlsContext {
 
         let mut roots: Vec<CertificateDer> = parse_pem(&files.ca, &config.ca_path, "certificate")?;
         let issuers = issuers_of(&own_chain, &roots);
-        let mut root_expiries_s = Vec::new();
+        let mut root_expiries = Vec::new();
         roots.retain(|root| {
             let expiry_s = validity_of(root).expiry_s;
             let has_expired = expiry_s < now_s();
-            root_expiries_s.push((expiry_s, has_expired));
+            root_expiries.push(RootExpiry { expiry_s, had_expired: has_expired });
             !has_expired || issuers.contains(root)
         });
         let (client_verifier, server_verifier) = verifiers(roots, &files.crl, &config, &provider)?;
@@ -140,7 +149,7 @@ impl TlsContext {
             client_config,
             config,
             issuers,
-            root_expiries_s,
+            root_expiries,
             own_chain,
             client_verifier,
             server_verifier,
@@ -151,15 +160,13 @@ impl TlsContext {
     pub(crate) fn has_same_authorities(&self, other: &TlsContext) -> bool {
         self.files.ca == other.files.ca
             && self.files.crl == other.files.crl
-            && self.root_expiries_s == other.root_expiries_s
+            && self.root_expiries == other.root_expiries
             && self.issuers.last() == other.issuers.last()
     }
 
     /// Whether the clock has crossed the expiry of a root since this context was built.
     pub(crate) fn is_outdated(&self, now_s: u64) -> bool {
-        self.root_expiries_s
-            .iter()
-            .any(|(expiry_s, had_expired)| (*expiry_s < now_s) != *had_expired)
+        self.root_expiries.iter().any(|root| (root.expiry_s < now_s) != root.had_expired)
     }
 
     /// Returns the validity of the chain in use, or `None` for a client without a certificate.
@@ -360,7 +367,7 @@ fn verifiers(
     Ok((Arc::new(RoleVerifier { chain_verifier, config: config.clone() }), server_verifier))
 }
 
-/// Accepts a client whose chain is valid and whose names have a role, so that no other gets past the handshake.
+/// Accepts a client whose chain is valid and whose names have a role, so that no other client gets past the handshake.
 #[derive(Debug)]
 struct RoleVerifier {
     chain_verifier: Arc<dyn ClientCertVerifier>,
@@ -388,8 +395,8 @@ impl ClientCertVerifier for RoleVerifier {
     ) -> Result<ClientCertVerified, rustls::Error> {
         match self.chain_verifier.verify_client_cert(leaf, intermediates, now) {
             Ok(verified) => {
-                self.roles(leaf)?;
-                Ok(verified)
+                // A valid certificate without a role is refused too.
+                self.roles(leaf).map(|_roles| verified)
             }
             Err(error) => {
                 // Prefer an explanation that names the certificate and the remedy.

@@ -1,4 +1,4 @@
-//! Decides when a certificate must be renewed. The scheduler's health verdict and `skerry ctl health` share this rule.
+//! Decides when a certificate must be renewed. The scheduler's health check and `skerry ctl health` share this rule.
 //!
 //! Automatic issuers usually renew after half or two thirds of a lifetime that may be only an hour. So the limits are
 //! shares of the lifetime, capped for certificates that last for years.
@@ -63,7 +63,7 @@ impl Validity {
         }
     }
 
-    /// Returns a sort key that puts the most urgent certificate first.
+    /// Returns a sort key that puts the most urgent certificate first: its status, and then its expiry.
     pub fn urgency(self, now_s: u64) -> (RenewalStatus, u64) {
         (self.renewal(now_s), self.expiry_s)
     }

@@ -1,11 +1,12 @@
-//! Decides which keys may become region boundaries, and formats boundaries for people.
+//! Decides which keys may become region boundaries, and formats boundaries as human-readable text.
 //!
 //! TiKV's transactional clients decode both boundaries of every region that they use, and fail if they cannot. So a
 //! boundary is normally one [encoded key](crate::codec), with nothing after it.
 //!
 //! With API version 1, raw keys share regions with transactional keys, and are compared with boundaries as they are.
 //! The ninth byte of an encoded key is at least 0xF7, so none lies between raw keys such as `session/1` and
-//! `session/2`. Only a *raw boundary* can divide those. The setting `raftstore.raw-boundaries` says whether one may.
+//! `session/2`. Only a *raw boundary* (a boundary that is not an encoded key) can divide such keys. The setting
+//! `raftstore.raw-boundaries` says whether raw boundaries are allowed.
 //!
 //! Leaders call [`check`] before they propose any split. `docs/decisions/boundaries.md` has the alternatives.
 
@@ -73,7 +74,7 @@ pub fn check(
 }
 
 /// Returns the boundary for a request to split `region` at `key`: the key itself if it passes [`check`], or else an
-/// encoded key next to it. That may lie at either end of the region. For the empty key, the result is empty.
+/// encoded key next to it. The encoded key may lie at either end of the region. For the empty key, the result is empty.
 pub fn for_request(
     key: &[u8],
     region: KeyBounds<'_>,

@@ -26,5 +26,5 @@ pub const QUOTA_EXCEEDED: &str =
 /// Says that the exceeded quota is that of a keyspace.
 pub const KEYSPACE_QUOTA: &str = "keyspace";
 
-/// Says that the exceeded quota is that of a limited client.
+/// Says that the exceeded quota belongs to a client in `security.limited-clients`.
 pub const CLIENT_QUOTA: &str = "client";

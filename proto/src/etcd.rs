@@ -1,4 +1,5 @@
-//! The ids, names and key ranges of etcd tenants. Each tenant has exactly one region, at the end of the key space.
+//! The ids, names and key ranges of etcd tenants (virtual etcd clusters). Each tenant has exactly one region, at the
+//! end of the key space.
 
 use std::fmt;
 
@@ -48,7 +49,7 @@ impl TenantId {
         TenantId(id.max(1))
     }
 
-    /// Returns the start key of the tenant's region, which is also the prefix of its rows.
+    /// Returns the start key of the tenant's region, which is also the prefix of all keys stored for it.
     pub fn start_key(self) -> [u8; 18] {
         let mut key = [0; 18];
         key[..12].copy_from_slice(KEY_PREFIX);
@@ -70,7 +71,7 @@ impl TenantId {
     }
 }
 
-/// The range of all tenants.
+/// The key range that is reserved for the regions of all tenants.
 pub const RESERVED_RANGE: KeyBounds<'static> =
     KeyBounds::new(KEY_PREFIX, b"\xff\xff\xff\xff\xff\xff\xff\xff\xffetd");
 

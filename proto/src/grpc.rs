@@ -5,10 +5,10 @@
 //! (`docs/decisions/building.md`). Here they are compiled once:
 //!
 //! 1. a client has a [`Channel`], and a server has a trait object;
-//! 2. tonic sends every message as a `Box<dyn Encode>`, and delivers that of a unary call as [`Bytes`];
+//! 2. tonic sends every message as a `Box<dyn Encode>`, and delivers the message of a unary call as [`Bytes`];
 //! 3. only decoding and encoding are left for each message, and they are compiled in this crate.
 //!
-//! What it does not do: interceptors, and transports other than a channel.
+//! Not supported: interceptors, and transports other than a channel.
 
 use std::convert::Infallible;
 use std::fmt;

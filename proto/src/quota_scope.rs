@@ -6,7 +6,7 @@ use std::str::FromStr;
 /// What a quota applies to. `K` identifies a keyspace: stores know only its id, and operators use its name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum QuotaScope<K = u32> {
-    /// A limited client, by name.
+    /// A client that may use only some keys, by its name in `security.limited-clients`.
     Client(String),
     /// An etcd tenant, by name. Its leader enforces its quota, so it does not appear in heartbeats.
     Etcd(String),

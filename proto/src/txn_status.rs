@@ -160,8 +160,8 @@ pub async fn txn_status<E: From<KeyError>>(
     }
 }
 
-/// Decides an async commit by its secondary keys. Returns its commit timestamp, or `None` if it lacks a lock or fell
-/// back to two phases.
+/// Decides an async commit by its secondary keys. Returns its commit timestamp, or `None` if the transaction lacks a
+/// lock or fell back to two phases.
 async fn async_commit_ts<E: From<KeyError>>(
     client: &dyn TxnStatusClient<E>,
     primary: LockInfo,

@@ -2,6 +2,9 @@
 
 pub use strsim::levenshtein as edits;
 
+/// A typo is one edit, plus one more for every this many bytes of the word.
+const BYTES_PER_EXTRA_EDIT: usize = 3;
+
 /// Returns the closest of `words`, if `word` could be a typo of it.
 pub fn nearest<'a>(word: &str, words: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let distances = words.into_iter().map(|candidate| (edits(word, candidate), candidate));
@@ -11,7 +14,7 @@ pub fn nearest<'a>(word: &str, words: impl IntoIterator<Item = &'a str>) -> Opti
 
 /// Returns the largest edit distance from `word` that still counts as a typo.
 pub fn edit_distance_max(word: &str) -> usize {
-    1 + word.len() / 3
+    1 + word.len() / BYTES_PER_EXTRA_EDIT
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
-//! The cluster's time on one node. Keys expire by it, and timestamps follow it.
+//! The cluster's time on one node. It determines when keys expire, and the physical part of timestamps.
 //!
 //! The cluster's time advances with the monotonic clock, and follows the machine's wall clock only while the two agree.
-//! So a jump of the wall clock has no effect, even before any other node has heard of it. A wall clock that was wrong
-//! from the start is outvoted (`scheduler/src/members/clock.rs`), and the result is [set](ClusterClock::set) here.
+//! So a jump of the wall clock has no effect, even before any other node has learned about the jump. A wall clock that
+//! was wrong from the start is outvoted (`scheduler/src/members/clock.rs`), and the result is [set](ClusterClock::set)
+//! here.
 //!
 //! Times are kept as *offsets*: Unix milliseconds minus the monotonic clock's reading.
 

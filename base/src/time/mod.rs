@@ -1,4 +1,4 @@
-//! The only access to clocks, randomness and threads; `clippy.toml` forbids all others.
+//! The only access to the operating system's clocks, entropy and threads; `clippy.toml` forbids all others.
 //!
 //! Production uses [`SystemClock`]; tests and the simulator advance a [`ManualClock`] by hand. Threads are started only
 //! by [`spawn`], which names them and exits the process if one panics: an actor that died silently would leave requests
@@ -104,7 +104,7 @@ pub fn entropy() -> u64 {
         .unwrap_or_else(|error| fatal(&format!("cannot get random bytes from the system: {error}")))
 }
 
-/// Returns the number of CPU cores that this process may use.
+/// Returns the number of CPU cores that this process may use, or 2 if the system does not report it.
 pub fn cores() -> usize {
     std::thread::available_parallelism().map_or(2, usize::from)
 }

@@ -58,7 +58,7 @@ const SCATTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// a region may have no other store to move to.
 const SCATTER_ATTEMPTS_MAX: usize = 5;
 
-/// The connections to one cluster that backups, restores and standbys need.
+/// The connections to one cluster that backups, restores and standbys (clusters that follow a backup) need.
 pub struct AdminClient {
     pub client: Client,
     pub scheduler: Arc<SchedulerClient>,
@@ -69,7 +69,7 @@ pub struct AdminClient {
     format: Cell<u32>,
     /// The cluster's time, as last reported by the scheduler.
     clock: Arc<ClusterClock>,
-    /// Set in the process of the leading scheduler, whose records and time are then read without a request.
+    /// Set in the process of the leading scheduler, whose backup state and time are then read without a request.
     local_leader: Option<Weak<LeaderState>>,
 }
 
@@ -113,7 +113,7 @@ impl AdminClient {
     /// Returns a client of the keyspace with this name.
     pub async fn in_keyspace(&self, name: &str) -> Result<Client> {
         let keyspace: KeyspaceInfo =
-            self.http.get_v2(&paths::with_parameter(paths::KEYSPACE, name)).await?;
+            self.http.query_keyspaces(&paths::with_parameter(paths::KEYSPACE, name)).await?;
         let id = keyspace_id(keyspace.id)
             .ok_or_else(|| Error::Refused(format!("there is no keyspace {name}")))?;
         Ok(self.client.in_keyspace(Some(id)))
@@ -179,7 +179,7 @@ impl AdminClient {
             return Ok(metadata);
         }
 
-        let response: KeyspaceList = self.http.get_v2(paths::KEYSPACES).await?;
+        let response: KeyspaceList = self.http.query_keyspaces(paths::KEYSPACES).await?;
         for KeyspaceInfo { id, name, state, config, .. } in response.keyspaces {
             let Some(id) = keyspace_id(id) else { continue };
             metadata.keyspaces.insert(name.clone(), id.get());
@@ -273,10 +273,10 @@ impl Admin for AdminClient {
         self.format.get()
     }
 
-    fn as_standby_writer(&self, writer: u64) -> Box<dyn Admin> {
-        let http = self.http.as_standby_writer(writer);
+    fn with_standby_writer(&self, writer: u64) -> Box<dyn Admin> {
+        let http = self.http.with_standby_writer(writer);
         Box::new(AdminClient {
-            client: self.client.as_standby_writer(writer),
+            client: self.client.with_standby_writer(writer),
             scheduler: Arc::clone(&self.scheduler),
             etcd: EtcdAdmin::new(Arc::clone(&self.scheduler), http.clone()),
             http,

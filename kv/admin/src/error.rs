@@ -23,7 +23,7 @@ pub enum Error {
 
     /// The server at the address does not speak the scheduler's JSON API.
     #[error("no scheduler responds at that address; is it the port of a store?")]
-    NoScheduler,
+    NotAScheduler,
 
     /// The response is not the expected JSON.
     #[error(transparent)]
@@ -37,9 +37,10 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether a retry may succeed. This includes `NoScheduler`, which a scheduler that dies during a call also causes.
+    /// Whether a retry may succeed. This includes `NotAScheduler`, because a scheduler that dies during a call causes
+    /// that error too.
     pub(crate) fn is_temporary(&self) -> bool {
-        matches!(self, Error::Unavailable(_) | Error::NoScheduler)
+        matches!(self, Error::Unavailable(_) | Error::NotAScheduler)
     }
 }
 

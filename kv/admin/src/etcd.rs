@@ -1,5 +1,5 @@
-//! The admin client for etcd tenants. It reaches their records at the scheduler, and their data through the main ports
-//! of the stores. `ctl etcd`, backups and restores use it.
+//! The admin client for etcd tenants (virtual etcd clusters). It reaches the tenants' metadata at the scheduler, and
+//! their data through the main ports of the stores. `ctl etcd`, backups and restores use it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -41,7 +41,8 @@ const ATTEMPTS_MAX: u32 = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The timeout for announcing a new tenant to a store. After this time the store has learned of it anyway.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The size of a load command that a store with the default settings accepts.
+/// The initial size limit of a [`Load`] command, which writes one part of a bulk load (a restore or an import). A store
+/// with the default settings accepts this size.
 const LOAD_BYTES: usize = 1 << 20;
 
 /// Creates, loads, reads and deletes etcd tenants.
@@ -79,7 +80,7 @@ impl EtcdAdmin {
         decode_json(self.http.delete(&paths::with_parameter(paths::ETCD_TENANT, name)).await?)
     }
 
-    /// Creates a tenant, and waits until it serves clients or accepts loads.
+    /// Creates a tenant, and waits until it serves clients or accepts a bulk load.
     pub async fn create(&self, new: NewEtcdTenant) -> Result<EtcdTenantInfo> {
         let tenant: EtcdTenantInfo = decode_json(self.http.post(paths::ETCD_TENANTS, &new).await?)?;
 
@@ -101,7 +102,8 @@ impl EtcdAdmin {
         Ok(tenant)
     }
 
-    /// Whether the tenant is still being loaded. Queries the tenant itself, because the scheduler's record lags behind.
+    /// Whether the tenant is still being loaded. Queries the tenant itself, because the scheduler's tenant record lags
+    /// behind.
     pub async fn is_loading(&self, tenant_id: u32) -> Result<bool> {
         match self.execute(tenant_id, probe_command()).await {
             Ok(_) => Ok(false),
@@ -136,7 +138,7 @@ impl EtcdAdmin {
         })
     }
 
-    /// Ends the load of data that was read at `revision`. Returns the tenant's first revision.
+    /// Ends the bulk load of data that was read at `revision`. Returns the tenant's first revision.
     async fn finish_load(&self, tenant_id: u32, revision: i64) -> Result<i64> {
         let revision = first_revision(revision, self.scheduler.timestamp().await?.physical_ms());
         self.load(tenant_id, Load { revision, ..Load::default() }).await?;
@@ -190,6 +192,7 @@ impl EtcdAdmin {
     }
 
     pub(crate) async fn count_keys(&self, tenant_id: u32) -> Result<u64> {
+        // In etcd's API, a zero byte as both `key` and `range_end` selects all keys.
         let all_keys = RangeRequest {
             key: "\0".into(),
             range_end: "\0".into(),
@@ -231,8 +234,8 @@ impl EtcdAdmin {
         stream::once(open).try_flatten().boxed_local()
     }
 
-    /// Chooses the store from which a backup reads a tenant. Any voter can serve the read, so one that has not failed
-    /// is preferred even to the leader, which may be unreachable from here.
+    /// Chooses the store from which a backup reads a tenant. Any voter can serve the read, so a voter that has not
+    /// failed is preferred even to the leader, which may be unreachable from here.
     async fn backup_client(&self, tenant_id: u32) -> Result<(StoreId, BackupClient)> {
         let route = self.scheduler.region(&TenantId(tenant_id).start_key()).await?;
         let leader = route.leader.map(|leader| leader.store());
@@ -283,6 +286,7 @@ impl EtcdAdmin {
 
     async fn leader_channel(&self, tenant_id: u32) -> Result<Channel> {
         let route = self.scheduler.region(&TenantId(tenant_id).start_key()).await?;
+        // Store id 0 means that the scheduler knows no leader.
         let leader = route.leader.filter(|leader| leader.store_id != 0);
         let leader =
             leader.ok_or_else(|| Error::Unavailable("its region has no leader".to_string()))?;

@@ -1,6 +1,7 @@
 //! A client for the scheduler's JSON API, with one connection per request.
 
 use std::io::ErrorKind;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -19,6 +20,9 @@ use skerry_scheduler::api::responses::{ErrorResponse, SplitOutcome, StoreInfo, S
 use crate::error::{Error, Result};
 use crate::http1::{self, HttpError};
 
+/// The most times that the scheduler polls for the result of a split. It caps larger values at this one.
+const SPLIT_POLLS_MAX: u64 = 100;
+/// How long one scheduler may take to respond to a GET request.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A query that has no response after this time is also sent to the next scheduler.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
@@ -43,6 +47,7 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for WithJson<T> {
 
 /// Decodes a JSON response. A null field counts as missing, because PD writes an empty list as null.
 pub fn decode_json<T: DeserializeOwned>(mut json: Value) -> Result<T> {
+    // Try the unchanged JSON first, so that a `T` that accepts nulls, such as `Value`, keeps them.
     if let Ok(decoded) = T::deserialize(&json) {
         return Ok(decoded);
     }
@@ -70,47 +75,53 @@ fn remove_nulls(json: &mut Value) {
 
 /// A client for the JSON API of a group of schedulers.
 ///
-/// A write goes to the first scheduler that accepts a connection. A query is hedged, and the first response wins.
+/// A write goes to the first scheduler that accepts a connection. **Writes have no timeout**: a caller that must not
+/// wait forever for a frozen scheduler sets its own. A slow query (GET) is also sent to the other schedulers, and the
+/// first response wins.
 #[derive(Clone)]
 pub struct HttpClient {
     addresses: Vec<String>,
     dialer: Dialer,
     /// The index of the address that responded to the last query.
     preferred: Arc<AtomicUsize>,
-    /// The id of the standby's writer, which is sent with every write; 0 for other clients.
-    standby_writer: u64,
+    /// The id of the one client that may change a standby cluster, if this is that client. Every write carries it.
+    standby_writer: Option<NonZeroU64>,
 }
 
 impl HttpClient {
+    /// Creates a client. An address is `HOST:PORT`, optionally after `http://`. Only `dialer` decides whether TLS is
+    /// used.
     pub fn new(addresses: Vec<String>, dialer: Dialer) -> HttpClient {
-        HttpClient { addresses, dialer, preferred: Arc::default(), standby_writer: 0 }
+        HttpClient { addresses, dialer, preferred: Arc::default(), standby_writer: None }
     }
 
-    /// Returns a client whose writes identify it as the writer of a standby.
-    pub(crate) fn as_standby_writer(&self, standby_writer: u64) -> HttpClient {
-        HttpClient { standby_writer, ..self.clone() }
+    /// Returns a clone whose writes carry this writer id. With 0, they carry none.
+    pub(crate) fn with_standby_writer(&self, standby_writer: u64) -> HttpClient {
+        HttpClient { standby_writer: NonZeroU64::new(standby_writer), ..self.clone() }
     }
 
-    /// Sends a GET request to `path` in version 1 of the API, and decodes the response.
+    /// Sends a GET request to `path` below `/pd/api/v1`, and decodes the response.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         decode_json(self.query(&format!("{PREFIX}{path}")).await?)
     }
 
-    /// Sends a POST request. Most responses are a message string; decode the others with [`decode_json`].
+    /// Sends a POST request, without a timeout. Most responses are a message string; decode the others with
+    /// [`decode_json`].
     pub async fn post(&self, path: &str, body: &impl Serialize) -> Result<Value> {
         self.send_write("POST", &format!("{PREFIX}{path}"), Some(&json!(body))).await
     }
 
+    /// Sends a DELETE request, without a timeout.
     pub async fn delete(&self, path: &str) -> Result<Value> {
         self.send_write("DELETE", &format!("{PREFIX}{path}"), None).await
     }
 
-    /// Like [`HttpClient::get`], for the paths of keyspaces, which are in version 2 of the API.
-    pub async fn get_v2<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+    /// Like [`HttpClient::get`], for the paths of keyspaces, which are below `/pd/api/v2`.
+    pub async fn query_keyspaces<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         decode_json(self.query(&format!("{KEYSPACES_PREFIX}{path}")).await?)
     }
 
-    /// Sends a write to `path` in version 2 of the API, and discards the response.
+    /// Sends a write to `path` below `/pd/api/v2`, without a timeout, and discards the response.
     pub async fn change_keyspace(
         &self,
         method: &str,
@@ -128,21 +139,22 @@ impl HttpClient {
 
     /// Returns the stores, including tombstones.
     pub async fn all_stores(&self) -> Result<Vec<StoreInfo>> {
+        // These are the values of `metapb::StoreState`: Up, Offline and Tombstone.
         let path = format!("{}?state=0&state=1&state=2", paths::STORES);
         Ok(self.get::<StoreList>(&path).await?.stores)
     }
 
     /// Splits regions at hexadecimal keys, and waits as long as the scheduler allows.
     pub async fn split_regions(&self, split_keys: Vec<String>) -> Result<WithJson<SplitOutcome>> {
-        let body = SplitRegionsBody { split_keys, retry_limit: 100 };
+        let body = SplitRegionsBody { split_keys, retry_limit: SPLIT_POLLS_MAX };
         decode_json(self.post(paths::REGIONS_SPLIT, &body).await?)
     }
 
     async fn send_write(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
         let separator = if path.contains('?') { '&' } else { '?' };
         let path = match self.standby_writer {
-            0 => path.to_string(),
-            writer => format!("{path}{separator}{}={writer}", paths::STANDBY_WRITER),
+            None => path.to_string(),
+            Some(writer) => format!("{path}{separator}{}={writer}", paths::STANDBY_WRITER),
         };
 
         let connection = self.connect().await?;
@@ -195,7 +207,7 @@ impl HttpClient {
 
         let response = HttpClient::round_trip(connection, "GET", path, None).await?;
         if response.status() == StatusCode::SERVICE_UNAVAILABLE {
-            parse_response(&response)?;
+            return Err(response_error(&response));
         }
         Ok(response)
     }
@@ -219,17 +231,18 @@ impl HttpClient {
         body: Option<&Value>,
     ) -> Result<Response<Bytes>> {
         let exchange = http1::send(connection, method, path, body);
-        // A write, such as thousands of splits, may take long. A slow query means that the scheduler hangs.
+        // A write, such as thousands of splits, may take a long time. A slow query means that the scheduler hangs.
         let limit = if method == "GET" { QUERY_TIMEOUT } else { Duration::MAX };
         let response = tokio::time::timeout(limit, exchange)
             .await
             .unwrap_or(Err(HttpError::Io(ErrorKind::TimedOut.into())));
 
         response.map_err(|error| match &error {
-            // A store speaks HTTP/2 only.
-            HttpError::NotHttp => Error::NoScheduler,
+            // The user has probably given a store's port, which speaks only HTTP/2. A scheduler that dies during the
+            // request looks the same, so a write may still have been executed.
+            HttpError::NotHttp => Error::NotAScheduler,
             HttpError::Io(cause) if cause.kind() == ErrorKind::ConnectionReset => {
-                Error::NoScheduler
+                Error::NotAScheduler
             }
             _ => Error::Unavailable(format!("the scheduler is not responding: {error}")),
         })
@@ -254,24 +267,31 @@ fn unreachable_error(failures: &[String]) -> Error {
 
 /// Returns the JSON body of a successful response, or the scheduler's error message.
 fn parse_response(response: &Response<Bytes>) -> Result<Value> {
+    if response.status() != StatusCode::OK {
+        return Err(response_error(response));
+    }
+
+    let body = String::from_utf8_lossy(response.body());
+    serde_json::from_str(&body).map_err(|_| Error::NotAScheduler)
+}
+
+/// Converts a response whose status is not 200 to an error.
+fn response_error(response: &Response<Bytes>) -> Error {
     let status = response.status().as_u16();
     let body = String::from_utf8_lossy(response.body());
     let json = serde_json::from_str::<Value>(&body);
 
-    if status == 200 {
-        return json.map_err(|_| Error::NoScheduler);
-    }
     if status == 404 && json.is_err() {
-        return Err(Error::NoScheduler);
+        return Error::NotAScheduler;
     }
 
     let message = json.ok().and_then(|json| Some(decode_json::<ErrorResponse>(json).ok()?.error));
     let reason = message.unwrap_or_else(|| format!("the scheduler returned {status}: {body}"));
-    Err(match status {
+    match status {
         401 | 403 => Error::Denied(reason),
         421 | 429 | 502..=504 => Error::Unavailable(reason),
         _ => Error::Refused(reason),
-    })
+    }
 }
 
 #[cfg(test)]
@@ -297,7 +317,7 @@ mod tests {
             matches!(parse(400, r#"{"error": "no"}"#), Err(Error::Refused(why)) if why == "no")
         );
         assert!(matches!(parse(502, "sorry"), Err(Error::Unavailable(why)) if why.contains("502")));
-        assert!(matches!(parse(200, "what?"), Err(Error::NoScheduler)));
-        assert!(matches!(parse(404, ""), Err(Error::NoScheduler)));
+        assert!(matches!(parse(200, "what?"), Err(Error::NotAScheduler)));
+        assert!(matches!(parse(404, ""), Err(Error::NotAScheduler)));
     }
 }

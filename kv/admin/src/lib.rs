@@ -1,6 +1,6 @@
 //! The admin client of a running cluster. It provides the network, clock and threads that `skerry-backup` needs, both
 //! for the command line and for an embedded cluster. It also has the procedures in which a server uses the admin API
-//! itself, such as healing.
+//! itself, such as healing (replacing a store's corrupted replicas).
 //!
 //! Layers, from the bottom:
 //!
@@ -15,7 +15,7 @@
 //! | `store` | heals a store, lets it rejoin, and coordinates its restarts |
 //! | `recover` | collects the information from the stores that rebuilds a lost scheduler |
 //!
-//! What it does not do: it decides nothing about backups, so that the simulator can run every decision.
+//! All decisions about backups are left to `skerry-backup`, so that the simulator can run them.
 
 mod cluster;
 mod error;

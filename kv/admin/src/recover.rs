@@ -63,7 +63,8 @@ async fn query_store(address: &str, dialer: &Dialer) -> Result<StoreRecoveryInfo
     status.as_ref().and_then(parse_status).ok_or(StatusError::NotStatusPage)
 }
 
-/// Extracts the recovery information from a status page. Returns `None` if a required field is missing or invalid.
+/// Extracts the recovery information from a status page. Returns `None` if a required field is missing or invalid. A
+/// missing timestamp, time, safe point or data format is reported as 0.
 fn parse_status(status: &Value) -> Option<StoreRecoveryInfo> {
     let number = |name: &str| status[name].as_u64();
     let text = |name: &str| status[name].as_str().map(str::to_string);

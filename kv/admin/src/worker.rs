@@ -73,8 +73,9 @@ impl Worker {
             let _permit = permit;
             let job = async {
                 let opened = self.open(request.access)?;
+                // A standby cluster serves only the client with its writer id. Other clusters expect 0.
                 let writer = request.context.map_or(0, |context| context.standby_writer);
-                let client = self.client.as_standby_writer(writer);
+                let client = self.client.with_standby_writer(writer);
                 let output = serve_job(&request.job, arrived_at, &client, &opened.repository).await;
 
                 tokio::spawn(async move {

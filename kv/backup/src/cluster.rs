@@ -83,7 +83,7 @@ pub trait Admin: Cluster {
     fn format(&self) -> u32;
 
     /// Returns a connection that sends its requests as the given standby writer, or as an ordinary client for 0.
-    fn as_standby_writer(&self, writer: u64) -> Box<dyn Admin>;
+    fn with_standby_writer(&self, writer: u64) -> Box<dyn Admin>;
 
     /// Returns the scheduler's records of backups.
     fn backup_state(&self) -> CallFuture<'_, BackupState>;

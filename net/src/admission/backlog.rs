@@ -41,7 +41,7 @@ const FRAME_OVERHEAD_BYTES: i64 = 256;
 /// How much of the read buffer a small frame can keep alive. A larger frame keeps about its own size again.
 const BUFFER_BYTES: i64 = 32 << 10;
 const SMALL_FRAME_BYTES: usize = 8 << 10;
-/// Half of the unread small frames at which `h2` closes a connection.
+/// A connection is congested at this many unread small frames. `h2` would close it at about twice as many.
 const CONGESTION_FRAMES: i64 = 1_024;
 // HTTP/2 frame types.
 const DATA: u8 = 0;
@@ -104,7 +104,7 @@ pub(crate) struct Backlog {
     skip: usize,
     /// The part of the next frame's header that has arrived.
     header: Vec<u8>,
-    /// The stream of the latest HEADERS frame.
+    /// The stream of the latest HEADERS frame, or 0 before the first.
     last_stream: u32,
     current_run: DataRun,
     unread: FrameTally,

@@ -30,7 +30,8 @@ impl AdmittedCall {
             return Err(too_large());
         }
 
-        // Create the reader before waiting for memory, so that the unread body counts as backlog.
+        // Create the reader before waiting for memory, so that the unread body counts as the connection's backlog (see
+        // `backlog.rs`).
         let mut reader = BodyReader::new(&self.client, body);
         let capacity = if length > limit { 0 } else { length };
         let reserved = if capacity > UNACCOUNTED_BYTES_MAX {

@@ -1,4 +1,4 @@
-//! Bounds the memory of requests and responses at a port, and shares it between resource groups.
+//! Bounds the memory of requests and responses at a port, and shares it between [resource groups](ResourceGroup).
 //!
 //! There are three [`Budget`]s of equal size. A message uses them in the order below, and never waits for a budget in
 //! which it already holds memory, so messages cannot deadlock:
@@ -12,12 +12,13 @@
 //! A reservation is attached to the [`Bytes`] that it covers. It lasts as long as any slice of them, even in a write
 //! whose caller has gone or in the queue of an HTTP/2 connection. A connection whose responses stay unsent is closed.
 //!
-//! A fourth budget of half the size is for the data that HTTP/2 buffers while a message waits (`backlog`). CPU time is
-//! shared in [`TimeSlices`].
+//! A fourth, smaller budget (`BACKLOGS_DIVISOR`) is for the data that HTTP/2 buffers while a message waits (`backlog`).
+//! CPU time is shared in [`TimeSlices`].
 //!
-//! The responses of watches have a budget of their own, of a quarter of the size. So a client that stops reading its
+//! The responses of watches have a budget of their own (`WATCHES_DIVISOR`). So a client that stops reading its
 //! watches takes no memory from reads, and `slow_readers` keeps it from starving other watches. The responses to
-//! lease keep-alives have another, of an eighth of the size: a lease could expire while they waited behind watches.
+//! lease keep-alives have another budget (`KEEP_ALIVES_DIVISOR`): a lease could expire while they waited behind
+//! watches.
 //!
 //! A scheduler applies admission as one layer ([`crate::AdmissionLayer`]). A store and the HTTP API for keys call it
 //! directly.
@@ -25,8 +26,8 @@
 //! **Invariant.** No resource group can take all of a budget. Checked by
 //! `whatever_one_group_holds_another_gets_a_quarter`.
 //!
-//! What it does not do: it does not count the calls that only nodes may make, because writes hold their memory until
-//! they are replicated.
+//! Calls that only nodes may make are not counted. Writes hold their memory until they are replicated, so replication
+//! must not wait for that memory.
 
 mod backlog;
 mod body;
@@ -65,6 +66,13 @@ use crate::access_table::{self, Access};
 const CALL_BYTES: usize = 8 << 10;
 /// The memory of a header besides its text, with the copy that a handler gets. [`CALL_BYTES`] covers the usual ones.
 const HEADER_OVERHEAD_BYTES: usize = 384;
+// Each of the three smaller budgets has the size of one main budget, divided by its number below. They are in addition
+// to the main budgets.
+const BACKLOGS_DIVISOR: usize = 2;
+const WATCHES_DIVISOR: usize = 4;
+const KEEP_ALIVES_DIVISOR: usize = 8;
+/// How long a refused client is told to wait before it retries.
+pub(crate) const RETRY_PUSHBACK_MS: u32 = 100;
 /// The smallest backlog budget. It fits several busy connections, whose windows do not shrink with the budgets.
 const BACKLOGS_BYTES_MIN: usize = 64 << 20;
 
@@ -167,7 +175,7 @@ impl AdmissionClient {
         self.connection.readers.lock().is_congested
     }
 
-    /// If responses wait to be sent, returns a reference that is alive until all of those are gone.
+    /// If responses wait to be sent, returns a reference that is alive until all those responses are gone.
     pub(crate) fn take_unsent(&self) -> Option<Weak<()>> {
         let mut unsent = self.connection.unsent.lock();
         if Arc::strong_count(&unsent) == 1 {
@@ -208,9 +216,9 @@ impl Admission {
             received: Budget::new(budget_bytes),
             decoded: Budget::new(budget_bytes),
             responses: Budget::new(budget_bytes),
-            watches: StreamBudget::new(budget_bytes / 4),
-            keep_alives: StreamBudget::new(budget_bytes / 8),
-            backlogs: Budget::new((budget_bytes / 2).max(BACKLOGS_BYTES_MIN)),
+            watches: StreamBudget::new(budget_bytes / WATCHES_DIVISOR),
+            keep_alives: StreamBudget::new(budget_bytes / KEEP_ALIVES_DIVISOR),
+            backlogs: Budget::new((budget_bytes / BACKLOGS_DIVISOR).max(BACKLOGS_BYTES_MIN)),
             time_slices: Mutex::default(),
         })
     }
@@ -288,7 +296,7 @@ impl Admission {
     /// Returns the out-of-memory error for a request that has had no effect, with a header that invites a retry.
     fn refusal(&self, purpose: &str) -> Status {
         let mut status = self.exhausted_error(purpose);
-        status.metadata_mut().insert(skerry_proto::grpc::RETRY_HEADER, 100.into());
+        status.metadata_mut().insert(skerry_proto::grpc::RETRY_HEADER, RETRY_PUSHBACK_MS.into());
         status
     }
 

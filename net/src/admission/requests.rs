@@ -43,6 +43,7 @@ impl ReceivedMessage {
     /// Returns a gRPC header and the message, as two chunks of a body.
     pub fn framed(&self) -> [Result<Bytes, Status>; 2] {
         let length = u32::try_from(self.bytes.len()).expect("an admitted message is under 4 GiB");
+        // The first byte is the compression flag.
         let header = [&[0][..], &length.to_be_bytes()].concat();
         [Ok(header.into()), Ok(self.bytes.clone())]
     }
@@ -113,7 +114,8 @@ impl RequestReader {
         source: Bytes,
     ) -> Result<ReceivedMessage, Status> {
         self.check_length(message.len().try_into().unwrap_or(u32::MAX))?;
-        self.reserve_decoded(attach_guard(message.into(), source), false).await
+        let is_compressed = false;
+        self.reserve_decoded(attach_guard(message.into(), source), is_compressed).await
     }
 
     /// Returns the messages of a streaming call, up to the first error.

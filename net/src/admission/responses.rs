@@ -26,6 +26,7 @@ impl AdmittedCall {
 
     /// Closes the connection whose watch response is most overdue, if any is. It spares other certificates and tenants.
     pub fn disconnect_slowest_watch(&self) {
+        // Asking for a single byte stops after the first connection.
         self.admission.watches.slow_readers.reclaim(1, &|group| {
             group == self.client.resource_group || matches!(group, ResourceGroup::Connection(_))
         });

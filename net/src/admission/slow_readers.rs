@@ -1,10 +1,10 @@
 //! Frees the memory of responses to watches and keep-alives that their clients do not read.
 //!
 //! HTTP cannot take back a response that it has queued. Only closing the connection frees it, which normally happens
-//! after `security.write-timeout`. Other watches cannot wait that long, so one that lacks memory closes such
+//! after `security.write-timeout`. Other watches cannot wait that long, so a watch that lacks memory closes such
 //! connections early. Their clients resume, and lose no event.
 //!
-//! A connection that is slow but makes progress gets more time, and is closed only after those that make none.
+//! A connection that is slow but makes progress gets more time, and is closed only after the stalled connections.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

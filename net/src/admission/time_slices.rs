@@ -1,9 +1,9 @@
-//! Shares the runtime's threads between resource groups.
+//! Shares the runtime's threads between [resource groups](skerry_base::budget::ResourceGroup).
 //!
 //! Tokio polls tasks in the order of their wake-ups, so a group with a thousand busy calls would get a thousand polls
-//! for each of another's. Here a group that has used a time slice gives up one of its threads until all other ready
-//! tasks have run. Once it has none left, its tasks wait outside the runtime's queues. If nothing else is ready that
-//! takes no time, so a group alone has the whole machine.
+//! for each poll of another group. Here a group that has used a time slice gives up one of its threads until all other
+//! ready tasks have run. Once the group has no thread left, its tasks wait outside the runtime's queues. If no other
+//! task is ready, yielding takes no time, so a single group can use the whole machine.
 
 use std::future::poll_fn;
 use std::pin::Pin;

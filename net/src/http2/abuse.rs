@@ -206,7 +206,7 @@ impl AbuseMeter {
             return Ok(Duration::ZERO);
         }
 
-        // The connections that pause share the client's rate, so one that spends little waits little.
+        // The connections that pause share the client's rate, so a connection that spends little waits little.
         let paused_connections = Arc::strong_count(&client.pausing) as u64;
         let pause = Duration::from_micros(
             points * paused_connections * 1_000_000 / CLIENT_POINTS_PER_SECOND,

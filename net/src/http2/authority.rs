@@ -9,9 +9,9 @@
 //! etcd and TiKV serve these, but `h2` resets the stream. The host is kept, because it may name an etcd tenant.
 //!
 //! Header compression (HPACK, RFC 7541) has a table at both ends, yet this needs no state. The value is spelled out
-//! once, and later requests refer to its entry, which in the server's table holds the replacement. That is never longer
-//! than the original, so the server evicts no entry before the client does. Entries are numbered from the newest, so
-//! one that stays longer changes no index.
+//! once, and later requests refer to its entry, which in the server's table holds the replacement. The replacement is
+//! never longer than the original, so the server evicts no entry before the client does. Entries are numbered from the
+//! newest, so an entry that stays longer changes no index.
 
 use std::ops::Range;
 
@@ -87,6 +87,7 @@ impl<'a> HpackCursor<'a> {
             }
 
             let is_authority = match index {
+                // Index 0 means that the name follows as a string.
                 0 => self.string()?.decode()? == b":authority",
                 index => index == AUTHORITY_INDEX,
             };

@@ -14,7 +14,7 @@
 //! **Invariant.** A request beyond the limit of its connection fails, and does not wait. Checked by
 //! `requests_beyond_the_limit_get_an_error_and_the_connection_stays`.
 //!
-//! What it does not do: it does not limit the rate of valid requests. `admission` shares memory and time between those.
+//! The rate of valid requests is not limited. `admission` shares memory and CPU time between them.
 
 mod abuse;
 mod authority;

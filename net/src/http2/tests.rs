@@ -157,7 +157,10 @@ impl Client {
     }
 
     fn refusals(&self, reason: &str) -> u64 {
-        crate::counters::metric_value(&self.peer.0.counters.metrics([0, 0], None), reason)
+        crate::counters::metric_value(
+            &self.peer.0.counters.metrics(Default::default(), None),
+            reason,
+        )
     }
 }
 

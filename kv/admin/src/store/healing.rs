@@ -3,10 +3,10 @@
 //! 1. Corruption in the running store is recorded in the [`Marker`] file, and the program restarts.
 //! 2. At startup, the marker or an engine that does not open gives the kind of corruption, and so the [`Remedy`].
 //! 3. The scheduler has the affected replicas removed from their regions ([`skerry_scheduler::cluster::corruption`]).
-//! 4. Only then are they deleted. If that is all of them, the store joins as a new one at the same address.
+//! 4. Only then are the replicas deleted. If all are affected, the store joins as a new one at the same address.
 //!
 //! If the regions cannot do without the replicas, the store does not start, and deletes nothing. The same holds if the
-//! *other* replicas have lost what this one has. It then raises an alarm at the scheduler.
+//! *other* replicas have lost writes that this store has. The store then raises an alarm at the scheduler.
 //!
 //! **Invariant.** The marker outlives every step, so a process that is killed in the middle resumes the healing.
 //! Checked by `a_healing_that_was_killed_goes_on_and_the_new_store_has_the_labels_of_the_old`.
@@ -47,7 +47,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// What a store does about corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Remedy {
-    /// Give up the affected replicas, or all if the engines cannot isolate those.
+    /// Give up the affected replicas, or all replicas if the engines cannot isolate the corruption.
     DropReplicas,
     /// Give up all replicas, because any of them may have lost a vote or an entry.
     WipeStore,

@@ -1,9 +1,9 @@
 //! A store's side of rolling restarts.
 //!
-//! * After a start, it is ready once its replicas have caught up, and no region waits for it.
-//! * Before a stop, it goes on serving until it has the [restart lock](skerry_scheduler::cluster::restarts).
+//! * After a start, the store is ready once its replicas have caught up, and no region waits for it.
+//! * Before a stop, the store keeps serving until it has the [restart lock](skerry_scheduler::cluster::restarts).
 //!
-//! What it does not do: refuse to stop. The wait for the lock ends at its timeout, or when no scheduler responds.
+//! A store never refuses to stop. The wait for the lock ends at its timeout, or when no scheduler responds.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -128,8 +128,8 @@ impl RestartCoordinator<'_> {
     }
 }
 
-/// Returns the schedulers to ask for the restart lock. The one in this process is left out, because it still responds
-/// when the cluster is being uninstalled and all others are gone.
+/// Returns the schedulers to ask for the restart lock. The scheduler in this process is left out, because it still
+/// responds when the cluster is being uninstalled and all others are gone.
 fn schedulers_for_stop(config: &Config, own_scheduler: Option<&str>) -> Vec<String> {
     match own_scheduler {
         Some(own_address) => config

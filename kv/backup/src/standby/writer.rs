@@ -71,7 +71,7 @@ impl StandbyWriter {
             let (log, progress) = initial_state(record.as_ref())?;
             let id = cluster.random().max(1);
             let version = record.as_ref().map_or(0, |standby| standby.version) + 1;
-            let cluster = cluster.as_standby_writer(id);
+            let cluster = cluster.with_standby_writer(id);
             let writer = StandbyWriter {
                 cluster,
                 id,
@@ -102,7 +102,7 @@ impl StandbyWriter {
         }
 
         // Probe as an ordinary client, which has writer id 0. The cluster is open even if this fails.
-        let _ = wait_for_stores(&*self.cluster.as_standby_writer(0)).await;
+        let _ = wait_for_stores(&*self.cluster.with_standby_writer(0)).await;
         Ok(())
     }
 

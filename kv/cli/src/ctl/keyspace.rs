@@ -35,7 +35,7 @@ pub(super) enum Command {
 
 pub(super) async fn run(command: Command, http: &HttpClient) -> Result<CommandOutput> {
     match command {
-        Command::List => Ok(format_keyspaces(http.get_v2(paths::KEYSPACES).await?)),
+        Command::List => Ok(format_keyspaces(http.query_keyspaces(paths::KEYSPACES).await?)),
         Command::Rename { name, new_name } => {
             let path = paths::with_parameter(paths::KEYSPACE_NAME, &name);
             let body = RenameKeyspaceRequest { name: new_name.clone() };

@@ -13,6 +13,9 @@ use crate::error::{Error, Result};
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(100);
 
+/// A retry needs this many times its delay to be left: once for the pause, and once for the attempt itself.
+const DELAYS_PER_RETRY: u32 = 2;
+
 /// Exponential backoff for one step, until the client's timeout or deadline.
 pub(crate) struct Backoff<'a> {
     client: &'a Client,
@@ -44,7 +47,7 @@ impl<'a> Backoff<'a> {
     /// Pauses before the next attempt, or returns `error` if there is no time for one.
     pub(crate) async fn delay(&mut self, error: Error) -> Result<()> {
         // An attempt with almost no time would turn a clear refusal into an unknown outcome.
-        if self.time_left() <= 2 * self.delays.peek() {
+        if self.time_left() <= DELAYS_PER_RETRY * self.delays.peek() {
             return Err(error);
         }
 

@@ -26,7 +26,7 @@ use crate::wire::region_error_details;
 /// usual TTL of a lock.
 const RESOLVE_ALL_AFTER: Duration = Duration::from_secs(5);
 
-/// A raw pair with the seconds until it expires.
+/// A raw pair with the seconds until it expires, or 0 if it never does.
 struct PairWithTtl {
     pair: KvPair,
     ttl_seconds: u64,
@@ -66,10 +66,11 @@ impl Client {
 #[allow(async_fn_in_trait, reason = "no caller is generic over this trait")]
 pub trait BackupExt {
     /// Reads a page of transactional keys, from the leader of the region at its start. Resolves the locks in its way.
-    /// Aborts the transactions that cannot be pushed and block it for too long.
+    /// Aborts the transactions that block it for too long and cannot be pushed (made to commit above the read).
     async fn export_versions(&self, request: ExportRequest) -> Result<ExportResponse>;
 
-    /// Reads a page of raw pairs from the views that a store has pinned. Does not retry.
+    /// Reads a page of raw pairs from the engine snapshots that a store has pinned for a
+    /// [cut](BackupExt::send_cut_step). Does not retry.
     async fn export_cut(&self, store: StoreId, request: ExportRequest) -> Result<ExportResponse>;
 
     /// Sends a store one step of a *cut*, the protocol by which all stores pin consistent views of their raw pairs.
@@ -93,7 +94,7 @@ pub trait BackupExt {
     /// Fetches the region that contains `boundary` from the scheduler, bypassing the cache.
     async fn look_up_region(&self, boundary: &[u8]) -> Result<Region>;
 
-    /// Sets raw keys in a column family, each with its value and its TTL in seconds. Not atomic.
+    /// Sets raw keys in a column family, each with its value and its TTL in seconds (0 for no expiry). Not atomic.
     async fn put_many_with_ttls(
         &self,
         family: &str,

@@ -100,7 +100,7 @@ impl Client {
 
 /// An item of a request for many keys.
 pub(crate) trait BatchItem: Sync {
-    /// Returns the wire key.
+    /// Returns the [wire key](crate::keys), which is the form that requests carry.
     fn key(&self) -> &Bytes;
 
     /// Returns the size of the value that a request carries along with the key.

@@ -34,7 +34,7 @@ use crate::wire::region_error_details;
 /// How long to wait for the scheduler when the cache has another replica to try.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Selects a region by a boundary.
+/// Selects a region by a [boundary](crate::keys): any key, in the form in which regions store their ranges.
 #[derive(Clone, Copy)]
 pub(crate) enum RegionTarget<'a> {
     /// The region that contains the boundary.
@@ -204,6 +204,7 @@ impl Client {
             Err(error) => AttemptError::from(error),
         };
 
+        // With a timeout of zero nothing was sent, so the failure says nothing about the route.
         if !matches!(failure, AttemptError::Fatal(_)) && !timeout.is_zero() {
             // Boxed, so that the futures of all operations need no space for this rare step.
             Box::pin(self.reroute(route, peer.id)).await;
@@ -292,8 +293,7 @@ impl Client {
         let avoid_failed_peer =
             |route: Route| if route.peer.id == failed_peer { route.rotated(1) } else { route };
 
-        // Insert the fallback first, because the cache ignores the scheduler's region if that is older than the cached
-        // one.
+        // Insert the fallback first, because the cache ignores the scheduler's region if the cached region is newer.
         self.region_cache().insert(avoid_failed_peer(failed.clone()));
 
         let timeout = Backoff::new(self).time_left().min(REFRESH_TIMEOUT);

@@ -26,7 +26,8 @@ pub struct Client {
     pub(crate) has_unlimited_batches: bool,
     /// The size limit for responses with values, or 0 to use the limit of the stores.
     pub(crate) response_bytes_max: u32,
-    /// The id by which a standby cluster recognizes its only writer, or 0 for an ordinary client.
+    /// A standby cluster, which follows the backups of another, serves only one client: its *writer*. This is the id of
+    /// that writer, or 0 for an ordinary client.
     pub(crate) standby_writer: u64,
     /// Whether even requests that overwrite data are forwarded. Only for ranges that are being destroyed.
     pub(crate) forwards_overwrites: bool,
@@ -173,7 +174,7 @@ impl Client {
         self.keyspace
     }
 
-    /// Returns how often this client and its clones have retried a request or a transaction.
+    /// Returns how many times this client and its clones have retried a request or a transaction.
     pub fn retries(&self) -> u64 {
         self.shared.retries.load(Ordering::Relaxed)
     }
@@ -190,12 +191,13 @@ pub trait ClientExt {
     /// Creates a client over any transport. A cluster of API V2 needs a keyspace; one of API V1 has none.
     fn new(transport: Arc<dyn Transport>, keyspace: Option<KeyspaceId>) -> Self;
 
-    /// Returns a clone for which a store refuses a get, a page of a scan or a swap that reads more than `bytes`.
+    /// Returns a clone for which a store refuses a get, a page of a scan or a swap that reads more than `bytes`. With
+    /// 0, the stores' own limit applies.
     fn with_response_limit(&self, bytes: u32) -> Client;
 
     /// Returns a clone that only the standby cluster with this writer id serves. With 0, only a cluster that is not a
     /// standby serves it.
-    fn as_standby_writer(&self, standby_writer: u64) -> Client;
+    fn with_standby_writer(&self, standby_writer: u64) -> Client;
 
     /// Returns a clone that forwards requests through another store when it cannot reach their target.
     fn with_forwarding(&self) -> Client;
@@ -243,7 +245,7 @@ impl ClientExt for Client {
         Client { response_bytes_max: bytes, ..self.clone() }
     }
 
-    fn as_standby_writer(&self, standby_writer: u64) -> Client {
+    fn with_standby_writer(&self, standby_writer: u64) -> Client {
         Client { standby_writer, ..self.clone() }
     }
 

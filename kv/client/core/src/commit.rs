@@ -51,11 +51,11 @@ pub(crate) struct BufferEntry {
     pub(crate) is_written: bool,
     /// Whether the transaction has requested a pessimistic lock on the key.
     pub(crate) is_locked: bool,
-    /// The timestamp as of which the lock was granted.
+    /// The timestamp as of which the lock was granted, or 0 if the key is not locked.
     pub(crate) for_update_ts: Ts,
 }
 
-/// A wire key with its entry from the transaction's buffer.
+/// A [wire key](crate::keys) with its entry from the transaction's buffer.
 type BufferedChange = (Bytes, BufferEntry);
 
 impl BatchItem for BufferedChange {
@@ -107,7 +107,7 @@ impl LockOwner {
         (age + LOCK_TTL).as_millis() as u64
     }
 
-    /// Returns a client for removing locks. It has no deadline, and tries for as long as they would live anyway.
+    /// Returns a client for removing locks. It has no deadline, and tries for as long as the locks would live anyway.
     pub(crate) fn cleanup_client(&self) -> Client {
         let mut client = self.client.with_deadline(Duration::MAX);
         client.options.timeout = client.options.timeout.min(LOCK_TTL);
@@ -230,18 +230,20 @@ impl Committer {
         self.is_one_phase = client.options.commit != CommitMode::TwoPhase
             && client.split_into_batches(client.txn_codec(), &self.changes).await?.len() == 1;
 
-        // With a shortcut the stores choose the commit timestamp. It must be above the snapshots that exist by now.
+        // With one-phase or async commit, the stores choose the commit timestamp. It must be above the snapshots that
+        // exist by now.
         let floor_ts = if self.commits_on_prewrite() && !client.options.causal_consistency {
             client.timestamp().await?
         } else {
             self.owner.start_ts.max(self.owner.for_update_ts)
         };
         let responses = self.prewrite(floor_ts.next()).await?;
+        // This timestamp is 0 unless the store has committed in one phase.
         if responses.iter().any(|response| response.one_pc_commit_ts != 0) {
             return Ok(CommitProgress::Complete);
         }
 
-        // A store declines async commit by returning no `min_commit_ts`.
+        // A store declines async commit by returning a `min_commit_ts` of 0.
         self.is_async &= responses.iter().all(|response| response.min_commit_ts != 0);
         if self.is_async {
             let commit_ts =

@@ -23,7 +23,7 @@ impl Client {
     }
 }
 
-/// Deletes ranges of wire keys. Only for Skerry's own crates.
+/// Deletes ranges of [wire keys](crate::keys). Only for Skerry's own crates.
 #[allow(async_fn_in_trait, reason = "no caller is generic over this trait")]
 pub trait DeleteRangeExt {
     /// Deletes all versions of the transactional keys between two wire keys, one region after the other.

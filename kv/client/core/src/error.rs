@@ -12,7 +12,8 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// A failed operation, grouped by what the caller should do next. Only after [`Error::Unknown`] may the operation have
 /// taken effect.
 ///
-/// To tell the errors of a group apart, use [`Error::kind`]. The message is for people, and may change in any release.
+/// To tell the errors of a group apart, use [`Error::kind`]. The message is human-readable, and may change in any
+/// release.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Error {

@@ -2,14 +2,15 @@
 //! for work that no other machine can do in their place: to look up the transaction behind a lock, and for backups.
 //!
 //! 1. When a request to a store fails, the next ones go through the first other store on the scheduler's list.
-//! 2. When one of those fails, the next proxy takes over. After the last one the store is tried directly again.
+//! 2. When a forwarded request fails, the next proxy takes over. After the last proxy, the store is tried directly
+//!    again.
 //! 3. The store is also tried directly again once a proxy has been in use for a minute.
 //!
 //! **Invariant.** A raw write is never forwarded. A proxy that hangs could deliver it after the client's next write.
 //! The exception is `UnsafeDestroyRange`, which fails if a response is lost, and whose caller has given the range up.
 //! Checked by `a_raw_write_is_never_forwarded`.
 //!
-//! What it does not do: it sends nothing twice, and probes no link. So the request that meets a broken link is lost.
+//! Forwarding neither resends requests nor probes links. So the request that meets a broken link is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -113,7 +113,7 @@ impl Client {
     }
 
     /// Resolves `locks` or pauses, so that the blocked request can be tried again. Returns the start timestamps of the
-    /// transactions that a reader may ignore.
+    /// transactions that a reader may ignore. `read_ts` is 0 for a writer.
     pub(crate) async fn resolve_or_back_off(
         &self,
         locks: &[LockInfo],

@@ -1,6 +1,6 @@
 //! Bugs of watches that a test plants, to show that the simulator would find them.
 //!
-//! `base/src/planted.rs` explains the mechanism.
+//! `base/src/planted.rs` explains the mechanism, and `watch/mod.rs` the terms.
 
 thread_local! {
     /// The bug that is planted on this thread.

@@ -1,10 +1,11 @@
 //! Resolves all locks of a range up to a timestamp, for watches and backups, and lists and aborts them for operators.
 //!
-//! 1. Read the locks page by page. Finish those of transactions that have ended, and push the others above the
-//!    timestamp. An ordinary watch stops here, and stays below the transactions that cannot be pushed.
+//! 1. Read the locks page by page. Resolve the locks of transactions that have ended. *Push* the other transactions, so
+//!    that they can commit only above the timestamp. An ordinary watch stops here, and stays below the transactions
+//!    that cannot be pushed.
 //! 2. A backup waits for those transactions, all at the same time. After [`ABORT_AFTER`] it ends them at their primary
 //!    keys, as if they had expired. So each commits completely or not at all.
-//! 3. It reads the locks again, to finish those of step 2.
+//! 3. The backup reads the locks again, to resolve the locks of the transactions from step 2.
 //!
 //! The leaders' `max_ts` has reached the timestamp before step 1. So a lock that is written later commits above it,
 //! whatever its start timestamp, and a client gains nothing by locking again.
@@ -66,7 +67,7 @@ struct RangeResolver<'a> {
     blocking_bytes: usize,
     /// The ranges that had blocking locks, and must be scanned again after the wait.
     blocked_ranges: Vec<LocksRequest>,
-    /// Whether commits up to `resolved_ts` may lie beyond the position of the first page.
+    /// Whether commits up to `resolved_ts` may lie beyond the raft log position of the first page.
     needs_new_position: bool,
 }
 
@@ -206,8 +207,8 @@ impl<'a> RangeResolver<'a> {
 }
 
 impl Client {
-    /// Resolves the locks in the first region of a watch's range. Returns a range with a position, and a timestamp:
-    /// the log up to that position has all commits of the range up to that timestamp.
+    /// Resolves the locks in the first region of a watch's range. Returns a range with a raft log position, and a
+    /// timestamp: the log up to that position has all commits of the range up to that timestamp.
     pub(crate) async fn resolve_region_locks(
         &self,
         request: LocksRequest,
@@ -295,7 +296,8 @@ impl LocksExt for Client {
         let mut locks = reply.response.locks;
         let mut next_key = codec.first_key_from(&reply.region.end_key);
         if locks.len() >= request.limit as usize {
-            // The page may end among the holders of a shared lock, so its last key is read whole.
+            // The page may end among the holders of a shared lock, so its last key is read again, with a `limit` of 0
+            // (unlimited).
             let last_key = locks[locks.len() - 1].key.clone();
             next_key = [&last_key[..], &[0]].concat().into();
             locks.retain(|lock| lock.key != last_key);
@@ -318,6 +320,7 @@ impl LocksExt for Client {
         let mut committed = None;
         for resolution in self.resolve_locks_with_expiry(locks, Ts::ZERO, Ts::MAX).await? {
             match resolution.status {
+                // The transaction has rolled back.
                 TxnStatus::Ended(Ts::ZERO) => {}
                 TxnStatus::Ended(commit_ts) => committed = Some(commit_ts),
                 TxnStatus::Alive | TxnStatus::Pushed => {

@@ -47,12 +47,12 @@ impl Client {
         pairs.map(|pair| self.raw_pair(pair)).collect()
     }
 
-    /// Sets the value of a raw key. The key does not expire, even if it had a TTL; [`Client::update`] keeps that.
+    /// Sets the value of a raw key. The key does not expire, even if it had a TTL; [`Client::update`] keeps the TTL.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<()> {
         self.put_with_ttl(key, value, 0).await
     }
 
-    /// Sets the value of a raw key that expires after `ttl_seconds`, or never if that is 0.
+    /// Sets the value of a raw key that expires after `ttl_seconds`. A TTL of 0 means no expiry.
     pub async fn put_with_ttl(
         &self,
         key: impl AsRef<[u8]>,
@@ -121,7 +121,7 @@ impl Client {
     }
 
     /// Replaces the value of a raw key if it is `expected`. `None` stands for a key that does not exist.
-    /// The new value expires after `ttl_seconds`, or never if that is 0.
+    /// The new value expires after `ttl_seconds`. A TTL of 0 means no expiry.
     pub async fn compare_and_swap(
         &self,
         key: impl AsRef<[u8]>,
@@ -231,7 +231,7 @@ impl Client {
     }
 }
 
-/// Raw operations in a named column family. Only for Skerry's own crates.
+/// Raw operations in a named column family; an empty name means the default one. Only for Skerry's own crates.
 #[allow(async_fn_in_trait, reason = "no caller is generic over this trait")]
 pub trait ColumnFamilyExt {
     /// Like [`Client::delete_many`], in a column family.

@@ -1,10 +1,10 @@
 //! The region cache: which region contains a key, and which of its replicas probably leads.
 //!
-//! An entry may be out of date, because stores refuse a request that names the wrong replica or an old region version.
-//! Entries are replaced and never dropped, so the client keeps working while the scheduler is down.
+//! A stale entry is harmless, because stores refuse a request that names the wrong replica or an old region version.
+//! A failed request replaces its entry and never drops it, so the client keeps working while the scheduler is down.
 //!
-//! **Invariant.** Cached regions do not overlap. Of two that would, the one with the higher version stays. Checked by
-//! `a_region_from_before_a_split_replaces_none_of_its_parts`.
+//! **Invariant.** Cached regions do not overlap. If a new region overlaps a cached one, the region with the higher
+//! version stays. Checked by `a_region_from_before_a_split_replaces_none_of_its_parts`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -24,7 +24,8 @@ pub struct Route {
 }
 
 impl Route {
-    /// Creates a route to the leader. If that is unknown, any replica will do, because it redirects the client.
+    /// Creates a route to the leader. If the leader is unknown (`None`, or peer id 0), the route goes to the first
+    /// replica, which redirects the client. A region without peers gets store id 0, so requests to it fail.
     pub fn new(region: Region, leader: Option<Peer>) -> Route {
         let peer = leader.filter(|leader| leader.id != 0).or(region.peers.first().copied());
         Route { region: Arc::new(region), peer: peer.unwrap_or_default() }
@@ -44,7 +45,7 @@ impl Route {
 pub struct RegionCache(RwLock<BTreeMap<Bytes, Route>>);
 
 impl RegionCache {
-    /// Returns the route to the region that contains `boundary`.
+    /// Returns the route to the region that contains `boundary`, which is any key in [boundary form](crate::keys).
     pub fn find(&self, boundary: &[u8]) -> Option<Route> {
         let routes = self.routes();
         let (_, route) = routes.range::<[u8], _>((Unbounded, Included(boundary))).next_back()?;
@@ -60,6 +61,7 @@ impl RegionCache {
     pub fn insert(&self, route: Route) {
         let mut routes = self.0.write();
         let bounds = route.region.bounds();
+        // Only `version` changes with the key range, so `conf_ver` cannot order overlapping regions.
         let version = route.region.epoch().version;
         let overlapping: Vec<_> = starting_before(&routes, bounds.end)
             .take_while(|cached| cached.bounds().overlaps(&bounds))
@@ -75,12 +77,14 @@ impl RegionCache {
         routes.insert(route.region.start_key.clone(), route);
     }
 
-    /// Forgets all routes. After a rollback of the cluster, they may be newer than its regions.
+    /// Forgets all routes. If the cluster's disks were rolled back to an earlier state, the cached regions may be newer
+    /// than the real ones, and would never be replaced.
     pub(crate) fn clear(&self) {
         self.0.write().clear();
     }
 
-    /// Returns the start of the last cached region that starts before `end`.
+    /// Returns the start of the last cached region that starts before `end`. An empty `end` is unbounded. If there is
+    /// no such region, returns the empty key, at which the cluster's first region starts.
     pub(crate) fn last_start_before(&self, end: &[u8]) -> Bytes {
         let routes = self.routes();
         let last = starting_before(&routes, end).next();
@@ -92,7 +96,7 @@ impl RegionCache {
     }
 }
 
-/// Iterates backwards over the regions that start before `end`.
+/// Iterates backwards over the regions that start before `end`. An empty `end` is unbounded.
 fn starting_before<'a>(
     routes: &'a BTreeMap<Bytes, Route>,
     end: &[u8],

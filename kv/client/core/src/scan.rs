@@ -71,7 +71,7 @@ impl Scan {
 #[derive(Clone)]
 pub(crate) struct ScanCursor {
     codec: KeyCodec,
-    /// The bounds of the remaining range, as wire keys.
+    /// The bounds of the remaining range, as [wire keys](crate::keys). An empty `end` is unbounded.
     start: Bytes,
     end: Bytes,
     /// The boundary that selects the region of the next page.

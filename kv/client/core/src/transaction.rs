@@ -23,10 +23,15 @@ use crate::message::REQUEST_SOURCE;
 use crate::scan::{self, PageSource, Pair, Scan, ScanCursor};
 use crate::wire::key_error;
 
+/// A store waits for a lock for at most the attempt's timeout divided by this number. The remaining time lets its
+/// response, which names the lock's holder, arrive before the attempt times out.
+const LOCK_WAIT_DIVISOR: u32 = 2;
+
 /// A transaction with snapshot isolation. Dropping it rolls it back.
 pub struct Transaction {
     owner: LockOwner,
-    /// The keys that the transaction has written, locked or watched, by wire key.
+    /// The keys that the transaction has written, locked or [watched](TransactionExt::get_and_watch), by
+    /// [wire key](crate::keys).
     buffer: BTreeMap<Bytes, BufferEntry>,
     /// Transactions that can commit only above this snapshot, so that reads ignore their locks.
     pushed_txns: Mutex<Vec<u64>>,
@@ -302,8 +307,8 @@ impl Transaction {
 
         let mut backoff = Backoff::new(&client);
         loop {
-            // The store must stop waiting, and name the holder, before this attempt times out.
-            let request = self.owner.lock_request(key, backoff.attempt_timeout() / 2);
+            let wait = backoff.attempt_timeout() / LOCK_WAIT_DIVISOR;
+            let request = self.owner.lock_request(key, wait);
             let mut response = client.call_for_key(client.txn_codec(), key, &request).await?;
             match response.errors.pop() {
                 None => {

@@ -36,7 +36,7 @@ pub trait Transport: Send + Sync {
         Box::pin(async { Ok(BTreeSet::new()) })
     }
 
-    /// Returns the region that contains `boundary` (see [`crate::keys`]), and its leader if that is known.
+    /// Returns the region that contains `boundary` (see [`crate::keys`]), and its leader if known.
     fn region<'a>(&'a self, boundary: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>>;
 
     /// Returns a timestamp above all that were issued before this call.
@@ -51,8 +51,8 @@ pub trait Transport: Send + Sync {
         Box::pin(async { Err(Error::Invalid("this client does not support named watches".into())) })
     }
 
-    /// Checks whether the cluster's history contains `timeline` up to `ts`. Returns `None` if the scheduler does not
-    /// support timelines.
+    /// Checks whether the cluster's history contains `timeline`, the tenure of one scheduler leader, up to `ts`.
+    /// Returns `None` if the scheduler does not support timelines.
     fn check_timeline(
         &self,
         _timeline: u64,
@@ -65,7 +65,7 @@ pub trait Transport: Send + Sync {
     fn runtime(self: Arc<Self>) -> Arc<dyn Runtime>;
 
     /// Returns the timestamp before which all transactions are known to be dead, whatever their locks say. An embedded
-    /// store knows this: its earlier transactions died with their process.
+    /// store knows this: its earlier transactions died with their process. The default, 0, covers no transaction.
     fn txns_expired_before(&self) -> Ts {
         Ts::ZERO
     }

@@ -186,8 +186,8 @@ impl Admin for AdminConnection {
         format::NEWEST
     }
 
-    fn as_standby_writer(&self, standby_writer: u64) -> Box<dyn Admin> {
-        let client = self.client.as_standby_writer(standby_writer);
+    fn with_standby_writer(&self, standby_writer: u64) -> Box<dyn Admin> {
+        let client = self.client.with_standby_writer(standby_writer);
         Box::new(AdminConnection { site: self.site.clone(), client, standby_writer })
     }
 

@@ -233,7 +233,7 @@ async fn a_standby_follows_through_kills_and_is_promoted() {
     follower.signal(rustix::process::Signal::CONT);
     follower.wait_for_exit().assert_success();
     assert_eq!(contents(&connect(to).await).await, "a=1 b=2 | ");
-    let late = connect(to).await.as_standby_writer(7).put("r", "2").await;
+    let late = connect(to).await.with_standby_writer(7).put("r", "2").await;
     assert!(late.unwrap_err().to_string().contains("not the writer"));
     refused(to, "while it has keys");
     with_s3(to, "backup restore s3://bucket/skerry --keyspace shop --into-keyspace other")
@@ -284,6 +284,12 @@ fn a_half_restored_standby_opens_only_with_its_repository() {
     until("a backup is made", || {
         run(from, &admin("backup status")).contains("taken").then_some(())
     });
+    let after_backup_ts = now(from);
+    until("the log has passed the backup", || {
+        let log_ts = json(from, &admin("backup status"))["log"]["ts"].as_u64();
+        (log_ts >= after_backup_ts).then_some(())
+    });
+
     // A running source would notice the missing files, and replace them with a new backup.
     source.kill();
 

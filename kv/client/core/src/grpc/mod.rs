@@ -301,6 +301,7 @@ impl Transport for GrpcTransport {
             let Some(region) = response.region else {
                 return Err(Error::Busy("the scheduler has no region for the key".into()));
             };
+            // Peer id 0 means that the scheduler knows no leader.
             Ok((region, response.leader.filter(|leader| leader.id != 0)))
         })
     }

@@ -100,7 +100,8 @@ impl<P: StreamProtocol> StreamTask<P> {
     /// Opens a stream whenever there is a request and no stream, until the handle is dropped.
     async fn run(mut self) {
         while let Some((request, caller)) = self.queue.recv().await {
-            // Skip abandoned requests. Those for a dead machine would pile up if each waited for a connection in turn.
+            // Skip abandoned requests. Requests for a dead machine would pile up if each waited for a connection in
+            // turn.
             if caller.is_closed() {
                 continue;
             }

@@ -1,4 +1,5 @@
-//! The GC barrier of a named watch, which makes the scheduler keep the versions after the watch's checkpoint.
+//! The GC barrier of a [named watch](crate::WatchOptions::named), which makes the scheduler keep the versions after the
+//! watch's checkpoint.
 
 use std::time::Duration;
 

@@ -96,7 +96,8 @@ impl WatchOptions {
     }
 
     /// Keeps old versions, so that the watch can be resumed from its token until that is a day old, or until
-    /// [`Client::remove_watch`](crate::Client::remove_watch). Not for raw keys, and not for limited clients.
+    /// [`Client::remove_watch`](crate::Client::remove_watch). Not for raw keys, and not for clients whose certificates
+    /// allow only some keys.
     pub fn named(self, name: impl Into<String>) -> WatchOptions {
         WatchOptions { name: Some(name.into()), ..self }
     }
@@ -112,9 +113,9 @@ pub trait WatchOptionsExt {
     /// For backups: watches `space` across keyspaces, with keys as requests carry them, and reads twice a second.
     ///
     /// Commits are not held back. They come in parts, in any order, perhaps twice, and perhaps before a range deletion
-    /// or a reload with a lower timestamp. Checkpoints mean what they always do.
+    /// or a reload with a lower timestamp. Checkpoints have the same meaning as in other watches.
     ///
-    /// It aborts transactions, and delays range deletions, that hold its checkpoint back for too long.
+    /// Such a watch aborts transactions, and delays range deletions, that hold its checkpoint back for too long.
     fn bulk(self, space: Space) -> WatchOptions;
 }
 

@@ -1,4 +1,5 @@
-//! Follows the history of the cluster, so that a watch notices another cluster, a clone or a rollback.
+//! Follows the history of the cluster, so that a watch notices another cluster, a clone, or a rollback of the cluster's
+//! disks. The history is a list of *timelines*: each scheduler that becomes the leader begins one.
 //!
 //! A watch is at a [`TimelinePoint`], which is part of its tokens. The scheduler checks that point, and returns its
 //! current timeline with a timestamp limit. The watch needs no further check until its timestamps reach that limit, or

@@ -2,17 +2,19 @@
 //!
 //! A watch is a set of cursors in raft logs. While its consumer waits for an event, it:
 //!
-//! 1. polls every store that has a replica of the range for the read states of its leaders. So it learns of writes,
-//!    splits, merges and new leaders in the same way, and needs the scheduler only to find a first store;
+//! 1. polls every store that has a replica of the range for the *read states* of its leaders: the end of each log, and
+//!    the timestamp up to which that log is complete. So the watch learns about writes, splits, merges and new leaders
+//!    in the same way, and needs the scheduler only to find a first store;
 //! 2. reads the log of each [span](spans) that is behind its read state, or scans it if the log is gone;
 //! 3. resolves or pushes the locks that have held a span back for a second;
 //! 4. delivers, [in order](sorter), the commits up to the *frontier*: the lowest resolved timestamp of all spans;
 //! 5. checks its [history] with the scheduler, and restarts from a snapshot if the cluster's history differs.
 //!
-//! **Invariant.** A checkpoint follows exactly the commits at or below it. Each lies in the view of a scan or in the
-//! log after that view's position, and a read state names an index that includes it. Checked by `watch_seeds_hold`.
+//! **Invariant.** A checkpoint follows exactly the commits at or below it. Each commit lies in the engine snapshot of a
+//! scan, or in the log after that snapshot's position. A read state names a log index that includes the commit.
+//! Checked by `watch_seeds_hold`.
 //!
-//! What it does not do: it reads nothing ahead for a consumer that is busy, and returns no previous values.
+//! Not supported: reading ahead while the consumer is busy; the previous values of changed keys.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,9 +55,9 @@ mod subject;
 #[cfg(test)]
 mod tests;
 
-/// A lock is resolved once it has held a span back for so long, and then at the same interval.
+/// A lock is resolved once it has held a span back for this long, and then at the same interval.
 const LOCK_RESOLVE_DELAY_MS: u64 = 900;
-/// A backup's watch delays range deletions once they have kept it from a checkpoint for so long.
+/// A backup's watch delays range deletions once they have kept it from a checkpoint for this long.
 const DELETION_TIMEOUT_MS: u64 = 15_000;
 /// Stores are not requested to advance their resolved timestamp for a change that lies further in the future than this.
 const AHEAD_MS_MAX: u64 = 2_000;
@@ -103,7 +105,8 @@ impl Client {
     pub async fn watch(&self, options: WatchOptions) -> Result<Watch> {
         let subject = Arc::new(WatchSubject::new(options, self.keyspace()));
         let now = self.timestamp().await?;
-        // A backup checks the history by its stamps, and version 0.1.0 may read its tokens.
+        // A backup checks the history itself, by the `HistoryStamp`s in its files. Its tokens must also stay readable
+        // for version 0.1.0, which has no timelines.
         let history = if subject.options.is_bulk {
             TimelineTracker::disabled()
         } else {
@@ -269,6 +272,7 @@ impl Watch {
         }
 
         // Query the range deletions now, so that opening fails if the start is too old or the keys are forbidden.
+        // No span is resolved yet, so the frontier is 0.
         self.sorter.begin_verifying(Ts::ZERO);
         self.requests.list_deletions(start_ts);
         while !self.requests.is_free(RequestSlot::Deletions) {
@@ -363,7 +367,7 @@ impl Watch {
         }
     }
 
-    /// Returns the timestamp at which the span's leader was last confirmed.
+    /// Returns the timestamp at which the span's leader was last confirmed, or 0 if it has no known leader.
     fn confirmed_ts(&self, span: &Span) -> Ts {
         let Some((store, state)) = &span.leader else { return Ts::ZERO };
         let ts = self.spans.stores.get(store).map_or(Ts::ZERO, |store| store.ts);
@@ -435,8 +439,8 @@ impl Watch {
         }
     }
 
-    /// Returns the start of the next span to look up. Leaderless spans take turns, since one may stay leaderless for
-    /// long.
+    /// Returns the start of the next span to look up. Leaderless spans take turns, since a span may stay leaderless for
+    /// a long time.
     fn next_leaderless_span(&self) -> Option<Bytes> {
         let mut first = None;
         for (start, _) in self.spans.unsettled().filter(|(_, span)| span.is_leaderless()) {

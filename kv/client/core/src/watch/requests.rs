@@ -31,6 +31,8 @@ use crate::locks::check_key_error;
 use crate::planted::planted_bug;
 use crate::range_locks::OnBlocking;
 
+/// By default, one response may take at most the watch's buffer size divided by this number.
+const RESPONSES_PER_BUFFER: u64 = 4;
 /// The pause after a failure, and between two lookups.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The pause after a read that has not advanced, because its leader has just moved.
@@ -45,13 +47,13 @@ const DELETION_DELAY: Duration = Duration::from_secs(10);
 /// The purpose of a request. At most one request per slot is in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RequestSlot {
-    /// A long poll for changed read states. It is never cancelled, so a `Round` may run at the same time.
+    /// A long poll for changed [read states](super). It is never cancelled, so a `Round` may run at the same time.
     Changes(StoreId),
     /// A poll that makes the store try to advance its resolved timestamp at once.
     Round(StoreId),
     /// A read of raft logs.
     Log(StoreId),
-    /// A scan of a span that has no log position.
+    /// A scan of a [span](super::spans) that has no log position.
     Scan(StoreId),
     /// The resolution of old locks.
     Locks(StoreId),
@@ -150,10 +152,11 @@ impl InFlightRequests {
         (Some(Context { api_version, ..Context::default() }), Some(self.subject.wire.clone()))
     }
 
-    /// Returns the size limit for a response: the client's own limit, or else a quarter of the buffer.
+    /// Returns the size limit for a response: the client's own limit, or a share of the buffer if that limit is 0
+    /// (unset).
     fn response_bytes(&self) -> u64 {
         match self.client.response_bytes_max {
-            0 => self.subject.options.buffer_bytes_max as u64 / 4,
+            0 => self.subject.options.buffer_bytes_max as u64 / RESPONSES_PER_BUFFER,
             bytes => bytes.into(),
         }
     }
@@ -161,6 +164,7 @@ impl InFlightRequests {
     /// Polls a store for its read states. If the store is below `target_ts`, it tries to advance at once. Otherwise the
     /// poll waits for a change.
     pub(super) fn poll_regions(&mut self, id: StoreId, store: &StoreState, target_ts: Ts) {
+        // A `wanted_ts` of 0 makes the store wait for a change.
         let (slot, wanted_ts, pause) = if store.ts < target_ts {
             (RequestSlot::Round(id), target_ts, None)
         } else if self.subject.options.is_bulk {
@@ -235,7 +239,7 @@ impl InFlightRequests {
     }
 
     /// Treats the locks in a range as a read at `ts` would: ends dead transactions, and pushes live ones above it.
-    /// Only a backup's watch aborts those that cannot be pushed.
+    /// Only a backup's watch aborts the transactions that cannot be pushed.
     pub(super) fn resolve_locks(
         &mut self,
         slot: RequestSlot,
@@ -279,7 +283,8 @@ impl InFlightRequests {
                 return Ok(Reply::Diverged(response, client.timestamp().await?));
             }
 
-            // A scheduler from an old copy lags behind the stores until one has reported to it.
+            // A scheduler that was started from an old copy of its data lags behind the stores until a store has
+            // reported to it.
             if response.ts_limit <= newest.get() {
                 client.runtime().sleep(RETRY_DELAY).await;
             }

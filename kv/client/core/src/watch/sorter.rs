@@ -1,8 +1,8 @@
 //! Turns the changes of many regions into one stream: commits and range deletions wait here, by timestamp, until all
-//! spans are resolved up to them.
+//! [spans](super::spans) are resolved up to them.
 //!
-//! A range deletion removes history, so a scan may have missed commits, and the deletion itself. After every scan, the
-//! watch therefore *verifies* it: it fetches the scheduler's records of deletions before it delivers anything more.
+//! A range deletion removes history, so a scan may have missed commits, and the deletion itself. The watch therefore
+//! *verifies* every scan: it fetches the scheduler's records of deletions before it delivers anything more.
 //!
 //! | the deletion | becomes |
 //! | --- | --- |
@@ -29,6 +29,9 @@ use super::{Change, Event, WatchOptions};
 use crate::error::{Error, Result};
 use crate::planted::planted_bug;
 
+/// When commits must be dropped, the buffer shrinks by this factor, which leaves space for older commits that are still
+/// to arrive.
+const SHRINK_FACTOR: usize = 2;
 /// The memory of a waiting change, besides its key and value.
 const CHANGE_BYTES: usize = 128;
 
@@ -44,7 +47,7 @@ pub(super) struct EventSorter {
     pub(super) delivered_ts: Ts,
     /// The range that still has to be reloaded at `delivered_ts`. Nothing newer is delivered until that is done.
     pub(super) reload: Option<Cursor>,
-    /// The timestamp of the last checkpoint event.
+    /// The timestamp of the last checkpoint event, or 0 before the first.
     pub(super) checkpoint: Ts,
     /// Set when a range deletion causes its range to be read again, which postpones the next checkpoint.
     pub(super) has_reread: bool,
@@ -54,13 +57,14 @@ pub(super) struct EventSorter {
     pub(super) bytes: usize,
     /// The commits above this timestamp were dropped for lack of memory. It is `Ts::MAX` if none were.
     pub(super) buffered_ts_max: Ts,
-    /// How often the range was scanned for dropped commits since the watch last caught up.
+    /// How many times the range was scanned for dropped commits since the watch last caught up.
     rescans: usize,
-    /// The commits up to here are not needed, because the whole range is reloaded at this timestamp.
+    /// The commits up to here are not needed, because the whole range is reloaded at this timestamp. It is 0 if no
+    /// commits were skipped.
     pub(super) skipped_ts: Ts,
     /// The range deletions and planned reloads that wait for delivery, by timestamp.
     deletions: BTreeMap<Ts, Deletion>,
-    /// All deletions that affect the changes up to here are known.
+    /// All deletions that affect the changes up to here are known. It is 0 while nothing is verified.
     verified_ts: Ts,
     /// The ranges that were scanned since the last verification began. A verification is due if this is set, even if it
     /// is empty.
@@ -166,7 +170,7 @@ impl EventSorter {
     fn enforce_memory_limit(&mut self) {
         let WatchOptions { buffer_bytes_max, commit_bytes_max, .. } = self.subject.options;
         if self.bytes > buffer_bytes_max {
-            self.drop_newest(buffer_bytes_max / 2);
+            self.drop_newest(buffer_bytes_max / SHRINK_FACTOR);
         }
         if self.bytes > buffer_bytes_max.max(commit_bytes_max) {
             self.replace_commit_with_reload();
@@ -176,7 +180,7 @@ impl EventSorter {
     /// Frees some of the memory of the waiting commits. Returns `false` if there are none.
     pub(super) fn shrink(&mut self) -> bool {
         let bytes_before = self.bytes;
-        self.drop_newest(bytes_before / 2);
+        self.drop_newest(bytes_before / SHRINK_FACTOR);
         if self.bytes == bytes_before {
             self.replace_commit_with_reload();
         }

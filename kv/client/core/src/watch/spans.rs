@@ -1,11 +1,13 @@
-//! The range of a watch, divided into *spans*. Each has a position in a raft log, and the latest read state of its
-//! region. Once the position reaches that of the read state, the span is resolved up to its timestamp.
+//! The range of a watch, divided into *spans*. Each has a position in a raft log, and the latest *read state*
+//! ([`RegionState`]) of its region. Once the span reaches the read state's log position, it is resolved up to the read
+//! state's timestamp.
 //!
 //! A span is *settled* if it has read the whole log and its region is resolved up to the timestamp of its store. It is
 //! not looked at again until the store reports a change of the region, so idle regions cost nothing.
 //!
-//! **Invariant.** The spans cover the range without a gap, whatever the regions do, but for etcd's tenants. Only a
-//! region's own read state resolves them. Checked by `the_frontier_waits_for_the_other_half_of_a_split`.
+//! **Invariant.** The spans cover the range without a gap, whatever the regions do, except for the keys of etcd
+//! tenants. Only a region's own read state resolves them.
+//! Checked by `the_frontier_waits_for_the_other_half_of_a_split`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -52,7 +54,7 @@ pub(super) struct Span {
     pub(super) leader: Option<(StoreId, Arc<RegionState>)>,
     /// Whether a log read or a scan of the span is in flight.
     pub(super) is_reading: bool,
-    /// The timestamp of the last attempt to resolve the span's locks.
+    /// The timestamp of the last attempt to resolve the span's locks, or 0 before the first.
     pub(super) locks_checked_ts: Ts,
     /// Set until a new leader is known to have the log up to `position`. A rollback may have removed those entries.
     pub(super) has_new_leader: bool,
@@ -61,13 +63,14 @@ pub(super) struct Span {
 /// The state of one store, accumulated from its incremental responses.
 #[derive(Default)]
 pub(super) struct StoreState {
-    /// Identifies a run of the store. It changes when the store restarts.
+    /// Identifies a run of the store. It changes when the store restarts. It is 0 before the first response, and after
+    /// a failed poll.
     pub(super) session: u64,
     /// The sequence number of the last response that was applied.
     pub(super) sequence: u64,
     /// The timestamp up to which the store's regions are resolved, unless their read states set a lower limit.
     pub(super) ts: Ts,
-    /// How often the store has served `UnsafeDestroyRange`.
+    /// How many times the store has served `UnsafeDestroyRange`.
     destructions: u64,
     /// The read states of the regions that the store leads, by region id.
     pub(super) regions: BTreeMap<u64, Arc<RegionState>>,
@@ -340,6 +343,7 @@ impl Spans {
 
     /// Forgets the read states of a store after a failed poll, and the store itself if it has no replica of the range.
     pub(super) fn on_store_failure(&mut self, id: StoreId) {
+        // An empty, complete response removes all regions of the store.
         self.receive(id, 0, RegionsResponse { is_complete: true, ..Default::default() });
 
         let mut states = self.all.values().filter_map(|span| span.leader.as_ref());

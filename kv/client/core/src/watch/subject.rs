@@ -54,6 +54,7 @@ impl WatchSubject {
     pub(super) fn to_user_change(&self, change: watchpb::Change) -> Change {
         Change {
             key: self.user_codec.to_user(&change.key),
+            // On the wire, 0 means that the key does not expire.
             expires_at: (change.expires_at != 0).then_some(change.expires_at),
             value: (change.kind() == Kind::Put).then(|| change.value.to_vec()),
         }

@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tokio::sync::Notify;
 
-/// Whether a store's cluster is a standby, or was replaced by one. Every request reads it, so it has no lock.
+/// Whether a store's cluster is a standby (it follows the backups of another cluster), or was replaced by its standby.
+/// Every request reads the fence, so it has no lock.
 #[derive(Debug, Default)]
 pub struct Fence {
     standby_writer: AtomicU64,
@@ -23,7 +24,8 @@ impl Fence {
         self.is_replaced.load(Ordering::Relaxed)
     }
 
-    /// Updates the restrictions. They apply to all requests that begin later.
+    /// Updates the restrictions. They apply to all requests that begin later. `standby_writer` is 0 unless the cluster
+    /// is a standby.
     pub fn set(&self, standby_writer: u64, is_replaced: bool) {
         self.standby_writer.store(standby_writer, Ordering::Relaxed);
         self.is_replaced.store(is_replaced, Ordering::Relaxed);

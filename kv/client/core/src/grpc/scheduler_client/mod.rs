@@ -1,7 +1,8 @@
 //! Calls to the scheduler, for clients and for stores.
 //!
 //! 1. A call goes to the address that responded last. If that fails, it tries each of the others once.
-//! 2. Any member of a group serves calls. If one is slow, the client queries all members for the leader, and switches.
+//! 2. Any member of a scheduler group serves calls. If a member is slow, the client queries all members for the leader,
+//!    and switches.
 //! 3. Once the cluster id is known, every request carries it and every response is checked against it.
 //!
 //! **Invariant.** Every call here is safe to repeat: skipped ids do no harm, and the other calls set or read state.
@@ -323,12 +324,13 @@ impl SchedulerClient {
 
     /// Splits regions at these boundaries, and waits for about a second. Returns whether all are done.
     pub async fn split_regions(&self, split_keys: Vec<Bytes>) -> SchedulerResult<bool> {
+        // A `retry_limit` of 0 selects the scheduler's shortest wait.
         let response =
             call!(self.split_regions(SplitRegionsRequest { split_keys, retry_limit: 0 }))?;
         Ok(response.finished_percentage == 100)
     }
 
-    /// Begins to spread regions over the stores, evenly within their group. Returns those that cannot move now.
+    /// Begins to spread regions over the stores, evenly within their group. Returns the regions that cannot move now.
     pub async fn scatter_regions(
         &self,
         group: String,
@@ -343,7 +345,7 @@ impl SchedulerClient {
         Ok(response.failed_regions_id)
     }
 
-    /// Whether an operator is running on a region. Fails if it has had none.
+    /// Whether an operator is running on a region. Fails if the region has had no operator.
     pub async fn has_operator(&self, region_id: u64) -> SchedulerResult<bool> {
         let response = call!(self.get_operator(GetOperatorRequest { region_id }))?;
         Ok(response.status() == pdpb::OperatorStatus::Running)
@@ -369,8 +371,8 @@ impl SchedulerClient {
         }
     }
 
-    /// Checks whether the cluster's history contains `timeline` up to `ts`. Returns `None` if the scheduler does not
-    /// support timelines.
+    /// Checks whether the cluster's history contains `timeline`, the tenure of one scheduler leader, up to `ts`.
+    /// Returns `None` if the scheduler does not support timelines.
     pub async fn check_timeline(
         &self,
         timeline: u64,
@@ -577,7 +579,7 @@ impl SchedulerClient {
         Ok(())
     }
 
-    /// Returns the fence of the store that registers and sends heartbeats through this client.
+    /// Returns the [`Fence`] of the store that registers and sends heartbeats through this client.
     pub fn fence(&self) -> &Arc<Fence> {
         &self.fence
     }
@@ -629,7 +631,7 @@ impl SchedulerClient {
         call_extension!(GcClient, "gc_", self.report(request))
     }
 
-    /// Reports on etcd's tenants, and returns the records that have changed.
+    /// Reports on etcd's tenants, and returns the tenant records that have changed.
     pub async fn sync_etcd_tenants(
         &self,
         request: &etcdpb::SyncRequest,
@@ -637,7 +639,8 @@ impl SchedulerClient {
         call_extension!(TenantsClient, "etcd_", self.sync(request))
     }
 
-    /// Announces that `range` is about to lose all its versions. Returns the timestamp.
+    /// Announces that `range` is about to lose all its versions. Returns the timestamp of the deletion, or 0 from a
+    /// scheduler that records none, such as PD.
     pub async fn record_range_deletion(&self, range: KeyBounds<'_>) -> SchedulerResult<Ts> {
         let request = &gcpb::RecordRangeDeletionRequest {
             header: self.header(),
