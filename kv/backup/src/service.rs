@@ -189,7 +189,7 @@ impl Service<'_> {
             repository.abandon_log().await
         };
         if let Err(error) = abandon.await {
-            info!(self.logger, "the end of the old log was not recorded"; "url" => previous.url, "because" => %error);
+            info!(self.logger, "the end of the old backup log was not recorded"; "url" => previous.url, "because" => %error);
         }
     }
 
