@@ -117,14 +117,12 @@ fn roll(cluster: &Cluster, program: &Path, writers: &Workload) {
 #[ignore = "nightly"]
 fn a_cluster_under_load_is_upgraded_and_goes_back_without_a_failed_operation() {
     let Some(before) = text_from_environment("SKERRY_BEFORE").map(PathBuf::from) else {
-        return report_skipped(
-            "an upgrade",
-            "SKERRY_BEFORE does not name a program of the last format",
-        );
+        return report_skipped("an upgrade", "SKERRY_BEFORE does not name an older binary");
     };
     let mut cluster = Cluster::builder().separate_processes(1, 3).program(&before).start();
     let scheduler = cluster.address();
-    split_evenly(scheduler, 16);
+    let status = ctl(scheduler, "upgrade status").stdout;
+    let is_format_older = !status.contains(&format!("uses data format {}", format::NEWEST));
     let writers = Workload::builder(scheduler)
         .keys(KeyPattern::PerWriter(200))
         .value_size(200)
@@ -132,13 +130,18 @@ fn a_cluster_under_load_is_upgraded_and_goes_back_without_a_failed_operation() {
         .start();
     roll(&cluster, &binary(), &writers);
 
+    // Release 0.1.0 would make boundaries that later releases remove by merges, leaving nothing to balance.
+    split_evenly(scheduler, 16);
+
     println!("a store of the old release joins, and gets snapshots from the new one");
     cluster.add_store().start();
     let old = cluster.store_id(3);
     wait::until("it has replicas", || {
         Placement::fetch(scheduler).replica_counts().contains_key(&old).then_some(())
     });
-    ctl(scheduler, "upgrade finish").assert_failed(&[&format!("store {old}")]);
+    if is_format_older {
+        ctl(scheduler, "upgrade finish").assert_failed(&[&format!("store {old}")]);
+    }
 
     println!("downgrade, then upgrade permanently");
     roll(&cluster, &before, &writers);
@@ -147,8 +150,10 @@ fn a_cluster_under_load_is_upgraded_and_goes_back_without_a_failed_operation() {
     ctl(scheduler, "upgrade finish").assert_success();
     writers.finish();
 
-    cluster.store(0).stop();
-    let refused = cluster.store(0).launch().program(&before).run_to_end();
-    refused.assert_refused(&["format"]);
+    if is_format_older {
+        cluster.store(0).stop();
+        let refused = cluster.store(0).launch().program(&before).run_to_end();
+        refused.assert_refused(&["format"]);
+    }
     cluster.stop();
 }
