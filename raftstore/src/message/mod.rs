@@ -34,6 +34,7 @@ use crate::region::size::{DataAmount, FlowCounter, SizeEstimate};
 use crate::snapshot::{self, BuildError, SnapshotId};
 
 pub(crate) mod context;
+pub mod counts;
 pub(crate) mod credits;
 pub mod effects;
 pub mod external;

@@ -30,7 +30,7 @@ const INFO_PANELS: [Panel; 3] = [
 
 /// Graphs by row. `[]` is the interval for rates. A histogram's name alone stands for its 99th percentile.
 #[rustfmt::skip]
-const ROWS: [(&str, [Panel; 3]); 8] = [
+const ROWS: [(&str, [Panel; 3]); 9] = [
     ("Clients", [
         ("Requests", "reqps", &[
             ("sum by (access) (rate(skerry_request_seconds_count{}[]))", "{{access}}"),
@@ -65,6 +65,14 @@ const ROWS: [(&str, [Panel; 3]); 8] = [
             ("sum(rate(skerry_raft_elections_won_total{}[]))", "new leaders"),
             ("sum by (result) (rate(skerry_scheduler_operators_ended_total{}[]))", "operators {{result}}"),
         ]),
+    ]),
+    ("Raft messages", [
+        ("Messages sent", "ops", &[("sum by (type) (rate(skerry_raft_sent_messages_total{}[]))", "{{type}}")]),
+        ("Messages dropped", "ops", &[
+            ("sum(rate(skerry_raft_unsent_messages_total{}[]))", "by the sender"),
+            ("sum(rate(skerry_raft_dropped_messages_total{}[]))", "by the receiver"),
+        ]),
+        ("Hibernating replicas", "none", &[("skerry_raft_sleeping_replicas{}", "{{instance}}")]),
     ]),
     ("Disks", [
         ("Free space", "bytes", &[("skerry_disk_free_bytes{}", "{{instance}}")]),

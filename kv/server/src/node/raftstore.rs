@@ -147,6 +147,14 @@ impl RaftstoreRuntime {
                     transport.dropped_messages(),
                 ),
             ]);
+            for (label, count) in transport.sent_messages().by_label() {
+                let sent = MetricSample::new(
+                    "skerry_raft_sent_messages_total",
+                    "Raft messages to other stores, including those that were dropped afterwards.",
+                    count,
+                );
+                samples.push(sent.with_label("type", label));
+            }
             samples
         })
     }

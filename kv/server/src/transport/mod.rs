@@ -27,6 +27,7 @@ use skerry_net::{Dialer, DialerExt as _};
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::{PeerId, RegionId, StoreId};
+use skerry_raftstore::message::counts::MessageCounts;
 use skerry_raftstore::message::external::Transport;
 use skerry_raftstore::snapshot::is_snapshot;
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
@@ -76,6 +77,7 @@ pub struct RaftTransport {
     shared: Arc<TransportState>,
     connections: Mutex<BTreeMap<StoreId, StoreConnection>>,
     runtime: Handle,
+    sent_messages: MessageCounts,
 }
 
 /// The send queue for one store, and the [`ConnectionTask`] that serves it.
@@ -132,7 +134,13 @@ impl RaftTransport {
             shared: Arc::new(shared),
             connections: Mutex::default(),
             runtime: Handle::current(),
+            sent_messages: MessageCounts::default(),
         })
+    }
+
+    /// The messages that this store has sent, including those that were dropped afterwards.
+    pub fn sent_messages(&self) -> &MessageCounts {
+        &self.sent_messages
     }
 
     /// How many messages were dropped because a queue was full or a store unreachable. Excludes messages lost after
@@ -186,6 +194,8 @@ impl Drop for RaftTransport {
 
 impl Transport for RaftTransport {
     fn send(&self, messages: Vec<RaftMessage>) {
+        self.sent_messages.record(&messages);
+
         let mut by_store: BTreeMap<StoreId, Vec<RaftMessage>> = BTreeMap::new();
         for message in messages {
             if is_snapshot(&message) {

@@ -81,6 +81,15 @@ async fn a_full_connection_drops_exactly_what_does_not_fit_and_tells_raft_of_eac
 }
 
 #[tokio::test]
+async fn messages_to_all_stores_are_counted_as_sent() {
+    let (transport, _) = transport();
+    transport.send([messages(3, 1, 2, 0), messages(2, 1, 3, 0)].concat());
+
+    let sent: u64 = transport.sent_messages().by_label().map(|(_, count)| count).sum();
+    assert_eq!(sent, 5);
+}
+
+#[tokio::test]
 async fn a_connection_is_full_by_bytes_too_and_has_space_again_for_what_is_taken_out() {
     let (transport, losses) = transport();
     let large = 1 << 20;
