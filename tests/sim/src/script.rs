@@ -213,9 +213,13 @@ impl World {
         self.scheduler.new_learner(store)
     }
 
-    /// Returns the command that splits a region at a key; `None` if the scheduler knows a newer region.
-    pub fn split_command(&mut self, region: &Region, key: Bytes) -> Option<admin_request::Command> {
-        self.scheduler.split_at(region, vec![key])
+    /// Returns the command that splits a region at `keys`; `None` if the scheduler knows a newer region.
+    pub fn split_command(
+        &mut self,
+        region: &Region,
+        keys: Vec<Bytes>,
+    ) -> Option<admin_request::Command> {
+        self.scheduler.split_at(region, keys)
     }
 
     /// Returns the regions as their leaders see them, in key order.

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use protobuf::ProtobufEnum as _;
 use raft::eraftpb::MessageType;
 use skerry_base::random::Rng;
 use skerry_proto::raft_cmdpb::admin_request;
@@ -15,6 +14,7 @@ use skerry_proto::types::{PeerId, RegionId};
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::keys::data_key;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
+use skerry_raftstore::message::counts::peek_message_type;
 use skerry_raftstore::message::effects::{AskSplit, RegionReport};
 use skerry_raftstore::message::reply::{Outcome, Refusal};
 use skerry_raftstore::message::{
@@ -330,6 +330,7 @@ impl World {
         self.wake_executor(number);
         self.wake_etcd(number);
 
+        self.message_counts.record(&sent);
         for message in sent {
             self.invariants.check_sent_message(&self.nodes[number], &message)?;
             self.maybe_disrupt_merge(number, &message);
@@ -506,15 +507,6 @@ pub(super) fn actor_kind(config: &RaftConfig, actor: usize) -> ActorKind {
         ActorKind::Store
     } else {
         ActorKind::Background
-    }
-}
-
-/// Returns the type of an encoded raft message without decoding the rest. The type is protobuf field 1 (tag `0x08`),
-/// which is encoded first. Type 0 is omitted from the encoding, and yields `None`.
-pub(super) fn peek_message_type(message: &[u8]) -> Option<MessageType> {
-    match message {
-        [0x08, kind, ..] => MessageType::from_i32(i32::from(*kind)),
-        _ => None,
     }
 }
 

@@ -14,6 +14,7 @@ use skerry_base::random::Rng;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::config::{RaftConfig, RawBoundaries};
+use skerry_raftstore::message::counts::MessageCounts;
 use skerry_raftstore::message::effects::{AskSplit, RegionReport};
 use skerry_raftstore::store::bootstrap;
 
@@ -87,6 +88,8 @@ pub struct World {
     pub(super) last_write: (Moment, StoreId),
     /// Messages that replicas have sent since the counter was reset.
     pub(super) messages_sent: u64,
+    /// All messages that stores have sent since a script last took the counts.
+    pub(super) message_counts: MessageCounts,
     /// Whether clients begin operations.
     pub(super) has_active_clients: bool,
     /// How many voters each region must end up with; `None` if a script decides.
@@ -123,21 +126,7 @@ impl World {
     /// Creates a world with no scheduled events, and with the first region on the first `replicas` stores.
     pub(super) fn with_config(settings: Settings, replicas: usize, config: RaftConfig) -> World {
         let seed = settings.seed;
-
-        // A run must be the same on every machine.
-        let mut config = config.for_cores(4);
-        if !settings.merges {
-            config.measure_bytes_per_second = ByteSize(0);
-        } else if !settings.majority_loss && !seed.is_multiple_of(3) {
-            // With so short a log, a store that misses a merge gets it as a snapshot.
-            config.log_gc_ticks = 2;
-            config.log_gc_threshold = 4;
-            config.log_gc_count_max = 8;
-        }
-        if settings.etcd {
-            // A tenant's snapshot is then built and installed in many steps.
-            config.snapshot_table_size = ByteSize(1_000);
-        }
+        let config = adapt_config(config, &settings);
 
         let (scheduler, region) = Scheduler::new(&settings, replicas);
         let ids = scheduler.stores().iter().enumerate();
@@ -185,6 +174,7 @@ impl World {
             last_fault_at: 0,
             last_write: (0, StoreId::default()),
             messages_sent: 0,
+            message_counts: MessageCounts::default(),
             has_active_clients: false,
             expected_voters: Some(3),
             read_only_until: 0,
@@ -505,6 +495,25 @@ impl World {
         regions.sort_by(|a, b| a.start_key.cmp(&b.start_key));
         regions
     }
+}
+
+/// Adapts raft settings to the kind of run.
+fn adapt_config(config: RaftConfig, settings: &Settings) -> RaftConfig {
+    // A run must be the same on every machine.
+    let mut config = config.for_cores(4);
+    if !settings.merges {
+        config.measure_bytes_per_second = ByteSize(0);
+    } else if !settings.majority_loss && !settings.seed.is_multiple_of(3) {
+        // With so short a log, a store that misses a merge gets it as a snapshot.
+        config.log_gc_ticks = 2;
+        config.log_gc_threshold = 4;
+        config.log_gc_count_max = 8;
+    }
+    if settings.etcd {
+        // A tenant's snapshot is then built and installed in many steps.
+        config.snapshot_table_size = ByteSize(1_000);
+    }
+    config
 }
 
 /// Draws raft settings that make rare events frequent: short logs, short timeouts, small caches and batches.

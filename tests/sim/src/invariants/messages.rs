@@ -6,11 +6,11 @@ use protobuf::Message as _;
 use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType};
 use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
 use skerry_raftstore::engine::{ColumnFamily, keys};
+use skerry_raftstore::message::counts::peek_message_type;
 use skerry_raftstore::message::effects::RegionReport;
 
 use super::*;
 use crate::node::Node;
-use crate::store_events::peek_message_type;
 
 impl Invariants {
     /// Checks that a message comes from one of the store's replicas. If it grants a vote or acknowledges entries, also

@@ -9,6 +9,7 @@ use skerry_proto::raft_serverpb::RaftApplyState;
 use skerry_raftstore::engine::keys::apply_state;
 use skerry_raftstore::engine::log::LogBounds;
 use skerry_raftstore::engine::{ColumnFamily, Engine};
+use skerry_raftstore::message::counts::MessageCounts;
 use skerry_raftstore::peer::PeerStatus;
 
 use super::Lab;
@@ -113,6 +114,18 @@ impl Lab {
             }
         }
         longest
+    }
+
+    /// Returns the number of hibernating replicas on all running stores.
+    pub fn hibernating_replicas(&self) -> usize {
+        let world = self.world();
+        let statuses = self.stores().flat_map(|store| world.statuses(store - 1));
+        statuses.filter(|status| status.is_hibernating).count()
+    }
+
+    /// Returns the counts of the messages that all stores have sent, and resets them.
+    pub fn take_message_counts(&self) -> MessageCounts {
+        std::mem::take(&mut self.world.borrow_mut().message_counts)
     }
 
     /// Describes every replica, one per line, for a failure message.

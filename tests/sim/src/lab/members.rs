@@ -101,15 +101,21 @@ impl Lab {
 
     /// Splits the region that contains `key` at that key.
     pub async fn must_split(&self, key: &'static str) {
+        self.must_split_at_all(&[Bytes::from(key)]).await;
+    }
+
+    /// Splits a region at all `keys` with one command. They must be sorted, and lie in the same region.
+    pub async fn must_split_at_all(&self, keys: &[Bytes]) {
+        let first_key = &keys[0];
         let deadline = self.now() + WAIT_TIMEOUT;
         loop {
-            let region = self.region_of(key.as_bytes()).await;
-            if region.start_key == key.as_bytes() {
+            let region = self.region_of(first_key).await;
+            if region.start_key == *first_key {
                 return;
             }
 
-            assert!(self.now() < deadline, "no split at {key}\n{}", self.describe_cluster());
-            let command = self.world.borrow_mut().split_command(&region, Bytes::from(key));
+            assert!(self.now() < deadline, "no split at {keys:?}\n{}", self.describe_cluster());
+            let command = self.world.borrow_mut().split_command(&region, keys.to_vec());
             if let Some(command) = command {
                 self.send_admin_command(region.id, command).await;
             }
