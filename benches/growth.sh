@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Prints the curves of "Growth" in docs/benchmarks.md.
 #
-#   benches/growth.sh PROGRAM [regions] [data] [lists] [histories]
+#   benches/growth.sh PROGRAM [regions] [data] [lists] [histories] [requests]
 #
 # PROGRAM is the skerry to measure. The scenarios are run by $SKERRY_BENCHES, which `make bench WHAT=growth` builds.
 # For data larger than memory, limit the page cache too: systemd-run --scope -p MemoryMax=2G benches/growth.sh ...
@@ -9,7 +9,7 @@ set -euo pipefail
 
 skerry=${1:?usage: benches/growth.sh PROGRAM [CURVE...]}
 shift
-[ "$#" -gt 0 ] || set -- regions data lists histories
+[ "$#" -gt 0 ] || set -- regions data lists histories requests
 
 scenario() { "${SKERRY_BENCHES:-target/debug/skerry-benches}" scenario "$@" --program "$skerry"; }
 
@@ -21,9 +21,16 @@ regions() {
   done
 }
 
+requests() {
+  for count in 1 100 1000 10000 50000; do
+    scenario requests --regions "$count" --clients 256 --seconds 10
+  done
+}
+
 for curve in "$@"; do
   case "$curve" in
     regions) regions ;;
+    requests) requests ;;
     data) scenario data --data 10240 --seconds 5 ;;
     lists) scenario lists --length 1000000 --trials 5 ;;
     histories) scenario histories --length 100000 --trials 101 ;;

@@ -54,7 +54,7 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
 }
 
 /// Returns the name of the server with the most leaders.
-async fn leading(scene: &Scene<'_>) -> Result<String> {
+pub(super) async fn leading(scene: &Scene<'_>) -> Result<String> {
     let addresses = scene.servers.addresses();
     if let System::Other(other) = scene.arguments.system() {
         let place = other.leader(&addresses).await?;

@@ -15,6 +15,7 @@
 //! | `fill-unlimited` | the same, without the snapshot rate limit | `fill` |
 //! | `idle` | nothing | `quiet` |
 //! | `timestamps` | many clients request timestamps | `quiet` |
+//! | `requests` | gets and puts run with all stores up, and then with one dead | `requests` |
 //! | `data` | the amount of data grows | `growth` |
 //! | `lists` | lists of keys grow, and are emptied | `growth` |
 //! | `histories` | one key gets more and more versions | `growth` |
@@ -38,6 +39,7 @@ mod fill;
 mod growth;
 mod moves;
 mod quiet;
+mod requests;
 mod scene;
 
 pub async fn run(arguments: Arguments) -> Result<()> {
@@ -99,6 +101,7 @@ async fn play(
         Name::Fill | Name::FillUnlimited => fill::play(&mut scene, report).await,
         Name::Idle => quiet::idle(&mut scene, report).await,
         Name::Timestamps => quiet::timestamps(&mut scene, report).await,
+        Name::Requests => requests::play(&mut scene, report).await,
         Name::Data => growth::data(&mut scene, report).await,
         Name::Lists => growth::lists(&mut scene, report).await,
         Name::Histories => growth::histories(&mut scene, report).await,

@@ -20,8 +20,8 @@ const SETTLE_MAX: usize = 36;
 /// Connections shared by the timestamp clients.
 const CONNECTIONS: usize = 4;
 
-pub(super) async fn idle(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
-    let watched = scene.watched();
+/// Waits until the servers have nearly stopped writing, or for [`SETTLE_MAX`] periods.
+pub(super) async fn wait_until_settled(scene: &Scene<'_>) {
     for periods in 1..=SETTLE_MAX {
         let before = scene.servers.resource_usage();
         tokio::time::sleep(SETTLE).await;
@@ -34,6 +34,12 @@ pub(super) async fn idle(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
             written >> 10
         );
     }
+}
+
+pub(super) async fn idle(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
+    wait_until_settled(scene).await;
+
+    let watched = scene.watched();
     let before = scene.servers.resource_usage();
     tokio::time::sleep(watched).await;
     let taken = scene.servers.resource_usage().since(&before);

@@ -40,6 +40,9 @@ pub struct Arguments {
     /// How long to observe before and after the event
     #[arg(long, default_value_t = 3, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) seconds: u32,
+    /// Requests per second in the paced workloads of `requests`
+    #[arg(long, default_value_t = 1_000, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(super) rate: u64,
     /// Amount of data for `fill` and `data`, in MiB
     #[arg(long, default_value_t = 256, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     pub(super) data: u64,
@@ -89,6 +92,8 @@ pub(super) enum Name {
     Idle,
     /// Timestamp throughput with many clients
     Timestamps,
+    /// Raft messages and CPU time per get, put and idle second, with all stores up and with one dead
+    Requests,
     /// The data grows up to --data: what gets, scans and puts cost at each step
     Data,
     /// Lists grow up to --length keys: what it costs to read them
@@ -108,8 +113,13 @@ impl Name {
             Name::Fill | Name::FillUnlimited => 1,
             Name::Data | Name::Lists | Name::Histories => 1,
             Name::Failover | Name::LeaderEviction | Name::Idle => 3,
-            Name::Split | Name::Cut => 3,
+            Name::Split | Name::Cut | Name::Requests => 3,
         }
+    }
+
+    /// How clients send their requests. With one call each, gRPC would dominate the cost of a request.
+    fn rpc_mode(self) -> RpcMode {
+        if self == Name::Requests { RpcMode::Batch } else { RpcMode::Unary }
     }
 
     /// The default server configuration.
@@ -193,7 +203,7 @@ impl Scene<'_> {
 
 pub(super) async fn connect(arguments: &Arguments, servers: &Servers) -> Result<Arc<Target>> {
     let options = ClientOptions {
-        api: RpcMode::Unary,
+        api: arguments.name.rpc_mode(),
         connections: 4,
         timeout: OPERATION_TIMEOUT,
         replica_read: false,

@@ -66,6 +66,20 @@ fn split_fill_and_growth_scenarios_report_their_figures() {
 }
 
 #[test]
+fn request_costs_are_reported_with_and_without_a_dead_store() {
+    let report = short_scenario("requests --regions 4 --rate 100");
+
+    for phase in ["all stores up", "one store down"] {
+        for label in
+            ["idle, raft messages", "paced put, raft messages", "unpaced get, server CPU time"]
+        {
+            assert!(figure(&report, &format!("{phase}: {label}")) > 0.0, "{report}");
+        }
+        assert!(figure(&report, &format!("{phase}: paced get, rate")) < 200.0, "{report}");
+    }
+}
+
+#[test]
 fn etcd_runs_the_same_workloads() {
     if Command::new("etcd").arg("--version").output().is_err() {
         return report_skipped("the load on etcd", "etcd is not installed");

@@ -46,9 +46,14 @@ impl ResourceUsage {
     }
 }
 
-/// Returns the total raft log bytes written by the stores at these status addresses, or `None` if one does not report
-/// them or there are no addresses.
+/// Returns the total raft log bytes written by the stores at these status addresses.
 pub(super) async fn raft_log_bytes(addresses: &[String]) -> Option<u64> {
+    counter_total(addresses, "skerry_raft_log_bytes_total").await
+}
+
+/// Sums the counter `name` over the stores at these status addresses. Returns `None` if one does not report it or
+/// there are no addresses.
+pub async fn counter_total(addresses: &[String], name: &str) -> Option<u64> {
     if addresses.is_empty() {
         return None;
     }
@@ -56,7 +61,7 @@ pub(super) async fn raft_log_bytes(addresses: &[String]) -> Option<u64> {
     let mut total = 0;
     for address in addresses {
         let metrics = get_body(address, "/metrics").await.ok()?;
-        total += sum_counter(&metrics, "skerry_raft_log_bytes_total")?;
+        total += sum_counter(&metrics, name)?;
     }
     Some(total)
 }

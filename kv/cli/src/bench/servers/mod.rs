@@ -90,9 +90,13 @@ impl Servers {
         Ok(ResourceUsage::from_pids(self.supervisor.process_id(name).as_slice()))
     }
 
-    /// The status addresses of all Skerry stores.
+    /// The status addresses of the Skerry stores that have not been killed.
     pub fn status_addresses(&self) -> Vec<String> {
-        self.servers.iter().flat_map(|server| server.status_addresses.clone()).collect()
+        self.servers
+            .iter()
+            .filter(|server| self.supervisor.process_id(&server.name).is_some())
+            .flat_map(|server| server.status_addresses.clone())
+            .collect()
     }
 
     /// The temporary directory that holds the servers' data.
