@@ -33,6 +33,9 @@ const SAMPLED_PARTS: usize = 2;
 /// file at each end, so it must span many blocks.
 const SAMPLE_BYTES: u64 = 256 << 10;
 const SAMPLE_PAIRS: u64 = 16;
+/// A sample ends at this size, however few pairs it has. That is more than its share of a region of the default maximum
+/// size, so it costs no accuracy where a split is decided.
+const SAMPLE_BYTES_MAX: u64 = 8 << 20;
 /// A boundary may miss its target offset by the size of a part divided by this number.
 const TOLERANCE_DIVISOR: u64 = 8;
 /// The most bisection steps to find one key.
@@ -79,7 +82,10 @@ fn add_sampled_parts(
     let mut cursor = view.uncached_cursor(family_range.family, &range)?;
     let mut sample = DataAmount::default();
     let mut is_valid = cursor.seek_to_first()?;
-    while is_valid && (sample.bytes < SAMPLE_BYTES || sample.keys < SAMPLE_PAIRS) {
+    while is_valid
+        && sample.bytes < SAMPLE_BYTES_MAX
+        && (sample.bytes < SAMPLE_BYTES || sample.keys < SAMPLE_PAIRS)
+    {
         sample += pair_size(family_range.family, cursor.as_ref());
         is_valid = cursor.next()?;
     }

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::config::{RawBoundaries, RocksConfig};
 use crate::engine::keys::data_key;
-use crate::engine::memory::MemoryEngine;
+use crate::engine::memory::{MemoryEngine, VALUE_BYTES_READ};
 use crate::engine::rocks::RocksEngine;
 use crate::engine::{Durability, WriteBatch};
 
@@ -454,4 +454,22 @@ fn no_boundary_lies_among_the_reserved_ranges() {
     let policies = crate::region::policy::tests::POLICIES;
     let after = keys::data_key(&[&[0xff; 9][..], b"rsw"].concat());
     assert_eq!(candidate_boundaries(&after, true, policies).count(), 2);
+}
+
+#[test]
+fn samples_of_large_values_are_limited_by_bytes() {
+    let case = Case::on(Box::new(MemoryEngine::new()), None);
+    // All versions share one allocation.
+    let value = Bytes::from(vec![0; 4 << 20]);
+    let mut batch = WriteBatch::new();
+    for timestamp in 0..512 {
+        batch.put(FAMILY, version(b"k", timestamp), value.clone());
+    }
+    case.engine.write(batch, Durability::Synced).expect("write");
+
+    VALUE_BYTES_READ.set(0);
+    let (_, size) = case.run();
+    let read = VALUE_BYTES_READ.get();
+    assert!((1..=256 * MIB).contains(&read), "{read} bytes read");
+    assert_within(size.region_size.bytes, 2048 * MIB, 5, "its size");
 }

@@ -35,6 +35,12 @@ mod table_file;
 /// memory of a run that never syncs.
 const UNSYNCED_BYTES_MAX: usize = 64 << 20;
 
+#[cfg(test)]
+thread_local! {
+    /// The bytes of all values that this thread has read through cursors.
+    pub(crate) static VALUE_BYTES_READ: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
+
 /// The data engine in memory.
 #[derive(Default)]
 pub struct MemoryEngine {
@@ -368,6 +374,8 @@ impl Cursor for MemoryCursor<'_> {
 
     fn value(&self) -> &[u8] {
         let (_, value) = self.pair();
+        #[cfg(test)]
+        VALUE_BYTES_READ.set(VALUE_BYTES_READ.get() + value.len() as u64);
         value
     }
 }
