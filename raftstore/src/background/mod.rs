@@ -30,7 +30,7 @@ use crate::engine::keys::{self, DataSpace};
 use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use crate::message::effects::Effects;
-use crate::message::{BackgroundTask, LogTask, PeerSerial, WorkerMessage};
+use crate::message::{BackgroundTask, LogTask, PeerSerial, SplitCheckKind, WorkerMessage};
 use crate::planted::planted_bug;
 use crate::region::size::SizeEstimate;
 use crate::region::state::{normal_state, put_region_state, region_state};
@@ -110,8 +110,8 @@ impl BackgroundWorker {
                     self.ordered_tasks.push_back(task);
                     self.run_ordered_tasks(effects)?;
                 }
-                BackgroundTask::CheckSplit { region, halve, size } => {
-                    self.check_split(&region, halve, size, effects)?;
+                BackgroundTask::CheckSplit { region, kind, size } => {
+                    self.check_split(&region, kind, size, effects)?;
                 }
                 BackgroundTask::Measure(region) => {
                     self.measurements.add(region, &self.context, effects)?;
@@ -196,22 +196,28 @@ impl BackgroundWorker {
         Ok(None)
     }
 
-    /// Sends a region's split keys and new size estimate to its raft worker. With `halve`, the region is split in the
-    /// middle regardless of its size.
+    /// Sends a region's split keys and new size estimate to its raft worker.
     fn check_split(
         &self,
         region: &Arc<metapb::Region>,
-        halve: bool,
+        kind: SplitCheckKind,
         size: SizeEstimate,
         effects: &mut Effects,
     ) -> Result<()> {
         let StoreContext { engine, config, counters, .. } = &self.context;
         let policies = self.context.policies;
         let check = SplitCheck { engine: engine.as_ref(), config, counters, policies, region };
-        let (keys, size) = if halve { check.find_middle_key()? } else { check.run(size)? };
+        let (keys, size) = match kind {
+            SplitCheckKind::BySize => check.run(size)?,
+            SplitCheckKind::Halve => check.find_middle_key()?,
+            SplitCheckKind::AfterFirstKey => {
+                (check.boundary_after_first_key()?.into_iter().collect(), size)
+            }
+        };
 
         effects.workers.push(WorkerMessage::SplitKeys {
             region_id: region.region_id(),
+            kind,
             epoch: region.epoch(),
             keys,
             size,

@@ -96,6 +96,7 @@ pub enum WorkerMessage {
     /// The result of a split check.
     SplitKeys {
         region_id: RegionId,
+        kind: SplitCheckKind,
         /// The region's epoch at the time of the check.
         epoch: metapb::RegionEpoch,
         /// The split keys in order, without the data prefix. Empty if no split is needed.
@@ -108,6 +109,17 @@ pub enum WorkerMessage {
     Merge { target: Box<metapb::Region>, step: mergepb::Step },
     /// Replaces a replica whose region has lost its majority.
     Replace(Box<repairpb::Replacement>),
+}
+
+/// What a split check looks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SplitCheckKind {
+    /// Keys that divide the region into equal parts, if it exceeds the limits.
+    BySize,
+    /// The middle key, however small the region is. The scheduler requests this, and not the replica.
+    Halve,
+    /// The boundary after the region's first key, if other data follows it. The region is not measured.
+    AfterFirstKey,
 }
 
 /// A request to a region from a client or the scheduler.
@@ -472,8 +484,7 @@ pub enum BackgroundTask {
     /// Measure a region and find its split keys.
     CheckSplit {
         region: Arc<metapb::Region>,
-        /// Split in the middle, however small the region is.
-        halve: bool,
+        kind: SplitCheckKind,
         /// The current size estimate.
         size: SizeEstimate,
     },

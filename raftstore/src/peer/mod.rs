@@ -159,6 +159,7 @@ pub struct Peer {
     reported_unhealthy: Vec<PeerId>,
     /// Data written since the last split check.
     written_since_split_check: DataAmount,
+    split_check: split::SplitCheckState,
     /// The region's size.
     size: SizeEstimate,
     measurement: measure::MeasurementState,
@@ -261,6 +262,7 @@ impl Peer {
             last_heard: BTreeMap::new(),
             reported_unhealthy: Vec::new(),
             written_since_split_check: DataAmount::default(),
+            split_check: split::SplitCheckState::default(),
             size: new.origin.size_estimate(),
             measurement: measure::MeasurementState::default(),
             written_since_report: DataAmount::default(),

@@ -4,6 +4,10 @@
 //! meta atomically, and has the new replicas started. A leader's child campaigns at once, since the same entry will
 //! create its peers.
 //!
+//! A replica has at most one split check pending. If a check finds the region too large but no split key, later checks
+//! do not read it until its size has doubled or halved, or its range or the settings have changed. Meanwhile they only
+//! look for other data after its first key ([`SplitCheckKind::AfterFirstKey`]).
+//!
 //! **Invariant.** A child campaigns at once only if its parent replica was leader in the term in which it applied the
 //! split. Every other child waits a full election timeout, so that the parent leader's lease over its range expires.
 //! Checked by `a_leader_that_lags_behind_a_cut_shows_nothing_of_what_was_cut_off` and `raft_seeds_hold`.
@@ -22,8 +26,39 @@ use super::{Peer, epoch_not_match};
 use crate::config::RaftConfig;
 use crate::message::effects::{AskSplit, Effects};
 use crate::message::reply::{Refusal, Reply};
-use crate::message::{AdminResult, BackgroundTask, NewPeer, PeerOrigin, Waiters, WorkerMessage};
+use crate::message::{
+    AdminResult, BackgroundTask, NewPeer, PeerOrigin, SplitCheckKind, Waiters, WorkerMessage,
+};
 use crate::region::size::{DataAmount, SizeEstimate};
+
+/// The factor by which the size of a region without a split key must change before a check reads it again.
+const RECHECK_FACTOR: u64 = 2;
+
+/// What a replica remembers about its split checks.
+#[derive(Debug, Default)]
+pub(super) struct SplitCheckState {
+    pending: Option<PendingCheck>,
+    unsplittable: Option<Unsplittable>,
+}
+
+/// A split check whose result has not arrived yet.
+#[derive(Debug, Default)]
+struct PendingCheck {
+    /// The data written since the request.
+    written: DataAmount,
+    /// Whether another check became due meanwhile.
+    must_repeat: bool,
+    /// Whether the settings have changed since the request.
+    has_stale_config: bool,
+}
+
+/// The state of a region when a check found it too large, but found no split key.
+#[derive(Debug)]
+struct Unsplittable {
+    /// The version of the region's epoch, which changes with its range.
+    version: u64,
+    bytes: u64,
+}
 
 impl Peer {
     /// Validates and proposes a split.
@@ -136,6 +171,9 @@ impl Peer {
         if let Some(written_since_request) = &mut self.measurement.written {
             *written_since_request += written;
         }
+        if let Some(pending) = &mut self.split_check.pending {
+            pending.written += written;
+        }
 
         let threshold = self.store_context.config.split_check_size.bytes();
         if self.is_leader() && self.written_since_split_check.bytes >= threshold {
@@ -154,6 +192,12 @@ impl Peer {
     /// Adopts new settings, and checks whether the region is too large under them.
     pub fn reconfigure(&mut self, config: Arc<RaftConfig>, effects: &mut Effects) {
         self.store_context.config = config;
+
+        // The new settings may allow a split key that the old ones did not.
+        self.split_check.unsplittable = None;
+        if let Some(pending) = &mut self.split_check.pending {
+            pending.has_stale_config = true;
+        }
         self.check_split_if_large(effects);
     }
 
@@ -165,39 +209,85 @@ impl Peer {
             return;
         }
 
+        if let Some(pending) = &mut self.split_check.pending {
+            pending.must_repeat = true;
+            return;
+        }
+
+        let kind = if self.is_still_unsplittable() {
+            SplitCheckKind::AfterFirstKey
+        } else {
+            self.split_check.unsplittable = None;
+            SplitCheckKind::BySize
+        };
+        self.split_check.pending = Some(PendingCheck::default());
         effects.background.push(BackgroundTask::CheckSplit {
             region: self.region().clone(),
-            halve: false,
+            kind,
             size: self.size,
         });
+    }
+
+    /// Whether a check has found no split key, and the region has changed too little since to be read again.
+    fn is_still_unsplittable(&self) -> bool {
+        let Some(Unsplittable { version, bytes }) = self.split_check.unsplittable else {
+            return false;
+        };
+        let size = self.size.region_size;
+        let similar_sizes = bytes / RECHECK_FACTOR..bytes.saturating_mul(RECHECK_FACTOR);
+
+        version == self.region().epoch().version
+            && size.needs_split(&self.store_context.config)
+            && similar_sizes.contains(&size.bytes)
     }
 
     /// Handles the result of a split check. If there are split keys, asks the scheduler for new ids.
     pub fn on_split_check_result(
         &mut self,
+        kind: SplitCheckKind,
         epoch: metapb::RegionEpoch,
         keys: Vec<bytes::Bytes>,
         size: SizeEstimate,
         effects: &mut Effects,
     ) {
-        if !self.is_active() || epoch != self.region().epoch() {
+        // Even a stale result ends the pending check, or the region would never be checked again.
+        let request = self.split_check.pending.take_if(|_| kind != SplitCheckKind::Halve);
+        if !self.is_active() {
             return;
         }
 
-        // A measurement may have arrived meanwhile, and the check may have missed data written while it ran.
-        if size.is_upper_bound || !self.size.is_upper_bound {
-            self.size = SizeEstimate {
-                region_size: size.region_size + self.written_since_split_check,
-                ..size
-            };
+        if epoch == self.region().epoch() {
+            // A measurement may have arrived meanwhile, and the check may have missed data written while it ran.
+            let has_new_size = kind != SplitCheckKind::AfterFirstKey;
+            if has_new_size && (size.is_upper_bound || !self.size.is_upper_bound) {
+                let written = request
+                    .as_ref()
+                    .map_or(self.written_since_split_check, |request| request.written);
+                self.size = SizeEstimate { region_size: size.region_size + written, ..size };
+            }
+
+            let is_conclusive = kind == SplitCheckKind::BySize
+                && size.is_upper_bound
+                && request.as_ref().is_some_and(|request| !request.has_stale_config);
+            if is_conclusive
+                && keys.is_empty()
+                && size.region_size.needs_split(&self.store_context.config)
+            {
+                self.split_check.unsplittable =
+                    Some(Unsplittable { version: epoch.version, bytes: size.region_size.bytes });
+            }
+
+            if self.is_leader() && !keys.is_empty() {
+                effects.split_requests.push(AskSplit {
+                    region: self.region().clone(),
+                    peer: self.peer,
+                    keys,
+                });
+            }
         }
 
-        if self.is_leader() && !keys.is_empty() {
-            effects.split_requests.push(AskSplit {
-                region: self.region().clone(),
-                peer: self.peer,
-                keys,
-            });
+        if self.is_leader() && request.is_some_and(|request| request.must_repeat) {
+            self.request_split_check(effects);
         }
     }
 }

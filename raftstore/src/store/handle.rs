@@ -15,7 +15,9 @@ use super::{SnapshotPrecheck, raft_worker, snapshot_precheck};
 use crate::config::{RaftConfig, RawBoundaries};
 use crate::message::external::ReadGuard;
 use crate::message::reply::Refusal;
-use crate::message::{BackgroundTask, Command, CommandKind, RegionView, WorkerMessage};
+use crate::message::{
+    BackgroundTask, Command, CommandKind, RegionView, SplitCheckKind, WorkerMessage,
+};
 use crate::region::policy::RangeId;
 use crate::region::size::{DataAmount, SizeEstimate};
 use crate::shared::disk_space::DiskSpace;
@@ -145,7 +147,11 @@ impl StoreHandle {
         }
 
         let size = SizeEstimate::default();
-        self.router.background.push([BackgroundTask::CheckSplit { region, halve: true, size }]);
+        self.router.background.push([BackgroundTask::CheckSplit {
+            region,
+            kind: SplitCheckKind::Halve,
+            size,
+        }]);
     }
 
     /// Makes the leaders on this store report to the scheduler now.

@@ -266,9 +266,9 @@ impl RaftWorker {
                 }
             }
             WorkerMessage::Wake { region_id } => self.wake(region_id, effects),
-            WorkerMessage::SplitKeys { region_id, epoch, keys, size } => {
+            WorkerMessage::SplitKeys { region_id, kind, epoch, keys, size } => {
                 if let Some(peer) = self.visit_peer(region_id, effects) {
-                    peer.on_split_check_result(epoch, keys, size, effects);
+                    peer.on_split_check_result(kind, epoch, keys, size, effects);
                 }
             }
             WorkerMessage::Measured { region, size } => {

@@ -589,7 +589,13 @@ mod tests {
         }
         handle.split_in_half(Arc::default());
         let asked = router.background.drain();
-        assert!(matches!(asked[..], [BackgroundTask::CheckSplit { halve: true, .. }]), "{asked:?}");
+        assert!(
+            matches!(
+                asked[..],
+                [BackgroundTask::CheckSplit { kind: crate::message::SplitCheckKind::Halve, .. }]
+            ),
+            "{asked:?}"
+        );
     }
 
     #[test]

@@ -103,6 +103,34 @@ impl SplitCheck<'_> {
         self.find_keys(halve)
     }
 
+    /// Returns the boundary after the versions of the region's start key, if there are any and at least
+    /// `split-check-size` of other data follows them. Uses only the engine's sizes, so it reads no pairs from disk.
+    ///
+    /// A key that is too large for a region ends up as a start key, because [`Self::run`] splits in front of it.
+    pub(super) fn boundary_after_first_key(&self) -> Result<Option<Bytes>> {
+        let metapb::Region { start_key, end_key, .. } = self.region;
+        let Some(boundary) = boundary::after_versions(start_key) else { return Ok(None) };
+        if !self.region.contains_key(&boundary) || self.policies.is_reserved(&boundary) {
+            return Ok(None);
+        }
+
+        let divides_data = self.engine_bytes(start_key, &boundary)? > 0
+            && self.engine_bytes(&boundary, end_key)? >= self.config.split_check_size.bytes();
+        Ok(divides_data.then(|| boundary.into()))
+    }
+
+    /// Returns the engine's estimate of the bytes between two region boundaries.
+    fn engine_bytes(&self, start_key: &[u8], end_key: &[u8]) -> Result<u64> {
+        let mut bytes = 0;
+        for family in ColumnFamily::DATA {
+            for space in DataSpace::ALL {
+                let (start, end) = space.range(start_key, end_key);
+                bytes += self.engine.approximate_size(family, &KeyRange { start, end })?;
+            }
+        }
+        Ok(bytes)
+    }
+
     /// Returns the size of the region's live data.
     pub(super) fn size(&self) -> Result<DataAmount> {
         Ok(total_size(&self.measure(self.engine.view().as_ref())?))

@@ -86,7 +86,7 @@ fn a_split_check_does_not_wait_for_a_snapshot_that_is_built() {
     let order = order(&mut cluster);
     let check = BackgroundTask::CheckSplit {
         region: order.region.clone(),
-        halve: true,
+        kind: crate::message::SplitCheckKind::Halve,
         size: Default::default(),
     };
     cluster.hang(1, |actor| matches!(actor, Actor::Builder));

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use skerry_base::config::ByteSize;
 
 use super::*;
+use crate::engine::memory::VALUE_BYTES_READ;
 
 impl Cluster {
     fn reopen_with_limits(&mut self, split_check: ByteSize, size_max: ByteSize, keys_max: u64) {
@@ -166,4 +167,91 @@ fn a_leader_refuses_boundaries_that_clients_cannot_decode() {
         let outcome = cluster.admin(1, admin_request::Command::Splits(request));
         assert_eq!(matches!(outcome, Outcome::Done(_)), is_accepted, "{split:?}: {outcome:?}");
     }
+}
+
+fn small_regions(raw_boundaries: RawBoundaries) -> RaftConfig {
+    RaftConfig {
+        split_check_size: ByteSize::kib(8),
+        split_size: ByteSize::kib(32),
+        region_size_max: ByteSize::kib(64),
+        raw_boundaries,
+        ..config()
+    }
+}
+
+/// Returns one store with small regions, of which region 1 starts at `start_key`.
+fn cluster_from(start_key: Bytes) -> Cluster {
+    let mut cluster = Cluster::new(1, 1);
+    cluster.reopen(1, small_regions(RawBoundaries::Keep));
+    cluster.run(2);
+    cluster.split_at(1, vec![start_key], 2);
+    cluster
+}
+
+/// Writes 600 KiB under `prefix` and then idles. Asserts that no split key is found, and that little is read.
+fn grow_without_split(cluster: &mut Cluster, region_id: u64, family: ColumnFamily, prefix: &[u8]) {
+    VALUE_BYTES_READ.set(0);
+    let value = "v".repeat(4 << 10);
+    let mut written = 0;
+    for number in 0..150_u64 {
+        let key = [prefix, &number.to_be_bytes()].concat();
+        done(cluster.put_in(region_id, family, &key, &value));
+        written += value.len() as u64;
+    }
+    let read = VALUE_BYTES_READ.get();
+    assert!((1..3 * written).contains(&read), "{read} bytes read for {written} written");
+
+    cluster.run(6 * config().report_ticks as usize);
+    assert_eq!(VALUE_BYTES_READ.get(), read, "an idle region is not read");
+    assert_eq!(cluster.split_asks(), 0);
+}
+
+#[test]
+fn a_huge_key_is_rarely_read_and_is_split_from_new_keys() {
+    for family in [ColumnFamily::Default, ColumnFamily::Write, RAW] {
+        let mut cluster = cluster_from(encode("huge"));
+        grow_without_split(&mut cluster, 1, ColumnFamily::Default, &encode("huge"));
+
+        for number in 0..16 {
+            let key = [&encode(&record_key(number))[..], &[0xFF; 8]].concat();
+            done(cluster.put_in(1, family, &key, &"v".repeat(1 << 10)));
+        }
+        cluster.run(2);
+        let requests = cluster.machine(1).store.take_split_requests();
+        assert_eq!(requests.last().expect("a split request").keys, [encode("huge\0")]);
+    }
+}
+
+#[test]
+fn a_raw_prefix_is_rarely_read_and_is_split_once_that_is_allowed() {
+    let below = skerry_proto::codec::boundary_below(b"session/0").expect("a boundary");
+    let mut cluster = cluster_from(below.into());
+    cluster.split_at(1, vec![encode("session/")], 3);
+    grow_without_split(&mut cluster, 3, RAW, b"session/0");
+
+    cluster.machine(1).store.handle().reconfigure(&small_regions(RawBoundaries::Allow));
+    cluster.run(2);
+    assert!(cluster.split_asks() > 0);
+}
+
+#[test]
+fn checks_do_not_queue_up_and_a_stale_one_is_repeated() {
+    let mut cluster = cluster_from(encode("a"));
+    cluster.hang(1, |actor| matches!(actor, Actor::Background));
+    cluster.fill(0..200, ByteSize::kib(1));
+    cluster.split_at(1, vec![encode("b")], 3);
+
+    let router = cluster.machine(1).store.handle.router.clone();
+    let checks: Vec<_> = router
+        .background
+        .drain()
+        .into_iter()
+        .filter(|task| matches!(task, BackgroundTask::CheckSplit { region, .. } if region.id == 1))
+        .collect();
+    assert_eq!(checks.len(), 1);
+
+    router.background.push(checks);
+    cluster.hanging = None;
+    cluster.settle();
+    assert_eq!(cluster.split_asks(), 1);
 }
