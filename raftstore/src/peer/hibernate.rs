@@ -1,6 +1,7 @@
 //! Hibernation: the replicas of an idle region stop ticking and sending heartbeats.
 //!
-//! 1. The leader counts idle ticks: those with no reads, no writes, and every member caught up.
+//! 1. The leader counts idle ticks: those with no reads, no writes, and every member caught up. Here and below,
+//!    members on silent stores are left out ([`super::absent`]), provided that the others form a quorum.
 //! 2. After enough of them, it sends a hibernate request right after a heartbeat. A follower hibernates, and confirms
 //!    it, if it has applied the leader's whole log and has nothing in flight.
 //! 3. If all followers confirm before the next heartbeat, the leader hibernates too. Otherwise that heartbeat wakes
@@ -8,13 +9,14 @@
 //! 4. A command, a message, or a result from another actor wakes a replica. A woken leader's first message
 //!    wakes its followers; a follower that was woken alone asks its leader to wake.
 //! 5. Stores exchange liveness heartbeats on behalf of all their regions ([`crate::store`]). When a store goes silent
-//!    or restarts, a follower wakes if its leader is on that store, and a leader if one of its followers is.
+//!    or restarts, a follower wakes if its leader is on that store. A leader wakes if silence costs it its quorum,
+//!    and when the store of a follower restarts or returns.
 //!
 //! A hibernating replica's tick counters are paused. Only leases expire by the clock.
 //!
 //! **Invariants.**
 //!
-//! 1. A leader hibernates only after all members have the same log, committed and applied.
+//! 1. A leader hibernates only after all members that are not absent have the same log, committed and applied.
 //! 2. A woken follower's election timer counts from the last liveness heartbeat of its leader's *store*. The leader's
 //!    own last message is no later than that, so its lease expires before the follower can vote.
 //! 3. No replica hibernates through the silence of a store that it depends on, and none hibernates forever.
@@ -22,9 +24,9 @@
 //! Checked by `raft_seeds_hold`, `a_dead_leader_is_replaced_as_soon_as_if_no_replica_had_slept` and
 //! `a_replica_that_was_removed_in_its_sleep_does_not_stay`.
 //!
-//! A region stays awake if it has a learner, a membership change in progress, or a replica on a
-//! store that is dead or takes longer than a heartbeat interval to respond. Each round of garbage collection wakes all
-//! regions, by default every ten minutes.
+//! A region stays awake if it has a learner, a membership change in progress, or a replica on a live store that takes
+//! longer than a heartbeat interval to respond. Each round of garbage collection wakes all regions, by default every
+//! ten minutes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -94,11 +96,11 @@ impl Peer {
         self.raft_group.raft.election_elapsed = silent_ticks;
     }
 
-    /// Whether the replica must wake when `store` goes silent or restarts.
+    /// Whether the replica relies on `store` being alive, and so must learn of its silence.
     pub fn depends_on(&self, store: StoreId) -> bool {
         if self.is_leader() {
-            // A leader has to report the follower as down, or contact it again.
-            self.region().peer_on_store(store).is_some()
+            // A leader has to report the follower as down, and may have lost its quorum.
+            self.member_on(store).is_some_and(|member| !self.is_absent(member))
         } else {
             // A follower may have to elect a new leader.
             self.leader().is_none_or(|leader| leader.store() == store)
@@ -113,10 +115,11 @@ impl Peer {
         let interval = Duration::from_millis(config.report_ticks * config.tick_ms);
         let age = self.store_context.clock.monotonic().saturating_sub(self.reported_at);
 
-        // A hibernating leader still reports: promptly if it has unreported traffic, otherwise rarely.
+        // A hibernating leader still reports: promptly if it has new traffic or absent members, otherwise rarely.
         let has_traffic =
             self.written_since_report != DataAmount::default() || self.read_flow.keys() > 0;
-        let intervals = if has_traffic { 1 } else { IDLE_REPORT_EVERY };
+        let intervals =
+            if has_traffic || self.has_absent_members() { 1 } else { IDLE_REPORT_EVERY };
 
         // A sweep may come a tick early. Half an interval of slack keeps it from skipping a report.
         let slack = interval / 2;
@@ -204,7 +207,10 @@ impl Peer {
 
         // If this attempt fails, wait a full idle period before the next.
         self.hibernation.idle_ticks = 0;
-        let unconfirmed = others.iter().map(metapb::Peer::peer_id).collect();
+
+        // Absent members need not confirm. They still get the request: one that can only receive would campaign.
+        let other_ids = others.iter().map(metapb::Peer::peer_id);
+        let unconfirmed = other_ids.filter(|id| !self.may_hibernate_without(*id)).collect();
         self.hibernation.sent_request = Some(HibernateRequest { point, unconfirmed });
 
         for other in others {
@@ -249,11 +255,15 @@ impl Peer {
     fn hibernate(&mut self) {
         // While the replica hibernates, no tick will free the cache, or notice that a follower has caught up.
         self.evict_applied_entries();
-        self.store_context.lag_tracker.remove(self.region_id());
+        if self.has_absent_members() {
+            self.record_lag();
+        } else {
+            self.store_context.lag_tracker.remove(self.region_id());
+        }
         self.hibernation = HibernateState { is_hibernating: true, ..HibernateState::default() };
     }
 
-    /// Called when a heartbeat is sent. It wakes the followers, so their confirmations no longer hold.
+    /// Discards the confirmations so far, for example because a heartbeat wakes the followers.
     pub(super) fn cancel_hibernate_request(&mut self) {
         self.hibernation.sent_request = None;
     }
@@ -275,7 +285,8 @@ impl Peer {
             && self.reads.is_empty()
     }
 
-    /// Whether this replica is a quiescent leader, and all members are caught-up voters that responded recently.
+    /// Whether this replica is a quiescent leader, and all members are voters that either are on silent stores, or
+    /// have caught up and responded recently.
     fn is_group_quiescent(&self) -> bool {
         let raft = &self.raft_group.raft;
         let last_index = raft.raft_log.last_index();
@@ -283,7 +294,9 @@ impl Peer {
             let is_caught_up =
                 raft.prs().get(peer.id).is_some_and(|progress| progress.matched == last_index);
             let is_alive = self.is_recently_active(peer.peer_id());
-            peer.role() == PeerRole::Voter && is_caught_up && (peer.id == self.peer.id || is_alive)
+            let is_ready = is_caught_up && (peer.id == self.peer.id || is_alive);
+            peer.role() == PeerRole::Voter
+                && (is_ready || self.may_hibernate_without(peer.peer_id()))
         };
         self.is_leader()
             && self.is_quiescent()
@@ -291,8 +304,12 @@ impl Peer {
             && raft.lead_transferee.is_none()
             && !raft.has_pending_conf()
             && !self.raft_group.store().outgoing.is_pending()
+            // Only ticks release the credit of entries that an absent member never acknowledges.
+            && self.catch_up.is_empty()
+            && !self.awaits_catch_up_credit()
+            && self.has_present_quorum()
             // Stay awake to notify the scheduler that a follower has recovered, and to compact the log.
-            && self.reported_unhealthy.is_empty()
+            && self.reported_unhealthy.iter().all(|id| self.may_hibernate_without(*id))
             && self.due_compaction().is_none()
             && self.region().peers.iter().all(may_hibernate)
     }

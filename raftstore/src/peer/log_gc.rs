@@ -171,7 +171,7 @@ impl Peer {
     }
 
     /// Publishes each follower's lag, for operators.
-    fn record_lag(&self) {
+    pub(super) fn record_lag(&self) {
         let storage = self.raft_group.store();
         let mut lags = Lags::new();
         for peer in self.region().peers.iter().filter(|peer| peer.id != self.peer.id) {

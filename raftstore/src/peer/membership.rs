@@ -125,7 +125,8 @@ impl Peer {
         let is_alive = |peer: &&metapb::Peer| {
             peer.id == self.peer.id
                 || self.region().peer_by_id(peer.peer_id()).is_none()
-                || self.last_heard.get(&peer.peer_id()).is_some_and(is_recent)
+                || (!self.is_absent(peer.peer_id())
+                    && self.last_heard.get(&peer.peer_id()).is_some_and(is_recent))
         };
 
         let voter_count = voters.clone().count();
@@ -154,6 +155,7 @@ impl Peer {
         let is_new = |peer: &metapb::Peer| self.region().peer_by_id(peer.peer_id()).is_none();
         let has_new_member = region.peers.iter().any(is_new);
         self.last_heard.retain(|id, _| region.peer_by_id(*id).is_some());
+        self.absent.retain(|id, _| region.peer_by_id(*id).is_some());
         for peer in &region.peers {
             self.last_heard.entry(peer.peer_id()).or_insert(self.ticks);
         }
@@ -257,6 +259,7 @@ impl Peer {
             self.proposed_change_index.max(last_index.saturating_sub(TRANSFER_LAG_MAX));
 
         is_voter
+            && !self.is_absent(peer.peer_id())
             && !self.has_fuller_disk(peer)
             && !self.is_follower_paused(peer.id)
             && raft.prs().get(peer.id).is_some_and(|progress| {

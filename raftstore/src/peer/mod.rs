@@ -13,6 +13,7 @@
 //! (`urgent`). A follower on a full disk lags until it has space (`full_disk`).
 //!
 //! Reads that the lease does not cover take a round of heartbeats (`read`). Idle replicas hibernate (`hibernate`).
+//! They do so without members on silent stores (`absent`).
 //! Regions are divided (`split`), joined (`merge`) and moved (`membership`). Some have special rules (`policy`).
 //!
 //! **Invariants.**
@@ -60,6 +61,7 @@ use crate::shared::published::PublishedReplica;
 use crate::shared::replica_table::ReplicaRole;
 use crate::shared::store_context::{StoreContext, StoreCounters};
 
+mod absent;
 mod cache;
 mod catch_up;
 mod destroy;
@@ -155,6 +157,8 @@ pub struct Peer {
     transfer_started_at: u64,
     /// The tick when each replica was last heard from.
     last_heard: BTreeMap<PeerId, u64>,
+    /// Leader: the members that have not been heard from since their store went silent.
+    absent: BTreeMap<PeerId, absent::Absence>,
     /// Replicas that the last report listed as pending or down.
     reported_unhealthy: Vec<PeerId>,
     /// Data written since the last split check.
@@ -203,6 +207,8 @@ pub struct PeerStatus {
     /// When the leader lease expires, on the store's monotonic clock.
     pub lease: Option<MonotonicTime>,
     pub is_hibernating: bool,
+    /// The members that this leader has not heard from since their store went silent.
+    pub absent: Vec<PeerId>,
     /// The merge step that is stored with the region.
     pub merge: Option<mergepb::Step>,
 }
@@ -260,6 +266,7 @@ impl Peer {
             leader_since: 0,
             transfer_started_at: 0,
             last_heard: BTreeMap::new(),
+            absent: BTreeMap::new(),
             reported_unhealthy: Vec::new(),
             written_since_split_check: DataAmount::default(),
             split_check: split::SplitCheckState::default(),
@@ -326,6 +333,7 @@ impl Peer {
             is_destroying: self.is_destroying(),
             lease: self.lease.expires_at(),
             is_hibernating: self.is_hibernating(),
+            absent: self.absent.keys().copied().collect(),
             merge: self.merge.step.clone(),
         }
     }
@@ -511,6 +519,7 @@ impl Peer {
         self.refuse_unproposed_writes();
         self.reset_reads_on_role_change();
         self.stop_catch_up();
+        self.absent.clear();
         planted_bug!(AnswersAtStepDown if role != StateRole::Leader, planted::refuse_proposals(self));
 
         if role == StateRole::Leader {

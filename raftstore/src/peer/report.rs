@@ -144,7 +144,8 @@ impl Peer {
     fn down_peers(&self) -> Vec<(PeerId, u64)> {
         let timeout = self.store_context.config.election_ticks as u64;
         let others = self.last_heard.iter().filter(|(id, _)| id.get() != self.peer.id);
-        let silences = others.map(|(id, tick)| (*id, self.ticks - tick));
+        let silences =
+            others.map(|(id, tick)| (*id, self.absent_ticks(*id).unwrap_or(self.ticks - tick)));
         silences.filter(|(_, ticks)| *ticks > timeout).collect()
     }
 }

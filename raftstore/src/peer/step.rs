@@ -118,7 +118,8 @@ impl Peer {
     /// Whether a replica has been heard from within an election timeout.
     pub(super) fn is_recently_active(&self, from: PeerId) -> bool {
         let timeout = self.store_context.config.election_ticks as u64;
-        self.last_heard.get(&from).is_some_and(|tick| tick + timeout >= self.ticks)
+        !self.is_absent(from)
+            && self.last_heard.get(&from).is_some_and(|tick| tick + timeout >= self.ticks)
     }
 
     /// Records the sender's address and when it was last heard from. Any sender can claim to be a member, so only a few
@@ -126,6 +127,7 @@ impl Peer {
     fn record_sender(&mut self, from: metapb::Peer) {
         self.peer_cache.insert(from.peer_id(), from);
         self.last_heard.insert(from.peer_id(), self.ticks);
+        self.end_absence(from.peer_id());
         let region = self.raft_group.store().region();
         if let Some(evicted) = evict_non_member(&mut self.peer_cache, region) {
             self.last_heard.remove(&evicted);

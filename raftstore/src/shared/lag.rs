@@ -65,7 +65,7 @@ impl LagTracker {
         }
     }
 
-    /// Forgets a region that is no longer measured: this store does not lead it, or it hibernates.
+    /// Forgets a region that is no longer measured: this store does not lead it, or it hibernates with all members.
     pub(crate) fn remove(&self, region_id: RegionId) {
         self.0.lock().remove(&region_id);
     }

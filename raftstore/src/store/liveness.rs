@@ -4,6 +4,7 @@
 //! 1. Every few ticks, a raft worker sends a liveness heartbeat to each store it shares a region with.
 //! 2. A store that sends no liveness heartbeat for an election timeout is *silent*, even if other messages arrive from
 //!    it. A liveness heartbeat with a higher incarnation (count of starts) means that the store has restarted.
+//!    Any other from a silent store means that it has *returned*.
 //! 3. A liveness heartbeat also carries the sender's election timeout, which should be the same on all stores, and its
 //!    disk latency ([`crate::shared::disk_health`]).
 //! 4. A waking replica is given the time since *any* message came from a store. A leader on that store has been quiet
@@ -42,6 +43,18 @@ struct RemoteStore {
     election_ms: u64,
     /// Its sync latency in microseconds, or [`HUNG_DISK_SYNC_US`].
     sync_us: u64,
+    /// Whether it has gone silent since its last liveness heartbeat.
+    is_silent: bool,
+    /// The tick of its first message after its latest restart, or after an election timeout without messages.
+    reconnected_tick: Option<u64>,
+}
+
+/// What a liveness heartbeat reveals about its sender.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LivenessChange {
+    /// The store was silent, but has not restarted.
+    Returned,
+    Restarted,
 }
 
 /// One raft worker's knowledge of which other stores are alive.
@@ -83,16 +96,19 @@ impl LivenessTracker {
         }
     }
 
-    /// Restarts the heartbeat timeouts of the stores that a replica depends on. Called when the replica starts to
-    /// hibernate, at which point it has just heard from them.
+    /// Restarts the expired heartbeat timeouts of the stores that a replica depends on, so that they expire again.
+    /// Called when the replica starts to hibernate. Running timeouts are not extended: regions that hibernate one after
+    /// another would hide a store's silence forever.
     pub(super) fn reset_timeouts(
         &mut self,
         region: &metapb::Region,
         depends_on: impl Fn(StoreId) -> bool,
     ) {
+        let timeout = self.store_context.config.election_ticks as u64;
         for store in region.peers.iter().map(metapb::Peer::store) {
             if depends_on(store)
                 && let Some(remote) = self.stores.get_mut(&store)
+                && self.ticks > remote.last_heartbeat_tick + timeout
             {
                 remote.last_heartbeat_tick = self.ticks;
             }
@@ -109,23 +125,53 @@ impl LivenessTracker {
     /// Records a message of any kind from `store`.
     pub(super) fn record_message(&mut self, store: StoreId) {
         if let Some(remote) = self.stores.get_mut(&store) {
+            let timeout = self.store_context.config.election_ticks as u64;
+            if self.ticks > remote.last_message_tick + timeout {
+                remote.reconnected_tick = Some(self.ticks);
+            }
             remote.last_message_tick = self.ticks;
         }
     }
 
-    /// Records a liveness heartbeat. Returns whether the store has restarted.
-    pub(super) fn record_heartbeat(&mut self, store: StoreId, liveness: &ExtraMessage) -> bool {
+    /// Records a liveness heartbeat. Returns the change that it reveals, if any.
+    pub(super) fn record_heartbeat(
+        &mut self,
+        store: StoreId,
+        liveness: &ExtraMessage,
+    ) -> Option<LivenessChange> {
         self.record_message(store);
         self.check_election_timeout(store, liveness.election_ms);
 
-        let Some(remote) = self.stores.get_mut(&store) else { return false };
+        let remote = self.stores.get_mut(&store)?;
         remote.sync_us = liveness.sync_us;
         remote.last_heartbeat_tick = self.ticks;
 
         let has_restarted = remote.incarnation != 0 && liveness.incarnation > remote.incarnation;
         // Liveness heartbeats from an earlier incarnation may arrive late.
         remote.incarnation = remote.incarnation.max(liveness.incarnation);
-        has_restarted
+
+        let was_silent = std::mem::take(&mut remote.is_silent);
+        if has_restarted {
+            remote.reconnected_tick = Some(self.ticks);
+            return Some(LivenessChange::Restarted);
+        }
+        was_silent.then_some(LivenessChange::Returned)
+    }
+
+    /// Returns the silent stores that regions may hibernate without. A store that never sent a liveness heartbeat is
+    /// not among them: it may not know that it shares a region with this one, and so would not announce its return.
+    pub(super) fn silent_stores(&self) -> Vec<StoreId> {
+        self.stores
+            .iter()
+            .filter(|(_, remote)| remote.is_silent && remote.incarnation != 0)
+            .map(|(store, _)| *store)
+            .collect()
+    }
+
+    /// Whether `store` restarted or resumed sending less than `ticks` ago.
+    pub(super) fn has_reconnected_within(&self, store: StoreId, ticks: u64) -> bool {
+        let reconnected_tick = self.stores.get(&store).and_then(|remote| remote.reconnected_tick);
+        reconnected_tick.is_some_and(|tick| self.ticks - tick < ticks)
     }
 
     /// Warns once if `store` reports a different election timeout. Leases are only safe if all stores use the same.
@@ -170,11 +216,14 @@ impl LivenessTracker {
         // Wait one tick beyond the election timeout, so that a replica that campaigns at once is rarely rejected by
         // voters that heard from the store slightly later.
         let timeout = self.store_context.config.election_ticks as u64 + 1;
-        self.stores
-            .iter()
-            .filter(|(_, remote)| self.ticks == remote.last_heartbeat_tick + timeout)
-            .map(|(store, _)| *store)
-            .collect()
+        let mut newly_silent = Vec::new();
+        for (store, remote) in &mut self.stores {
+            if self.ticks == remote.last_heartbeat_tick + timeout {
+                remote.is_silent = true;
+                newly_silent.push(*store);
+            }
+        }
+        newly_silent
     }
 
     /// Returns the liveness heartbeats to send at this tick, if any.

@@ -8,9 +8,10 @@
 //! 2. Turn each dirty replica's `Ready` into effects, as long as the worker has credit ([`crate::message::credits`]).
 //!    Replicas that got no credit stay dirty, and the next round starts with the first of them.
 //!
-//! Hibernating replicas are not ticked. One wakes when a message arrives for it, or when a store it depends on goes
-//! silent or restarts ([`super::liveness`]). So that hibernating leaders still report, a sweep visits a few replicas
-//! per tick and covers all of them once per report interval.
+//! Hibernating replicas are not ticked. One wakes when a message arrives for it, or when it may have lost its leader or
+//! its quorum ([`super::liveness`]). When a store returns, the leaders with a member on it wake a few per tick. So that
+//! hibernating leaders still report, a sweep visits a few replicas per tick and covers all of them once per report
+//! interval.
 //!
 //! **Invariant.** A replica is only accessed during a round of its worker. Regions therefore wait for each other only
 //! within one batch, and replica code is written as if single-threaded. Checked by
@@ -21,15 +22,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft::eraftpb::HardState;
+use protobuf::Message as _;
+use raft::eraftpb::{HardState, Message, MessageType};
 use skerry_proto::metapb::DiskUsage;
-use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
+use skerry_proto::raft_serverpb::{ExtraMessageType, RaftApplyState, RaftMessage};
 use skerry_proto::repairpb::Replacement;
 use skerry_proto::types::{RegionId, StoreId};
 use slog::{info, warn};
 
 use super::deferred_results::{DeferredResult, DeferredResults};
-use super::liveness::LivenessTracker;
+use super::liveness::{LivenessChange, LivenessTracker};
 use crate::Result;
 use crate::config::RaftConfig;
 use crate::engine::log::LogOperation;
@@ -48,6 +50,9 @@ use crate::region::state::{
 use crate::shared::disk_health::{ProgressMonitor, is_slow};
 use crate::shared::store_context::{StoreContext, StoreCounters};
 
+/// How many leaders a worker wakes per tick after a store has returned. Waking all at once would stall client requests.
+pub(super) const WAKES_PER_TICK: usize = 64;
+
 /// The actor that runs raft for a share of the store's regions.
 pub(super) struct RaftWorker {
     store_context: StoreContext,
@@ -56,6 +61,8 @@ pub(super) struct RaftWorker {
     /// The replicas that receive ticks.
     awake: BTreeSet<RegionId>,
     liveness: LivenessTracker,
+    /// Leaders that wait for their turn to wake and contact a store that has returned.
+    pending_wakes: BTreeSet<RegionId>,
     /// Where the sweep resumes.
     sweep_cursor: RegionId,
     /// Visits that the sweep owes, in units of `1 / report_ticks` of a visit.
@@ -86,6 +93,7 @@ impl RaftWorker {
             peers: BTreeMap::new(),
             awake: BTreeSet::new(),
             liveness: LivenessTracker::new(store_context, index),
+            pending_wakes: BTreeSet::new(),
             sweep_cursor: RegionId::default(),
             visits_due: 0,
             dirty: BTreeSet::new(),
@@ -193,7 +201,8 @@ impl RaftWorker {
             WorkerMessage::Reconfigure(config) => self.reconfigure(config, effects),
             WorkerMessage::Report { include_hibernating } => {
                 for peer in self.peers.values_mut() {
-                    if include_hibernating || !peer.is_hibernating() {
+                    // The scheduler replaces a down member only in response to a report.
+                    if include_hibernating || !peer.is_hibernating() || peer.has_absent_members() {
                         peer.report(effects);
                     }
                 }
@@ -248,7 +257,12 @@ impl RaftWorker {
                 }
             }
             WorkerMessage::Unreachable { region_id, to_peer } => {
-                if let Some(peer) = self.visit_peer(region_id, effects) {
+                if let Some(peer) = self.peers.get_mut(&region_id)
+                    && peer.is_absent(to_peer)
+                {
+                    // The last messages before hibernation fail too, which must not wake the leader again.
+                    peer.report_unreachable(to_peer.get());
+                } else if let Some(peer) = self.visit_peer(region_id, effects) {
                     peer.report_unreachable(to_peer.get());
                 }
             }
@@ -260,9 +274,8 @@ impl RaftWorker {
                 }
             }
             WorkerMessage::StoreLiveness { store_id, liveness } => {
-                let has_restarted = self.liveness.record_heartbeat(store_id, &liveness);
-                if has_restarted {
-                    self.wake_dependents(store_id, effects);
+                if let Some(change) = self.liveness.record_heartbeat(store_id, &liveness) {
+                    self.on_store_returned(store_id, change, effects);
                 }
             }
             WorkerMessage::Wake { region_id } => self.wake(region_id, effects),
@@ -331,17 +344,22 @@ impl RaftWorker {
             self.wake(region_id, effects);
         }
 
-        // Hibernating replicas run no election timer, so they must be woken when a store goes silent.
+        // Hibernating replicas run no election timer, so they must be told when a store goes silent.
         for store in self.liveness.tick() {
-            self.wake_dependents(store, effects);
+            self.on_store_silent(store, effects);
         }
+        self.wake_pending(effects);
         effects.send.extend(self.liveness.liveness_heartbeats());
 
         self.check_disk_health(effects);
         self.check_disk_space(effects);
 
+        let silent_stores = self.liveness.silent_stores();
         for region_id in &self.awake {
             let peer = self.peers.get_mut(region_id).expect("an awake replica is on this worker");
+            for store in &silent_stores {
+                peer.on_store_silent(*store);
+            }
             peer.tick(effects);
             self.dirty.insert(*region_id);
         }
@@ -409,12 +427,62 @@ impl RaftWorker {
         self.peers.values().filter(|peer| predicate(peer)).map(Peer::region_id).collect()
     }
 
-    /// Wakes the hibernating replicas that depend on a store that went silent or restarted.
-    fn wake_dependents(&mut self, store: StoreId, effects: &mut Effects) {
+    /// Wakes the hibernating replicas that cannot do without a store that went silent: followers of its leaders, and
+    /// leaders that have lost their quorum.
+    fn on_store_silent(&mut self, store: StoreId, effects: &mut Effects) {
+        let may_be_left_out = self.liveness.silent_stores().contains(&store);
         let dependents = self.regions_where(|peer| peer.is_hibernating() && peer.depends_on(store));
         for region_id in dependents {
+            let peer = self.peers.get_mut(&region_id).expect("waking a replica removes none");
+            if may_be_left_out {
+                peer.on_store_silent(store);
+            }
+            if peer.depends_on(store) || !peer.has_present_quorum() {
+                self.wake(region_id, effects);
+            }
+        }
+    }
+
+    /// Schedules the leaders with a member on `store` to wake, so that the member catches up.
+    fn on_store_returned(&mut self, store: StoreId, change: LivenessChange, effects: &mut Effects) {
+        for (region_id, peer) in &mut self.peers {
+            if peer.is_leader() && peer.region().peer_on_store(store).is_some() {
+                peer.on_store_returned(store);
+                self.pending_wakes.insert(*region_id);
+            }
+        }
+
+        // A restarted store leads nothing. Its regions are unavailable until they elect leaders, so they cannot wait.
+        if change == LivenessChange::Restarted {
+            let followers = self.regions_where(|peer| {
+                peer.is_hibernating() && !peer.is_leader() && peer.depends_on(store)
+            });
+            for region_id in followers {
+                self.wake(region_id, effects);
+            }
+        }
+    }
+
+    /// Wakes one tick's share of the leaders that have a member on a returned store.
+    fn wake_pending(&mut self, effects: &mut Effects) {
+        for _ in 0..WAKES_PER_TICK {
+            let Some(region_id) = self.pending_wakes.pop_first() else { return };
             self.wake(region_id, effects);
         }
+    }
+
+    /// Whether to drop a message because it would wake a region before its turn. All replicas of a returned store look
+    /// for their leaders at once. They retry, so they can be ignored while the leaders are being woken.
+    fn would_wake_early(&self, message: &RaftMessage, sender: StoreId) -> bool {
+        // Followers cannot see how far their leader's worker has got. Allow it twice as many replicas as this one has.
+        let pacing_ticks = 2 * (self.peers.len() / WAKES_PER_TICK) as u64;
+        if !self.liveness.has_reconnected_within(sender, pacing_ticks) {
+            return false;
+        }
+
+        let Some(peer) = self.peers.get(&RegionId::new(message.region_id)) else { return false };
+        let is_from_leader = !peer.is_leader() && peer.depends_on(sender);
+        peer.is_hibernating() && !is_from_leader && is_from_leaderless_replica(message)
     }
 
     /// Advances the sweep by one tick's share, so that it visits every replica once per report interval.
@@ -457,7 +525,12 @@ impl RaftWorker {
             return Ok(());
         }
 
-        self.liveness.record_message(message.from_peer.unwrap_or_default().store());
+        let sender = message.from_peer.unwrap_or_default().store();
+        self.liveness.record_message(sender);
+        if self.would_wake_early(&message, sender) {
+            return Ok(());
+        }
+
         match self.visit_peer(region_id, effects) {
             Some(peer) => peer.step(message, effects)?,
             None => effects.store.push(StoreMessage::UnknownRegion(Box::new(message))),
@@ -588,6 +661,15 @@ impl RaftWorker {
         for peer in self.peers.values_mut() {
             peer.stop();
         }
+    }
+}
+
+/// Whether the message is one that a replica repeats while it has no leader: a pre-vote request or a stale-peer check.
+fn is_from_leaderless_replica(envelope: &RaftMessage) -> bool {
+    match &envelope.extra_msg {
+        Some(extra) => extra.r#type() == ExtraMessageType::MsgCheckStalePeer,
+        None => Message::parse_from_bytes(&envelope.message)
+            .is_ok_and(|message| message.get_msg_type() == MessageType::MsgRequestPreVote),
     }
 }
 

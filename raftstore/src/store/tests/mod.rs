@@ -80,6 +80,8 @@ struct Cluster {
     muted: Option<u64>,
     /// A (region, destination store) whose messages are dropped.
     muted_to: Option<(u64, u64)>,
+    /// A (sending store, receiving store) between which all messages are dropped, in that direction only.
+    broken_link: Option<(u64, u64)>,
     /// A (store, actor) that never runs.
     hanging: Option<(u64, usize)>,
     /// How many more snapshot transfers to refuse.
@@ -142,6 +144,7 @@ impl Cluster {
             overheard: VecDeque::new(),
             muted: None,
             muted_to: None,
+            broken_link: None,
             hanging: None,
             refusals: 0,
             turns_left: None,
@@ -207,6 +210,9 @@ impl Cluster {
         let region_id = message.region_id;
         let muted_to = self.muted_to;
         if self.muted == Some(region_id) || muted_to == Some((region_id, to)) {
+            return;
+        }
+        if self.broken_link == Some((from, to)) {
             return;
         }
         if self.machines.get(&to).is_none_or(|machine| machine.is_cut_off) {

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use skerry_proto::raft_serverpb::ExtraMessage;
 
 use super::*;
-use crate::store::liveness::LivenessTracker;
+use crate::store::liveness::{LivenessChange, LivenessTracker};
 
 const OTHER: StoreId = StoreId::new(2);
 
@@ -44,8 +44,19 @@ fn a_store_that_was_silent_before_is_missed_again_when_a_replica_relies_on_it() 
 #[test]
 fn a_store_that_was_restarted_is_told_from_what_it_said_in_a_former_life() {
     let (mut neighbours, ..) = neighbours();
-    let is_new = [3, 3, 4, 3, 4, 5].map(|life| neighbours.record_heartbeat(OTHER, &says(life, 0)));
-    assert_eq!(is_new, [false, false, true, false, false, true]);
+    let changes = [3, 3, 4, 3, 4, 5].map(|life| neighbours.record_heartbeat(OTHER, &says(life, 0)));
+    let restarted = Some(LivenessChange::Restarted);
+    assert_eq!(changes, [None, None, restarted, None, None, restarted]);
+}
+
+#[test]
+fn replicas_that_keep_hibernating_do_not_hide_a_silent_store() {
+    let (mut neighbours, _, region) = neighbours();
+    let is_noticed = (0..=config().election_ticks).any(|_| {
+        neighbours.reset_timeouts(&region, |store| store == OTHER);
+        neighbours.tick().contains(&OTHER)
+    });
+    assert!(is_noticed);
 }
 
 /// Leases require the same election timeout on all stores.

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use super::*;
+use crate::store::raft_worker::WAKES_PER_TICK;
 
 const NO_STORES: [u64; 0] = [];
 
@@ -14,6 +15,24 @@ impl Cluster {
         cluster.run(30);
         assert_eq!(cluster.sleepers(), [1, 2, 3]);
         cluster
+    }
+
+    /// A hibernating region with one follower cut off. Also returns the stores of the leader and of that follower.
+    fn with_absent_member() -> (Cluster, u64, u64) {
+        let mut cluster = Cluster::asleep();
+        let leader = cluster.leader(1).0;
+        let lost = 1 + leader % 3;
+        cluster.cut_off(lost, true);
+        assert_eq!(cluster.sent_in(40).0, 0, "the silence wakes neither of the others");
+        (cluster, leader, lost)
+    }
+
+    /// Requests a store's periodic reports, and returns the down members in the first.
+    fn reported_down(&mut self, store: u64) -> Vec<(PeerId, u64)> {
+        self.machine(store).store.take_reports();
+        self.machine(store).store.handle().report_regions(false);
+        self.settle();
+        self.machine(store).store.take_reports().remove(0).down
     }
 
     /// The stores whose replica of region 1 sleeps.
@@ -133,22 +152,117 @@ fn a_dead_leader_is_replaced_as_soon_as_if_no_replica_had_slept() {
 }
 
 #[test]
-fn a_leader_wakes_when_a_member_falls_silent_and_reports_it() {
-    let mut cluster = Cluster::asleep();
-    let leader = cluster.leader(1).0;
-    let lost = 1 + leader % 3;
-    cluster.cut_off(lost, true);
-    cluster.run(40);
-    assert!(!cluster.sleepers().contains(&leader));
-    let report = WorkerMessage::Report { include_hibernating: false };
-    cluster.machine(leader).store.take_reports();
-    cluster.machine(leader).store.handle.router.workers[0].push([report]);
-    cluster.run(1);
-    let reports = cluster.machine(leader).store.take_reports();
-    assert_eq!(reports[0].down[0].0, PeerId::new(10 + lost));
+fn a_hibernating_leader_reports_for_how_long_a_member_has_been_down() {
+    let (mut cluster, leader, lost) = Cluster::with_absent_member();
+    let (member, ticks) = cluster.reported_down(leader)[0];
+    assert_eq!(member, PeerId::new(10 + lost));
+    assert_eq!(cluster.sent_in(50).0, 0);
+    assert_eq!(cluster.reported_down(leader), [(member, ticks + 50)]);
+
     cluster.cut_off(lost, false);
     cluster.run(40);
+    let reports = cluster.machine(leader).store.take_reports();
+    assert!(reports.last().expect("the recovery is reported").down.is_empty());
     assert_eq!(cluster.sleepers(), [1, 2, 3]);
+}
+
+#[test]
+fn an_idle_region_sends_no_messages_while_a_store_is_down() {
+    let (mut cluster, leader, lost) = Cluster::with_absent_member();
+    assert_eq!(cluster.reported_down(leader).len(), 1);
+    done(cluster.put(1, "k", "new"));
+    cluster.run(40);
+
+    let handle = cluster.machine(leader).store.handle();
+    handle.report_unreachable(RegionId::new(1), PeerId::new(10 + lost));
+    assert_eq!(cluster.sent_in(100).0, 0);
+}
+
+#[test]
+fn a_member_catches_up_when_a_one_way_partition_heals() {
+    let mut cluster = Cluster::asleep();
+    let (leader, before) = cluster.leader(1);
+    let lost = 1 + leader % 3;
+
+    // The follower misses the write but still hears its leader's store, so it has no reason to wake.
+    cluster.broken_link = Some((lost, leader));
+    cluster.muted_to = Some((1, lost));
+    done(cluster.put(1, "k", "new"));
+    cluster.run(60);
+    assert_eq!(cluster.sleepers(), [1, 2, 3]);
+    assert_eq!(cluster.value_on(lost, "k").as_deref(), Some("old"));
+
+    cluster.broken_link = None;
+    cluster.muted_to = None;
+    cluster.run(60);
+    assert_eq!(cluster.value_on(lost, "k").as_deref(), Some("new"));
+    assert_eq!((cluster.sleepers(), cluster.leader(1).1.term), (vec![1, 2, 3], before.term));
+}
+
+#[test]
+fn a_region_stays_awake_for_an_absent_member_whose_store_has_returned() {
+    let (mut cluster, leader, lost) = Cluster::with_absent_member();
+
+    // Only the store's liveness heartbeat arrives, and then nothing for less than an election timeout.
+    for _ in 0..10 {
+        cluster.muted = Some(1);
+        cluster.cut_off(lost, false);
+        cluster.run(2);
+        cluster.muted = None;
+        cluster.cut_off(lost, true);
+        cluster.run(4);
+        assert!(!cluster.sleepers().contains(&leader));
+    }
+    assert_eq!(cluster.reported_down(leader).len(), 1);
+}
+
+#[test]
+fn a_hibernating_leader_steps_down_when_a_second_store_goes_silent() {
+    let (mut cluster, leader, lost) = Cluster::with_absent_member();
+    cluster.cut_off(1 + lost % 3, true);
+    cluster.run(40);
+    assert!(!cluster.machine(leader).store.peer_statuses()[0].is_leader);
+}
+
+#[test]
+fn leadership_is_not_transferred_to_an_absent_member() {
+    let (mut cluster, _, lost) = Cluster::with_absent_member();
+    let request = TransferLeaderRequest { peer: Some(peer(10 + lost, lost)), ..Default::default() };
+    let outcome = cluster.admin(1, admin_request::Command::TransferLeader(request));
+    assert!(matches!(outcome, Outcome::Refused(Refusal::Admin(_))), "{outcome:?}");
+}
+
+#[test]
+fn regions_wake_a_few_per_tick_when_a_store_returns() {
+    const REGIONS: u64 = 201;
+    let mut cluster = Cluster::led(3, 3);
+    cluster.reopen_all(&RaftConfig { workers: 1, ..config() });
+    for first in (100..100 + REGIONS - 1).step_by(10) {
+        let keys = (first..first + 10).map(|number| format!("k{number}").into()).collect();
+        cluster.split_at(1, keys, first);
+    }
+    cluster.run(60);
+
+    let leader = cluster.leader(1).0;
+    let lost = 1 + leader % 3;
+    let hibernating = |cluster: &Cluster| {
+        let statuses = cluster.machines[&leader].store.peer_statuses();
+        statuses.iter().filter(|status| status.is_hibernating).count()
+    };
+    cluster.cut_off(lost, true);
+    cluster.run(60);
+    assert_eq!(hibernating(&cluster) as u64, REGIONS);
+
+    cluster.cut_off(lost, false);
+    for _ in 0..8 {
+        let before = hibernating(&cluster);
+        cluster.run(1);
+        let woken = before - hibernating(&cluster);
+        assert!(woken <= WAKES_PER_TICK, "{woken}");
+    }
+    assert_eq!(hibernating(&cluster), 0);
+    cluster.run(60);
+    assert_eq!(cluster.counted_asleep(), [REGIONS; 3]);
 }
 
 #[test]
@@ -181,11 +295,11 @@ fn one_that_is_woken_alone_lets_its_leader_wake() {
 }
 
 #[test]
-fn no_replica_sleeps_while_a_member_is_unreachable() {
-    let mut cluster = Cluster::led(3, 3);
-    let leader = cluster.leader(1).0;
-    let deaf = 1 + leader % 3;
-    cluster.cut_off(deaf, true);
+fn no_region_hibernates_without_a_store_that_was_never_heard_from() {
+    let mut cluster = Cluster::new(3, 3);
+    cluster.cut_off(3, true);
+    cluster.run(40);
+    done(cluster.put(1, "k", "v"));
     cluster.run(60);
     assert_eq!(cluster.sleepers(), NO_STORES);
 }

@@ -1,8 +1,11 @@
-//! Hibernation invariants: a leader hibernates only when its followers have caught up, and a hibernating replica wakes
-//! when a store that it depends on goes silent.
+//! Hibernation invariants: a leader hibernates only with a quorum, and only when all followers that are not absent have
+//! caught up. A hibernating replica reacts when a store that it depends on goes silent.
+//!
+//! That absent followers catch up after their return is checked at the end of a run, when all replicas must converge.
 
 use skerry_proto::metapb::Peer;
 use skerry_proto::raft_serverpb::RaftMessage;
+use skerry_raftstore::region::has_quorum;
 
 use super::replicas::describe_replica;
 use super::*;
@@ -13,14 +16,21 @@ use crate::trace::SECOND;
 const WAKE_DELAY_MAX: Moment = 2 * SECOND;
 
 impl Invariants {
-    /// Checks that all replicas in the term of a hibernating leader have caught up with it.
+    /// Checks that a hibernating leader's present members are a quorum, and that those in its term have caught up.
     pub(super) fn check_hibernating_leader(
         &self,
         nodes: &[Node],
         number: usize,
         status: &PeerStatus,
     ) -> Result<(), InvariantViolation> {
-        for peer in status.region.peers.iter().filter(|peer| peer.id != status.peer.id) {
+        let is_present = |peer: &Peer| !status.absent.contains(&peer.peer_id());
+        ensure(has_quorum(&status.region, is_present), WAKES_ON_SILENCE, || {
+            let leader = describe_replica(&nodes[number], status);
+            format!("{leader} has no quorum without {:?}", status.absent)
+        })?;
+
+        let others = status.region.peers.iter().filter(|peer| peer.id != status.peer.id);
+        for peer in others.filter(|peer| is_present(peer)) {
             let Some(node) = nodes.iter().find(|node| node.id == peer.store()) else { continue };
             let Some(follower) = self.statuses[node.number].get(&status.region.id) else {
                 continue;
@@ -78,10 +88,14 @@ impl Invariants {
     }
 
     /// Returns when `node` last heard from the longest-silent store that a replica depends on, if it depends on any. A
-    /// follower depends on its leader's store, and a leader on the stores of all other members.
+    /// follower depends on its leader's store, and a leader on the stores of all other members that are not absent.
     fn oldest_contact(&self, node: &Node, status: &PeerStatus) -> Option<Moment> {
         let is_dependency = |peer: &&Peer| {
-            if status.is_leader { peer.id != status.peer.id } else { peer.id == status.leader }
+            if status.is_leader {
+                peer.id != status.peer.id && !status.absent.contains(&peer.peer_id())
+            } else {
+                peer.id == status.leader
+            }
         };
         let dependencies = status.region.peers.iter().filter(is_dependency);
         dependencies
