@@ -124,7 +124,7 @@ skerry_base::section! {
         advanced report_ticks as "report-interval": u64 = 600,
         /// The time without reads and writes after which a region's replicas stop sending heartbeats. The next request
         /// wakes them. 0: they never stop.
-        advanced hibernate_after_ticks as "hibernate-after": u64 = 10,
+        advanced hibernate_after_ticks as "hibernate-after": u64 = 1,
         /// Snapshots of regions that are built at once; each holds back disk space.
         advanced snapshot_generating_max: usize = 2,
         /// Snapshots that are sent to other stores at once.

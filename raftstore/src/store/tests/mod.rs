@@ -99,6 +99,8 @@ fn config() -> RaftConfig {
     RaftConfig {
         log_gc_threshold: 5,
         stale_peer_ticks: 40,
+        // Many tests count on heartbeats in the ticks after a request.
+        hibernate_after_ticks: 10,
         snapshot_generating_max: 1,
         snapshot_applying_max: 1,
         snapshot_collect_ticks: 20,

@@ -104,6 +104,21 @@ fn a_write_wakes_all_and_a_while_later_they_sleep_again() {
 }
 
 #[test]
+fn by_default_a_read_of_an_idle_region_causes_few_messages() {
+    let mut cluster = Cluster::led(3, 3);
+    cluster.reopen_all(&RaftConfig::default());
+    let leader = cluster.leader(1).0;
+    cluster.overheard.clear();
+    assert_eq!(cluster.get(leader, 1, "k", Consistency::Leader), None);
+    cluster.run(20);
+
+    // Rounds of four messages: one for the read, at most two of heartbeats, and one to hibernate.
+    let sent = cluster.overheard.iter().filter(|message| message.region_id == 1).count();
+    assert!(sent <= 16, "{sent}");
+    assert_eq!(cluster.sleepers(), [1, 2, 3]);
+}
+
+#[test]
 fn reads_at_any_replica_are_served_after_long_sleep() {
     let mut cluster = Cluster::asleep();
     for (store, consistency) in [(1, Consistency::Replica), (2, Consistency::Replica)] {
