@@ -32,6 +32,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raft::StateRole;
+use skerry_base::time::MonotonicTime;
 use skerry_proto::metapb::{self, PeerRole};
 use skerry_proto::raft_serverpb::{ExtraMessageType, SleepPoint};
 use skerry_proto::types::{PeerId, StoreId};
@@ -50,7 +51,8 @@ const SWEEPS_MAX: u32 = 10;
 /// A replica's hibernation state.
 #[derive(Debug, Default)]
 pub(super) struct HibernateState {
-    is_hibernating: bool,
+    /// When the replica started to hibernate, or `None` if it is awake.
+    since: Option<MonotonicTime>,
     /// Leader: consecutive idle ticks.
     idle_ticks: u64,
     /// Leader: the last index and the count of keys read at the previous tick. A change means activity.
@@ -76,12 +78,19 @@ struct HibernateRequest {
 impl Peer {
     /// Whether the replica is hibernating, and so needs no ticks.
     pub fn is_hibernating(&self) -> bool {
-        self.hibernation.is_hibernating
+        self.hibernation.since.is_some()
+    }
+
+    /// Whether the replica has been awake within the last election timeout.
+    pub fn was_recently_awake(&self) -> bool {
+        let timeout = Duration::from_millis(self.store_context.config.election_ms());
+        let now = self.store_context.clock.monotonic();
+        self.hibernation.since.is_none_or(|since| now < since + timeout)
     }
 
     /// Wakes the replica. `ticks_since_heard` returns the ticks since a store was last heard from.
     pub fn wake(&mut self, ticks_since_heard: impl Fn(StoreId) -> u64) {
-        if !self.hibernation.is_hibernating {
+        if !self.is_hibernating() {
             return;
         }
         self.hibernation = HibernateState::default();
@@ -260,7 +269,9 @@ impl Peer {
         } else {
             self.store_context.lag_tracker.remove(self.region_id());
         }
-        self.hibernation = HibernateState { is_hibernating: true, ..HibernateState::default() };
+
+        let since = Some(self.store_context.clock.monotonic());
+        self.hibernation = HibernateState { since, ..HibernateState::default() };
     }
 
     /// Discards the confirmations so far, for example because a heartbeat wakes the followers.

@@ -201,8 +201,10 @@ impl RaftWorker {
             WorkerMessage::Reconfigure(config) => self.reconfigure(config, effects),
             WorkerMessage::Report { include_hibernating } => {
                 for peer in self.peers.values_mut() {
+                    // A region in steady use may hibernate between two requests, but its size and load still change.
                     // The scheduler replaces a down member only in response to a report.
-                    if include_hibernating || !peer.is_hibernating() || peer.has_absent_members() {
+                    if include_hibernating || peer.was_recently_awake() || peer.has_absent_members()
+                    {
                         peer.report(effects);
                     }
                 }

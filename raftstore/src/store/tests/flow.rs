@@ -105,3 +105,18 @@ fn a_new_leader_does_not_report_what_was_written_while_it_followed() {
     done(cluster.put(1, "b", "value"));
     assert_eq!(reported(&mut cluster, heir).0.keys, 1);
 }
+
+#[test]
+fn a_leader_that_has_just_hibernated_still_sends_its_periodic_report() {
+    let mut cluster = Cluster::led(3, 3);
+    cluster.reopen_all(&RaftConfig::default());
+    done(cluster.put(1, "a", "value"));
+    cluster.run(8);
+    let (leader, status) = cluster.leader(1);
+    assert!(status.is_hibernating);
+
+    cluster.machine(leader).store.take_reports();
+    cluster.machine(leader).store.handle().report_regions(false);
+    cluster.settle();
+    assert_eq!(cluster.machine(leader).store.take_reports().len(), 1);
+}
