@@ -247,6 +247,7 @@ impl Peer {
 
         // No refusal is needed: without a confirmation the leader stays awake.
         if matches_request && self.is_quiescent() && !self.raft_group.has_ready() {
+            self.flush_follower_reads();
             self.hibernate();
             self.send_extra(leader, ExtraMessageType::MsgHibernateResponse, Some(point), effects);
         }

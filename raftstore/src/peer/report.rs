@@ -76,17 +76,21 @@ impl Peer {
     /// Periodically adds a follower's reads to the store's load. A region's report covers only reads at its leader.
     fn tick_follower_reads(&self) {
         if self.ticks.is_multiple_of(FOLLOWER_READS_TICKS) {
-            let DataAmount { keys, bytes, .. } = self.read_flow.take();
-            self.store_context.follower_reads.record(keys, bytes);
+            self.flush_follower_reads();
         }
+    }
+
+    /// Moves the reads counted so far to the store's count of follower reads.
+    pub(super) fn flush_follower_reads(&self) {
+        let DataAmount { keys, bytes, .. } = self.read_flow.take();
+        self.store_context.follower_reads.record(keys, bytes);
     }
 
     /// Resets the traffic counters of a new leader. The previous leader has reported the writes so far, and the reads
     /// so far were follower reads.
     pub(super) fn reset_flow(&mut self) {
         self.written_since_report = DataAmount::default();
-        let DataAmount { keys, bytes, .. } = self.read_flow.take();
-        self.store_context.follower_reads.record(keys, bytes);
+        self.flush_follower_reads();
         self.reported_at = self.store_context.clock.monotonic();
     }
 
