@@ -31,6 +31,9 @@ const HEALTHY: LinkQuality = LinkQuality {
     duplicate_percent: 0,
     straggler_percent: 0,
 };
+/// With a constant delay no message overtakes another, as on a TCP connection.
+const ORDERED: LinkQuality =
+    LinkQuality { delay_min: MILLISECOND, delay_max: MILLISECOND, ..HEALTHY };
 const DEGRADED: LinkQuality = LinkQuality {
     delay_min: 100,
     delay_max: 60 * MILLISECOND,
@@ -164,6 +167,11 @@ impl Network {
         } else {
             [Some(first), None]
         }
+    }
+
+    /// Makes all links deliver every message, in order.
+    pub fn make_ordered(&mut self) {
+        self.quality.fill(ORDERED);
     }
 
     /// Whether the link is open, regardless of its quality.

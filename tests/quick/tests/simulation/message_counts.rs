@@ -12,10 +12,10 @@ use skerry_sim::script::{ScriptCommand, ScriptRequest, ScriptResponse};
 use skerry_sim::trace::{MILLISECOND, Moment, SECOND};
 
 // These bounds are for the whole cluster, and exclude the stores' liveness heartbeats.
-const MESSAGES_PER_GET_MAX: f64 = 40.0;
-const MESSAGES_PER_PUT_MAX: f64 = 50.0;
+const MESSAGES_PER_GET_MAX: f64 = 16.0;
+const MESSAGES_PER_PUT_MAX: f64 = 24.0;
 const MESSAGES_PER_IDLE_SECOND_MAX: f64 = 0.0;
-const MESSAGES_PER_IDLE_SECOND_WITH_DEAD_STORE_MAX: f64 = 1_200.0;
+const MESSAGES_PER_IDLE_SECOND_WITH_DEAD_STORE_MAX: f64 = 0.0;
 
 /// Each of two followers gets an append, and responds to it.
 const MESSAGES_PER_PUT_MIN: f64 = 4.0;
@@ -58,6 +58,9 @@ fn key_in_region(number: usize) -> Bytes {
 }
 
 async fn create_idle_regions(lab: &Lab) {
+    // Real connections keep their order. Otherwise most requests to hibernate would have to be repeated.
+    lab.make_ordered();
+
     let split_keys: Vec<Bytes> = (1..REGIONS).map(key_in_region).collect();
     lab.must_split_at_all(&split_keys).await;
     wait_until_all_hibernate(lab).await;

@@ -197,6 +197,11 @@ impl Lab {
         self.world.borrow_mut().network().restore_quality();
     }
 
+    /// From now on every message arrives, and none overtakes another.
+    pub fn make_ordered(&self) {
+        self.world.borrow_mut().network().make_ordered();
+    }
+
     /// Cuts a store's power. It may lose unsynced writes.
     pub fn power_off(&self, store: usize) {
         let mut world = self.world.borrow_mut();
