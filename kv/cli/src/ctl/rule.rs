@@ -52,7 +52,8 @@ pub(super) struct NewRule {
     /// The key at which the range ends, exclusive; default: unbounded
     #[arg(long, value_name = "KEY")]
     end: Option<String>,
-    /// Treat --start and --end as raw keys; default: transactional keys
+    /// Treat --start and --end as raw keys, not transactional ones. With API version 1, each bound lies just after its
+    /// key: the range excludes the start and includes the end
     #[arg(long)]
     raw: bool,
     /// The keyspace of the range, with API version 2; default: DEFAULT if --start, --end or --raw is given, otherwise
