@@ -159,11 +159,13 @@ impl<'a> RuleChecker<'a> {
         CheckResult::Schedule(self.plan(name, goal.without(redundant.store())))
     }
 
-    /// Whether `peer` is a working voter of a region with too few voters. Such a voter is replaced only after the
-    /// missing ones have been added.
+    /// Whether the region has too few voters, and `peer` is one that works or only lacks disk space. Such a voter is
+    /// replaced only after the missing ones have been added.
     fn is_needed_copy(&self, peer: &Peer) -> bool {
         let required_count = self.view.rules.voters_at(&self.record.region.start_key);
-        self.record.voters().count() < required_count && self.view.is_working(self.record, peer)
+        let is_worth_keeping = self.view.is_working(self.record, peer)
+            || self.view.must_leave_full_disk(self.record, peer);
+        self.record.voters().count() < required_count && is_worth_keeping
     }
 
     /// Returns the best voter or learner for a free slot of `fit`, or why each store was refused.

@@ -136,9 +136,9 @@ const ZONES: SeedKind = SeedKind {
         ..Settings::from_seed(seed)
     },
     seed_count: 15,
-    // 7,900,032: a rule replaced a voter of a region that had too few.
+    // 11 and 7,900,032: a rule replaced a voter of a region that had too few.
     // 7,900,230: a region was merged into one that lacked a voter.
-    regression_seeds: &[7_900_032, 7_900_230],
+    regression_seeds: &[11, 7_900_032, 7_900_230],
     has_low_coverage: |summary| did_too_little(300, summary),
     required_events: &[
         "fault: zone loss",
