@@ -11,10 +11,7 @@
 //! latest. To the replica, a deferred result is therefore only the result of a slower disk. Checked by
 //! `a_follower_acknowledges_only_after_its_sync_and_then_applies_what_was_committed_meanwhile` and `raft_seeds_hold`.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use skerry_proto::types::RegionId;
-
+use super::peer_table::{Flag, PeerEntry};
 use crate::message::{ApplyResult, Persisted};
 use crate::planted::planted_bug;
 
@@ -24,47 +21,16 @@ pub(super) enum DeferredResult {
     Applied(ApplyResult),
 }
 
-/// The deferred results of one raft worker's replicas.
-#[derive(Default)]
-pub(super) struct DeferredResults {
-    results: BTreeMap<RegionId, Vec<DeferredResult>>,
-    /// The replicas that awaited results after their last visit.
-    awaiting: BTreeSet<RegionId>,
-}
-
-impl DeferredResults {
-    /// Keeps a deferred result. Returns whether its replica must be visited now.
-    pub(super) fn defer(&mut self, region_id: RegionId, result: DeferredResult) -> bool {
+impl PeerEntry<'_> {
+    /// Keeps a result for the replica's next visit. Returns whether the replica must be visited now.
+    pub(super) fn defer(&mut self, result: DeferredResult) -> bool {
         let is_significant =
             matches!(&result, DeferredResult::Applied(applied) if applied.is_significant());
-        let is_due = is_significant || self.awaiting.contains(&region_id);
+        let is_due = is_significant || self.flags.contains(Flag::AwaitsResults);
         planted_bug!(DeferredResultLost if !is_due, return false);
 
-        self.results.entry(region_id).or_default().push(result);
+        self.deferred_results.push(result);
+        self.flags.set(Flag::HasDeferredResults, true);
         is_due
-    }
-
-    /// Removes and returns a region's deferred results, oldest first.
-    pub(super) fn take(&mut self, region_id: RegionId) -> Vec<DeferredResult> {
-        self.results.remove(&region_id).unwrap_or_default()
-    }
-
-    /// Returns the regions that have deferred results.
-    pub(super) fn regions(&self) -> Vec<RegionId> {
-        self.results.keys().copied().collect()
-    }
-
-    /// Records whether a replica needs its next results at once.
-    pub(super) fn set_awaiting(&mut self, region_id: RegionId, awaits_results: bool) {
-        if awaits_results {
-            self.awaiting.insert(region_id);
-        } else {
-            self.awaiting.remove(&region_id);
-        }
-    }
-
-    /// Whether any replica needs its next results at once.
-    pub(super) fn is_any_awaited(&self) -> bool {
-        !self.awaiting.is_empty()
     }
 }

@@ -55,6 +55,7 @@ mod inbox;
 mod liveness;
 mod log_writer;
 mod outbox;
+mod peer_table;
 mod planted;
 mod raft_worker;
 pub(crate) mod recover;

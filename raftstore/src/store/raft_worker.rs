@@ -17,7 +17,7 @@
 //! within one batch, and replica code is written as if single-threaded. Checked by
 //! `two_threads_of_one_actor_take_turns_and_an_inline_turn_leaves_no_message_behind`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -30,8 +30,9 @@ use skerry_proto::repairpb::Replacement;
 use skerry_proto::types::{RegionId, StoreId};
 use slog::{info, warn};
 
-use super::deferred_results::{DeferredResult, DeferredResults};
+use super::deferred_results::DeferredResult;
 use super::liveness::{LivenessChange, LivenessTracker};
+use super::peer_table::{Flag, PeerEntry, PeerTable};
 use crate::Result;
 use crate::config::RaftConfig;
 use crate::engine::log::LogOperation;
@@ -57,19 +58,14 @@ pub(super) const WAKES_PER_TICK: usize = 64;
 pub(super) struct RaftWorker {
     store_context: StoreContext,
     index: usize,
-    peers: BTreeMap<RegionId, Peer>,
-    /// The replicas that receive ticks.
-    awake: BTreeSet<RegionId>,
+    peers: PeerTable,
     liveness: LivenessTracker,
     /// Leaders that wait for their turn to wake and contact a store that has returned.
     pending_wakes: BTreeSet<RegionId>,
-    /// Where the sweep resumes.
-    sweep_cursor: RegionId,
+    /// The position in `peers` at which the sweep resumes.
+    sweep_cursor: usize,
     /// Visits that the sweep owes, in units of `1 / report_ticks` of a visit.
     visits_due: usize,
-    /// Replicas that may have a `Ready`: touched in this round, or left over from a round that ran out of credit.
-    dirty: BTreeSet<RegionId>,
-    deferred_results: DeferredResults,
     /// The first region whose `Ready` is handled. It rotates, so that small ids cannot starve the others of credit.
     round_start: RegionId,
     /// Tracks the disk's progress on this worker's tasks.
@@ -90,14 +86,11 @@ impl RaftWorker {
         RaftWorker {
             store_context: StoreContext { credits, ..store_context.clone() },
             index,
-            peers: BTreeMap::new(),
-            awake: BTreeSet::new(),
+            peers: PeerTable::default(),
             liveness: LivenessTracker::new(store_context, index),
             pending_wakes: BTreeSet::new(),
-            sweep_cursor: RegionId::default(),
+            sweep_cursor: 0,
             visits_due: 0,
-            dirty: BTreeSet::new(),
-            deferred_results: DeferredResults::default(),
             round_start: RegionId::default(),
             disk_monitor: ProgressMonitor::default(),
             is_disk_hung: false,
@@ -125,11 +118,15 @@ impl RaftWorker {
     /// Turns the `Ready` of each dirty replica into effects, as far as the worker's credit allows.
     fn handle_ready(&mut self, effects: &mut Effects) {
         // Visit dirty replicas in id order, wrapping around from the first one that was last denied credit.
-        let mut before_start = std::mem::take(&mut self.dirty);
-        let from_start = before_start.split_off(&self.round_start);
+        let mut dirty = self.peers.regions_with(Flag::Dirty);
+        let before_start = dirty.partition_point(|region_id| *region_id < self.round_start);
+        dirty.rotate_left(before_start);
+
         let mut first_denied = None;
-        for region_id in from_start.into_iter().chain(before_start) {
-            let Some(peer) = self.peers.get_mut(&region_id) else { continue };
+        for region_id in dirty {
+            let PeerEntry { peer, mut flags, .. } =
+                self.peers.entry(region_id).expect("a dirty replica is on this worker");
+            flags.set(Flag::Dirty, false);
 
             // Sample before `ready` spends credit: a replica that uses up the last of it has had its turn.
             let had_credit = self.store_context.credits.has_capacity();
@@ -137,13 +134,13 @@ impl RaftWorker {
             peer.ready(effects);
             peer.publish_role();
             peer.publish_replica();
-            self.deferred_results.set_awaiting(region_id, peer.awaits_results());
+            flags.set(Flag::AwaitsResults, peer.awaits_results());
 
             let awaits_catch_up_credit = peer.awaits_catch_up_credit();
             if awaits_catch_up_credit || !self.store_context.credits.has_capacity() {
                 // The replica may have entries left to persist, apply or send to a lagging follower. Retry in the next
                 // round, even if no message arrives for it.
-                self.dirty.insert(region_id);
+                flags.set(Flag::Dirty, true);
                 let was_denied = awaits_catch_up_credit || !had_credit;
                 if was_denied && first_denied.is_none() {
                     first_denied = Some(region_id);
@@ -152,7 +149,7 @@ impl RaftWorker {
 
             // A replica that starts to hibernate exchanges no more raft heartbeats, so liveness heartbeats must now
             // detect failures.
-            if peer.is_hibernating() && self.awake.remove(&region_id) {
+            if peer.is_hibernating() && flags.set(Flag::Awake, false) {
                 self.liveness.track(peer.region());
                 self.liveness.reset_timeouts(peer.region(), |store| peer.depends_on(store));
                 self.store_context.counters.replicas_hibernating.fetch_add(1, Ordering::Relaxed);
@@ -161,7 +158,6 @@ impl RaftWorker {
             // Once a replica is destroyed, messages parked for the region may create its successor.
             if peer.is_destroyed() {
                 self.peers.remove(&region_id);
-                self.awake.remove(&region_id);
                 effects.store.push(StoreMessage::Unpark(region_id));
             }
         }
@@ -173,7 +169,7 @@ impl RaftWorker {
     /// Whether a result of the log writer or an apply worker must wake this worker.
     pub(super) fn awaits_results(&self) -> bool {
         // Replicas stay dirty for lack of credit, which comes back with results.
-        self.deferred_results.is_any_awaited() || !self.dirty.is_empty()
+        self.peers.has_any(Flag::AwaitsResults) || self.peers.has_any(Flag::Dirty)
     }
 
     /// Delivers one message to the replicas that it concerns.
@@ -225,8 +221,7 @@ impl RaftWorker {
 
         let is_hibernation_disabled = config.hibernate_after_ticks == 0;
         if is_hibernation_disabled {
-            let region_ids: Vec<RegionId> = self.peers.keys().copied().collect();
-            for region_id in region_ids {
+            for region_id in self.regions_where(|_| true) {
                 self.wake(region_id, effects);
             }
         }
@@ -304,18 +299,18 @@ impl RaftWorker {
     /// Visits a region's replica and returns it: marks it dirty, wakes it if it hibernates, and delivers its deferred
     /// results.
     fn visit_peer(&mut self, region_id: RegionId, effects: &mut Effects) -> Option<&mut Peer> {
-        let deferred_results = self.deferred_results.take(region_id);
-        let peer = self.peers.get_mut(&region_id)?;
-        self.dirty.insert(region_id);
+        let PeerEntry { peer, mut flags, deferred_results } = self.peers.entry(region_id)?;
+        flags.set(Flag::Dirty, true);
 
         if peer.is_hibernating() {
             peer.wake(|store| self.liveness.ticks_since_message(store));
-            if self.awake.insert(region_id) {
+            if flags.set(Flag::Awake, true) {
                 self.store_context.counters.replicas_hibernating.fetch_sub(1, Ordering::Relaxed);
             }
         }
 
-        for result in deferred_results {
+        flags.set(Flag::HasDeferredResults, false);
+        for result in std::mem::take(deferred_results) {
             match result {
                 DeferredResult::Persisted(persisted) if persisted.serial == peer.serial() => {
                     peer.on_persisted(persisted.number, effects);
@@ -342,7 +337,7 @@ impl RaftWorker {
 
     fn tick(&mut self, effects: &mut Effects) {
         // No result may be deferred beyond the next tick.
-        for region_id in self.deferred_results.regions() {
+        for region_id in self.peers.regions_with(Flag::HasDeferredResults) {
             self.wake(region_id, effects);
         }
 
@@ -357,13 +352,14 @@ impl RaftWorker {
         self.check_disk_space(effects);
 
         let silent_stores = self.liveness.silent_stores();
-        for region_id in &self.awake {
-            let peer = self.peers.get_mut(region_id).expect("an awake replica is on this worker");
+        for region_id in self.peers.regions_with(Flag::Awake) {
+            let PeerEntry { peer, mut flags, .. } =
+                self.peers.entry(region_id).expect("an awake replica is on this worker");
             for store in &silent_stores {
                 peer.on_store_silent(*store);
             }
             peer.tick(effects);
-            self.dirty.insert(*region_id);
+            flags.set(Flag::Dirty, true);
         }
         self.sweep(effects);
     }
@@ -424,7 +420,7 @@ impl RaftWorker {
         }
     }
 
-    /// Returns the ids of the regions whose replicas satisfy `predicate`, in ascending order.
+    /// Returns the ids of the regions whose replicas satisfy `predicate`.
     fn regions_where(&self, predicate: impl Fn(&Peer) -> bool) -> Vec<RegionId> {
         self.peers.values().filter(|peer| predicate(peer)).map(Peer::region_id).collect()
     }
@@ -447,10 +443,10 @@ impl RaftWorker {
 
     /// Schedules the leaders with a member on `store` to wake, so that the member catches up.
     fn on_store_returned(&mut self, store: StoreId, change: LivenessChange, effects: &mut Effects) {
-        for (region_id, peer) in &mut self.peers {
+        for peer in self.peers.values_mut() {
             if peer.is_leader() && peer.region().peer_on_store(store).is_some() {
                 peer.on_store_returned(store);
-                self.pending_wakes.insert(*region_id);
+                self.pending_wakes.insert(peer.region_id());
             }
         }
 
@@ -500,17 +496,15 @@ impl RaftWorker {
 
     /// Moves the sweep on by one replica.
     fn sweep_next(&mut self, effects: &mut Effects) {
-        if self.peers.range(self.sweep_cursor..).next().is_none() {
+        if self.peers.next_from(self.sweep_cursor).is_none() {
             // The pass is complete. Start over, and forget stores that no longer share a region with this worker.
-            self.sweep_cursor = RegionId::default();
+            self.sweep_cursor = 0;
             self.liveness.track_only(self.peers.values().map(|peer| &**peer.region()));
         }
 
-        let Some((region_id, peer)) = self.peers.range_mut(self.sweep_cursor..).next() else {
-            return;
-        };
-        let region_id = *region_id;
-        self.sweep_cursor = RegionId::new(region_id.get() + 1);
+        let Some((position, peer)) = self.peers.next_from(self.sweep_cursor) else { return };
+        let region_id = peer.region_id();
+        self.sweep_cursor = position + 1;
 
         if peer.is_hibernating() && peer.on_sweep(effects) {
             self.wake(region_id, effects);
@@ -552,8 +546,9 @@ impl RaftWorker {
 
     /// Keeps a result for the replica's next visit. Delivers it now if it is due, or if the replica is dirty anyway.
     fn defer(&mut self, region_id: RegionId, result: DeferredResult, effects: &mut Effects) {
-        let is_due = self.deferred_results.defer(region_id, result);
-        if is_due || self.dirty.contains(&region_id) {
+        let Some(mut entry) = self.peers.entry(region_id) else { return };
+        let is_due = entry.defer(result);
+        if is_due || entry.flags.contains(Flag::Dirty) {
             self.wake(region_id, effects);
         }
     }
@@ -605,8 +600,6 @@ impl RaftWorker {
 
         self.liveness.track(peer.region());
         self.peers.insert(region_id, peer);
-        self.awake.insert(region_id);
-        self.dirty.insert(region_id);
         effects.store.push(StoreMessage::Unpark(region_id));
         Ok(())
     }
