@@ -1,4 +1,4 @@
-//! TCP proxies between processes: partitions without root and without a second machine.
+//! TCP proxies between processes: partitions and slow links without root and without a second machine.
 //!
 //! Every store advertises the address of a proxy of its own, and others, clients too, reach it only through that.
 //! For each connection the proxy looks up in `/proc` which store owns the other end, so a test can cut one direction
@@ -7,21 +7,33 @@
 //! A cut stalls traffic, like a broken cable under TCP: neither side is notified, and the data arrives late and in
 //! order when the cut is healed, unless one side has given up.
 //!
-//! What it does not do: it cuts no connections to a separate scheduler, and loses or reorders nothing by itself.
+//! A direction can also be given a [shape](crate::link_shape): delay, bandwidth and loss.
+//!
+//! Connections to a separate scheduler pass through no proxy.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
+use parking_lot::Mutex;
+use skerry_base::time::{Clock, SystemClock};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
+
+use crate::link_shape::{LinkShape, ShapedLink, Transmission};
 
 /// The size of the copy buffer.
 const BUFFER_BYTES: usize = 64 << 10;
+/// The most buffers that are in flight in one direction of a connection. The proxy then stops reading.
+const BUFFERS_IN_FLIGHT_MAX: usize = 512;
+/// A connection reads on this long before its last bytes are sent, so that a late timer wastes no bandwidth.
+const READ_AHEAD: Duration = Duration::from_millis(5);
 
 /// One end of a connection: a store's index, or `None` for any other process.
 pub type LinkEnd = Option<usize>;
@@ -32,6 +44,7 @@ pub struct ProxySet {
     runtime: Option<Runtime>,
     /// Directions in which nothing gets through.
     blocked_links: watch::Sender<BTreeSet<(LinkEnd, LinkEnd)>>,
+    shaped_links: ShapedLinks,
     /// The data directories of the stores, by which their processes are known.
     directories: watch::Sender<Vec<PathBuf>>,
 }
@@ -43,6 +56,7 @@ impl ProxySet {
         ProxySet {
             runtime: Some(runtime.expect("a thread can be started")),
             blocked_links: watch::Sender::default(),
+            shaped_links: ShapedLinks::default(),
             directories: watch::Sender::default(),
         }
     }
@@ -63,11 +77,13 @@ impl ProxySet {
         let listener = std::net::TcpListener::bind(address).expect("a free port");
         listener.set_nonblocking(true).expect("a socket can be switched");
         let cuts = self.blocked_links.subscribe();
+        let shapes = Arc::clone(&self.shaped_links);
         let directories = self.directories.subscribe();
         runtime.spawn(async move {
             let listener = TcpListener::from_std(listener).expect("a listening socket");
             while let Ok((incoming, from)) = listener.accept().await {
                 let cuts = cuts.clone();
+                let shapes = Arc::clone(&shapes);
                 let directories = directories.clone();
                 tokio::spawn(async move {
                     let known = directories.borrow().clone();
@@ -75,7 +91,7 @@ impl ProxySet {
                         tokio::task::spawn_blocking(move || socket_owner(from, address, &known));
                     let end = found.await.unwrap_or(None);
                     // Both sides see its failure as a closed connection.
-                    let _ = relay(incoming, store, (end, Some(number)), &cuts).await;
+                    let _ = relay(incoming, store, (end, Some(number)), &cuts, &shapes).await;
                 });
             }
         });
@@ -87,7 +103,14 @@ impl ProxySet {
         self.blocked_links.send_modify(|cuts| cuts.extend([(from, to)]));
     }
 
-    /// Unblocks all links.
+    /// Sets the delay, bandwidth and loss of this direction, also for connections that are already open.
+    pub fn shape_link(&self, from: LinkEnd, to: LinkEnd, shape: LinkShape) {
+        let number = |end: LinkEnd| end.map_or(0, |store| store as u64 + 1);
+        let seed = (number(from) << 32) + number(to);
+        self.shaped_links.lock().insert((from, to), ShapedLink::new(shape, seed));
+    }
+
+    /// Unblocks all links. They keep their shapes.
     pub fn heal_partitions(&self) {
         self.blocked_links.send_modify(BTreeSet::clear);
     }
@@ -103,6 +126,7 @@ impl Drop for ProxySet {
 }
 
 type BlockedLinks = watch::Receiver<BTreeSet<(LinkEnd, LinkEnd)>>;
+type ShapedLinks = Arc<Mutex<BTreeMap<(LinkEnd, LinkEnd), ShapedLink>>>;
 
 /// Carries bytes both ways until one side closes.
 async fn relay(
@@ -110,6 +134,7 @@ async fn relay(
     store: SocketAddr,
     (from, to): (LinkEnd, LinkEnd),
     cuts: &BlockedLinks,
+    shapes: &ShapedLinks,
 ) -> io::Result<()> {
     let mut watched = cuts.clone();
     // A cut also blocks new connections.
@@ -120,25 +145,59 @@ async fn relay(
     let (from_incoming, to_incoming) = incoming.into_split();
     let (from_store, to_store) = outgoing.into_split();
     tokio::select! {
-        ended = copy_one_way(from_incoming, to_store, (from, to), cuts.clone()) => ended,
-        ended = copy_one_way(from_store, to_incoming, (to, from), cuts.clone()) => ended,
+        ended = copy_one_way(from_incoming, to_store, (from, to), cuts.clone(), shapes) => ended,
+        ended = copy_one_way(from_store, to_incoming, (to, from), cuts.clone(), shapes) => ended,
     }
 }
 
+/// Copies until `source` ends and all its bytes have arrived.
 async fn copy_one_way(
     mut source: impl AsyncRead + Unpin,
     mut target: impl AsyncWrite + Unpin,
     direction: (LinkEnd, LinkEnd),
     mut cuts: BlockedLinks,
+    shapes: &ShapedLinks,
 ) -> io::Result<()> {
-    let mut piece = vec![0; BUFFER_BYTES];
-    loop {
-        let count = source.read(&mut piece).await?;
-        if count == 0 {
-            return Ok(());
+    // Sending and delivering run concurrently, so that a delay does not limit the throughput.
+    let (in_flight, mut arriving) = mpsc::channel::<(Duration, Vec<u8>)>(BUFFERS_IN_FLIGHT_MAX);
+
+    let send = async move {
+        let mut buffer = vec![0; BUFFER_BYTES];
+        // After a reset too, the bytes that are in flight still arrive.
+        while let Ok(count @ 1..) = source.read(&mut buffer).await {
+            wait_until_unblocked(&mut cuts, direction).await;
+            let Transmission { sent_at, arrives_at } = transmit(shapes, direction, count);
+            if in_flight.send((arrives_at, buffer[..count].to_vec())).await.is_err() {
+                break;
+            }
+            // Each connection queues one buffer at a time, so they share the bandwidth.
+            sleep_until(sent_at.saturating_sub(READ_AHEAD)).await;
         }
-        wait_until_unblocked(&mut cuts, direction).await;
-        target.write_all(&piece[..count]).await?;
+        drop(in_flight);
+        io::Result::Ok(())
+    };
+    let deliver = async move {
+        while let Some((arrives_at, bytes)) = arriving.recv().await {
+            sleep_until(arrives_at).await;
+            target.write_all(&bytes).await?;
+        }
+        io::Result::Ok(())
+    };
+
+    tokio::try_join!(send, deliver)?;
+    Ok(())
+}
+
+/// Queues bytes on a link. Without a shape, they are due at once.
+fn transmit(shapes: &ShapedLinks, direction: (LinkEnd, LinkEnd), bytes: usize) -> Transmission {
+    let mut shapes = shapes.lock();
+    let link = shapes.get_mut(&direction);
+    link.map(|link| link.transmit(bytes, SystemClock.monotonic())).unwrap_or_default()
+}
+
+async fn sleep_until(deadline: Duration) {
+    if let Some(remaining) = deadline.checked_sub(SystemClock.monotonic()) {
+        crate::wait::sleep_for_async(remaining).await;
     }
 }
 

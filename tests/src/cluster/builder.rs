@@ -113,7 +113,7 @@ impl ClusterBuilder {
         Self { has_skewed_clocks: true, ..self }
     }
 
-    /// Puts the stores behind [proxies](crate::proxy), so that [`Cluster::block_link`] holds traffic back.
+    /// Puts the stores behind [proxies](crate::proxy), for [`Cluster::block_link`] and [`Cluster::shape_link`].
     pub fn proxies(self) -> Self {
         Self { links: LinkKind::Proxies, ..self }
     }

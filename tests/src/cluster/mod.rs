@@ -40,6 +40,7 @@ pub use placement::{Placement, RegionPlacement, get_pd_json, split_evenly};
 
 use self::instance::Role;
 use crate::client::{RequestResult, cluster_id};
+use crate::link_shape::LinkShape;
 use crate::network::Network;
 use crate::process::{ProcessOutput, TestEnv};
 use crate::proxy::ProxySet;
@@ -204,8 +205,7 @@ impl Cluster {
 
     /// Blocks traffic to a store from clients and from separate schedulers.
     pub fn block_external_traffic(&self, store: usize) {
-        let Links::Proxies(proxies) = &self.links else { panic!("this partition needs proxies") };
-        proxies.block_link(None, Some(store));
+        self.proxies().block_link(None, Some(store));
     }
 
     /// Ends all partitions.
@@ -215,6 +215,39 @@ impl Cluster {
             Links::Proxies(proxies) => proxies.heal_partitions(),
             Links::Namespaces(network) => network.heal_partitions(),
         }
+    }
+
+    // ---- Delay, bandwidth and loss ------------------------------------------------------------------
+
+    /// Shapes both directions between two stores or nodes. [`LinkShape::default`] restores the link.
+    pub fn shape_link(&self, one: usize, other: usize, shape: LinkShape) {
+        self.proxies().shape_link(Some(one), Some(other), shape);
+        self.proxies().shape_link(Some(other), Some(one), shape);
+    }
+
+    /// Shapes the links between one store or node and all others. Its clients are not affected.
+    pub fn shape_links_of(&self, store: usize, shape: LinkShape) {
+        for other in (0..self.stores().count()).filter(|other| *other != store) {
+            self.shape_link(store, other, shape);
+        }
+    }
+
+    /// Shapes the links between all stores or nodes. Clients are not affected.
+    pub fn shape_all_links(&self, shape: LinkShape) {
+        for store in 0..self.stores().count() {
+            self.shape_links_of(store, shape);
+        }
+    }
+
+    /// Shapes the link between a store or node and all its clients.
+    pub fn shape_client_link(&self, store: usize, shape: LinkShape) {
+        self.proxies().shape_link(None, Some(store), shape);
+        self.proxies().shape_link(Some(store), None, shape);
+    }
+
+    fn proxies(&self) -> &ProxySet {
+        let Links::Proxies(proxies) = &self.links else { panic!("this fault needs proxies") };
+        proxies
     }
 
     // ---- Requests to the last scheduler that runs ---------------------------------------------------
