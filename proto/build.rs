@@ -64,6 +64,8 @@ fn generate(descriptors: FileDescriptorSet) -> io::Result<()> {
         .boxed(".kvrpcpb.KvPair.error")
         // A frame may hold a million commands of two bytes each; unboxed, each would take the space of the largest.
         .boxed(".tikvpb.BatchCommandsRequest.Request.cmd")
+        // Every raft message has space for an extra message, and few are liveness heartbeats.
+        .boxed(".raft_serverpb.ExtraMessage.liveness")
         .type_attribute(".watchpb.Position", "#[derive(PartialOrd, Ord)]")
         .service_generator(Box::new(Services))
         .compile_fds(descriptors)

@@ -10,6 +10,7 @@
 //! | `config` | the settings of the engines and of replication |
 //! | `engine` | the ordered local store and the raft log, each behind a small trait; their keys and formats |
 //! | `region` | a replica's stored state, size and policy; splits, merges and membership changes as pure functions |
+//! | `lease` | the leader lease protocol as pure state machines |
 //! | `snapshot` | the files of raft snapshots, and the `SnapManager` |
 //! | `message` | what actors receive and return: messages, effects and replies |
 //! | `shared` | the state that the actors share, and reads under a lease |
@@ -26,6 +27,7 @@ pub mod config;
 pub mod corruption;
 pub mod engine;
 mod error;
+pub mod lease;
 pub mod message;
 pub mod peer;
 pub mod planted;

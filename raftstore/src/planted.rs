@@ -57,6 +57,30 @@ pub enum Planted {
     WokenImpatient,
     /// A store that has stopped sending messages goes unnoticed.
     SilenceOverheard,
+    /// A store counts its support from when the acknowledgement arrived.
+    SupportFromResponse,
+    /// Support that has ended resumes in the same epoch.
+    EpochReused,
+    /// A leader counts every follower whose store gives support, whether or not it has promised.
+    PromiseAssumed,
+    /// A follower votes although its promise holds.
+    PromiseIgnored,
+    /// Followers stay bound to a leader that has stepped down.
+    FollowersNotReleased,
+    /// A leader keeps its lease when it lets another replica take over.
+    LeaseSurvivesTransfer,
+    /// The promise of any one member gives a lease, even a learner's or one in a joint configuration.
+    LeaseIgnoresMembership,
+    /// A leader serves lease reads of its whole range until it has applied a committed split.
+    LeaseSurvivesSplit,
+    /// A store sends liveness heartbeats while a raft worker or its disk hangs.
+    HungStoreSupported,
+    /// A follower that has promised gets no raft heartbeats, even if it acknowledges nothing.
+    LostAppendIgnored,
+    /// A follower never asks for a commit index that it has missed.
+    LostCommitIgnored,
+    /// A hibernating follower never checks whether it is still a member.
+    RemovalUnnoticed,
     /// The commit index is not stored with later entries.
     CommitForgotten,
     /// A hung disk goes unnoticed.

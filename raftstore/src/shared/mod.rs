@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `store_context` | handles to all shared state in one struct, of which each actor has a copy |
 //! | `meta` | the regions of the store and their ranges |
+//! | `liveness` | the heartbeats between stores, on which leases and failure detection rely |
 //! | `local_reader` | reads under a lease, on the caller's thread |
 //! | `published` | the replicas of [reserved ranges](crate::region::policy), and their observer |
 //! | `replica_table`, `lock_table` | the terms, indexes and locks of replicas, for resolved timestamps and watches |
@@ -17,6 +18,7 @@ pub(crate) mod disk_health;
 pub mod disk_space;
 pub(crate) mod lag;
 pub mod latencies;
+pub mod liveness;
 pub mod local_reader;
 pub mod lock_table;
 pub(crate) mod meta;

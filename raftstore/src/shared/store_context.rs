@@ -20,6 +20,7 @@ use crate::shared::disk_health::DiskHealth;
 use crate::shared::disk_space::DiskSpace;
 use crate::shared::lag::LagTracker;
 use crate::shared::latencies::Latencies;
+use crate::shared::liveness::StoreLiveness;
 use crate::shared::local_reader::ReadDelegates;
 use crate::shared::meta::StoreMeta;
 use crate::shared::published::PublishedReplicas;
@@ -58,6 +59,7 @@ pub struct StoreContext {
     pub started_at: MonotonicTime,
     /// Shows whether all raft workers are still processing ticks.
     pub worker_ticks: Arc<WorkerTicks>,
+    pub liveness: Arc<StoreLiveness>,
     pub disk_health: Arc<DiskHealth>,
     pub disk_space: Arc<DiskSpace>,
     /// Replicas elsewhere that are far behind leaders here.

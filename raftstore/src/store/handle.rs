@@ -22,6 +22,7 @@ use crate::region::policy::RangeId;
 use crate::region::size::{DataAmount, SizeEstimate};
 use crate::shared::disk_space::DiskSpace;
 use crate::shared::lag::LagTracker;
+use crate::shared::liveness::LinkStats;
 use crate::shared::local_reader::LocalReader;
 use crate::shared::published::PublishedReplicas;
 use crate::shared::store_context::{StoreContext, StoreCounters};
@@ -225,6 +226,11 @@ impl StoreHandle {
     /// The average latency of recent log syncs.
     pub fn sync_latency(&self) -> Duration {
         self.router.store_context.disk_health.sync_latency()
+    }
+
+    /// The round trip and the silence of each store that shares a region with this one.
+    pub fn link_stats(&self) -> Vec<LinkStats> {
+        self.router.store_context.liveness.link_stats()
     }
 
     pub fn counters(&self) -> Arc<StoreCounters> {

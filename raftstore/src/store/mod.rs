@@ -43,6 +43,7 @@ use crate::planted::planted_bug;
 use crate::region::policy::RegionPolicies;
 use crate::shared::disk_health::DiskHealth;
 use crate::shared::disk_space::DiskSpace;
+use crate::shared::liveness::StoreLiveness;
 use crate::shared::local_reader::ReadDelegates;
 use crate::shared::meta::StoreMeta;
 use crate::shared::store_context::{StoreContext, WorkerTicks};
@@ -124,6 +125,7 @@ impl Store {
             seed: options.seed,
             credits: Arc::new(Credits::new(&config)),
             worker_ticks: Arc::new(WorkerTicks::new(config.workers, options.clock.monotonic())),
+            liveness: Arc::new(StoreLiveness::new(options.store_id, incarnation, &config)),
             disk_health: Arc::new(DiskHealth::new(config.workers)),
             disk_space: DiskSpace::with_config(options.store_id, &config, options.clock.clone()),
             lag_tracker: Arc::default(),
