@@ -8,7 +8,7 @@
 pub const OLDEST: u32 = 5;
 
 /// The newest format that this program reads.
-pub const NEWEST: u32 = 5;
+pub const NEWEST: u32 = 6;
 
 /// The placeholder for a format that has not been recorded. It appears in a scheduler's directory, in a store's until
 /// its first heartbeat, and in a cluster that is not bootstrapped or whose scheduler was rebuilt by release 0.1.0.

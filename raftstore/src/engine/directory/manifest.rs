@@ -214,7 +214,7 @@ mod tests {
         let refused = Manifest::decode(b"format-version = 7\nshape = \"new\"\n", path());
         assert_eq!(
             refused.expect_err("version 7").to_string(),
-            "data cannot be opened: its format version is 7 and this skerry knows only those up to 5; start \
+            "data cannot be opened: its format version is 7 and this skerry knows only those up to 6; start \
              the skerry that wrote it, or a newer one"
         );
     }
