@@ -4,12 +4,15 @@
 //! role `node`.
 
 use std::collections::BTreeMap;
+use std::error::Error as _;
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::{ServerName, UnixTime};
 use tokio::net::{TcpStream, ToSocketAddrs, lookup_host};
@@ -33,6 +36,10 @@ use crate::validity::ChainValidity;
 
 /// How long one of several addresses may take, so that a dead one leaves time for the others.
 const ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
+/// An HTTP/2 connection fails once the other machine has acknowledged no data for this long. Unlike the timeout of a
+/// ping, this does not depend on how much data is queued, and causes no traffic on an idle connection.
+#[cfg(target_os = "linux")]
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Opens connections, by default without TLS. A dialer with TLS reloads its files when they change. Cheap to clone.
 #[derive(Clone, Default)]
@@ -121,7 +128,8 @@ impl Dialer {
 
     async fn open(&self, address: &str, protocol: Protocol) -> io::Result<ClientConnection> {
         let Some(credentials) = &self.credentials else {
-            return Ok(ClientConnection::new(Box::new(connect(address).await?), protocol, None));
+            let socket = connect(address, protocol).await?;
+            return Ok(ClientConnection::new(Box::new(socket), protocol, None));
         };
 
         credentials.ensure_reload_task();
@@ -131,7 +139,8 @@ impl Dialer {
             Arc::make_mut(&mut config).alpn_protocols = vec![ALPN_IMPERSONATION.into()];
         }
 
-        let (stream, name) = tls_handshake(config, address, &credentials.counters).await?;
+        let (stream, name) =
+            tls_handshake(config, address, protocol, &credentials.counters).await?;
         let (socket, session) = stream.get_ref();
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
         let presented =
@@ -210,7 +219,8 @@ impl DialerExt for Dialer {
     async fn server_expiry_s(&self, address: &str) -> Option<u64> {
         let credentials = self.credentials.as_ref()?;
         let config = credentials.current().client_config(Protocol::Http1);
-        let (stream, _) = tls_handshake(config, address, &credentials.counters).await.ok()?;
+        let (stream, _) =
+            tls_handshake(config, address, Protocol::Http1, &credentials.counters).await.ok()?;
 
         let (_, session) = stream.get_ref();
         let leaf = session.peer_certificates()?.first()?;
@@ -219,13 +229,16 @@ impl DialerExt for Dialer {
 }
 
 /// Tries the addresses of a host in turn, and returns the last error if none accepts.
-pub(crate) async fn connect(address: impl ToSocketAddrs) -> io::Result<TcpStream> {
+pub(crate) async fn connect(
+    address: impl ToSocketAddrs,
+    protocol: Protocol,
+) -> io::Result<TcpStream> {
     let mut addresses = lookup_host(address).await?.peekable();
     let mut last_error = io::Error::other("the host has no address");
 
     while let Some(address) = addresses.next() {
         let limit = if addresses.peek().is_some() { ADDRESS_TIMEOUT } else { Duration::MAX };
-        match timeout(limit, TcpStream::connect(address)).await {
+        match timeout(limit, open_socket(address, protocol)).await {
             Ok(Ok(socket)) => {
                 socket.set_nodelay(true)?;
                 return Ok(socket);
@@ -237,15 +250,38 @@ pub(crate) async fn connect(address: impl ToSocketAddrs) -> io::Result<TcpStream
     Err(last_error)
 }
 
+/// Connects to one address, with the socket options for `protocol`.
+async fn open_socket(address: SocketAddr, protocol: Protocol) -> io::Result<TcpStream> {
+    if protocol != Protocol::Http2 {
+        return TcpStream::connect(address).await;
+    }
+
+    // tokio cannot set this option, but the connector that tonic uses by default can.
+    let mut connector = HttpConnector::new();
+    #[cfg(target_os = "linux")]
+    connector.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
+
+    let uri: Uri = format!("http://{address}").parse().map_err(io::Error::other)?;
+    connector.call(uri).await.map(TokioIo::into_inner).map_err(|error| {
+        // The operating system's error says more than the connector's wrapper.
+        let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
+        match cause.and_then(io::Error::raw_os_error) {
+            Some(code) => io::Error::from_raw_os_error(code),
+            None => io::Error::other(error),
+        }
+    })
+}
+
 /// Connects to `HOST:PORT` with TLS. Returns the stream, and the name for which the server was verified.
 async fn tls_handshake(
     config: Arc<rustls::ClientConfig>,
     address: &str,
+    protocol: Protocol,
     counters: &SecurityCounters,
 ) -> io::Result<(TlsStream<TcpStream>, ServerName<'static>)> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     let name = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
-    let socket = connect(address).await?;
+    let socket = connect(address, protocol).await?;
 
     let error = match TlsConnector::from(config).connect(name.clone(), socket).await {
         Ok(stream) => return Ok((stream, name)),

@@ -323,8 +323,11 @@ async fn a_host_is_reached_at_its_second_address() {
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let addresses = [closed.local_addr().unwrap(), open.local_addr().unwrap()];
-    assert_eq!(dial::connect(&addresses[..]).await.unwrap().peer_addr().unwrap(), addresses[1]);
-    assert!(dial::connect(&addresses[..1]).await.is_err());
+    assert_eq!(
+        dial::connect(&addresses[..], Protocol::Http2).await.unwrap().peer_addr().unwrap(),
+        addresses[1]
+    );
+    assert!(dial::connect(&addresses[..1], Protocol::Http2).await.is_err());
 }
 
 #[test]

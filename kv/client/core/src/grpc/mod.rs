@@ -44,7 +44,11 @@ pub use crate::wire::describe_status;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A machine that loses power closes no connection, so a silent one is pinged. PD treats more frequent pings as abuse.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A ping may wait behind data on a slow link. The dialer notices a dead link much sooner, by its lack of progress.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The HTTP/2 window of a connection to a store, which limits the bytes per round trip. It takes no extra memory,
+/// because a store sends only responses that a caller is waiting for.
+const STORE_WINDOW_BYTES: u32 = 16 << 20;
 
 /// Returns the settings of a connection to `address`.
 pub fn endpoint(address: &str) -> Result<Endpoint> {
@@ -196,7 +200,9 @@ impl GrpcTransport {
         let id = store.get();
         let dialer = self.scheduler.dialer();
         let endpoint = endpoint(address)
-            .map_err(|error| Error::Busy(format!("store {id}: {error}").into()))?;
+            .map_err(|error| Error::Busy(format!("store {id}: {error}").into()))?
+            .initial_stream_window_size(STORE_WINDOW_BYTES)
+            .initial_connection_window_size(STORE_WINDOW_BYTES);
 
         // The tasks of a connection must outlive the runtime of the caller that happens to need it first.
         let _entered = self.runtime.enter();

@@ -17,7 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::call::{EtcdCall, MessageStream, grpc_header, single_message};
 use super::from_status;
-use super::relay::{PING_INTERVAL, stream_error};
+use super::relay::{PING_INTERVAL, PING_TIMEOUT, stream_error};
 
 /// The HTTP/2 flow control window: how far the leader may send ahead of what the client has read.
 const WINDOW_BYTES: u32 = 512 << 10;
@@ -57,6 +57,7 @@ impl EtcdCall {
         let settings = |endpoint: Endpoint| {
             endpoint
                 .http2_keep_alive_interval(PING_INTERVAL)
+                .keep_alive_timeout(PING_TIMEOUT)
                 .initial_stream_window_size(WINDOW_BYTES)
                 .initial_connection_window_size(WINDOW_BYTES)
         };

@@ -41,6 +41,8 @@ const FIELD_HEAD_BYTES_MAX: usize = 15;
 /// How often the leader is pinged. A hung leader is otherwise indistinguishable from a quiet watch. If a ping gets no
 /// response, the streams end, and their clients resume them at the new leader.
 pub(super) const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// A relay mostly receives, and pings only while nothing arrives. So its pings need little allowance for queued data.
+pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The relay connections, by tenant, client address and destination store.
@@ -115,6 +117,7 @@ impl EtcdCall {
         let settings = |endpoint: Endpoint| {
             endpoint
                 .http2_keep_alive_interval(PING_INTERVAL)
+                .keep_alive_timeout(PING_TIMEOUT)
                 .initial_stream_window_size(STREAM_WINDOW_BYTES)
                 .initial_connection_window_size(WINDOW_BYTES)
         };
