@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use parking_lot::RwLock;
 use skerry_base::runtime::Runtime;
 use skerry_net::pool::{ConnectionPool, Pooled};
 use skerry_net::{CALLER_HEADER, Dialer, DialerExt as _, TokioRuntime};
@@ -26,7 +25,7 @@ use tonic::transport::Endpoint;
 
 use self::commands::BatchCommandsProtocol;
 use self::stream::SharedStream;
-use self::timestamps::TsoProtocol;
+use self::timestamps::TimestampClient;
 use crate::client::{Client, ClientExt as _};
 use crate::error::{Error, ErrorDetails, ErrorKind, Result};
 use crate::message::{Request, Response};
@@ -133,8 +132,7 @@ impl GrpcExt for Client {
 /// The [`Transport`] over gRPC.
 pub struct GrpcTransport {
     scheduler: Arc<SchedulerClient>,
-    /// The timestamp stream. It is replaced when it stalls.
-    timestamps: RwLock<Arc<SharedStream<TsoProtocol>>>,
+    timestamps: TimestampClient,
     options: GrpcOptions,
     /// The headers that are sent with every call to a store.
     headers: MetadataMap,
@@ -160,7 +158,7 @@ impl GrpcTransport {
     /// Creates the transport on the current runtime, without connecting.
     pub fn new(scheduler: Arc<SchedulerClient>, options: GrpcOptions) -> GrpcTransport {
         GrpcTransport {
-            timestamps: RwLock::new(timestamp_stream(&scheduler)),
+            timestamps: TimestampClient::new(Arc::clone(&scheduler)),
             stores: ConnectionPool::following_certificates(scheduler.dialer().clone()),
             scheduler,
             options,
@@ -243,11 +241,6 @@ impl StoreConnections {
     }
 }
 
-/// Creates a timestamp stream on the current runtime.
-fn timestamp_stream(scheduler: &Arc<SchedulerClient>) -> Arc<SharedStream<TsoProtocol>> {
-    Arc::new(SharedStream::new(TsoProtocol { scheduler: Arc::clone(scheduler) }))
-}
-
 /// Invalidates the address of a store if `result` suggests that it has moved.
 fn record_result(store: &Pooled<StoreConnections>, result: &mut Result<Response, Status>) {
     let may_have_moved = match result {
@@ -313,24 +306,7 @@ impl Transport for GrpcTransport {
     }
 
     fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
-        Box::pin(async move {
-            let stream = self.timestamps.read().clone();
-            let stream_result = self.scheduler.with_stall_timeout(stream.send(())).await;
-            if let Some(Ok(ts)) = stream_result {
-                return Ok(ts);
-            }
-
-            // A single call tries every scheduler, and the next stream opens at the one that responds.
-            let ts = Box::pin(self.scheduler.timestamp()).await?;
-
-            // Replace a stalled stream, unless a concurrent caller has already done so.
-            let mut current = self.timestamps.write();
-            if stream_result.is_none() && Arc::ptr_eq(&current, &stream) {
-                let _entered = self.runtime.enter();
-                *current = timestamp_stream(&self.scheduler);
-            }
-            Ok(ts)
-        })
+        Box::pin(self.timestamps.fetch())
     }
 
     fn set_watch_barrier<'a>(

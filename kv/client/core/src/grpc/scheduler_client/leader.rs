@@ -15,6 +15,8 @@ use crate::grpc::endpoint;
 
 /// A member that is silent for this long may be frozen or cut off, which closes no connection.
 const STALL_TIMEOUT: Duration = Duration::from_millis(300);
+/// The most extra time that a distant member gets.
+const LATENCY_ALLOWANCE_MAX: Duration = Duration::from_secs(1);
 
 impl SchedulerClient {
     /// Adds an address to fall back on. Returns its index, or `None` if it is invalid.
@@ -97,11 +99,14 @@ impl SchedulerClient {
     }
 
     /// Waits for a request on a stream. Returns `None` if it stalls and there are other members to try.
+    /// `latency` is how long such a request is expected to take.
     pub(crate) async fn with_stall_timeout<T>(
         &self,
+        latency: Duration,
         request: impl Future<Output = T>,
     ) -> Option<T> {
         let has_others = self.endpoints.read().len() > 1;
-        if has_others { timeout(STALL_TIMEOUT, request).await.ok() } else { Some(request.await) }
+        let limit = STALL_TIMEOUT + (2 * latency).min(LATENCY_ALLOWANCE_MAX);
+        if has_others { timeout(limit, request).await.ok() } else { Some(request.await) }
     }
 }
