@@ -25,7 +25,7 @@ use crate::message::{REQUEST_SOURCE, Request, Response};
 use crate::range_locks::{ABORT_AFTER, CHECK_INTERVAL, OnBlocking};
 use crate::regions::{RegionCache, Route};
 use crate::transport::BoxFuture;
-use crate::{Client, CommitMode, Error, Options, Result, Transport};
+use crate::{Client, CommitMode, Error, Options, Result, TransactionExt as _, Transport};
 
 /// Gives the scripted responses in order, and then refuses. Its scheduler knows one region at most.
 #[derive(Default)]
@@ -503,4 +503,27 @@ fn the_deletion_of_a_destroyed_range_goes_around_a_broken_link() {
 
     block_on(client.delete_transactional_range("a".into(), "b".into())).unwrap();
     assert_eq!(script.state().proxies, [0, 2, 2]);
+}
+
+fn no_pairs() -> Result<Response> {
+    Ok(Response::BatchGet(Box::default()))
+}
+
+#[test]
+fn watched_keys_take_one_request_per_region_and_share_the_response_limit() {
+    let (client, script) = scripted([no_pairs(), no_pairs()]);
+    let keys = [b"a", b"y", b"b", b"z"].map(|key| key.to_vec());
+    let mut txn = block_on(client.begin()).unwrap();
+    block_on(txn.watch_many(&keys, 1_000)).unwrap();
+    for key in keys {
+        assert_eq!(block_on(txn.get_and_watch(&key)), Ok(None));
+    }
+
+    let limits: Vec<_> = script
+        .state()
+        .sent
+        .iter_mut()
+        .map(|(_, request)| request.context().response_bytes_max)
+        .collect();
+    assert_eq!(limits, [500, 500]);
 }

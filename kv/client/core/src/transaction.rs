@@ -87,7 +87,8 @@ impl Transaction {
         &self,
         keys: impl IntoIterator<Item: AsRef<[u8]>>,
     ) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
-        self.read(sorted_keys(self.owner.client.txn_codec(), keys)).await
+        let client = &self.owner.client;
+        self.read(client, sorted_keys(client.txn_codec(), keys)).await
     }
 
     /// Locks a key until the transaction ends, waiting for its present holder. Returns its *latest* value, which later
@@ -230,10 +231,9 @@ impl Transaction {
     }
 
     /// Reads sorted wire keys from the buffer, or else from the snapshot. Retries the batches that locks block.
-    async fn read(&self, keys: Vec<Bytes>) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
+    async fn read(&self, client: &Client, keys: Vec<Bytes>) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
         self.check_usable()?;
-        let client = &self.owner.client;
-        let codec = self.owner.client.txn_codec();
+        let codec = client.txn_codec();
 
         let (buffered_keys, mut keys): (Vec<_>, Vec<_>) =
             keys.into_iter().partition(|key| self.buffer.contains_key(key));
@@ -357,6 +357,10 @@ pub trait TransactionExt {
     /// Like [`Transaction::get`], but the commit fails if another transaction has written the key since this one began,
     /// even if this one writes only other keys.
     async fn get_and_watch(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>>;
+
+    /// Reads and watches all `keys` in one round trip, so that later reads of them need no request. Their regions share
+    /// `bytes_max` equally. If a response exceeds its share, this fails without any effect.
+    async fn watch_many(&mut self, keys: &[Vec<u8>], bytes_max: usize) -> Result<()>;
 }
 
 impl TransactionExt for Transaction {
@@ -369,6 +373,21 @@ impl TransactionExt for Transaction {
             ..BufferEntry::default()
         });
         Ok(value)
+    }
+
+    async fn watch_many(&mut self, keys: &[Vec<u8>], bytes_max: usize) -> Result<()> {
+        let codec = self.owner.client.txn_codec();
+        let keys = sorted_keys(codec, keys);
+        let requests = self.owner.client.split_into_batches(codec, &keys).await?.len();
+        let share = (bytes_max / requests.max(1)).clamp(1, u32::MAX as usize);
+        let client = self.owner.client.with_response_limit(share as u32);
+
+        let mut values = self.read(&client, keys.clone()).await?;
+        for key in keys {
+            let value = values.remove(&codec.to_user(&key)).map(Bytes::from);
+            self.buffer.entry(key).or_insert(BufferEntry { value, ..BufferEntry::default() });
+        }
+        Ok(())
     }
 }
 

@@ -18,6 +18,8 @@ const ENTRIES_MAX: usize = 128;
 const TOKENS_MAX: usize = 3 * ENTRIES_MAX * 8;
 /// The memory that the parsed JSON may take for each opening bracket or comma.
 const TOKEN_BYTES: usize = 1 << 10;
+/// From this read limit on, values that are too large to be read together are read one by one.
+const SERIAL_READS_LIMIT: usize = 1 << 20;
 
 /// A transaction that runs `then` if all conditions hold, and `otherwise` if not. Each entry begins with its key.
 #[derive(Default)]
@@ -71,12 +73,16 @@ impl TxnPlan {
     }
 
     /// Executes the plan in `txn` without committing it. Fails if the values read exceed `limit` bytes.
-    pub(super) async fn run(&self, txn: &mut Transaction, mut limit: usize) -> Result<Reply> {
+    pub(super) async fn run(&self, txn: &mut Transaction, limit: usize) -> Result<Reply> {
+        let mut bytes_left = limit;
         let mut charge_read = |value: Option<Vec<u8>>| {
             let value_bytes = value.as_ref().map_or(0, Vec::len);
-            limit = limit.checked_sub(value_bytes).ok_or(Refusal::ReadLimitExceeded)?;
+            bytes_left = bytes_left.checked_sub(value_bytes).ok_or(Refusal::ReadLimitExceeded)?;
             Ok::<_, Refusal>(value)
         };
+
+        let tested_keys: Vec<_> = self.conditions.iter().map(|(key, _)| key.clone()).collect();
+        prefetch(txn, &tested_keys, limit).await?;
 
         let mut succeeded = true;
         for (key, condition) in &self.conditions {
@@ -88,6 +94,13 @@ impl TxnPlan {
         }
 
         let branch = if succeeded { &self.then } else { &self.otherwise };
+        let read_keys: Vec<_> = branch
+            .iter()
+            .filter(|(_, operation)| matches!(operation, TxnOp::Get))
+            .map(|(key, _)| key.clone())
+            .collect();
+        prefetch(txn, &read_keys, limit).await?;
+
         let mut values = Vec::new();
         for (key, operation) in branch {
             match operation {
@@ -99,6 +112,19 @@ impl TxnPlan {
             }
         }
         Ok(Reply::serialize(&TxnOutcome { succeeded, values }))
+    }
+}
+
+/// Reads `keys` into the transaction's buffer in one round trip, if their values are small enough.
+async fn prefetch(txn: &mut Transaction, keys: &[Vec<u8>], limit: usize) -> Result<()> {
+    if keys.len() <= 1 {
+        return Ok(());
+    }
+
+    match txn.watch_many(keys, limit).await {
+        // One region may exceed its share although all values together are within the limit.
+        Err(error) if error.is_response_too_large() && limit >= SERIAL_READS_LIMIT => Ok(()),
+        result => result.map_err(Refusal::from),
     }
 }
 
