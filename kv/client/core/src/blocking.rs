@@ -113,6 +113,11 @@ impl Client {
         block_on(self.0.begin()).map(Transaction)
     }
 
+    /// See [`crate::Client::begin_stale`].
+    pub fn begin_stale(&self, staleness: Duration) -> Result<Transaction> {
+        block_on(self.0.begin_stale(staleness)).map(Transaction)
+    }
+
     /// See [`crate::Client::transaction`].
     pub fn transaction<T, E: From<Error>>(
         &self,

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use skerry_base::runtime;
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::ApiVersion;
-use skerry_proto::metapb::Region;
+use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::region::compare_ends;
 use skerry_proto::types::{StoreId, Ts};
 
@@ -33,6 +33,8 @@ use crate::wire::region_error_details;
 
 /// How long to wait for the scheduler when the cache has another replica to try.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+/// The fastest of this many pings counts as the round trip to a store. The first may have to open the connection.
+const PINGS_PER_PROBE: usize = 3;
 
 /// Selects a region by a [boundary](crate::keys): any key, in the form in which regions store their ranges.
 #[derive(Clone, Copy)]
@@ -179,7 +181,11 @@ impl Client {
         }
 
         let context = request.context();
-        let peer = if context.replica_read {
+        let is_nearest_read =
+            self.options.nearest_reads && (context.replica_read || context.stale_read);
+        let peer = if is_nearest_read {
+            self.nearest_replica(route)
+        } else if context.replica_read {
             route.rotated(self.shared.replica_reads.fetch_add(1, Ordering::Relaxed)).peer
         } else {
             route.peer
@@ -190,7 +196,12 @@ impl Client {
         context.region_epoch = route.region.region_epoch;
         context.api_version = self.keyspace().map_or(ApiVersion::V1, |_| ApiVersion::V2).into();
 
-        let failure = match self.send(peer.store(), request, timeout).await {
+        let mut result = self.send(peer.store(), request, timeout).await;
+        if is_nearest_read && is_replica_failure(&mut result) {
+            self.shared.latencies.lock().on_failure(peer.store(), self.runtime().now());
+        }
+
+        let failure = match result {
             Ok(mut response) => match response.region_error().take() {
                 None => return Ok(response),
                 // The route needs no lookup if the store is merely busy, or has named a better route.
@@ -210,6 +221,33 @@ impl Client {
             Box::pin(self.reroute(route, peer.id)).await;
         }
         Err(failure)
+    }
+
+    /// Returns the nearest replica as far as is known, and starts the measurements that are due.
+    fn nearest_replica(&self, route: &Route) -> Peer {
+        let now = self.runtime().now();
+        for peer in &route.region.peers {
+            let is_due = self.shared.latencies.lock().begin_probe_if_due(peer.store(), now);
+            if is_due {
+                self.runtime().spawn(Box::pin(self.clone().probe(peer.store())));
+            }
+        }
+        self.shared.latencies.lock().nearest(route)
+    }
+
+    /// Measures and records the round-trip time to a store.
+    async fn probe(self, store: StoreId) {
+        let mut fastest = Duration::MAX;
+        for _ in 0..PINGS_PER_PROBE {
+            let started_at = self.runtime().now();
+            let ping = self.transport().ping(store);
+            if self.run_with_timeout(self.options.attempt_timeout, ping).await.is_err() {
+                self.shared.latencies.lock().on_failure(store, self.runtime().now());
+                return;
+            }
+            fastest = fastest.min(self.runtime().now().saturating_sub(started_at));
+        }
+        self.shared.latencies.lock().record(store, fastest);
     }
 
     /// Sends a request to a store once, and waits for `timeout` at most.
@@ -369,6 +407,16 @@ impl Client {
                 Err(Error::Unknown(ErrorDetails::new(ErrorKind::TimedOut, "no response in time")))
             }
         }
+    }
+}
+
+/// Returns whether a read has failed in a way that another replica might not. An outdated epoch fails at all of them.
+fn is_replica_failure(result: &mut Result<Response>) -> bool {
+    match result {
+        Ok(response) => {
+            response.region_error().as_ref().is_some_and(|error| error.epoch_not_match.is_none())
+        }
+        Err(error) => matches!(error, Error::Busy(_) | Error::Unknown(_)),
     }
 }
 

@@ -8,10 +8,11 @@ use parking_lot::Mutex;
 use skerry_base::runtime::Runtime;
 use skerry_base::time::MonotonicTime;
 use skerry_proto::codec::KeyMode;
-use skerry_proto::types::KeyspaceId;
+use skerry_proto::types::{KeyspaceId, Ts};
 
 use crate::forwarding::Proxies;
 use crate::keys::KeyCodec;
+use crate::nearest::StoreLatencies;
 use crate::regions::RegionCache;
 use crate::transport::{BoxFuture, Transport};
 
@@ -46,6 +47,9 @@ pub(crate) struct Shared {
     pub(crate) replica_reads: AtomicUsize,
     /// A backup has resolved all locks in the cluster that could commit at or below this timestamp.
     pub(crate) locks_resolved_ts: AtomicU64,
+    pub(crate) latencies: Mutex<StoreLatencies>,
+    /// The timestamp from which stale reads derive theirs, and the time just before it was requested.
+    pub(crate) recent_ts: Mutex<Option<(Ts, MonotonicTime)>>,
     regions: RegionCache,
 }
 
@@ -70,6 +74,10 @@ pub struct Options {
     pub atomic_raw_writes: bool,
     /// Spread raw gets over all replicas. They stay linearizable. Default: no.
     pub replica_reads: bool,
+    /// Send raw gets and the reads of transactions to the replica with the shortest round trip. They stay consistent,
+    /// because a follower first checks with its leader. So this saves traffic between zones, but no time; for that, see
+    /// [`Client::begin_stale`]. It overrides [`Options::replica_reads`]. Default: no.
+    pub nearest_reads: bool,
     /// The shortcuts that commits may take. Default: [`CommitMode::OnePhase`].
     pub commit: CommitMode,
     /// Save one timestamp per one-phase or async commit. Snapshots stay consistent, but one may then include a
@@ -121,6 +129,12 @@ impl Options {
         Options { replica_reads, ..self }
     }
 
+    /// Sets [`Options::nearest_reads`].
+    #[must_use]
+    pub fn with_nearest_reads(self, nearest_reads: bool) -> Options {
+        Options { nearest_reads, ..self }
+    }
+
     /// Sets [`Options::commit`].
     #[must_use]
     pub fn with_commit(self, commit: CommitMode) -> Options {
@@ -142,6 +156,7 @@ impl Default for Options {
             repeat_raw_writes: false,
             atomic_raw_writes: true,
             replica_reads: false,
+            nearest_reads: false,
             commit: CommitMode::OnePhase,
             causal_consistency: false,
         }
@@ -227,6 +242,8 @@ impl ClientExt for Client {
             retries: AtomicU64::new(0),
             replica_reads: AtomicUsize::new(0),
             locks_resolved_ts: AtomicU64::new(0),
+            latencies: Mutex::default(),
+            recent_ts: Mutex::default(),
         });
         Client {
             shared,

@@ -91,13 +91,12 @@ impl LockOwner {
     pub(crate) async fn begin(client: &Client) -> Result<LockOwner> {
         let started_at = client.runtime().now();
         let start_ts = client.timestamp().await?;
-        Ok(LockOwner {
-            client: client.clone(),
-            start_ts,
-            primary: Bytes::new(),
-            for_update_ts: Ts::ZERO,
-            started_at,
-        })
+        Ok(LockOwner::new(client.clone(), start_ts, started_at))
+    }
+
+    /// Returns an owner that has no locks yet.
+    pub(crate) fn new(client: Client, start_ts: Ts, started_at: MonotonicTime) -> LockOwner {
+        LockOwner { client, start_ts, primary: Bytes::new(), for_update_ts: Ts::ZERO, started_at }
     }
 
     /// Returns the TTL for a lock that is written now. Stores count it from `start_ts`, so it includes the age of the

@@ -16,6 +16,7 @@
 //! | `message` | the requests to stores, and their responses |
 //! | `transport` | the interface to the outside |
 //! | `forwarding` | the choice of a store through which to reach another |
+//! | `nearest` | the choice of the nearest replica |
 //! | `client` | the client and its options |
 //! | `backoff` | the pauses between retries |
 //! | `call` | sends a request to the leader of a region, and retries |
@@ -46,6 +47,7 @@ pub mod grpc;
 pub mod keys;
 mod locks;
 pub mod message;
+mod nearest;
 pub mod planted;
 mod range_locks;
 mod raw;

@@ -219,7 +219,8 @@ impl Client {
 
     /// Returns the context of a raw get, which is needed only for replica reads.
     fn read_context(&self) -> Option<Context> {
-        self.options.replica_reads.then(|| Context { replica_read: true, ..Default::default() })
+        let allows_followers = self.options.replica_reads || self.options.nearest_reads;
+        allows_followers.then(|| Context { replica_read: true, ..Default::default() })
     }
 
     /// Converts a pair from a response to the application's form, or returns the error that it carries.

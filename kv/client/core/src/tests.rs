@@ -527,3 +527,40 @@ fn watched_keys_take_one_request_per_region_and_share_the_response_limit() {
         .collect();
     assert_eq!(limits, [500, 500]);
 }
+
+#[test]
+fn reads_go_to_the_leader_then_to_the_nearest_replica_that_works() {
+    let (client, script) = scripted([no_pairs(), no_pairs(), lost(), no_pairs()]);
+    let client = client.with_options(Options::default().with_nearest_reads(true));
+    let txn = block_on(client.begin()).unwrap();
+    block_on(txn.get("k")).unwrap();
+
+    for (store, millis) in [(1, 100), (2, 30), (3, 1)] {
+        client.shared.latencies.lock().record(StoreId::new(store), Duration::from_millis(millis));
+    }
+    for _ in 0..2 {
+        block_on(txn.get("k")).unwrap();
+    }
+    let stores: Vec<u64> = script.state().sent.iter().map(|(store, _)| *store).collect();
+    assert_eq!(stores, [1, 3, 3, 2]);
+}
+
+#[test]
+fn a_stale_transaction_only_reads_and_never_passes_an_issued_timestamp() {
+    let (client, script) = scripted([no_pairs()]);
+    // The scheduler's clock stands still.
+    script.state().ts = Ts::compose(60_000, 0).get();
+    let begin_at = |seconds| {
+        script.state().now = Duration::from_secs(seconds);
+        block_on(client.begin_stale(Duration::from_secs(5))).unwrap()
+    };
+    assert_eq!(begin_at(0).start_ts(), Ts::compose(55_000, 1));
+    assert_eq!(begin_at(4).start_ts(), Ts::compose(59_000, 1));
+
+    let mut txn = begin_at(6);
+    assert_eq!(txn.start_ts(), Ts::compose(55_000, 2));
+    assert!(matches!(txn.put("k", "v"), Err(Error::Invalid(_))));
+    assert!(matches!(block_on(txn.get_for_update("k")), Err(Error::Invalid(_))));
+    assert_eq!(block_on(txn.get("k")), Ok(None));
+    assert!(script.state().sent[0].1.context().stale_read);
+}

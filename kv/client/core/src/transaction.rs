@@ -4,6 +4,7 @@
 //! has written an optimistic key since this one began. No other transaction can write a locked key.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{AbortHandle, FutureExt, abortable};
@@ -39,19 +40,43 @@ pub struct Transaction {
     heartbeat: Option<AbortHandle>,
     /// Why a lock request failed. That lock may or may not be held, so the transaction can only roll back.
     failure: Option<Error>,
+    /// Whether the transaction comes from [`Client::begin_stale`].
+    is_stale: bool,
 }
 
 impl Client {
     /// Begins a transaction.
     pub async fn begin(&self) -> Result<Transaction> {
-        let owner = LockOwner::begin(self).await?;
-        Ok(Transaction {
-            owner,
-            buffer: BTreeMap::new(),
-            pushed_txns: Mutex::default(),
-            heartbeat: None,
-            failure: None,
-        })
+        Ok(Transaction::new(LockOwner::begin(self).await?))
+    }
+
+    /// Begins a read-only transaction on a consistent snapshot from `staleness` ago, which the nearest replicas serve.
+    ///
+    /// A replica needs no other node for this if its resolved timestamp has passed the snapshot, which usually takes
+    /// a few seconds. Otherwise it checks with its leader. The scheduler is asked once per `staleness`.
+    pub async fn begin_stale(&self, staleness: Duration) -> Result<Transaction> {
+        let now = self.runtime().now();
+        let cached = *self.shared.recent_ts.lock();
+        let (recent_ts, age) = match cached {
+            Some((ts, requested_at)) if requested_at <= now && now - requested_at < staleness => {
+                (ts, now - requested_at)
+            }
+            _ => {
+                let ts = self.timestamp().await?;
+                *self.shared.recent_ts.lock() = Some((ts, now));
+                (ts, Duration::ZERO)
+            }
+        };
+
+        // Counting back from an issued timestamp keeps the snapshot out of the future, whatever the clocks do.
+        let rewind_ms = u64::try_from((staleness - age).as_millis()).unwrap_or(u64::MAX);
+        let physical_ms = recent_ts.physical_ms().saturating_sub(rewind_ms);
+        let start_ts = Ts::compose(physical_ms, recent_ts.logical());
+
+        let client = self.with_options(self.options.with_nearest_reads(true));
+        let mut txn = Transaction::new(LockOwner::new(client, start_ts, now));
+        txn.is_stale = true;
+        Ok(txn)
     }
 
     /// Runs `work` in a transaction and commits it. After a conflict or deadlock, runs it again in a new one, so `work`
@@ -72,6 +97,17 @@ impl Client {
 }
 
 impl Transaction {
+    fn new(owner: LockOwner) -> Transaction {
+        Transaction {
+            owner,
+            buffer: BTreeMap::new(),
+            pushed_txns: Mutex::default(),
+            heartbeat: None,
+            failure: None,
+            is_stale: false,
+        }
+    }
+
     /// Returns the timestamp of the snapshot.
     pub fn start_ts(&self) -> Ts {
         self.owner.start_ts
@@ -95,7 +131,7 @@ impl Transaction {
     /// reads of this transaction also see. A key that the transaction has already written stays optimistic.
     pub async fn get_for_update(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
         let key = self.owner.client.txn_codec().to_wire(key.as_ref());
-        self.check_usable()?;
+        self.check_writable()?;
 
         if !self.buffer.contains_key(&key) {
             // Set in advance, in case the caller drops this future.
@@ -201,11 +237,21 @@ impl Transaction {
         }
     }
 
+    /// Fails unless the transaction may write and lock. A stale one may not, because its timestamp is not unique.
+    fn check_writable(&self) -> Result<()> {
+        if self.is_stale {
+            return Err(Error::Invalid("a stale transaction is read-only".into()));
+        }
+        self.check_usable()
+    }
+
     /// Returns the context of a read, which lists the transactions whose locks the store may ignore.
     fn read_context(&self) -> Option<Context> {
         Some(Context {
             resolved_locks: self.pushed_txns.lock().clone(),
             request_source: REQUEST_SOURCE.into(),
+            replica_read: self.owner.client.options.nearest_reads && !self.is_stale,
+            stale_read: self.is_stale,
             ..Default::default()
         })
     }
@@ -223,7 +269,7 @@ impl Transaction {
 
     /// Buffers a put, or a delete if `value` is `None`.
     fn write(&mut self, key: &[u8], value: Option<Bytes>) -> Result<()> {
-        self.check_usable()?;
+        self.check_writable()?;
         let entry = self.buffer.entry(self.owner.client.txn_codec().to_wire(key)).or_default();
         entry.value = value;
         entry.is_written = true;

@@ -31,6 +31,11 @@ pub trait Transport: Send + Sync {
         self.send(store, request)
     }
 
+    /// Makes one round trip to a store. By default, as for a transport without a network, that takes no time.
+    fn ping(&self, _store: StoreId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
+
     /// Returns the stores that may [`forward`](Transport::forward).
     fn stores(&self) -> BoxFuture<'_, Result<BTreeSet<StoreId>>> {
         Box::pin(async { Ok(BTreeSet::new()) })

@@ -1,6 +1,7 @@
 //! Executes the operations of the HTTP API through the client: gets, conditional writes, scans and transactions.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::{HeaderName, StatusCode, header};
 use base64::Engine as _;
@@ -31,7 +32,7 @@ const TAG_CHARS: usize = 43;
 pub(super) enum Operation {
     Get(KeyMode, Get),
     Write(KeyMode, Write),
-    Scan(KeyMode, Scan),
+    Scan(KeyMode, Scan, ReadFrom),
     Transaction(Arc<TxnPlan>),
 }
 
@@ -54,7 +55,7 @@ impl Operation {
             Operation::Get(mode, Get { key, .. }) | Operation::Write(mode, Write { key, .. }) => {
                 scope.contains_key(&codec(mode).to_wire(key))
             }
-            Operation::Scan(mode, scan) => scope.contains_range(
+            Operation::Scan(mode, scan, _) => scope.contains_range(
                 &codec(mode).to_wire(&scan.start),
                 &codec(mode).to_wire_end(&scan.end),
             ),
@@ -76,7 +77,7 @@ impl Operation {
                 let write = write.clone();
                 client.transaction(async move |txn| write.run_in_txn(txn).await).boxed()
             }
-            Operation::Scan(mode, scan) => scan_page(client, *mode, scan).boxed(),
+            Operation::Scan(mode, scan, from) => scan_page(client, *mode, scan, *from).boxed(),
             Operation::Transaction(plan) => {
                 let plan = plan.clone();
                 client.transaction(async move |txn| plan.run(txn, limit).await).boxed()
@@ -154,8 +155,32 @@ fn entity_tag(value: &[u8]) -> String {
     format!("\"{}\"", URL_SAFE_NO_PAD.encode(digest(&SHA256, value)))
 }
 
+/// The replica that serves a read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadFrom {
+    Leader,
+    /// The nearest replica, after a check with its leader.
+    Nearest,
+    /// The nearest replica, as of this long ago. Only for transactional keys.
+    Stale(Duration),
+}
+
+impl ReadFrom {
+    fn client(self, client: &Client) -> Client {
+        client.with_options(client.options().with_nearest_reads(self != ReadFrom::Leader))
+    }
+
+    async fn begin(self, client: &Client) -> skerry_client::Result<Transaction> {
+        match self {
+            ReadFrom::Stale(staleness) => client.begin_stale(staleness).await,
+            ReadFrom::Leader | ReadFrom::Nearest => self.client(client).begin().await,
+        }
+    }
+}
+
 /// A read of one key.
 pub(super) struct Get {
+    pub(super) from: ReadFrom,
     pub(super) key: Vec<u8>,
     pub(super) conditions: Preconditions,
     /// Whether to return the remaining time to live in the `Skerry-TTL` header.
@@ -165,8 +190,10 @@ pub(super) struct Get {
 impl Get {
     async fn run(&self, client: &Client, mode: KeyMode) -> Result<Reply> {
         let (value, kind) = match mode {
-            Raw => (client.get(&self.key).await?, "raw"),
-            Transactional => (client.begin().await?.get(&self.key).await?, "transactional"),
+            Raw => (self.from.client(client).get(&self.key).await?, "raw"),
+            Transactional => {
+                (self.from.begin(client).await?.get(&self.key).await?, "transactional")
+            }
         };
         let not_found = || Refusal::new(StatusCode::NOT_FOUND, format!("no such {kind} key"));
         let value = value.ok_or_else(not_found)?;
@@ -262,12 +289,12 @@ struct ScanItem {
     value: Option<JsonBytes>,
 }
 
-async fn scan_page(client: &Client, mode: KeyMode, scan: &Scan) -> Result<Reply> {
+async fn scan_page(client: &Client, mode: KeyMode, scan: &Scan, from: ReadFrom) -> Result<Reply> {
     // Read one extra pair to find out whether there is another page.
     let extended_scan = scan.clone().with_limit(scan.limit.map(|limit| limit + 1));
     match mode {
         Raw => fill_page(client.stream(&extended_scan), scan).await,
-        Transactional => fill_page(client.begin().await?.stream(&extended_scan), scan).await,
+        Transactional => fill_page(from.begin(client).await?.stream(&extended_scan), scan).await,
     }
 }
 

@@ -13,12 +13,14 @@ use skerry_client::{Scan, Start, WatchOptions};
 use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
 use skerry_proto::region::compare_ends;
 
-use super::operations::{Get, Operation, Preconditions, Write, is_entity_tag};
+use super::operations::{Get, Operation, Preconditions, ReadFrom, Write, is_entity_tag};
 use super::reply::{KEY_HINT, Refusal, Result, quote_truncated};
 
 const DEFAULT_TIMEOUT_S: u64 = 10;
 /// The longest timeout that a request may set. Stores end every call after a minute.
 const TIMEOUT_S_MAX: u64 = 60;
+/// The oldest snapshot that a stale read may request, in seconds.
+const STALE_S_MAX: u64 = 60;
 /// The number of pairs in a scan page if the request sets no limit.
 const DEFAULT_LIMIT: u64 = 100;
 const LIMIT_MAX: u64 = 1_000;
@@ -114,7 +116,11 @@ impl ParsedRequest {
         let operation = match route {
             Route::Get(mode) => {
                 let with_ttl = mode == Raw && query.flag("with_ttl")?;
-                Operation::Get(mode, Get { key: query.key(head.uri.path())?, conditions, with_ttl })
+                let from = query.read_from(mode)?;
+                Operation::Get(
+                    mode,
+                    Get { from, key: query.key(head.uri.path())?, conditions, with_ttl },
+                )
             }
             // The tail of a resumed upload would replace the whole value.
             Route::Put(_) if head.headers.contains_key("content-range") => {
@@ -139,10 +145,12 @@ impl ParsedRequest {
             Route::Scan(_) if query.remaining.contains_key("key") => {
                 return Err(Refusal::malformed(format!("this path scans; {KEY_HINT}")));
             }
-            Route::Scan(mode) => Operation::Scan(mode, query.scan()?),
+            Route::Scan(Raw) => Operation::Scan(Raw, query.scan()?, ReadFrom::Leader),
+            Route::Scan(mode) => Operation::Scan(mode, query.scan()?, query.read_from(mode)?),
             Route::Watch(mode) => {
                 let options = watch.insert(query.watch(mode, &head.headers));
-                Operation::Scan(mode, Scan::range(options.start.clone(), options.end.clone()))
+                let range = Scan::range(options.start.clone(), options.end.clone());
+                Operation::Scan(mode, range, ReadFrom::Leader)
             }
             Route::Transaction | Route::OpenApi => Operation::Transaction(Default::default()),
         };
@@ -246,6 +254,17 @@ impl Query {
             "" => Ok(self.bytes("key").unwrap_or_default()),
             key => percent_decode(key),
         }
+    }
+
+    /// Reads the parameters that select a replica. Raw keys have no old versions, and so no stale reads.
+    fn read_from(&mut self, mode: KeyMode) -> Result<ReadFrom> {
+        let is_nearest = self.flag("nearest")?;
+        if mode == Transactional
+            && let Some(seconds) = self.number("stale", 1..=STALE_S_MAX)?
+        {
+            return Ok(ReadFrom::Stale(Duration::from_secs(seconds)));
+        }
+        Ok(if is_nearest { ReadFrom::Nearest } else { ReadFrom::Leader })
     }
 
     /// Returns the intersection of all ranges that the parameters name.

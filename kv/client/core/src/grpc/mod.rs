@@ -15,13 +15,15 @@ use skerry_proto::VERSION_LABEL;
 use skerry_proto::codec::{KeyMode, keyspace_bounds};
 use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::grpc::FORWARDED_HOST_HEADER;
+use skerry_proto::health::HealthCheckRequest;
+use skerry_proto::health::health_client::HealthClient;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::{KeyspaceId, StoreId, Ts};
 use tokio::runtime::Handle;
 use tonic::Status;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 use self::commands::BatchCommandsProtocol;
 use self::stream::SharedStream;
@@ -149,6 +151,7 @@ struct StoreConnections {
 
 /// One connection to a store.
 struct Connection {
+    channel: Channel,
     client: TikvClient,
     /// The `BatchCommands` stream, if [`GrpcOptions::is_streamed`] is set.
     stream: Option<SharedStream<BatchCommandsProtocol>>,
@@ -205,15 +208,15 @@ impl GrpcTransport {
         // The tasks of a connection must outlive the runtime of the caller that happens to need it first.
         let _entered = self.runtime.enter();
         let connect = |_| {
-            let client = TikvClient::new(dialer.connect_lazy(&endpoint))
-                .max_decoding_message_size(usize::MAX);
+            let channel = dialer.connect_lazy(&endpoint);
+            let client = TikvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
             let stream = self.options.is_streamed.then(|| {
                 SharedStream::new(BatchCommandsProtocol {
                     client: client.clone(),
                     headers: self.headers.clone(),
                 })
             });
-            Connection { client, stream }
+            Connection { channel, client, stream }
         };
 
         let connections = (0..self.options.connections.max(1)).map(connect).collect();
@@ -230,7 +233,7 @@ impl StoreConnections {
     /// Sends a request on the next connection: over its stream if possible, and otherwise as a unary call.
     async fn send(&self, mut request: Request, headers: &MetadataMap) -> Result<Response, Status> {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        let Connection { client, stream } = &self.connections[turn % self.connections.len()];
+        let Connection { client, stream, .. } = &self.connections[turn % self.connections.len()];
         if let Some(stream) = stream {
             match request.into_streamed() {
                 Ok(command) => return stream.send(command).await,
@@ -285,6 +288,18 @@ impl Transport for GrpcTransport {
             record_result(&proxy, &mut result);
             record_result(&target, &mut result);
             result.map_err(forwarded_status_error)
+        })
+    }
+
+    fn ping(&self, store: StoreId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let target = self.connections(store).await?;
+            let mut client = HealthClient::new(target.connection().connections[0].channel.clone());
+            if let Err(status) = client.check(HealthCheckRequest::default()).await {
+                target.invalidate_address();
+                return Err(status_error(status));
+            }
+            Ok(())
         })
     }
 
