@@ -35,8 +35,9 @@ const BASE_BYTES: usize = 128 << 10;
 const BUFFERED_BYTES_MAX: usize = 8 << 20;
 /// The memory for commits that wait for earlier ones. It is below the hard limit, [`BUFFERED_BYTES_MAX`], because a
 /// single transaction may exceed it.
-const WAITING_COMMITS_BYTES_MAX: usize = BUFFERED_BYTES_MAX / 4;
-/// The size limit of a store's response to a watch. [`BASE_BYTES`] has to cover the responses in flight.
+const WAITING_COMMITS_BYTES_MAX: usize = BUFFERED_BYTES_MAX / 2;
+/// The size limit of a store's response to a watch that has no backlog, or finds no spare memory. [`BASE_BYTES`] has to
+/// cover such responses in flight.
 const RESPONSE_BYTES_MAX: u32 = BASE_BYTES as u32 / 4;
 /// The size of changes and cursors that [`BASE_BYTES`] already covers, so that small commits are delivered even when
 /// the budget is exhausted.
@@ -98,6 +99,8 @@ impl WatchService {
         watch.set_memory_callback(move |change_bytes, region_bytes| {
             memory.reserve(change_bytes, region_bytes)
         });
+        let mut response_memory = WatchMemory::new(subscriber.call.clone(), &self.budget);
+        watch.allow_large_responses(move |bytes| response_memory.resize_if_spare(bytes));
 
         let (sender, frames) = mpsc::channel(1);
         let mut stopping = self.stopping.clone();
@@ -132,6 +135,15 @@ impl WatchMemory {
             call,
             reservations: [budget.empty_reservation(decoded.resource_group()), decoded],
         }
+    }
+
+    /// Resizes the reservations for memory that the watch can do without. They grow only while their budgets are mostly
+    /// free, so that other watches can still open.
+    fn resize_if_spare(&mut self, bytes: usize) -> bool {
+        self.reservations.iter_mut().all(|reservation| {
+            let extra = bytes.saturating_sub(reservation.bytes());
+            (extra == 0 || reservation.can_spare(extra)) && reservation.try_resize(bytes)
+        })
     }
 
     /// Resizes the reservations for the watch's buffered changes and per-region state, without waiting.

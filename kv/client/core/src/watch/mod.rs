@@ -54,6 +54,7 @@ mod spans;
 mod subject;
 #[cfg(test)]
 mod tests;
+mod window;
 
 /// A lock is resolved once it has held a span back for this long, and then at the same interval.
 const LOCK_RESOLVE_DELAY_MS: u64 = 900;
@@ -157,6 +158,7 @@ impl Watch {
                 return Err(error.clone());
             }
 
+            self.requests.release_responses();
             self.step();
             if self.sorter.events.is_empty() {
                 let result = self.receive().await;
@@ -343,7 +345,7 @@ impl Watch {
 
     /// Discards all state from a history that the cluster does not have, and continues with a snapshot at `now`.
     fn restart_from_snapshot(&mut self, current: CheckTimelineResponse, now: Ts) {
-        self.requests = InFlightRequests::new(self.requests.client.clone(), self.subject.clone());
+        self.requests.cancel_all();
         self.requests.client.region_cache().clear();
         self.reads_in_flight.clear();
         self.cluster_id = 0;
@@ -696,6 +698,10 @@ pub trait WatchExt {
         &mut self,
         reserve: impl FnMut(usize, usize) -> Result<()> + Send + Sync + 'static,
     );
+
+    /// Lets a watch with a backlog exceed the client's response limit. `borrow` is called with the total of bytes that
+    /// such responses need, and returns whether they are granted.
+    fn allow_large_responses(&mut self, borrow: impl FnMut(usize) -> bool + Send + Sync + 'static);
 }
 
 impl WatchExt for Watch {
@@ -704,5 +710,9 @@ impl WatchExt for Watch {
         reserve: impl FnMut(usize, usize) -> Result<()> + Send + Sync + 'static,
     ) {
         self.reserve = Box::new(reserve);
+    }
+
+    fn allow_large_responses(&mut self, borrow: impl FnMut(usize) -> bool + Send + Sync + 'static) {
+        self.requests.allow_large_responses(Box::new(borrow));
     }
 }

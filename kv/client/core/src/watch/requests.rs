@@ -21,8 +21,10 @@ use skerry_proto::watchpb::log_request::Read;
 use skerry_proto::watchpb::*;
 
 use super::history::TimelinePoint;
+use super::sorter::CHANGE_BYTES;
 use super::spans::StoreState;
 use super::subject::WatchSubject;
+use super::window::{BorrowMemory, ResponseWindow};
 use crate::backup::BackupExt as _;
 use crate::call::RegionTarget;
 use crate::client::{Client, ClientExt as _, Options};
@@ -88,6 +90,18 @@ pub(super) enum Reply {
     DelayEnded,
 }
 
+impl Reply {
+    /// Estimates the memory of the changes in this reply.
+    fn change_bytes(&self) -> usize {
+        let size = |change: &Change| CHANGE_BYTES + change.key.len() + change.value.len();
+        match self {
+            Reply::Log(log) => log.batches.iter().flat_map(|batch| &batch.changes).map(size).sum(),
+            Reply::Page(page) => page.changes.iter().map(size).sum(),
+            _ => 0,
+        }
+    }
+}
+
 /// Starts the requests of one watch, and collects their results.
 pub(super) struct InFlightRequests {
     pub(super) client: Client,
@@ -95,6 +109,8 @@ pub(super) struct InFlightRequests {
     /// The slots whose results have not been collected yet.
     slots: BTreeSet<RequestSlot>,
     running: FuturesUnordered<oneshot::Receiver<(RequestSlot, Result<Reply>)>>,
+    /// Set if the watch may borrow memory to exceed its response limit.
+    window: Option<ResponseWindow<RequestSlot>>,
 }
 
 impl InFlightRequests {
@@ -104,6 +120,27 @@ impl InFlightRequests {
             subject,
             slots: BTreeSet::new(),
             running: FuturesUnordered::new(),
+            window: None,
+        }
+    }
+
+    pub(super) fn allow_large_responses(&mut self, borrow: BorrowMemory) {
+        self.window = Some(ResponseWindow::new(self.response_bytes() as usize, borrow));
+    }
+
+    /// Returns the memory that was borrowed for responses. Call this once their events are consumed.
+    pub(super) fn release_responses(&mut self) {
+        if let Some(window) = &mut self.window {
+            window.release_finished();
+        }
+    }
+
+    pub(super) fn cancel_all(&mut self) {
+        self.running.clear();
+        for slot in std::mem::take(&mut self.slots) {
+            if let Some(window) = &mut self.window {
+                window.finish_read(slot, 0);
+            }
         }
     }
 
@@ -117,6 +154,9 @@ impl InFlightRequests {
         let (slot, reply) =
             result.map_err(|_| Error::Open("the client's runtime has stopped".into()))?;
         self.slots.remove(&slot);
+        if let Some(window) = &mut self.window {
+            window.finish_read(slot, reply.as_ref().map_or(0, Reply::change_bytes));
+        }
         Ok((slot, reply))
     }
 
@@ -161,6 +201,14 @@ impl InFlightRequests {
         }
     }
 
+    /// Returns the size limit for the read that is about to start in `slot`.
+    fn begin_read(&mut self, slot: RequestSlot) -> u64 {
+        match &mut self.window {
+            Some(window) => window.begin_read(slot) as u64,
+            None => self.response_bytes(),
+        }
+    }
+
     /// Polls a store for its read states. If the store is below `target_ts`, it tries to advance at once. Otherwise the
     /// poll waits for a change.
     pub(super) fn poll_regions(&mut self, id: StoreId, store: &StoreState, target_ts: Ts) {
@@ -198,7 +246,7 @@ impl InFlightRequests {
     /// Reads the logs of one or more spans at a store. The values of commits up to `after` are not needed.
     pub(super) fn read_log(&mut self, store: StoreId, reads: Vec<Read>, after: Ts) {
         let (context, subject) = self.header();
-        let bytes_max = self.response_bytes();
+        let bytes_max = self.begin_read(RequestSlot::Log(store));
         let first_cursor = reads[0].cursor.clone();
         let request = LogRequest { context, subject, reads, after_ts: after.get(), bytes_max };
 
@@ -218,7 +266,7 @@ impl InFlightRequests {
     /// Reads a page of stored data, for a scan or a reload.
     pub(super) fn read_page(&mut self, slot: RequestSlot, request: PageRequest) {
         let (context, subject) = self.header();
-        let bytes_max = self.response_bytes();
+        let bytes_max = self.begin_read(slot);
         let request = PageRequest { context, subject, bytes_max, ..request };
 
         self.start(slot, move |client| async move {

@@ -33,7 +33,7 @@ use crate::planted::planted_bug;
 /// to arrive.
 const SHRINK_FACTOR: usize = 2;
 /// The memory of a waiting change, besides its key and value.
-const CHANGE_BYTES: usize = 128;
+pub(super) const CHANGE_BYTES: usize = 128;
 
 /// Buffers the changes of all spans, and turns them into events in timestamp order.
 pub(super) struct EventSorter {
