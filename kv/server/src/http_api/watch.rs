@@ -45,6 +45,8 @@ const UNACCOUNTED_BYTES_MAX: usize = 16 << 10;
 /// The limit on rescans before a reload. The buffer is small, so reloading is faster than scanning for a backlog of
 /// many buffers.
 const RESCANS_MAX: usize = 4;
+/// A stalled watch ends after this long, because another node may be able to serve it.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// A comment is sent after this long without a message, so that proxies do not close the connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -91,6 +93,7 @@ impl WatchService {
 
         options.buffer_bytes_max = WAITING_COMMITS_BYTES_MAX;
         options.rescans_max = RESCANS_MAX;
+        options.stall_timeout = STALL_TIMEOUT;
         let mut watch = client
             .with_response_limit(RESPONSE_BYTES_MAX)
             .watch(options)

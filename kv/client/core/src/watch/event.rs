@@ -1,5 +1,7 @@
 //! The options with which an application opens a watch, and the events that it receives.
 
+use std::time::Duration;
+
 use skerry_proto::backuppb::Space;
 use skerry_proto::types::Ts;
 
@@ -26,6 +28,9 @@ pub struct WatchOptions {
     /// Each overflow of the buffer costs a scan of the whole range. After this many in a row, the watch skips the rest
     /// of its backlog, and reloads the range. Default: 16.
     pub rescans_max: usize,
+    /// The watch ends with [`Error::Busy`](crate::Error::Busy) once the scheduler or a part of its range has been
+    /// unreachable for about this long. With `Duration::MAX` it outlasts any outage. Default: 60 seconds.
+    pub stall_timeout: Duration,
     /// Whether transactional or raw keys are watched.
     pub(super) space: Space,
     /// Whether this is the watch of a backup. See [`WatchOptionsExt::bulk`].
@@ -69,6 +74,7 @@ impl WatchOptions {
             buffer_bytes_max: 64 << 20,
             commit_bytes_max: 256 << 20,
             rescans_max: 16,
+            stall_timeout: Duration::from_secs(60),
             space: Space::Transactional,
             is_bulk: false,
         }
@@ -121,7 +127,7 @@ pub trait WatchOptionsExt {
 
 impl WatchOptionsExt for WatchOptions {
     fn bulk(self, space: Space) -> WatchOptions {
-        WatchOptions { space, is_bulk: true, ..self }
+        WatchOptions { space, is_bulk: true, stall_timeout: Duration::MAX, ..self }
     }
 }
 

@@ -39,6 +39,7 @@ use self::history::{TimelinePoint, TimelineTracker};
 use self::requests::{InFlightRequests, Reply, RequestSlot};
 use self::sorter::EventSorter;
 use self::spans::{ResolvedPoint, Span, Spans};
+use self::stall::StallDetector;
 use self::subject::WatchSubject;
 use crate::backoff::Backoff;
 use crate::client::{Client, ClientExt as _};
@@ -51,6 +52,7 @@ mod history;
 mod requests;
 mod sorter;
 mod spans;
+mod stall;
 mod subject;
 #[cfg(test)]
 mod tests;
@@ -99,6 +101,7 @@ pub struct Watch {
     failure: Option<Error>,
     barrier: Option<WatchBarrier>,
     reserve: ReserveMemory,
+    stall: StallDetector,
 }
 
 impl Client {
@@ -129,6 +132,7 @@ impl Client {
             failure: None,
             barrier: None,
             reserve: Box::new(|_, _| Ok(())),
+            stall: StallDetector::default(),
         };
 
         // Boxed, so that the caller's future needs no space for it.
@@ -138,7 +142,7 @@ impl Client {
 }
 
 impl Watch {
-    /// Waits for the next event. It outlasts any outage, up to the client's deadline. Dropping the future loses
+    /// Waits for the next event. It retries for up to [`WatchOptions::stall_timeout`]. Dropping the future loses
     /// nothing. After an error the watch is over; open another from the last [`Watch::token`].
     pub async fn next(&mut self) -> Result<Event> {
         if let Some(barrier) = &mut self.barrier {
@@ -161,10 +165,35 @@ impl Watch {
             self.requests.release_responses();
             self.step();
             if self.sorter.events.is_empty() {
+                let started_at = self.requests.client.runtime().now();
                 let result = self.receive().await;
-                self.failure = result.and_then(|()| self.reserve_memory()).err();
+                self.failure = result
+                    .and_then(|()| self.reserve_memory())
+                    .and_then(|()| self.check_progress(started_at))
+                    .err();
             }
         }
+    }
+
+    /// Accounts for a wait that began at `started_at`, and fails if the watch has [stalled](stall).
+    fn check_progress(&mut self, started_at: Duration) -> Result<()> {
+        let options = &self.subject.options;
+        let waited = self.requests.client.runtime().now().saturating_sub(started_at);
+        if !self.stall.record_wait(waited, options.stall_timeout) {
+            return Ok(());
+        }
+
+        // Raw changes need only their leaders, and keep arriving while timestamps stand still.
+        if options.is_raw() && !self.spans.unsettled().any(|(_, span)| span.is_leaderless()) {
+            self.stall = StallDetector::default();
+            return Ok(());
+        }
+
+        // Nothing is delivered beyond the point up to which the scheduler has confirmed the history.
+        let limit = if self.history.is_confirmed() { Ts::MAX } else { self.history.point.ts };
+        let confirmed_ts =
+            self.spans.iter().map(|(_, span)| self.confirmed_ts(span)).fold(limit, Ts::min);
+        self.stall.check(confirmed_ts)
     }
 
     /// Reserves the memory that the watch holds. Drops buffered commits until that succeeds or none are left.
@@ -348,6 +377,7 @@ impl Watch {
         self.requests.cancel_all();
         self.requests.client.region_cache().clear();
         self.reads_in_flight.clear();
+        self.stall = StallDetector::default();
         self.cluster_id = 0;
         self.opened_at = now;
         self.resume_ts = None;

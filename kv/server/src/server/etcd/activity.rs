@@ -18,6 +18,8 @@ use crate::metrics::MetricSample;
 
 /// Streams that require a leader end after this many election timeouts without one, as in etcd.
 const LEADERLESS_CHECKS_MAX: u32 = 3;
+/// All watches end after this long without a leader, because the other replicas may be committing without this one.
+const WATCH_STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often a store with etcd clients fetches the list of stores from the scheduler.
 const STORE_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -28,6 +30,8 @@ pub(super) enum TenantStatus {
     Serving,
     /// The local replica has had no leader for [`LEADERLESS_CHECKS_MAX`] checks in a row.
     Leaderless,
+    /// The local replica has also had no leader for [`WATCH_STALL_TIMEOUT`].
+    Stalled,
     Deleted,
     /// This store is shutting down.
     Stopping,
@@ -59,13 +63,18 @@ impl TenantActivity {
     pub(super) fn wait_for_stream_end(
         &self,
         needs_leader: bool,
+        is_watch: bool,
     ) -> impl Future<Output = Error> + Send + use<> {
         let mut status = self.status.subscribe();
         async move {
             while status.changed().await.is_ok() {
                 match *status.borrow() {
-                    TenantStatus::Leaderless if needs_leader => return Error::NO_LEADER,
-                    TenantStatus::Serving | TenantStatus::Leaderless => {}
+                    TenantStatus::Leaderless | TenantStatus::Stalled if needs_leader => {
+                        return Error::NO_LEADER;
+                    }
+                    // etcd's client resumes its watches after this error, whereas `NO_LEADER` would cancel them.
+                    TenantStatus::Stalled if is_watch => return Error::TIMEOUT,
+                    TenantStatus::Serving | TenantStatus::Leaderless | TenantStatus::Stalled => {}
                     TenantStatus::Deleted => return Error::TENANT_DELETED,
                     TenantStatus::Stopping => break,
                 }
@@ -120,7 +129,11 @@ impl EtcdService {
 
                 let failed_checks = activity.leaderless_checks.fetch_add(1, Relaxed) + 1;
                 if failed_checks >= LEADERLESS_CHECKS_MAX {
-                    activity.status.send_replace(TenantStatus::Leaderless);
+                    let is_stalled =
+                        self.host.config.election_timeout * failed_checks >= WATCH_STALL_TIMEOUT;
+                    let status =
+                        if is_stalled { TenantStatus::Stalled } else { TenantStatus::Leaderless };
+                    activity.status.send_replace(status);
                 }
             }
         }
@@ -183,5 +196,25 @@ impl EtcdService {
             samples.push(sample.with_label("tenant", &record.name));
         }
         samples
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_stalled_replica_ends_even_the_watches_that_require_no_leader() {
+        let end = |status, is_watch| {
+            let activity = TenantActivity::default();
+            let end = activity.wait_for_stream_end(false, is_watch);
+            activity.status.send_replace(status);
+            end.now_or_never()
+        };
+        assert_eq!(end(TenantStatus::Leaderless, true), None);
+        assert_eq!(end(TenantStatus::Stalled, true), Some(Error::TIMEOUT));
+        assert_eq!(end(TenantStatus::Stalled, false), None);
     }
 }

@@ -123,7 +123,9 @@ impl EtcdCall {
         requests: MessageStream,
     ) -> Result<MessageStream> {
         // Subscribe before checking the current state, because the subscription sees only later changes.
-        let end = Box::pin(self.session.activity.wait_for_stream_end(self.requires_leader));
+        let end = Box::pin(
+            self.session.activity.wait_for_stream_end(self.requires_leader, path == WATCH_PATH),
+        );
         self.service.tenant_record(self.tenant)?;
         if *self.service.stopping.borrow() {
             return Err(STOPPED);

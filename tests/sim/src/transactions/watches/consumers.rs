@@ -106,6 +106,8 @@ impl Consumer {
         let mut options = WatchOptions::range(starts[rng.index(4)], &ends[rng.index(4)]);
         keys.retain(|key| KeyBounds::new(&options.start, &options.end).contains(key));
 
+        // A watch must recover from every outage by itself. Reopening it would hide one that is stuck.
+        options.stall_timeout = std::time::Duration::MAX;
         options.buffer_bytes_max = [1, 400, 4_000, options.buffer_bytes_max][rng.index(4)];
         let age_ms = rng.below(4_000);
         let past = Ts::compose(now.physical_ms().saturating_sub(age_ms), 0);
