@@ -12,6 +12,7 @@ use axum::http::{HeaderValue, Request};
 use bytes::{Bytes, BytesMut};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use prost::encoding::{WireType, decode_key, decode_varint};
+use skerry_base::time::{Clock as _, SystemClock};
 use skerry_etcd::{Error, Result, TenantId};
 use skerry_net::admission::{GRPC_HEADER_BYTES, ReceivedMessage};
 use skerry_net::pool::{ConnectionPool, Pooled};
@@ -24,6 +25,7 @@ use tonic::transport::Endpoint;
 
 use super::call::{EtcdCall, MessageStream, REQUIRE_LEADER_HEADER};
 use super::watch::WATCH_PATH;
+use super::watch_memory::RetainedMemory;
 use super::{from_status, to_status};
 
 /// The header that carries the tenant id of a relayed call.
@@ -32,8 +34,11 @@ pub(super) const TENANT_HEADER: &str = "skerry-etcd-tenant";
 const STREAMS_MAX: u32 = 64;
 /// The HTTP/2 window of a stream: how far the leader may send ahead of what the client has read.
 const STREAM_WINDOW_BYTES: u32 = 32 << 10;
-/// The HTTP/2 window of a connection, which stalled streams can fill only halfway.
-const WINDOW_BYTES: u32 = 2 * STREAMS_MAX * STREAM_WINDOW_BYTES;
+/// The window of a watch whose leader is distant. A window is renewed when half of it is used, so this allows at least
+/// 1 MiB per round trip.
+const LARGE_WINDOW_BYTES: u32 = 2 << 20;
+/// A leader counts as distant if it takes this long to accept a call.
+const DISTANT_LATENCY: Duration = Duration::from_millis(2);
 /// A large watch response is passed on in parts, each of which ends with the first event beyond this size.
 const WATCH_PART_BYTES: usize = 128 << 10;
 /// The maximum size of a protobuf field's key and length.
@@ -45,8 +50,8 @@ pub(super) const PING_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// The relay connections, by tenant, client address and destination store.
-pub(super) type RelayPool = ConnectionPool<(TenantId, IpAddr, StoreId)>;
+/// The relay connections, by tenant, client address, destination store and stream window.
+pub(super) type RelayPool = ConnectionPool<(TenantId, IpAddr, StoreId, u32)>;
 
 /// Returns the pool for stores that accept `streams_max` streams on a connection.
 pub(super) fn new_pool(streams_max: u32) -> RelayPool {
@@ -113,16 +118,46 @@ impl EtcdCall {
 
     /// Makes one attempt to open the call at `leader`.
     async fn open_relay(&self, leader: StoreId, path: &str) -> Result<Relay> {
+        let started_at = SystemClock.monotonic();
+        let relay = self.open_with_window(leader, path, STREAM_WINDOW_BYTES).await?;
+        let is_distant = SystemClock.monotonic().saturating_sub(started_at) >= DISTANT_LATENCY;
+        if path != WATCH_PATH || !is_distant {
+            return Ok(relay);
+        }
+
+        // A client that stops reading leaves a full window here, so a large one must be reserved in advance.
+        let budget = &self.service.retained_budget;
+        let Some(memory) =
+            RetainedMemory::if_spare(&self.admitted, budget, LARGE_WINDOW_BYTES as usize)
+        else {
+            return Ok(relay);
+        };
+
+        // The window of an open stream cannot change. No request was sent yet, so the stream can be replaced.
+        drop(relay);
+        let mut relay = self.open_with_window(leader, path, LARGE_WINDOW_BYTES).await?;
+        relay.responses._window = Some(memory);
+        Ok(relay)
+    }
+
+    /// Opens the call on a connection whose streams have a window of `window_bytes`.
+    async fn open_with_window(
+        &self,
+        leader: StoreId,
+        path: &str,
+        window_bytes: u32,
+    ) -> Result<Relay> {
         let stores = &self.service.leaders.stores;
         let settings = |endpoint: Endpoint| {
             endpoint
                 .http2_keep_alive_interval(PING_INTERVAL)
                 .keep_alive_timeout(PING_TIMEOUT)
-                .initial_stream_window_size(STREAM_WINDOW_BYTES)
-                .initial_connection_window_size(WINDOW_BYTES)
+                .initial_stream_window_size(window_bytes)
+                // Stalled streams can fill the connection's window only halfway.
+                .initial_connection_window_size(2 * STREAMS_MAX * window_bytes)
         };
         let address = stores.address(leader).await.or(Err(Error::REFUSED))?;
-        let key = (self.tenant, self.session.ip, leader);
+        let key = (self.tenant, self.session.ip, leader, window_bytes);
         let connect = |address: &str| stores.dial_address(address, settings);
         let channel =
             self.service.relays.get_or_connect(&key, &address, connect).or(Err(Error::REFUSED))?;
@@ -152,6 +187,7 @@ impl EtcdCall {
                 is_watch: path == WATCH_PATH,
                 remaining_bytes: 0,
                 _channel: channel,
+                _window: None,
             },
         })
     }
@@ -176,6 +212,8 @@ struct RelayedResponses {
     /// The bytes of the current message that have not been passed on yet, or 0 between messages.
     remaining_bytes: usize,
     _channel: Arc<Pooled>,
+    /// The memory for a window of [`LARGE_WINDOW_BYTES`].
+    _window: Option<RetainedMemory>,
 }
 
 impl RelayedResponses {

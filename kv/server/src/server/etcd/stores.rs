@@ -96,7 +96,7 @@ impl StoreClients {
     pub(super) fn dial_address(
         &self,
         address: &str,
-        settings: fn(Endpoint) -> Endpoint,
+        settings: impl FnOnce(Endpoint) -> Endpoint,
     ) -> skerry_client::Result<Channel> {
         Ok(self.scheduler.dialer().connect_lazy(&settings(endpoint(address)?)))
     }

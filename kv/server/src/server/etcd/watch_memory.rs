@@ -30,6 +30,16 @@ impl RetainedMemory {
         }
     }
 
+    /// Reserves memory that the call can do without, if the budget stays mostly free.
+    pub(super) fn if_spare(
+        call: &AdmittedCall,
+        budget: &Arc<Budget>,
+        bytes: usize,
+    ) -> Option<RetainedMemory> {
+        let mut memory = RetainedMemory::new(call, budget);
+        (memory.retained.can_spare(bytes) && memory.try_resize(bytes)).then_some(memory)
+    }
+
     /// Resizes both reservations without waiting. On failure, returns `false` and leaves both unchanged.
     pub(super) fn try_resize(&mut self, bytes: usize) -> bool {
         let bytes = if bytes > UNACCOUNTED_BYTES_MAX { bytes } else { 0 };
@@ -112,5 +122,17 @@ mod tests {
         assert_eq!(held.len(), 20);
         assert!(call.decoded_memory().try_resize(20 * MIB));
         assert!(call.response_memory().try_resize(30 * MIB));
+    }
+
+    #[test]
+    fn optional_memory_leaves_most_of_the_budget_to_watchers() {
+        let admission = Admission::new(MIB, 60 * MIB, "the limit");
+        let call = admission
+            .admit(&AdmissionClient::new(None), &Default::default(), &Default::default())
+            .unwrap();
+        let budget = Budget::new(30 * MIB);
+        let held: Vec<_> =
+            std::iter::from_fn(|| RetainedMemory::if_spare(&call, &budget, MIB)).collect();
+        assert_eq!(held.len(), 10);
     }
 }
