@@ -1,11 +1,13 @@
 //! Linearizable views at a follower. As in etcd, a tenant has one read index request in flight, and the reads that
-//! arrive meanwhile share the next one.
+//! arrive meanwhile share the next one. If a request is slow, as with a distant leader, the next one does not wait for
+//! it, so a read takes one round trip and not two.
 //!
 //! **Invariant.** No read gets a view that was requested before the read arrived. Checked by
 //! `reads_at_a_follower_share_the_next_read_index`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_channel::oneshot;
 use parking_lot::Mutex;
@@ -14,6 +16,9 @@ use skerry_raftstore::message::RegionView;
 
 use crate::error::{Error, Result};
 use crate::host::{Consistency, Host};
+
+/// The longest that a request delays the next one.
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(5);
 
 type Waiters = Vec<oneshot::Sender<Result<RegionView>>>;
 
@@ -48,10 +53,18 @@ impl ReadIndexBatcher {
     /// Requests one view after another, until no read is waiting.
     async fn run(self, host: Arc<Host>, tenant: TenantId) {
         while let Some(waiters) = self.take_waiters(tenant) {
-            let view = host.replicas.view(tenant, Consistency::Linearizable).await;
-            for waiter in waiters {
-                let _ = waiter.send(view.clone());
+            let started_at = host.runtime.now();
+            let mut request = Box::pin(serve_waiters(host.clone(), tenant, waiters));
+            if host.timeout_at(started_at + BATCH_DELAY_MAX, &mut request).await.is_some() {
+                continue;
             }
+
+            // The deadline bounds the number of requests in flight. By then, their reads have timed out.
+            let deadline = started_at + host.config.request_timeout;
+            let task_host = host.clone();
+            host.runtime.spawn(Box::pin(async move {
+                task_host.timeout_at(deadline, request).await;
+            }));
         }
     }
 
@@ -61,5 +74,13 @@ impl ReadIndexBatcher {
         let waiters = tenants.remove(&tenant).filter(|waiters| !waiters.is_empty())?;
         tenants.insert(tenant, Vec::new());
         Some(waiters)
+    }
+}
+
+/// Requests one view, and passes it to all `waiters`.
+async fn serve_waiters(host: Arc<Host>, tenant: TenantId, waiters: Waiters) {
+    let view = host.replicas.view(tenant, Consistency::Linearizable).await;
+    for waiter in waiters {
+        let _ = waiter.send(view.clone());
     }
 }

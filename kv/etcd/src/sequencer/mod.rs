@@ -19,6 +19,7 @@
 //! the simulator's model.
 //!
 //! Batches are never pipelined. Raft may refuse one batch and accept the next, which would leave a hole.
+//! Where replication is slow, a short wait between batches lets concurrent clients share one (*group commit*).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -70,6 +71,13 @@ const FAILURE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The shortest interval between two saves of the tenant's clock is the election timeout divided by this. So the clock
 /// advances even if each leader lasts only one election timeout.
 const CLOCK_SAVES_PER_ELECTION_TIMEOUT: u32 = 2;
+/// Group commit applies after a batch whose replication took at least this long.
+const SLOW_WRITE: Duration = Duration::from_millis(20);
+/// Group commit waits for at most the duration of the last write divided by this, and for [`GROUP_WAIT_MAX`].
+const GROUP_WAIT_DIVISOR: u32 = 4;
+const GROUP_WAIT_MAX: Duration = Duration::from_millis(100);
+/// After a wait that did not pay off, group commit is suspended for this many times that wait.
+const GROUP_BACKOFF_FACTOR: u32 = 64;
 
 type Reply = oneshot::Sender<Result<Outcome>>;
 
@@ -144,6 +152,7 @@ impl Sequencers {
                 jobs: VecDeque::new(),
                 leader_state: None,
                 unknown_outcome_term: None,
+                group_commit_resumes_at: MonotonicTime::ZERO,
             };
             host.runtime.spawn(sequencer.run(self.clone()).boxed());
             handle
@@ -168,6 +177,7 @@ struct Sequencer {
     leader_state: Option<LeaderState>,
     /// The term of a batch whose outcome is unknown. That batch may still commit, so no other may follow in its term.
     unknown_outcome_term: Option<Term>,
+    group_commit_resumes_at: MonotonicTime,
 }
 
 /// The state that a sequencer carries from one batch to the next. It is dropped when a batch fails or the term changes.
@@ -316,6 +326,7 @@ impl Sequencer {
             }
         }
 
+        let write_started_at = host.runtime.now();
         let result =
             self.write(&region, leader_state.term, std::mem::take(&mut output.batch)).await;
         if result == Err(Error::TIMEOUT) {
@@ -325,10 +336,57 @@ impl Sequencer {
         }
         result?;
 
+        let write_duration = host.runtime.now().saturating_sub(write_started_at);
+        let served = output.responses.len();
         self.finish_batch(&mut leader_state, output);
         let due = self.schedule_background_work(&mut leader_state, &record);
         self.leader_state = Some(LeaderState { record: Some(record), ..leader_state });
-        Ok(due)
+
+        if write_duration < SLOW_WRITE {
+            return Ok(due);
+        }
+        Ok(self.wait_for_group(served, write_duration, due).await)
+    }
+
+    /// Waits briefly for the next requests of the `served` clients that have just got a response. Otherwise they would
+    /// narrowly miss the next batch, and each of their writes would take two round trips.
+    ///
+    /// `due` is when background work needs the next batch. Returns that time, or an earlier one after a wake-up.
+    async fn wait_for_group(
+        &mut self,
+        served: usize,
+        write_duration: Duration,
+        due: Option<MonotonicTime>,
+    ) -> Option<MonotonicTime> {
+        let now = self.host.runtime.now();
+        let wait = (write_duration / GROUP_WAIT_DIVISOR).min(GROUP_WAIT_MAX);
+        let deadline = now + wait;
+        if now < self.group_commit_resumes_at || due.is_some_and(|due| due < deadline) {
+            return due;
+        }
+
+        // The requests that are queued already come from other clients.
+        while self.jobs.len() < BATCH_REQUESTS_MAX
+            && let Some(message) = self.queue.next().now_or_never().flatten()
+        {
+            let Message::Job(job) = message else { return Some(now) };
+            self.jobs.push_back(job);
+        }
+
+        let queued = self.jobs.len();
+        while self.jobs.len() < (queued + served).min(BATCH_REQUESTS_MAX)
+            && let Some(message) = self.host.timeout_at(deadline, self.queue.next()).await.flatten()
+        {
+            let Message::Job(job) = message else { return Some(now) };
+            self.jobs.push_back(job);
+        }
+
+        // If most clients did not return in time, the wait has only delayed the others.
+        let returned = self.jobs.len() - queued;
+        if !self.jobs.is_empty() && 2 * returned < served {
+            self.group_commit_resumes_at = now + GROUP_BACKOFF_FACTOR * wait;
+        }
+        due
     }
 
     /// Reads the tenant's state from `view`, and discards the lease deadlines of any earlier leadership.

@@ -55,6 +55,8 @@ pub(crate) struct World {
     pub(crate) is_replaced: bool,
     /// The outcomes of the next writes. One that fails is not applied.
     pub(crate) writes: VecDeque<Result<()>>,
+    /// How long the outcome of a write takes to arrive.
+    pub(crate) write_delay: Option<Duration>,
     pub(crate) write_count: usize,
     /// The outcomes of the next forwarded requests.
     pub(crate) forwards: VecDeque<Result<Response>>,
@@ -242,12 +244,16 @@ impl Replicas for Store {
         world.write_count += 1;
         let outcome = world.writes.pop_front().unwrap_or(Ok(()));
         let on_apply = world.on_apply.clone();
+        let delay = world.write_delay;
         drop(world);
         if outcome.is_ok() {
             self.engine.write(batch, Durability::Synced).unwrap();
             on_apply.inspect(|notify| notify());
         }
-        ready(outcome).boxed()
+        match delay {
+            Some(delay) => self.sleep(delay).map(move |()| outcome).boxed(),
+            None => ready(outcome).boxed(),
+        }
     }
 
     fn has_space(&self, _: &Region) -> bool {

@@ -19,6 +19,7 @@ use crate::{Error, Request, Response};
 
 pub(crate) mod fixture;
 mod large;
+mod round_trips;
 mod scripts;
 
 fn everything() -> RangeRequest {
