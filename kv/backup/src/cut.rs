@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use skerry_base::backoff::Backoff;
 use skerry_client::{Client, Error, Result};
 use skerry_client_core::{BackupExt as _, ClientExt as _};
+use skerry_proto::backuppb::CutRequest;
 use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::metapb::Region;
 use skerry_proto::region::{KeyBounds, compare_ends};
@@ -29,6 +30,9 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 const STALLS_MAX: usize = 4;
 /// How long a new [`DeletionDelay`] waits for the range deletions that stores have already admitted.
 const DELETION_DRAIN_TIME: Duration = Duration::from_millis(500);
+/// The round trips for which stores are asked to hold writes: one from `Hold` to `Pin`, one for the timestamp, one for
+/// lagging regions to catch up, and one to spare.
+const HOLD_ROUND_TRIPS: u32 = 4;
 
 /// Regions in key order, each with the store that has its view.
 type Regions = Vec<(Region, StoreId)>;
@@ -41,6 +45,8 @@ pub(crate) struct Cut {
     pub(crate) ts: u64,
     /// An upper bound on how long raw writes were held.
     pub(crate) write_pause: Duration,
+    /// How long the scheduler or the slowest store took to respond.
+    pub(crate) round_trip: Duration,
     /// All regions but those of etcd's tenants, in key order, each with the store that has its view.
     pub(crate) regions: Regions,
     /// The stores that take part.
@@ -103,13 +109,26 @@ impl Cut {
 
     /// Makes one attempt. `stores` collects the stores that were discovered, so that the next attempt starts with them.
     async fn try_take(client: &Client, stores: &mut BTreeSet<StoreId>) -> Result<Cut> {
+        let started_at = client.runtime().now();
         let id = client.timestamp().await?.get();
+        let timestamp_latency = client.runtime().now() - started_at;
+
         let attempt = async {
-            let participants = prepare(client, id, stores).await?;
+            let (participants, store_latency) = prepare(client, id, stores).await?;
+            let round_trip = store_latency.max(timestamp_latency).min(STEP_TIMEOUT);
+            let extra_time = HOLD_ROUND_TRIPS * round_trip;
+            let options = client.options().with_attempt_timeout(STEP_TIMEOUT + extra_time);
+            let client = &client.with_options(options);
+            let hold = CutRequest {
+                context: None,
+                cut: id,
+                step: Step::Hold.into(),
+                extra_hold_millis: extra_time.as_millis() as u32,
+            };
 
             // Raw writes wait from `Hold` to `Pin`. The timestamp is taken in between, so it matches the views.
             let hold_start = client.runtime().now();
-            broadcast_step(client, &participants, id, Step::Hold).await.result?;
+            broadcast(client, &participants, &hold).await.result?;
             let ts = client.timestamp().await?.get();
             let responses = broadcast_step(client, &participants, id, Step::Pin).await;
             let write_pause = responses.held_for.unwrap_or(client.runtime().now() - hold_start);
@@ -118,6 +137,7 @@ impl Cut {
                 id,
                 ts,
                 write_pause,
+                round_trip,
                 regions: confirm_all(client, id, responses).await?,
                 stores: participants,
             })
@@ -150,15 +170,15 @@ impl Cut {
 }
 
 /// Sends [`Step::Prepare`] until no further store is discovered, and adds the discovered ones to `stores`. Returns the
-/// stores that responded in the last round.
+/// stores that responded in the last round, and how long the slowest of them took.
 async fn prepare(
     client: &Client,
     id: u64,
     stores: &mut BTreeSet<StoreId>,
-) -> Result<BTreeSet<StoreId>> {
+) -> Result<(BTreeSet<StoreId>, Duration)> {
     loop {
         // Failures are ignored, because a store that does not respond may not lead any region.
-        let StepResponses { regions, stores: responding_stores, .. } =
+        let StepResponses { regions, stores: responding_stores, latency, .. } =
             broadcast_step(client, stores, id, Step::Prepare).await;
         let missing_region = match find_uncovered_key(&regions) {
             Some(uncovered_key) => Some(client.look_up_region(uncovered_key).await?),
@@ -170,7 +190,7 @@ async fn prepare(
         let previous_store_count = stores.len();
         stores.extend(known_regions.flat_map(|region| &region.peers).map(|peer| peer.store()));
         if stores.len() == previous_store_count {
-            return Ok(responding_stores);
+            return Ok((responding_stores, latency));
         }
     }
 }
@@ -210,6 +230,8 @@ struct StepResponses {
     stores: BTreeSet<StoreId>,
     /// The longest time for which a store held raw writes, or `None` if some store did not report it.
     held_for: Option<Duration>,
+    /// How long the slowest successful response took.
+    latency: Duration,
     /// The first failure.
     result: Result<()>,
 }
@@ -221,19 +243,35 @@ async fn broadcast_step(
     id: u64,
     step: Step,
 ) -> StepResponses {
-    let responses =
-        join_all(stores.iter().map(|store| client.send_cut_step(*store, id, step))).await;
+    let request = CutRequest { cut: id, step: step.into(), ..CutRequest::default() };
+    broadcast(client, stores, &request).await
+}
+
+/// Sends a request to all `stores` at once, and merges their responses.
+async fn broadcast(
+    client: &Client,
+    stores: &BTreeSet<StoreId>,
+    request: &CutRequest,
+) -> StepResponses {
+    let started_at = client.runtime().now();
+    let send = |store: StoreId| async move {
+        let response = client.send_cut_request(store, request.clone()).await;
+        (response, client.runtime().now() - started_at)
+    };
+    let responses = join_all(stores.iter().copied().map(send)).await;
 
     let mut merged = StepResponses {
         regions: Vec::new(),
         stores: BTreeSet::new(),
         held_for: Some(Duration::ZERO),
+        latency: Duration::ZERO,
         result: Ok(()),
     };
-    for (store, response) in stores.iter().zip(responses) {
+    for (store, (response, latency)) in stores.iter().zip(responses) {
         match response {
             Ok(response) => {
                 merged.stores.insert(*store);
+                merged.latency = merged.latency.max(latency);
                 merged.regions.extend(response.regions.into_iter().map(|region| (region, *store)));
                 merged.held_for = merged
                     .held_for

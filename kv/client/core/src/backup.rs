@@ -77,6 +77,9 @@ pub trait BackupExt {
     /// Does not retry.
     async fn send_cut_step(&self, store: StoreId, cut: u64, step: Step) -> Result<CutResponse>;
 
+    /// Like [`BackupExt::send_cut_step`], for a step with parameters.
+    async fn send_cut_request(&self, store: StoreId, request: CutRequest) -> Result<CutResponse>;
+
     /// Sends a step to all `stores` at once, and ignores failures.
     async fn broadcast_cut_step(&self, stores: &BTreeSet<StoreId>, id: u64, step: Step);
 
@@ -148,7 +151,11 @@ impl BackupExt for Client {
     }
 
     async fn send_cut_step(&self, store: StoreId, cut: u64, step: Step) -> Result<CutResponse> {
-        let request = CutRequest { context: None, cut, step: step.into() };
+        let request = CutRequest { cut, step: step.into(), ..CutRequest::default() };
+        self.send_cut_request(store, request).await
+    }
+
+    async fn send_cut_request(&self, store: StoreId, request: CutRequest) -> Result<CutResponse> {
         let response = self.call_store(store, request).await?;
         if response.error.is_empty() {
             Ok(response)

@@ -20,7 +20,7 @@
 //! Checked by `a_region_is_pinned_if_it_has_stayed_or_was_not_written` and
 //! `the_raw_pairs_of_all_regions_are_of_one_moment`.
 //!
-//! A backup that dies cannot block clients: a write that has waited for [`HOLD_TIMEOUT`] abandons the cut, and views
+//! A backup that dies cannot block clients: a write that has waited too long abandons the cut, and views
 //! that are no longer read are dropped.
 //!
 //! A backup that range deletions keep interrupting can also delay the deletions ([`RawStore::delay_deletions`]).
@@ -50,8 +50,10 @@ use crate::error::{Error, Result};
 use crate::planted::planted_bug;
 use crate::storage::{RegionView, RequestContext};
 
-/// The longest that a write waits for a cut.
+/// The longest that a write waits for a cut, unless the backup requests more time for a slow network.
 pub const HOLD_TIMEOUT: Duration = Duration::from_millis(500);
+/// The limit on such a request. It is below the time after which clients give up on a write.
+pub const HOLD_TIMEOUT_MAX: Duration = Duration::from_secs(3);
 /// A cut is dropped after this time without use. Its views keep deleted files on the disk.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Range deletions resume this long after a backup's last request to delay them.
@@ -64,8 +66,6 @@ const CUTS_MAX: usize = 4;
 const DELETION_DELAYS_MAX: usize = 64;
 /// The most regions that confirm their leadership concurrently.
 const CONCURRENT_VIEWS_MAX: usize = 256;
-/// How long lagging regions may catch up while writes are held. It ends well before a waiting write abandons the cut.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(HOLD_TIMEOUT.as_millis() as u64 / 2);
 
 /// The cuts of one store, by id.
 #[derive(Default)]
@@ -101,6 +101,8 @@ struct HoldState {
     /// The sequence number of the change log.
     sequence: u64,
     started_at: MonotonicTime,
+    /// How long a write waits before it abandons the cut.
+    timeout: Duration,
 }
 
 /// The views of a cut that no longer holds writes.
@@ -179,6 +181,17 @@ impl Cuts {
         })
     }
 
+    /// Returns how long a write should wait for the cuts that hold writes now.
+    pub fn hold_timeout(&self) -> Duration {
+        let mut timeout = HOLD_TIMEOUT;
+        for cut in self.cuts.lock().values() {
+            if let CutStage::Holding(hold, _) = &cut.stage {
+                timeout = timeout.max(hold.timeout);
+            }
+        }
+        timeout
+    }
+
     /// Abandons the cuts that hold writes. A write that stops waiting for them must call this before it proceeds.
     pub fn abandon_holds(&self) {
         self.update(|cuts| cuts.retain(|_, cut| !matches!(cut.stage, CutStage::Holding(..))));
@@ -252,8 +265,8 @@ impl RawStore {
         self.led_regions()
     }
 
-    /// Starts to hold raw writes for the prepared cut `id`.
-    pub fn hold_for_cut(&self, id: u64) -> Result<()> {
+    /// Starts to hold raw writes for the prepared cut `id`. They wait for up to `extra_time` longer than usual.
+    pub fn hold_for_cut(&self, id: u64, extra_time: Duration) -> Result<()> {
         let is_blocked = Arc::strong_count(&self.cuts.exclusions) > 1;
         if is_blocked {
             return Err(Error::CutNotFound);
@@ -269,6 +282,7 @@ impl RawStore {
             terms,
             sequence: self.storage.change_log().sequence(),
             started_at: self.clock.monotonic(),
+            timeout: (HOLD_TIMEOUT + extra_time).min(HOLD_TIMEOUT_MAX),
         };
 
         self.with_cut(id, |stage| {
@@ -286,7 +300,8 @@ impl RawStore {
         store_id: StoreId,
         sleep: impl Fn(Duration) -> F,
     ) -> Result<(Vec<Arc<Region>>, Duration)> {
-        self.end_hold(id, store_id, sleep(CATCH_UP_TIMEOUT)).await?;
+        // Lagging regions must stop catching up well before a waiting write abandons the cut.
+        self.end_hold(id, store_id, sleep(self.cuts.hold_timeout() / 2)).await?;
 
         let mut unpinned_regions = self.led_regions();
         let changes = self.storage.change_log();
@@ -318,7 +333,7 @@ impl RawStore {
             CutStage::Holding(hold, _) => Some(hold.clone()),
             _ => None,
         });
-        let Ok(HoldState { terms, sequence, started_at }) = hold else { return Ok(()) };
+        let Ok(HoldState { terms, sequence, started_at, .. }) = hold else { return Ok(()) };
 
         // A view that is behind may lack a write that a follower has served. Such a region needs a linearizable read
         // before the writes are released.

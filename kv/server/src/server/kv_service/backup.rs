@@ -2,6 +2,7 @@
 //! consistent view of the raw data on all stores. `BackupJob` writes or reads files in an object store.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use skerry_proto::backuppb::cut_request::Step;
@@ -95,7 +96,10 @@ impl KvService {
                         raw.pin_cut(cut_id, store_id, |duration| call.sleep(duration)).await?;
                     return Ok((regions, held_for.as_micros().try_into().ok()));
                 }
-                Step::Hold => raw.hold_for_cut(cut_id)?,
+                Step::Hold => {
+                    let extra_time = Duration::from_millis(request.extra_hold_millis.into());
+                    raw.hold_for_cut(cut_id, extra_time)?;
+                }
                 Step::Keep => raw.keep_cut_alive(cut_id)?,
                 Step::DelayDeletions => raw.delay_deletions(cut_id),
                 Step::Release => raw.cuts().release(cut_id),

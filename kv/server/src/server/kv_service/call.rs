@@ -21,7 +21,6 @@ use skerry_proto::{REPLACED_REFUSAL, errorpb, kvrpcpb};
 use skerry_storage::account::{self, ResourceGroup};
 use skerry_storage::error::{Error, WireError};
 use skerry_storage::raw::RawStore;
-use skerry_storage::raw::cut::HOLD_TIMEOUT;
 use skerry_storage::storage::stages::StageTimer;
 use skerry_storage::storage::{Permit, Permits, Quotas, RequestContext, Storage, SubmitFlag};
 use skerry_storage::txn;
@@ -250,7 +249,7 @@ impl<'a> Call<'a> {
         tokio::select! {
             biased;
             () = released => {}
-            () = self.backoff(HOLD_TIMEOUT) => raw.cuts().abandon_holds(),
+            () = self.backoff(raw.cuts().hold_timeout()) => raw.cuts().abandon_holds(),
         }
     }
 

@@ -5,12 +5,13 @@ use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::backuppb::{CutRequest, CutResponse, ExportRequest, ExportResponse, Space};
 use skerry_raftstore::engine::{Durability, Engine as _};
 use skerry_storage::mvcc::{Changes, Key, Lock, LockKind, RecordKind, WriteRecord};
-use skerry_storage::raw::cut::HOLD_TIMEOUT;
+use skerry_storage::raw::cut::{HOLD_TIMEOUT, HOLD_TIMEOUT_MAX};
 
 use super::*;
 
 async fn step(world: &World, step: Step) -> CutResponse {
-    let request = CutRequest { context: context(), cut: 7, step: step.into() };
+    let request =
+        CutRequest { context: context(), cut: 7, step: step.into(), extra_hold_millis: 0 };
     world.service.cut(Request::new(request)).await.expect("a reply").into_inner()
 }
 
@@ -62,7 +63,8 @@ fn store(world: &World, changes: Changes) {
 async fn a_step_for_an_earlier_store_at_this_address_is_not_taken() {
     let world = World::new();
     step(&world, Step::Prepare).await;
-    let request = CutRequest { context: stranger(), cut: 7, step: Step::Hold.into() };
+    let request =
+        CutRequest { context: stranger(), cut: 7, step: Step::Hold.into(), extra_hold_millis: 0 };
     let reply = world.service.cut(Request::new(request)).await.expect("a reply").into_inner();
     assert!(reply.region_error.is_some_and(|error| error.store_not_match.is_some()));
     assert_eq!(step(&world, Step::Hold).await, CutResponse::default());
@@ -120,6 +122,27 @@ async fn a_write_that_has_waited_too_long_goes_on_and_spoils_the_cut() {
     assert_eq!(world.write(held).await, RawPutResponse::default());
     assert!(step(&world, Step::Pin).await.error.contains("no such cut"));
     world.put("b", "no longer held").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_distant_backup_may_hold_writes_longer_but_not_without_limit() {
+    let mut world = World::new();
+    step(&world, Step::Prepare).await;
+    let hold = CutRequest {
+        context: context(),
+        cut: 7,
+        step: Step::Hold.into(),
+        extra_hold_millis: u32::MAX,
+    };
+    world.service.cut(Request::new(hold)).await.unwrap();
+
+    let service = world.service.clone();
+    let mut held = std::pin::pin!(service.raw_put(put("a", "after")));
+    assert!(tokio::time::timeout(4 * HOLD_TIMEOUT, held.as_mut()).await.is_err());
+    assert_eq!(service.raw.cuts().hold_timeout(), HOLD_TIMEOUT_MAX);
+
+    tokio::time::sleep(HOLD_TIMEOUT_MAX).await;
+    assert_eq!(world.write(held).await, RawPutResponse::default());
 }
 
 #[tokio::test]
