@@ -24,9 +24,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use futures_util::future::{Either, select};
-use futures_util::stream::{self, StreamExt as _};
+use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use skerry_base::time::MonotonicTime;
 use skerry_client_core::ClientExt as _;
+use skerry_client_core::regions::Route;
 use skerry_proto::backuppb::Space;
 use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::gcpb::RangeDeletion;
@@ -64,6 +65,10 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 const ETCD_SAVE_INTERVAL: Duration = Duration::from_secs(20);
 /// How many etcd tenants are read concurrently.
 const ETCD_CONCURRENCY: usize = 4;
+/// From this round-trip time on, a backup overlaps more requests.
+const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(20);
+/// How many regions of a distant cluster one task reads in turn, in the spaces that are almost always empty.
+const SPARSE_REGIONS_PER_TASK: usize = 8;
 
 /// The options of [`create`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -127,6 +132,7 @@ pub fn create<'a>(
             start_ts: cluster.client().timestamp().await?,
             started_at: cluster.client().runtime().now(),
             range_deletions: RefCell::default(),
+            has_failed: Cell::new(false),
         };
         draft
             .drop_corrupted(repository, previous.as_ref(), options.verify_cycle_backups, meter)
@@ -222,6 +228,8 @@ struct BackupRun<'a> {
     started_at: MonotonicTime,
     /// The deletions that came between a cut and the reading of their range.
     range_deletions: RefCell<Vec<RangeDeletion>>,
+    /// Whether an attempt has failed. Too many reads on a slow link may be why, so later attempts add none.
+    has_failed: Cell<bool>,
 }
 
 impl BackupRun<'_> {
@@ -290,6 +298,7 @@ impl BackupRun<'_> {
             // If the repository itself has failed, its first error is the one to report.
             let _ = self.save(draft).await;
 
+            self.has_failed.set(true);
             attempts += 1;
             let is_range_deleted = matches!(error, Error::RangeDeleted(_));
             let attempts_max = if is_range_deleted { DELETION_ATTEMPTS_MAX } else { ATTEMPTS_MAX };
@@ -310,6 +319,12 @@ impl BackupRun<'_> {
         let boundaries: Vec<Bytes> =
             cut.regions.iter().map(|(region, _)| region.start_key.clone()).collect();
 
+        // The cut has found all leaders, which saves a lookup for each region.
+        for (region, store) in &cut.regions {
+            let route = Route::new(region.clone(), region.peer_on_store(*store).copied());
+            self.cluster.client().region_cache().insert(route);
+        }
+
         // A range that was deleted once may be deleted often, and is only safe to read just after the cut.
         let was_deleted = |task: &ExportTask| {
             self.range_deletions
@@ -325,10 +340,15 @@ impl BackupRun<'_> {
 
         // Raw keys come next, because the stores must keep their views until these are read.
         let has_keyspaces = self.cluster.client().keyspace().is_some();
+        let sparse_boundaries: Vec<Bytes> = if cut.round_trip >= DISTANT_ROUND_TRIP {
+            boundaries.iter().step_by(SPARSE_REGIONS_PER_TASK).cloned().collect()
+        } else {
+            Vec::new()
+        };
         let mut raw_tasks = Vec::new();
         for &space in spaces(has_keyspaces).iter().filter(|space| is_raw(**space)) {
             // The `lock` and `write` spaces are almost always empty, and not worth a piece for each region.
-            let split_keys = if space == Space::Raw { &boundaries[..] } else { &[] };
+            let split_keys = if space == Space::Raw { &boundaries } else { &sparse_boundaries };
             raw_tasks.extend(draft.tasks(space, split_keys));
         }
         self.run_tasks("reading raw keys", raw_tasks, cut, draft).await?;
@@ -390,12 +410,26 @@ impl BackupRun<'_> {
                 !matches!(&task, ExportTask::Update(piece) if piece.until > self.barrier_ts);
             (is_progress, exporter.run(task).await)
         };
-        let mut results = stream::iter(tasks).map(run).buffer_unordered(self.workers.concurrency());
+        let mut waiting = tasks.into_iter().map(run);
+        let mut running = FuturesUnordered::new();
+        let mut concurrency = workers.concurrency();
+        let is_adaptive = cut.round_trip >= DISTANT_ROUND_TRIP && !self.has_failed.get();
 
         let mut saved_at = client.runtime().now();
-        while let Some((is_progress, result)) = results.next().await {
+        loop {
+            let free_slots = concurrency.saturating_sub(running.len());
+            for task in waiting.by_ref().take(free_slots) {
+                running.push(task);
+            }
+            let Some((is_progress, result)) = running.next().await else { break };
+
             match result? {
                 Ok(output) => {
+                    if is_adaptive {
+                        let files = output.pieces.iter().flat_map(|piece| piece.files());
+                        let bytes = files.map(|file| file.bytes).sum();
+                        concurrency = workers.adjust_concurrency(concurrency, bytes);
+                    }
                     draft.record(output);
                     if is_progress {
                         draft.progress_ts = self.estimate_current_ts();

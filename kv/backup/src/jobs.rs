@@ -51,6 +51,11 @@ const FAILED_STORE_BACKOFF: Duration = Duration::from_secs(300);
 const CONCURRENCY_MAX: usize = 64;
 /// The number of jobs in flight if there are few or no stores to run them.
 const CONCURRENCY_MIN: usize = 6;
+/// The most ranges that the coordinator reads at once while they are small. All of them may turn out to be large, so
+/// this bounds its memory.
+const SMALL_READS_MAX: usize = 32;
+/// A range is small if its files are below this size.
+const SMALL_READ_BYTES: u64 = 256 << 10;
 
 /// A unit of work that is sent to a store as JSON.
 #[derive(Serialize, Deserialize)]
@@ -148,6 +153,16 @@ impl StoreWorkers {
     /// Returns how many jobs the coordinator should have in flight.
     pub(crate) fn concurrency(&self) -> usize {
         (STORE_JOBS_MAX * self.stores.borrow().len()).clamp(CONCURRENCY_MIN, CONCURRENCY_MAX)
+    }
+
+    /// Returns how many reads to keep in flight to a distant cluster, after one that has yielded `bytes`. Small reads
+    /// only wait for round trips, so more of them may overlap. Stores that run jobs keep their fixed limit.
+    pub(crate) fn adjust_concurrency(&self, current: usize, bytes: u64) -> usize {
+        if self.cluster.is_none() && bytes < SMALL_READ_BYTES {
+            (current + 1).min(SMALL_READS_MAX)
+        } else {
+            self.concurrency()
+        }
     }
 
     /// Returns the store for job number `turn` in round-robin order, or `None` if there are no stores.
@@ -321,5 +336,16 @@ mod tests {
         assert!(clock.monotonic() < JOB_TIMEOUT);
         block_on(workers.wait_for_lost_jobs());
         assert!(clock.monotonic() > JOB_TIMEOUT);
+    }
+
+    #[test]
+    fn more_reads_overlap_only_while_they_are_small() {
+        let workers = StoreWorkers::default();
+        let mut concurrency = workers.concurrency();
+        for _ in 0..100 {
+            concurrency = workers.adjust_concurrency(concurrency, 0);
+        }
+        assert_eq!(concurrency, SMALL_READS_MAX);
+        assert_eq!(workers.adjust_concurrency(concurrency, 8 << 20), CONCURRENCY_MIN);
     }
 }
