@@ -24,14 +24,12 @@ const SECTIONS = [
 ];
 
 const POLL_MS = 1000;
-/** Large clusters are polled less often, so that the scheduler lists at most this many regions a second. */
-const REGIONS_PER_SECOND = 20_000;
 const TIMEOUT_MS = 10_000;
 
-/** The latest responses: `{ overview, regions, activity, history }`. They are kept if a later request fails. */
+/** The latest responses: `{ overview, activity, history }`. They are kept if a later request fails. */
 let data = null;
 let failure = null;
-const strip = new Strip(showRegion);
+const strip = new Strip(get, showRegion);
 
 async function get(path) {
   const query = byId("show-keys").checked && !path.includes("?") ? "?keys=show" : "";
@@ -52,7 +50,7 @@ async function get(path) {
 
 async function refresh() {
   try {
-    const [overview, regions, activity] = await Promise.all(["overview", "regions", "activity"].map(get));
+    const [overview, activity] = await Promise.all([get("overview"), get("activity"), strip.load()]);
     // During an upgrade, the leader may be of an older release than these files.
     overview.machines ??= [];
     overview.events ??= [];
@@ -61,7 +59,7 @@ async function refresh() {
     const asked = path();
     const history = chosen.store || chosen.span ? await get(asked).catch((error) => error) : activity;
     if (asked !== path()) return;
-    [data, failure] = [{ overview, regions, activity, history }, null];
+    [data, failure] = [{ overview, activity, history }, null];
   } catch (error) {
     failure = error.message;
   }
@@ -81,8 +79,8 @@ function render() {
 
   patch(byId("identity"), `${data.overview.version} · cluster ${data.overview.cluster_id}`);
   patch(byId("findings"), findings(data));
-  byId("key-space").hidden = data.regions.id.length === 0;
-  strip.update(data.regions, data.overview.stores);
+  byId("key-space").hidden = strip.isEmpty;
+  strip.update(data.overview.stores);
   patch(byId("sections"), SECTIONS.map(({ id, title, isWide, controls, render }) =>
     h(`section.${isWide ? "wide" : "card"}`, { id, "aria-labelledby": `${id}-title` },
       h("div.bar.title", h("h2", { id: `${id}-title` }, title), controls?.(data)),
@@ -102,7 +100,7 @@ async function poll() {
   try {
     if (!data || !(document.hidden || byId("pause").checked)) await refresh();
   } finally {
-    setTimeout(poll, Math.max(POLL_MS, 1000 * (data?.overview.region_count ?? 0) / REGIONS_PER_SECOND));
+    setTimeout(poll, POLL_MS);
   }
 }
 

@@ -1,4 +1,4 @@
-// The four ways to colour regions. Each has a legend, and returns the bands that fill the cell for the regions from
+// The four ways to colour regions. Each has a legend, and returns the bands that fill the cell for the entries from
 // `start` to `end`: `{ tone, share, strength }`. A cell of many regions shows their extreme, so that none is hidden.
 
 import { h } from "../dom.js";
@@ -41,9 +41,9 @@ export const COLOURINGS = {
 
 /** Returns the legend of the marks above the strip, with the number of regions that have each. */
 export function marksLegend(regions) {
-  const counts = tally(regions.condition, 0, regions.id.length);
-  return regions.conditions.map((name, index) => name !== "well" && counts.has(index) &&
-    h("li", dot(`mark.state-${name}`), `${capitalised(CONDITION_NAMES[name])}: ${count(counts.get(index))}`));
+  const counts = regions.condition_counts;
+  return regions.conditions.map((name, index) => name !== "well" && counts[index] > 0 &&
+    h("li", dot(`mark.state-${name}`), `${capitalised(CONDITION_NAMES[name])}: ${count(counts[index])}`));
 }
 
 function ramp(tone, column, topMin, format) {

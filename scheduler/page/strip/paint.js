@@ -34,14 +34,17 @@ export function paint(canvas, { regions, stores, view, colouring, position }) {
   const gap = cells < view.length ? 0 : width / cells > 16 ? 3 : 1;
   // Either every cell has its number, or none.
   const fits = (id) => brush.tagWidth(id) + 2 <= Math.floor(width / cells) - gap;
-  const hasTags = cells === view.length && regions.id.slice(view.first, view.first + cells).every(fits);
+  const hasTags = cells === view.length && regions.step === 1 &&
+    regions.id.slice(...regions.entries(view.first, view.first + cells)).every(fits);
 
   brush.text("Regions", "quiet", 0, MARKS + STRIP / 2);
   lanes.forEach(({ id }, index) => brush.text(`Store ${id}`, "quiet", 0, laneTop(index) + 7, "left", LABELS - 4));
   for (let cell = 0; cell < cells; cell++) {
-    const [start, end] = [cell, cell + 1].map((edge) => view.first + Math.floor(edge * view.length / cells));
+    const [from, to] = [cell, cell + 1].map((edge) => view.first + Math.floor(edge * view.length / cells));
     const [x, right] = [cell, cell + 1].map((edge) => LABELS + Math.round(edge * width / cells));
     const breadth = right - x - gap;
+    const [start, end] = regions.entries(from, to);
+    if (start === end) continue;
 
     const condition = worst(regions, start, end);
     if (condition !== "well") brush.box(`state-${condition}`, x, 0, breadth, MARKS - 4);
@@ -58,7 +61,7 @@ export function paint(canvas, { regions, stores, view, colouring, position }) {
       if (silent_seconds !== null && breadth > 4) brush.outline(tone, x + 0.5, laneTop(index) + 0.5, breadth - 1, LANE - 5);
       else brush.box(tone, x, laneTop(index), breadth, LANE - 4, strength);
     });
-    if (position >= start && position < end) brush.outline("text", x - 1, MARKS - 1, breadth + 2, bottom - MARKS + 2, 2);
+    if (position >= from && position < to) brush.outline("text", x - 1, MARKS - 1, breadth + 2, bottom - MARKS + 2, 2);
   }
   if (view.length < view.total) {
     const length = Math.max(6, width * view.length / view.total);

@@ -48,10 +48,11 @@ pub(crate) async fn record_events(leader_state: Arc<LeaderState>, address: &str,
 
         let task_api = api.clone();
         let evaluation = run_blocking(move || {
-            task_api.health_inputs().map(|inputs| (inputs.evaluate().findings, inputs))
+            task_api.survey().map(|survey| (survey, task_api.health_inputs()))
         });
-        let Ok((findings, inputs)) = evaluation.await else { continue };
-        interval = POLL_INTERVAL + POLL_INTERVAL_PER_REGION.mul_f64(inputs.regions.len() as f64);
+        let Ok((survey, inputs)) = evaluation.await else { continue };
+        let findings = inputs.evaluate_with(&survey).findings;
+        interval = POLL_INTERVAL + POLL_INTERVAL_PER_REGION.mul_f64(survey.regions.len() as f64);
 
         let now_ms = inputs.now.wall_ms;
         // A new leader cannot know that a store is silent until the disconnect timeout has passed.

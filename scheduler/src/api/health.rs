@@ -20,8 +20,8 @@ use super::routing::{get, post};
 use crate::Result;
 use crate::cluster::alarms::Alarm;
 use crate::cluster::corruption::{ReleaseRequest, ReleaseResponse};
+use crate::health::survey::RegionSurvey;
 use crate::health::{HealthInputs, HealthReport, RegionClassifier, RegionCondition};
-use crate::state::region_tree::RegionRecord;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
@@ -89,9 +89,10 @@ async fn disarm(State(api): State<Api>) -> ApiResult<Vec<Alarm>> {
 /// Runs all health checks.
 async fn verdict(State(api): State<Api>) -> ApiResult<Value> {
     build_blocking(move || {
-        let inputs = api.health_inputs()?;
+        let survey = api.survey()?;
+        let inputs = api.health_inputs();
         let silent_stores = inputs.stores.iter().filter(|store| inputs.is_silent(store));
-        let HealthReport { healthy, findings } = inputs.evaluate();
+        let HealthReport { healthy, findings } = inputs.evaluate_with(&survey);
         let certificate_time_left = |unit_seconds: u64| {
             let certificates = inputs.certificates().into_iter();
             let now_seconds = inputs.now.wall_ms / 1_000;
@@ -106,7 +107,7 @@ async fn verdict(State(api): State<Api>) -> ApiResult<Value> {
             healthy,
             findings,
             silent_stores: silent_stores.map(|store| store.record.store.id).collect(),
-            leaderless_regions: inputs.region_ids(RegionCondition::Leaderless).count(),
+            leaderless_regions: survey.condition_counts[RegionCondition::Leaderless as usize],
             certificate_days_left: certificate_time_left(DAY_S),
             certificate_seconds_left: certificate_time_left(1),
             recovery_point: RecoveryPointInfo::from_state(&inputs.backups, inputs.now.wall_ms),
@@ -117,25 +118,30 @@ async fn verdict(State(api): State<Api>) -> ApiResult<Value> {
 }
 
 impl Api {
-    /// Returns every region with its condition, in key order. The list is empty before bootstrap.
-    pub(super) fn region_conditions(&self) -> Result<Vec<(Arc<RegionRecord>, RegionCondition)>> {
-        if !self.leader_state.cluster().is_bootstrapped() {
-            return Ok(Vec::new());
-        }
+    /// Returns a recent survey of the regions. This may visit all of them, so call it on a blocking thread.
+    pub(super) fn survey(&self) -> Result<Arc<RegionSurvey>> {
+        let leader_state = &self.leader_state;
+        leader_state.survey.get_or_take(leader_state.now(), || {
+            if !leader_state.cluster().is_bootstrapped() {
+                return Ok(RegionSurvey::default());
+            }
 
-        let classifier =
-            RegionClassifier::new(&self.leader_state.cluster(), self.leader_state.now())?;
-        Ok(classifier.classify_all(self.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?))
+            // The cluster is locked only to copy its stores, and the pointers to one chunk of regions at a time.
+            let classifier = RegionClassifier::new(&leader_state.cluster(), leader_state.now())?;
+            let regions = leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
+            let mut inputs = self.health_inputs();
+            inputs.regions = classifier.classify_all(regions);
+            Ok(RegionSurvey::new(&inputs, &classifier.faults))
+        })
     }
 
-    /// Gathers the inputs of the health checks. It visits all regions, so call it on a blocking thread.
-    pub(super) fn health_inputs(&self) -> Result<HealthInputs> {
+    /// Gathers the inputs of the health checks, except for the regions.
+    pub(super) fn health_inputs(&self) -> HealthInputs {
         let leader_state = &self.leader_state;
-        let regions = self.region_conditions()?;
         let members = leader_state.members(&self.address);
         let is_time_settled = leader_state.is_time_settled();
 
-        let mut inputs = HealthInputs::new(&leader_state.cluster(), regions, leader_state.now());
+        let mut inputs = HealthInputs::new(&leader_state.cluster(), Vec::new(), leader_state.now());
         inputs.is_time_settled = is_time_settled;
         inputs.clock_conflict = leader_state.clock_conflict();
 
@@ -172,6 +178,6 @@ impl Api {
 
         inputs.nodes =
             nodes.into_iter().filter_map(|(name, report)| Some((name, report?))).collect();
-        Ok(inputs)
+        inputs
     }
 }

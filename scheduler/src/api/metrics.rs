@@ -1,8 +1,7 @@
 //! `/metrics`: the scheduler's state in Prometheus format. Only the leader describes the cluster, so a sum over all
 //! members counts nothing twice.
 //!
-//! Counting faulty regions visits all regions, in chunks and on a blocking thread. Everything else comes from running
-//! totals.
+//! The counts of regions come from the shared [survey](crate::health::survey), and all else from running totals.
 
 use axum::extract::State;
 use axum::http::header;
@@ -15,8 +14,9 @@ use super::responses::RecoveryPointInfo;
 use crate::Result;
 use crate::cluster::Cluster;
 use crate::cluster::quotas::QuotaUsage;
-use crate::cluster::summaries::{RegionFault, StoreSummary};
-use crate::health::{FindingLevel, HealthInputs, RegionCondition};
+use crate::cluster::summaries::StoreSummary;
+use crate::health::survey::RegionSurvey;
+use crate::health::{FindingLevel, HealthInputs};
 use crate::schedule::operator::OperatorKind;
 use crate::state::moment::Moment;
 use crate::state::region_tree::totals::StoreTotals;
@@ -42,13 +42,6 @@ const OPERATOR_KINDS: [OperatorKind; 7] = [
     OperatorKind::HotRegion,
     OperatorKind::Split,
     OperatorKind::Merge,
-];
-
-/// The region faults that are counted, each with its label.
-const FAULTS: [(&str, RegionFault); 3] = [
-    ("miss-peer", RegionFault::MissPeer),
-    ("down-peer", RegionFault::DownPeer),
-    ("pending-peer", RegionFault::PendingPeer),
 ];
 
 const STORE_GAUGES: [StoreGauge; 8] = [
@@ -126,12 +119,12 @@ fn respond(is_leader: bool, mut samples: Vec<MetricSample>) -> Response {
 fn leader_samples(api: &Api) -> Vec<MetricSample> {
     let leader_state = &api.leader_state;
     let now = api.leader_state.now();
-    let is_bootstrapped = u64::from(leader_state.cluster().is_bootstrapped());
+    let is_bootstrapped = leader_state.cluster().is_bootstrapped();
     let mut samples = vec![
         MetricSample::new(
             "skerry_scheduler_bootstrapped",
             "1 if there is a cluster.",
-            is_bootstrapped,
+            u64::from(is_bootstrapped),
         ),
         MetricSample::new(
             "skerry_scheduler_timestamps_total",
@@ -151,9 +144,12 @@ fn leader_samples(api: &Api) -> Vec<MetricSample> {
     for collect_samples in [store_samples, operator_samples, gc_samples] {
         samples.extend(collect_samples(&leader_state.cluster(), now).unwrap_or_default());
     }
-    if let Ok(inputs) = api.health_inputs() {
-        samples.extend(region_samples(api, &inputs).unwrap_or_default());
-        samples.extend(health_samples(&inputs));
+    if let Ok(survey) = api.survey() {
+        let inputs = api.health_inputs();
+        if is_bootstrapped {
+            samples.extend(region_samples(&survey));
+        }
+        samples.extend(health_samples(&inputs, &survey));
         samples.extend(quota_samples(&inputs.quota_usages));
     }
     samples
@@ -267,8 +263,8 @@ fn quota_samples(usages: &[QuotaUsage]) -> Vec<MetricSample> {
 }
 
 /// Returns the results of the health checks, and the age and lag of backups.
-fn health_samples(inputs: &HealthInputs) -> Vec<MetricSample> {
-    let report = inputs.evaluate();
+fn health_samples(inputs: &HealthInputs, survey: &RegionSurvey) -> Vec<MetricSample> {
+    let report = inputs.evaluate_with(survey);
     let help = "1 while `skerry ctl health` says that the cluster is healthy.";
     let mut samples =
         vec![MetricSample::new("skerry_scheduler_healthy", help, report.healthy.into())];
@@ -308,30 +304,21 @@ fn health_samples(inputs: &HealthInputs) -> Vec<MetricSample> {
 }
 
 /// Returns the number of regions, in total and by fault.
-fn region_samples(api: &Api, inputs: &HealthInputs) -> Result<Vec<MetricSample>> {
-    let check = api.leader_state.cluster().fault_check(inputs.now)?;
-    let regions = &inputs.regions;
-    let fault_sample = |fault: &str, count: usize| {
-        MetricSample::new("skerry_scheduler_faulty_regions", "Regions by fault.", count as u64)
+fn region_samples(survey: &RegionSurvey) -> Vec<MetricSample> {
+    let fault_sample = |fault: &str, count: u64| {
+        MetricSample::new("skerry_scheduler_faulty_regions", "Regions by fault.", count)
             .with_label("fault", fault)
     };
 
-    let leaderless = regions.iter().filter(|(record, condition)| {
-        record.leader.is_none() || *condition == RegionCondition::Leaderless
-    });
-    let mut samples = vec![
-        MetricSample::new(
-            "skerry_scheduler_regions",
-            "Regions that are known.",
-            regions.len() as u64,
-        ),
-        fault_sample("no-leader", leaderless.count()),
-    ];
-    for (name, fault) in FAULTS {
-        let count = regions.iter().filter(|(record, _)| check.has_fault(fault, record)).count();
-        samples.push(fault_sample(name, count));
-    }
-    Ok(samples)
+    let total = survey.regions.len() as u64;
+    let counts = &survey.fault_counts;
+    vec![
+        MetricSample::new("skerry_scheduler_regions", "Regions that are known.", total),
+        fault_sample("no-leader", counts.no_leader),
+        fault_sample("miss-peer", counts.miss_peer),
+        fault_sample("down-peer", counts.down_peer),
+        fault_sample("pending-peer", counts.pending_peer),
+    ]
 }
 
 #[cfg(test)]

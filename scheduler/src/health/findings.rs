@@ -65,6 +65,9 @@ pub(super) const CHECKS: [Check; 16] = [
     ("scheduling", scheduling),
 ];
 
+/// The checks that read [`HealthInputs::regions`]. The server runs them once for each [survey](super::survey).
+pub(super) const REGION_CHECKS: [&str; 4] = ["regions", "replicas", "zones", "boundaries"];
+
 impl Finding {
     pub(super) fn new(
         level: FindingLevel,

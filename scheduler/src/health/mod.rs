@@ -3,6 +3,7 @@
 //! 1. [`HealthInputs`] are copied out of the cluster under its mutex. The server adds the regions, each with its
 //!    [`RegionCondition`] (`region_condition`), and what it knows about members, clocks and certificates.
 //! 2. [`HealthInputs::evaluate`] turns them into findings, each with advice (`findings`).
+//! 3. The server keeps what it has derived from the regions, and shares it among requests (`survey`).
 //!
 //! The cluster is *healthy* if no finding is a [fault](FindingLevel::Fault).
 //!
@@ -16,6 +17,7 @@ pub mod backups;
 mod boundaries;
 mod findings;
 mod region_condition;
+pub(crate) mod survey;
 #[cfg(test)]
 mod tests;
 mod zones;
@@ -28,6 +30,7 @@ use skerry_proto::nodepb::{NodeReport, OldLock, RawBoundaries};
 use skerry_proto::types::StoreId;
 
 pub use self::region_condition::{RegionClassifier, RegionCondition};
+use self::survey::RegionSurvey;
 use crate::cluster::alarms::Alarm;
 use crate::cluster::corruption::CorruptionReport;
 use crate::cluster::gc::GcStatus;
@@ -61,7 +64,7 @@ pub enum FindingLevel {
 }
 
 /// One problem, with advice on how to fix it.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Finding {
     /// The name of the check that produced this finding.
@@ -80,7 +83,7 @@ pub struct Finding {
 }
 
 /// A `ctl` line for the operator to copy.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SuggestedCommand {
     pub purpose: String,
@@ -103,7 +106,7 @@ fn count_phrase(count: usize, singular: &str, plural: &str) -> Option<String> {
 
 /// A copy of all state that the verdict depends on.
 pub struct HealthInputs {
-    /// All regions in key order, each with its condition.
+    /// All regions in key order, each with its condition. Empty if a survey stands in for them.
     pub regions: Vec<(Arc<RegionRecord>, RegionCondition)>,
     /// The schedulers that do not respond to their leader, such as `scheduler-2 at db2:2379`.
     pub silent_members: Vec<String>,
@@ -189,9 +192,35 @@ impl HealthInputs {
 
     /// Runs all checks.
     pub fn evaluate(&self) -> HealthReport {
+        self.complete_report(&self.region_findings())
+    }
+
+    /// Like [`HealthInputs::evaluate`], but takes the findings about regions from `survey`.
+    pub(crate) fn evaluate_with(&self, survey: &RegionSurvey) -> HealthReport {
+        self.complete_report(&survey.findings)
+    }
+
+    /// Runs the checks that visit all regions.
+    fn region_findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         for (check, run) in findings::CHECKS {
-            findings.extend(run(self).into_iter().map(|finding| Finding { check, ..finding }));
+            if findings::REGION_CHECKS.contains(&check) {
+                findings.extend(run(self).into_iter().map(|finding| Finding { check, ..finding }));
+            }
+        }
+        findings
+    }
+
+    /// Runs the other checks, and merges their findings with `region_findings`.
+    fn complete_report(&self, region_findings: &[Finding]) -> HealthReport {
+        let mut findings = Vec::new();
+        for (check, run) in findings::CHECKS {
+            if findings::REGION_CHECKS.contains(&check) {
+                findings
+                    .extend(region_findings.iter().filter(|found| found.check == check).cloned());
+            } else {
+                findings.extend(run(self).into_iter().map(|finding| Finding { check, ..finding }));
+            }
         }
         // The sort is stable, so findings of one level stay in the order of their checks' urgency.
         findings.sort_by_key(|finding| finding.level);
@@ -234,7 +263,7 @@ impl HealthInputs {
     }
 
     /// Returns the ids of the regions in this condition.
-    pub(crate) fn region_ids(&self, condition: RegionCondition) -> impl Iterator<Item = u64> {
+    fn region_ids(&self, condition: RegionCondition) -> impl Iterator<Item = u64> {
         self.regions
             .iter()
             .filter(move |(_, actual)| *actual == condition)

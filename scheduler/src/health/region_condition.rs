@@ -47,7 +47,7 @@ pub struct RegionClassifier {
     regions_with_operator: BTreeSet<RegionId>,
     /// Regions, each with a store that no longer leads it.
     lost_leaders: BTreeSet<(RegionId, StoreId)>,
-    faults: FaultCheck,
+    pub(crate) faults: FaultCheck,
 }
 
 impl RegionClassifier {
@@ -70,7 +70,11 @@ impl RegionClassifier {
         &self,
         regions: Vec<Arc<RegionRecord>>,
     ) -> Vec<(Arc<RegionRecord>, RegionCondition)> {
-        regions.into_iter().map(|record| (record.clone(), self.condition(&record))).collect()
+        let classify = |record: Arc<RegionRecord>| {
+            let condition = self.condition(&record);
+            (record, condition)
+        };
+        regions.into_iter().map(classify).collect()
     }
 
     /// Returns the worst condition that applies to the region.

@@ -35,6 +35,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::cluster::{Cluster, Decision, Instruction};
 use crate::config::SchedulerConfig;
+use crate::health::survey::SurveyCache;
 use crate::members::SchedulerGroup;
 use crate::members::clock::MajorityClock;
 use crate::persist::{self, Change, Storage};
@@ -93,6 +94,7 @@ pub struct LeaderState {
     cluster: PoisoningMutex<Cluster>,
     /// The recent requests that stores have reported in their heartbeats.
     activity: Mutex<ActivityHistory>,
+    pub(crate) survey: SurveyCache,
     /// The permit to write. Its holder is the only one between a decision and its installation.
     write_permit: Arc<Semaphore>,
 }
@@ -134,6 +136,7 @@ impl LeaderState {
             oracle: PoisoningMutex::new(oracle),
             timestamps_allocated: AtomicU64::new(0),
             activity: Mutex::default(),
+            survey: SurveyCache::default(),
             limit_permit: Arc::new(Semaphore::new(1)),
             stop: watch::Sender::new(false),
             has_ended: watch::Sender::new(false),

@@ -30,6 +30,7 @@ const FILES: &[(&str, &str)] = files![
     "chart.js",
     "strip/colours.js",
     "strip/paint.js",
+    "strip/regions.js",
     "strip/strip.js",
     "strip/view.js",
     "sections/activity.js",

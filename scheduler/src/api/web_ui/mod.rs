@@ -6,7 +6,7 @@
 //! | `/page/overview` | `overview` | stores, machines, events, operators, balancers, garbage collection, findings |
 //! | `/page/activity` | `overview` | rates, slow requests and hot keys |
 //! | `/page/history?span=day&store=ID` | `overview` | the rates of a day, or of one store |
-//! | `/page/regions` | `regions` | a few numbers for each region, in the order of keys |
+//! | `/page/regions?from=N&count=N` | `regions` | a few numbers for each region or group of regions, in key order |
 //! | `/page/region/ID` | `regions` | one region's replicas and explanation |
 //!
 //! The scheduler evaluates the cluster's health ([`crate::health`]) and builds the suggested commands (`commands`). The

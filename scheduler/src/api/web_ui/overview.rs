@@ -65,7 +65,8 @@ impl SchedulingStatus {
 /// Serves `/page/overview`.
 pub(super) async fn overview(State(api): State<Api>) -> Result<Response, Refusal> {
     compact_response(move || {
-        let inputs = api.health_inputs()?;
+        let survey = api.survey()?;
+        let inputs = api.health_inputs();
         let scheduling = SchedulingStatus::collect(&api, &inputs);
         let running =
             scheduling.running.iter().map(|operator| OperatorInfo::new(operator, inputs.now));
@@ -74,8 +75,8 @@ pub(super) async fn overview(State(api): State<Api>) -> Result<Response, Refusal
             cluster_id: api.leader_state.cluster_id.get().to_string(),
             version: env!("CARGO_PKG_VERSION").into(),
             now_ms: inputs.now.wall_ms,
-            findings: inputs.evaluate().findings,
-            region_count: inputs.regions.len(),
+            findings: inputs.evaluate_with(&survey).findings,
+            region_count: survey.regions.len(),
             stores: inputs
                 .stores
                 .iter()

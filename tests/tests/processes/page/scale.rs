@@ -108,7 +108,7 @@ fn busy_ms(browser: &mut Browser) -> f64 {
 fn measure(page: &mut Page, count: u64) {
     let browser = &mut page.browser;
     browser.call("Performance.enable", json!({}));
-    let updates = "performance.getEntriesByName(new URL('page/regions', location).href).length";
+    let updates = "performance.getEntriesByName(new URL('page/overview', location).href).length";
     browser.evaluate("performance.clearResourceTimings()");
     let before = busy_ms(browser);
     sleep_for(Duration::from_secs(30));
@@ -137,7 +137,8 @@ fn measure(page: &mut Page, count: u64) {
 #[test]
 fn one_of_very_many_regions_can_be_reached() {
     let wanted = number_from_environment("REGIONS");
-    let count = wanted.unwrap_or(10_000);
+    // More than fit into one response.
+    let count = wanted.unwrap_or(12_000);
     let ground = TestEnv::new();
     let Some(browser) = browser(&ground) else { return };
     let process =
