@@ -114,10 +114,6 @@ impl StoreCounters {
     }
 }
 
-/// A different hash salt per kind of worker. Otherwise all regions of a raft worker would share one apply worker.
-const RAFT_WORKER_SALT: u64 = 0;
-const APPLY_WORKER_SALT: u64 = 0x5EED;
-
 impl StoreContext {
     /// Whether `region` is a reserved range that the layer above has marked as deleted.
     pub(crate) fn is_range_deleted(&self, region: &Region) -> bool {
@@ -127,19 +123,20 @@ impl StoreContext {
 
     /// The raft worker that owns a region. Region ids are allocated in strides, so they are hashed first.
     pub fn worker_of(&self, region_id: RegionId) -> usize {
-        worker_index(region_id, RAFT_WORKER_SALT, self.config.workers)
+        worker_index(region_id, self.config.workers)
     }
 
-    /// The apply worker that owns a region.
+    /// The apply worker that owns a region. With equal numbers of both kinds, each raft worker has one apply worker, so
+    /// its batches are not divided again.
     pub fn apply_worker_of(&self, region_id: RegionId) -> usize {
-        worker_index(region_id, APPLY_WORKER_SALT, self.config.apply_workers)
+        worker_index(region_id, self.config.apply_workers)
     }
 }
 
 /// Assigns a region to one of `workers` workers by hashing its id.
-fn worker_index(region_id: RegionId, salt: u64, workers: usize) -> usize {
+fn worker_index(region_id: RegionId, workers: usize) -> usize {
     let workers = u64::try_from(workers).expect("the worker count fits in a u64");
-    let index = splitmix64(region_id.get() ^ salt) % workers;
+    let index = splitmix64(region_id.get()) % workers;
     usize::try_from(index).expect("the index is below the worker count")
 }
 
@@ -173,16 +170,14 @@ mod tests {
 
     #[test]
     fn regions_whose_ids_step_by_four_are_spread_over_all_workers() {
-        for kind in [RAFT_WORKER_SALT, APPLY_WORKER_SALT] {
-            for workers in [2, 3, 4] {
-                let mut counts = vec![0; workers];
-                for number in 0..1_000 {
-                    counts[worker_index(RegionId::new(number * 4), kind, workers)] += 1
-                }
-                let even = 1_000 / workers;
-                let within = |count: &usize| count.abs_diff(even) * 5 <= even;
-                assert!(counts.iter().all(within), "{counts:?}");
+        for workers in [2, 3, 4] {
+            let mut counts = vec![0; workers];
+            for number in 0..1_000 {
+                counts[worker_index(RegionId::new(number * 4), workers)] += 1
             }
+            let even = 1_000 / workers;
+            let within = |count: &usize| count.abs_diff(even) * 5 <= even;
+            assert!(counts.iter().all(within), "{counts:?}");
         }
     }
 }
