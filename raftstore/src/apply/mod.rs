@@ -41,6 +41,7 @@ use crate::message::{
     SnapshotBuildTask,
 };
 use crate::planted::planted_bug;
+use crate::region::map::{RegionMap, sorted_ids};
 use crate::region::state::INITIAL_INDEX;
 use crate::shared::changes::ChangeLog;
 use crate::shared::replica_table::{ApplyUpdate, LastWriteIndexes, space_of};
@@ -68,7 +69,7 @@ const BATCH_BYTES_MAX: usize = 16 << 20;
 /// Applies the committed entries of a set of regions.
 pub struct ApplyWorker {
     context: StoreContext,
-    appliers: BTreeMap<RegionId, Applier>,
+    appliers: RegionMap<Applier>,
     /// The changes of all entries that were applied since the last flush.
     batch: WriteBatch,
     /// Whether the batch holds a change that the store will act on.
@@ -87,7 +88,7 @@ impl ApplyWorker {
     pub fn new(context: &StoreContext) -> ApplyWorker {
         ApplyWorker {
             context: context.clone(),
-            appliers: BTreeMap::new(),
+            appliers: RegionMap::default(),
             batch: WriteBatch::new(),
             must_sync: false,
             costly_ranges: CostlyRanges::default(),
@@ -342,12 +343,14 @@ impl ApplyWorker {
 
     /// Returns each region's applied index, for invariant checks.
     pub fn applied(&self) -> impl Iterator<Item = (RegionId, u64)> {
-        self.appliers.iter().map(|(id, applier)| (*id, applier.state.applied_index))
+        sorted_ids(&self.appliers)
+            .into_iter()
+            .map(|id| (id, self.appliers[&id].state.applied_index))
     }
 
     /// Replies *unknown* to all waiting proposals, because the store is stopping.
     pub fn stop(&mut self) {
-        for &region_id in self.appliers.keys() {
+        for region_id in sorted_ids(&self.appliers) {
             self.pending_replies.remove_region(region_id);
         }
     }

@@ -5,7 +5,7 @@
 //! settles it. Checked by `a_proposal_is_done_only_by_the_entry_of_its_index_and_term` and
 //! `one_entry_answers_all_that_it_decides_and_each_as_it_was`.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use raft::eraftpb::Entry;
 use skerry_base::time::MonotonicTime;
@@ -13,6 +13,7 @@ use skerry_proto::types::{RegionId, Term};
 
 use crate::message::reply::Refusal;
 use crate::message::{AdminResult, Proposal, Waiters, WriteReceipt};
+use crate::region::map::RegionMap;
 
 /// The outcome of a proposal. It is `Ok(None)` if the entry wrote data or was empty.
 type ProposalResult = Result<Option<AdminResult>, Refusal>;
@@ -29,8 +30,8 @@ struct SettledProposal {
 /// Proposals that wait for their entry, and replies that wait for the batch to be written.
 #[derive(Debug, Default)]
 pub(super) struct PendingReplies {
-    /// Each region's unsettled proposals, oldest first.
-    waiting: BTreeMap<RegionId, VecDeque<Proposal>>,
+    /// Each region's unsettled proposals, oldest first. Only regions that have some are listed.
+    waiting: RegionMap<VecDeque<Proposal>>,
     settled: Vec<SettledProposal>,
     /// Proposals that no entry will settle here.
     abandoned: Vec<Proposal>,
@@ -53,7 +54,7 @@ impl PendingReplies {
         outcome: ProposalResult,
         committed_at: MonotonicTime,
     ) -> Option<MonotonicTime> {
-        let waiting = self.waiting.entry(region_id).or_default();
+        let waiting = self.waiting.get_mut(&region_id)?;
         let is_settled =
             |proposal: &Proposal| proposal.index <= entry.index || proposal.term < entry.term;
 
@@ -69,6 +70,10 @@ impl PendingReplies {
                 Err(Refusal::StaleCommand)
             };
             self.settled.push(SettledProposal { proposal, outcome, committed_at });
+        }
+
+        if waiting.is_empty() {
+            self.waiting.remove(&region_id);
         }
         proposed_at
     }

@@ -6,8 +6,15 @@ use std::hash::{BuildHasherDefault, Hasher};
 use skerry_base::time::splitmix64;
 use skerry_proto::types::RegionId;
 
-/// A hash map by region id. Its iteration order differs between platforms, so sort the ids wherever order matters.
+/// A hash map by region id. Its iteration order differs between platforms, so loop over [`sorted_ids`] instead.
 pub type RegionMap<V> = HashMap<RegionId, V, BuildIdHasher>;
+
+/// Returns the keys of `map` in ascending order.
+pub fn sorted_ids<V>(map: &RegionMap<V>) -> Vec<RegionId> {
+    let mut region_ids: Vec<RegionId> = map.keys().copied().collect();
+    region_ids.sort_unstable();
+    region_ids
+}
 
 /// Makes a map use [`IdHasher`].
 pub type BuildIdHasher = BuildHasherDefault<IdHasher>;

@@ -10,7 +10,7 @@
 //! The change log persists nothing, and keeps no keys before a store's first backup. It sees neither expiry
 //! nor `UnsafeDestroyRange`, which bypass raft.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use parking_lot::Mutex;
@@ -19,6 +19,7 @@ use skerry_proto::types::RegionId;
 use crate::engine::keys::DataSpace;
 use crate::engine::{ColumnFamily, KeyRange, Operation};
 use crate::planted::planted_bug;
+use crate::region::map::RegionMap;
 use crate::region::state::INITIAL_INDEX;
 
 /// The memory limit for the keys of one region, which are searched linearly. The oldest keys are dropped first.
@@ -34,7 +35,8 @@ pub struct ChangeLog(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    regions: BTreeMap<RegionId, RegionLog>,
+    /// Loops over this map must have the same result in any order.
+    regions: RegionMap<RegionLog>,
     /// Set by [`ChangeLog::enable`].
     keeps_keys: bool,
     /// The total length of [`RegionLog::keys`] in all regions.

@@ -31,6 +31,7 @@ use skerry_proto::watchpb::{Cursor, Position};
 use super::lock_table::{self, LockDecoder, LockTable, Locks};
 use crate::engine::keys::DataSpace;
 use crate::engine::{ColumnFamily, KeyRange, Operation};
+use crate::region::map::{RegionMap, sorted_ids};
 
 /// A store counts as watched for this long after a request of a watch.
 const WATCHED_SECONDS: u64 = 60;
@@ -126,9 +127,9 @@ pub struct ReplicaTable {
 
 #[derive(Default)]
 struct State {
-    roles: BTreeMap<RegionId, ReplicaRole>,
-    applied: BTreeMap<RegionId, AppliedState>,
-    locks: BTreeMap<RegionId, LockTable>,
+    roles: RegionMap<ReplicaRole>,
+    applied: RegionMap<AppliedState>,
+    locks: RegionMap<LockTable>,
     /// The memory used by all lock tables.
     locks_bytes: usize,
     lock_tables_created: u64,
@@ -276,16 +277,12 @@ impl ReplicaTable {
     /// Drops the lock tables that may have a lock which was deleted without raft.
     pub fn invalidate_locks(&self) {
         let mut state = self.state.lock();
-        let mut stale_regions = Vec::new();
-        for (region_id, table) in &state.locks {
+        for region_id in sorted_ids(&state.locks) {
+            let table = &state.locks[&region_id];
             // An empty table is stale too if its scan is still running.
             if table.bytes > 0 || table.locks_at(u64::MAX).is_none() {
-                stale_regions.push(*region_id);
+                state.reset(region_id);
             }
-        }
-
-        for region_id in stale_regions {
-            state.reset(region_id);
         }
     }
 }
