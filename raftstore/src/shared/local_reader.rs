@@ -31,6 +31,7 @@ use crate::engine::{ColumnFamily, Engine, View, keys};
 use crate::message::reply::Refusal;
 use crate::message::{RegionView, RequestContext};
 use crate::planted::planted_bug;
+use crate::region::map::BuildIdHasher;
 use crate::region::size::FlowCounter;
 use crate::shared::changes::ChangeLog;
 
@@ -129,7 +130,7 @@ impl ReadDelegate {
 /// Delegates of all regions that are led from this store.
 #[derive(Debug, Default)]
 pub struct ReadDelegates {
-    delegates: DashMap<RegionId, Arc<ReadDelegate>>,
+    delegates: DashMap<RegionId, Arc<ReadDelegate>, BuildIdHasher>,
     /// The recently written keys of all replicas on this store, including followers.
     pub(crate) changes: Arc<ChangeLog>,
 }
