@@ -54,6 +54,11 @@ pub struct ReservedRanges {
 impl ReservedRanges {
     /// Returns the range whose start key is exactly `key`.
     fn range_starting_at(&self, key: &[u8]) -> Option<RangeId> {
+        // The length rules out most keys without reading them, which would be a cache miss for every idle region.
+        if key.len() != self.prefix.len() + size_of::<u32>() + self.suffix.len() {
+            return None;
+        }
+
         let number = key.strip_prefix(self.prefix)?.strip_suffix(self.suffix)?;
         let number = u32::from_be_bytes(number.try_into().ok()?);
         (number > 0).then_some(RangeId(number))
