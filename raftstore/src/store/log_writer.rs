@@ -24,7 +24,10 @@ pub(super) fn handle_batch(
     tasks: Vec<LogTask>,
     effects: &mut Effects,
 ) -> Result<()> {
-    let mut operations = Vec::new();
+    let operation_count = tasks.iter().map(|task| task.operations.len()).sum();
+    let mut operations = Vec::with_capacity(operation_count);
+    effects.send.reserve(tasks.iter().map(|task| task.acknowledgements.len()).sum());
+
     let mut must_sync = false;
     // Hold the credits until the write completes.
     let mut credits = Vec::with_capacity(tasks.len());

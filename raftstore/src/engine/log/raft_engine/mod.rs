@@ -28,11 +28,13 @@ use prost::Message as _;
 use raft::eraftpb::Entry;
 use raft_engine::{Command, Config, MessageExt, ReadableSize, RecoveryMode};
 use skerry_proto::raft_serverpb::RaftLocalState;
+use skerry_proto::types::RegionId;
 
 use super::pending_bounds::PendingBounds;
 use super::{LogBounds, LogEngine, LogOperation, corrupted, out_of_bounds_error};
 use crate::config::RaftEngineConfig;
 use crate::engine::Durability;
+use crate::region::map::RegionMap;
 use crate::{Error, Result};
 
 mod log_files;
@@ -55,12 +57,20 @@ impl MessageExt for EntryFormat {
     }
 }
 
+/// What one write leaves for the next, to shorten the work that all regions wait for.
+#[derive(Default)]
+struct WriterState {
+    /// The emptied batch of the last write. Growing a new one would copy its bytes several times.
+    spare_batch: Option<raft_engine::LogBatch>,
+    /// The bounds of the non-empty logs that were written since opening. Asking the crate takes four locks.
+    known_bounds: RegionMap<LogBounds>,
+}
+
 /// A [`LogEngine`] that is backed by raft-engine.
 pub struct RaftEngineLog {
     engine: raft_engine::Engine,
-    /// Serialises writers, so that the bounds cannot change between validating a batch and writing it. Holds the
-    /// emptied batch of the last write, because growing a new one copies its bytes several times.
-    writer: Mutex<Option<raft_engine::LogBatch>>,
+    /// Serialises writers, so that the bounds cannot change between validating a batch and writing it.
+    writer: Mutex<WriterState>,
     directory: PathBuf,
     /// Dropped after the engine, when its files are closed.
     _clean_stop: CleanStopGuard,
@@ -165,8 +175,12 @@ impl RaftEngineLog {
 
 impl LogEngine for RaftEngineLog {
     fn write(&self, batch: Vec<LogOperation>, durability: Durability) -> Result<u64> {
-        let mut spare_batch = self.writer.lock();
-        let current = |region| self.current_bounds(region);
+        let mut writer = self.writer.lock();
+        let WriterState { spare_batch, known_bounds } = &mut *writer;
+        let current = |region: u64| {
+            let known = known_bounds.get(&RegionId::new(region)).copied();
+            known.or_else(|| self.current_bounds(region))
+        };
         let mut pending_bounds = PendingBounds::new(&current);
         let mut target = spare_batch.take().unwrap_or_default();
         let write_error = |error| engine_error("writing the raft log", &self.directory, error);
@@ -183,6 +197,13 @@ impl LogEngine for RaftEngineLog {
 
         let bytes = self.engine.write(&mut target, must_sync).map_err(write_error)?;
         *spare_batch = Some(target);
+
+        for (region, bounds) in pending_bounds.into_changed() {
+            match bounds {
+                Some(bounds) => known_bounds.insert(RegionId::new(region), bounds),
+                None => known_bounds.remove(&RegionId::new(region)),
+            };
+        }
         Ok(bytes as u64)
     }
 
