@@ -277,7 +277,7 @@ impl Peer {
         {
             let extra = ExtraMessage {
                 r#type: ExtraMessageType::MsgMerge.into(),
-                merge: Some(step),
+                merge: Some(Box::new(step)),
                 ..ExtraMessage::default()
             };
             self.send_extra_message(leader, extra, effects);

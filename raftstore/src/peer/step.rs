@@ -164,7 +164,7 @@ impl Peer {
             ExtraMessageType::MsgHibernateRequest => self.on_hibernate_request(from, point),
             ExtraMessageType::MsgHibernateResponse => self.on_hibernate_response(from, &point),
             ExtraMessageType::MsgMerge => {
-                self.decide_merge(epoch, extra.merge.clone().unwrap_or_default())
+                self.decide_merge(epoch, extra.merge.as_deref().cloned().unwrap_or_default())
             }
             ExtraMessageType::MsgCatchUpLimitRequest => self.send_catch_up_limit(from, effects),
             ExtraMessageType::MsgCatchUpLimitResponse => {
