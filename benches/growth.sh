@@ -25,6 +25,9 @@ requests() {
   for count in 1 100 1000 10000 50000; do
     scenario requests --regions "$count" --clients 256 --seconds 10
   done
+  scenario pools --regions 1000 --clients 256 --seconds 10
+  scenario tenants --rate 1200 --seconds 10
+  scenario overwrite --data 480
 }
 
 for curve in "$@"; do

@@ -103,8 +103,17 @@ fn read_cpu_seconds(path: &Path) -> f64 {
 
 /// Bytes that a process has written to disk, if available.
 pub fn written_bytes(process: u32) -> Option<u64> {
+    io_counter(process, "write_bytes:")
+}
+
+/// Bytes that a process has read, also from the page cache, if available.
+pub fn read_bytes(process: u32) -> Option<u64> {
+    io_counter(process, "rchar:")
+}
+
+fn io_counter(process: u32, label: &str) -> Option<u64> {
     let counts = std::fs::read_to_string(format!("/proc/{process}/io")).ok()?;
-    let count = counts.lines().find_map(|line| line.strip_prefix("write_bytes:"))?;
+    let count = counts.lines().find_map(|line| line.strip_prefix(label))?;
     count.trim().parse().ok()
 }
 

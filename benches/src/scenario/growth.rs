@@ -4,11 +4,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_cli::bench::dataset::load;
 use skerry_cli::bench::run::WorkloadRun;
+use skerry_cli::bench::target::System;
 use skerry_cli::bench::workload::{RunParams, Workload};
 use skerry_cli::error::{Error, Result};
 use skerry_client::{Client, Scan};
@@ -20,6 +22,13 @@ const VALUE_BYTES: usize = 1 << 10;
 const ENTRIES_IN_A_WRITE: usize = 1_000;
 /// Entries on a page of a list.
 const PAGE: usize = 100;
+/// The size of the values in [`overwrite`].
+const LARGE_VALUE_MIB: u64 = 4;
+/// The pause after each of those values, in which a split check can run.
+const OVERWRITE_PAUSE: Duration = Duration::from_millis(100);
+/// Settings under which no region is ever checked for a split.
+const NO_SPLIT_CHECKS: &str =
+    "[raftstore]\nsplit-check-size = '32GiB'\nsplit-size = '32GiB'\nregion-size-max = '64GiB'\n";
 
 /// Returns four sizes up to `last`, each `factor` times the one before.
 fn steps(last: u64, factor: u64) -> impl Iterator<Item = u64> {
@@ -111,6 +120,36 @@ pub(super) async fn histories(scene: &mut Scene<'_>, report: &mut Report) -> Res
         add("a scan across the key", median_us(trials, across).await?);
     }
     Ok(())
+}
+
+/// Overwrites one transactional key with large values, so that its region grows but cannot be split.
+pub(super) async fn overwrite(scene: &Scene<'_>, report: &mut Report) -> Result<()> {
+    let with_checks = read_amplification(scene).await?;
+    report.add("bytes read per byte written", with_checks, "");
+
+    let baseline = scene.start_another(System::Skerry, NO_SPLIT_CHECKS).await?;
+    report.add("the same without split checks", read_amplification(&baseline).await?, "");
+    Ok(())
+}
+
+/// Returns how many bytes the servers read for each byte that is written to one key.
+async fn read_amplification(scene: &Scene<'_>) -> Result<f64> {
+    let client = scene.target.as_skerry()?;
+    let keys = ["overwritten".to_string()];
+    let versions = scene.arguments.data.div_ceil(LARGE_VALUE_MIB);
+    let value_bytes = LARGE_VALUE_MIB << 20;
+
+    let usage_before = scene.servers.resource_usage();
+    for version in 0..versions {
+        let value = crate::value(version, value_bytes as usize);
+        write_all(client, &keys, Some(value.as_slice())).await?;
+        tokio::time::sleep(OVERWRITE_PAUSE).await;
+    }
+
+    // Checks that are still queued count too.
+    tokio::time::sleep(scene.watched()).await;
+    let usage = scene.servers.resource_usage().since(&usage_before);
+    Ok(usage.read_bytes as f64 / (versions * value_bytes) as f64)
 }
 
 /// Sets all `keys` to `value`, or deletes them.

@@ -15,7 +15,10 @@
 //! | `fill-unlimited` | the same, without the snapshot rate limit | `fill` |
 //! | `idle` | nothing | `quiet` |
 //! | `timestamps` | many clients request timestamps | `quiet` |
-//! | `requests` | gets and puts run with all stores up, and then with one dead | `requests` |
+//! | `requests` | gets and puts run with all stores up, with one dead, and while it returns | `requests` |
+//! | `pools` | puts run with the default thread pools, and with those of 64 cores | `requests` |
+//! | `tenants` | many etcd tenants write | `tenants` |
+//! | `overwrite` | one key is overwritten with large values | `growth` |
 //! | `data` | the amount of data grows | `growth` |
 //! | `lists` | lists of keys grow, and are emptied | `growth` |
 //! | `histories` | one key gets more and more versions | `growth` |
@@ -23,7 +26,6 @@
 //! An interrupt ends the scenario and prints the figures so far.
 
 use serde_json::{Value, json};
-use skerry_cli::bench::regions;
 use skerry_cli::bench::servers::commands::ServerSpec;
 use skerry_cli::bench::servers::{Servers, read_file, start};
 use skerry_cli::error::{Error, Result};
@@ -31,18 +33,31 @@ use skerry_cli::output::text::table;
 use skerry_cli::process::{StopSignals, print_stdout};
 
 pub use self::scene::Arguments;
-use self::scene::{Name, Report, Scene, connect};
+use self::scene::{Name, Report, Scene};
 
 mod clients;
 mod dead_store;
 mod fill;
 mod growth;
 mod moves;
+mod paced;
 mod quiet;
 mod requests;
 mod scene;
+mod tenants;
 
-pub async fn run(arguments: Arguments) -> Result<()> {
+/// Refuses flags that the scenario cannot honour.
+fn check_arguments(arguments: &Arguments) -> Result<()> {
+    if arguments.compare_etcd && arguments.name != Name::Requests {
+        return Err(Error("--compare-etcd is only for the scenario requests".to_string()));
+    }
+    let compares_settings = matches!(arguments.name, Name::Pools | Name::Overwrite);
+    if compares_settings && arguments.config.is_some() {
+        return Err(Error(format!("{} does not support --config", arguments.name.name())));
+    }
+    if (compares_settings || arguments.name == Name::Tenants) && arguments.tls {
+        return Err(Error(format!("{} does not support --tls", arguments.name.name())));
+    }
     if arguments.etcd && arguments.name != Name::Failover {
         return Err(Error(format!("{} is not measured on etcd", arguments.name.name())));
     }
@@ -50,6 +65,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
         let reason = "cut: --regions says into how many, 2 or more";
         return Err(Error(reason.to_string()));
     }
+    Ok(())
+}
+
+pub async fn run(arguments: Arguments) -> Result<()> {
+    check_arguments(&arguments)?;
     let mut signals = StopSignals::install()?;
     let stores = arguments.stores.unwrap_or(arguments.name.stores());
     let spec = ServerSpec {
@@ -67,7 +87,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let servers = start(&spec, &mut signals).await?;
     let mut report = Report::default();
     let ended = tokio::select! {
-        ended = play(&arguments, servers, stores, &mut report) => ended,
+        ended = play(&arguments, spec, servers, &mut report) => ended,
         () = signals.next() => {
             Err(Error("interrupted; the results are partial".to_string()))
         }
@@ -78,20 +98,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
 
 async fn play(
     arguments: &Arguments,
+    spec: ServerSpec,
     servers: Servers,
-    stores: u16,
     report: &mut Report,
 ) -> Result<()> {
-    let mut target = connect(arguments, &servers).await?;
-    // The `cut` scenario measures this split, so it does it itself.
-    if arguments.regions > 1 && arguments.name != Name::Cut {
-        let replicas = usize::from(stores.min(3));
-        let addresses = servers.addresses();
-        let regions = arguments.regions;
-        regions::pre_split(&addresses, target.as_skerry()?, regions, replicas).await?;
-        target = connect(arguments, &servers).await?;
-    }
-    let mut scene = Scene { arguments, servers, target };
+    let mut scene = Scene::new(arguments, spec, servers).await?;
     match arguments.name {
         Name::Failover => dead_store::play(&mut scene, report).await,
         Name::LeaderEviction => moves::evict(&mut scene, report).await,
@@ -102,6 +113,9 @@ async fn play(
         Name::Idle => quiet::idle(&mut scene, report).await,
         Name::Timestamps => quiet::timestamps(&mut scene, report).await,
         Name::Requests => requests::play(&mut scene, report).await,
+        Name::Pools => requests::pools(&mut scene, report).await,
+        Name::Tenants => tenants::play(&scene, report).await,
+        Name::Overwrite => growth::overwrite(&scene, report).await,
         Name::Data => growth::data(&mut scene, report).await,
         Name::Lists => growth::lists(&mut scene, report).await,
         Name::Histories => growth::histories(&mut scene, report).await,

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use skerry_cli::bench::regions;
 use skerry_cli::bench::servers::Servers;
+use skerry_cli::bench::servers::commands::ServerSpec;
 use skerry_cli::bench::target::{ClientOptions, System, Target};
 use skerry_cli::bench::workload::RunParams;
 use skerry_cli::error::Result;
@@ -25,6 +27,9 @@ pub struct Arguments {
     /// Measure etcd instead of Skerry; only for `failover`
     #[arg(long, conflicts_with_all = ["tls", "regions", "config", "program"])]
     pub(super) etcd: bool,
+    /// Also measure etcd, and report Skerry's CPU time relative to it; only for `requests`
+    #[arg(long, conflicts_with = "tls")]
+    pub(super) compare_etcd: bool,
     /// Split the keys into this many regions
     #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub(super) regions: u64,
@@ -40,10 +45,13 @@ pub struct Arguments {
     /// How long to observe before and after the event
     #[arg(long, default_value_t = 3, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) seconds: u32,
-    /// Requests per second in the paced workloads of `requests`
+    /// Requests per second in the paced workloads of `requests` and `tenants`
     #[arg(long, default_value_t = 1_000, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) rate: u64,
-    /// Amount of data for `fill` and `data`, in MiB
+    /// Number of etcd tenants, for `tenants`
+    #[arg(long, default_value_t = 1_000, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    pub(super) tenants: u16,
+    /// Amount of data for `fill`, `data` and `overwrite`, in MiB
     #[arg(long, default_value_t = 256, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     pub(super) data: u64,
     /// The longest list or history, for `lists` and `histories`
@@ -94,6 +102,12 @@ pub(super) enum Name {
     Timestamps,
     /// Raft messages and CPU time per get, put and idle second, with all stores up and with one dead
     Requests,
+    /// CPU time per put with the thread pools of 64 cores, relative to the default pools
+    Pools,
+    /// Many etcd tenants write at a fixed total rate: their latency
+    Tenants,
+    /// One key is overwritten with values of 4 MiB: bytes read per byte written, with and without split checks
+    Overwrite,
     /// The data grows up to --data: what gets, scans and puts cost at each step
     Data,
     /// Lists grow up to --length keys: what it costs to read them
@@ -111,15 +125,18 @@ impl Name {
         match self {
             Name::Restart | Name::Timestamps => 1,
             Name::Fill | Name::FillUnlimited => 1,
-            Name::Data | Name::Lists | Name::Histories => 1,
+            Name::Data | Name::Lists | Name::Histories | Name::Overwrite => 1,
             Name::Failover | Name::LeaderEviction | Name::Idle => 3,
-            Name::Split | Name::Cut | Name::Requests => 3,
+            Name::Split | Name::Cut | Name::Requests | Name::Pools | Name::Tenants => 3,
         }
     }
 
     /// How clients send their requests. With one call each, gRPC would dominate the cost of a request.
-    fn rpc_mode(self) -> RpcMode {
-        if self == Name::Requests { RpcMode::Batch } else { RpcMode::Unary }
+    fn rpc_mode(self, system: System) -> RpcMode {
+        match (self, system) {
+            (Name::Requests | Name::Pools, System::Skerry) => RpcMode::Batch,
+            _ => RpcMode::Unary,
+        }
     }
 
     /// The default server configuration.
@@ -152,6 +169,13 @@ impl Report {
         self.figures.push(Figure { what: what.into(), value, unit });
     }
 
+    /// Adds `value` relative to `baseline`, unless the baseline was too small to measure.
+    pub(super) fn add_ratio(&mut self, what: &str, value: f64, baseline: f64) {
+        if baseline > 0.0 {
+            self.add(what, value / baseline, "times");
+        }
+    }
+
     /// Adds the median and the maximum of several trials.
     pub(super) fn add_trials(&mut self, what: &str, mut values: Vec<f64>, unit: &'static str) {
         values.sort_by(f64::total_cmp);
@@ -166,11 +190,40 @@ impl Report {
 /// The servers and the client that a scenario runs with.
 pub(super) struct Scene<'a> {
     pub(super) arguments: &'a Arguments,
+    pub(super) spec: ServerSpec,
     pub(super) servers: Servers,
     pub(super) target: Arc<Target>,
 }
 
-impl Scene<'_> {
+impl<'a> Scene<'a> {
+    /// Connects to servers that are ready, and splits Skerry's keys into the requested number of regions.
+    pub(super) async fn new(
+        arguments: &'a Arguments,
+        spec: ServerSpec,
+        servers: Servers,
+    ) -> Result<Scene<'a>> {
+        let mut target = connect(arguments, spec.system, &servers).await?;
+
+        // The `cut` scenario measures this split, so it does it itself.
+        let is_skerry = matches!(spec.system, System::Skerry);
+        if is_skerry && arguments.regions > 1 && arguments.name != Name::Cut {
+            let replicas = usize::from(spec.stores.min(3));
+            let addresses = servers.addresses();
+            regions::pre_split(&addresses, target.as_skerry()?, arguments.regions, replicas)
+                .await?;
+            target = connect(arguments, spec.system, &servers).await?;
+        }
+        Ok(Scene { arguments, spec, servers, target })
+    }
+
+    /// Starts a second cluster of the same size, to compare this one with.
+    pub(super) async fn start_another(&self, system: System, settings: &str) -> Result<Scene<'a>> {
+        let spec = ServerSpec { system, settings: settings.to_string(), ..self.spec.clone() };
+        let mut servers = Servers::start(&spec)?;
+        servers.wait_until_ready().await?;
+        Scene::new(self.arguments, spec, servers).await
+    }
+
     pub(super) fn watched(&self) -> Duration {
         Duration::from_secs(self.arguments.seconds.into())
     }
@@ -197,17 +250,17 @@ impl Scene<'_> {
 
     /// Connects a new client, with an up-to-date view of the servers.
     pub(super) async fn connect(&self) -> Result<Arc<Target>> {
-        connect(self.arguments, &self.servers).await
+        connect(self.arguments, self.spec.system, &self.servers).await
     }
 }
 
-pub(super) async fn connect(arguments: &Arguments, servers: &Servers) -> Result<Arc<Target>> {
+async fn connect(arguments: &Arguments, system: System, servers: &Servers) -> Result<Arc<Target>> {
     let options = ClientOptions {
-        api: arguments.name.rpc_mode(),
+        api: arguments.name.rpc_mode(system),
         connections: 4,
         timeout: OPERATION_TIMEOUT,
         replica_read: false,
     };
-    let target = Target::connect(arguments.system(), &servers.addresses(), options).await?;
+    let target = Target::connect(system, &servers.addresses(), options).await?;
     Ok(Arc::new(target))
 }

@@ -77,6 +77,23 @@ fn request_costs_are_reported_with_and_without_a_dead_store() {
         }
         assert!(figure(&report, &format!("{phase}: paced get, rate")) < 200.0, "{report}");
     }
+    assert!(figure(&report, "store killed: until all regions have leaders") > 0.5, "{report}");
+    assert!(figure(&report, "store returns: put, slowest") > 0.0, "{report}");
+    assert_eq!(figure(&report, "store returns: put, failed"), 0.0, "{report}");
+}
+
+#[test]
+fn pools_tenants_and_overwrite_scenarios_report_their_figures() {
+    let pools = short_scenario("pools --regions 32");
+    assert!(figure(&pools, "CPU time per put, relative") > 0.0, "{pools}");
+    assert_eq!(figure(&pools, "pools of 64 cores: put, failed"), 0.0, "{pools}");
+
+    let tenants = short_scenario("tenants --tenants 3 --rate 50");
+    assert!(figure(&tenants, "3 tenants: put, p99") > 0.0, "{tenants}");
+    assert_eq!(figure(&tenants, "3 tenants: put, failed"), 0.0, "{tenants}");
+
+    let overwrite = short_scenario("overwrite --data 8");
+    assert!(figure(&overwrite, "the same without split checks").is_finite(), "{overwrite}");
 }
 
 #[test]

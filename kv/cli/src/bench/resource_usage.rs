@@ -1,6 +1,7 @@
 //! Resource usage of processes, from the kernel's counters and the stores' metrics.
 
 use serde_json::{Value, json};
+use skerry_base::metrics::process::read_bytes;
 use skerry_server::metrics::{cpu_seconds, resident_bytes_of, written_bytes};
 
 use crate::http::get_body;
@@ -12,6 +13,8 @@ pub struct ResourceUsage {
     pub cpu_seconds: f64,
     /// Bytes written to disk.
     pub written_bytes: u64,
+    /// Bytes read, also from the page cache.
+    pub read_bytes: u64,
     /// Bytes in memory now.
     pub resident_bytes: u64,
 }
@@ -23,6 +26,7 @@ impl ResourceUsage {
         for &pid in pids {
             total.cpu_seconds += cpu_seconds(Some(pid));
             total.written_bytes += written_bytes(pid).unwrap_or(0);
+            total.read_bytes += read_bytes(pid).unwrap_or(0);
             total.resident_bytes += resident_bytes_of(pid).unwrap_or(0);
         }
         total
@@ -33,6 +37,7 @@ impl ResourceUsage {
         ResourceUsage {
             cpu_seconds: self.cpu_seconds - before.cpu_seconds,
             written_bytes: self.written_bytes.saturating_sub(before.written_bytes),
+            read_bytes: self.read_bytes.saturating_sub(before.read_bytes),
             resident_bytes: self.resident_bytes,
         }
     }
