@@ -6,7 +6,7 @@
 //! in memory, for `skerry ctl diagnose`.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::Write;
+use std::io::{BufWriter, IsTerminal as _, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
@@ -113,8 +113,14 @@ pub fn start(config: &LogConfig) -> Logging {
     }
 
     match config.format {
-        LogFormat::Text => {
+        LogFormat::Text if std::io::stderr().is_terminal() => {
             let decorator = slog_term::TermDecorator::new().stderr().build();
+            let format = slog_term::FullFormat::new(decorator).use_utc_timestamp().build();
+            start_async(format.ignore_res(), config.level)
+        }
+        LogFormat::Text => {
+            // The format flushes after each line. Without a buffer, every word would be a system call.
+            let decorator = slog_term::PlainDecorator::new(BufWriter::new(std::io::stderr()));
             let format = slog_term::FullFormat::new(decorator).use_utc_timestamp().build();
             start_async(format.ignore_res(), config.level)
         }
