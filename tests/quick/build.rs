@@ -8,10 +8,11 @@ use std::path::Path;
 use std::{env, fs};
 
 /// From the root of the repository, by crate.
-const FILES: [&str; 11] = [
+const FILES: [&str; 12] = [
     "raftstore/src/shared/disk_space.rs",
     "raftstore/src/shared/local_reader.rs",
     "raftstore/src/store/inbox.rs",
+    "raftstore/src/store/run_queue.rs",
     "kv/storage/src/txn/timestamps/safe_points.rs",
     "kv/storage/src/storage/latches.rs",
     "kv/storage/src/storage/permits.rs",

@@ -20,6 +20,7 @@
 //! An apply worker knows nothing of raft, leaders or leases, and does not recover from engine errors.
 
 use std::collections::BTreeMap;
+use std::ops::DerefMut;
 use std::sync::Arc;
 
 use prost::Message as _;
@@ -105,6 +106,16 @@ impl ApplyWorker {
         messages: Vec<ApplyMessage>,
         effects: &mut Effects,
     ) -> Result<()> {
+        self.stage(messages, effects)?;
+        self.flush(effects)
+    }
+
+    /// Handles messages, but may leave their changes in the batch. The round must end with a flush.
+    pub(crate) fn stage(
+        &mut self,
+        messages: Vec<ApplyMessage>,
+        effects: &mut Effects,
+    ) -> Result<()> {
         for message in messages {
             match message {
                 ApplyMessage::Register(registration) => self.register(*registration),
@@ -128,8 +139,7 @@ impl ApplyWorker {
                 }
             }
         }
-
-        self.flush(effects)
+        Ok(())
     }
 
     /// Creates the applier of a replica that has started or installed a snapshot, replacing any earlier one.
@@ -244,12 +254,38 @@ impl ApplyWorker {
 
     /// Writes the batch with each region's apply state, then replies to clients and reports to raft workers.
     fn flush(&mut self, effects: &mut Effects) -> Result<()> {
-        // The apply states share the batch with the data, so that a crash keeps both or neither.
+        ApplyWorker::flush_together(&mut [self], effects)
+    }
+
+    /// Flushes several workers with one write to the engine.
+    pub(crate) fn flush_together(
+        workers: &mut [impl DerefMut<Target = ApplyWorker>],
+        effects: &mut Effects,
+    ) -> Result<()> {
+        let Some((first, others)) = workers.split_first_mut() else { return Ok(()) };
+        first.add_apply_states();
+        for other in others {
+            other.add_apply_states();
+            first.batch.append(std::mem::take(&mut other.batch));
+            first.must_sync |= std::mem::take(&mut other.must_sync);
+        }
+        first.write_batch()?;
+
+        for worker in workers {
+            worker.finish_batch(effects);
+        }
+        Ok(())
+    }
+
+    /// Adds the apply states to the batch with the data, so that a crash keeps both or neither.
+    fn add_apply_states(&mut self) {
         for (region_id, report) in &self.applied {
             let key = keys::apply_state(region_id.get());
             self.batch.put(ColumnFamily::Raft, key, report.state.encode_to_vec());
         }
+    }
 
+    fn write_batch(&mut self) -> Result<()> {
         if !self.batch.is_empty() {
             let durability = if std::mem::take(&mut self.must_sync) {
                 Durability::Synced
@@ -264,7 +300,11 @@ impl ApplyWorker {
             );
             self.context.engine.write(batch, durability)?;
         }
+        Ok(())
+    }
 
+    /// Publishes the entries of a batch that has been written, replies to clients and reports to raft workers.
+    fn finish_batch(&mut self, effects: &mut Effects) {
         // Dropping the credits lets the raft workers send more entries.
         let now = self.context.clock.monotonic();
         for (_credit, committed_at) in self.tasks.drain(..) {
@@ -282,7 +322,6 @@ impl ApplyWorker {
 
         self.pending_replies.send();
         effects.applied.extend(std::mem::take(&mut self.applied).into_values());
-        Ok(())
     }
 
     /// Announces the new applied index of a region whose [policy](crate::region::policy) publishes its replicas.

@@ -91,12 +91,14 @@ impl StoreHandle {
             batches[owner].push((WorkerMessage::Raft(Box::new(message)), bytes));
         }
 
-        for (worker, batch) in workers.iter().zip(batches) {
-            if !batch.is_empty() {
-                let dropped_count = worker.offer_all(batch);
-                self.router.count_dropped(dropped_count);
+        self.router.raft_run_queue.wake_once(|| {
+            for (worker, batch) in workers.iter().zip(batches) {
+                if !batch.is_empty() {
+                    let dropped_count = worker.offer_all(batch);
+                    self.router.count_dropped(dropped_count);
+                }
             }
-        }
+        });
     }
 
     /// Reports that a message to a peer could not be sent. The report is dropped if the worker's queue is full.

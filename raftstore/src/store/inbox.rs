@@ -17,14 +17,20 @@
 //! the bytes, and only while queued. A message larger than the byte limit still fits into an empty queue.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
+
+use super::run_queue::RunQueue;
 
 /// The message queue of one actor, which is called its owner.
 #[derive(Debug)]
 pub(super) struct Inbox<T> {
     state: Mutex<State<T>>,
+    /// Wakes an owner that has a thread of its own.
     wakeup: Condvar,
+    /// For an owner that shares its threads: their queue, and the owner's index.
+    run_queue: Option<(Arc<RunQueue>, usize)>,
     capacity: Capacity,
 }
 
@@ -61,6 +67,11 @@ impl<T> ActorGuard<'_, T> {
     /// Takes up to `count` messages without waiting.
     pub(super) fn take(&self, count: usize) -> Vec<T> {
         self.0.take_now(count)
+    }
+
+    /// Whether the actor has reason for another round.
+    pub(super) fn is_due(&self) -> bool {
+        self.0.state.lock().is_due()
     }
 }
 
@@ -147,7 +158,19 @@ impl<T> Inbox<T> {
             wants_deferred_results: false,
             expected: 0,
         };
-        Inbox { state: Mutex::new(state), wakeup: Condvar::new(), capacity }
+        Inbox { state: Mutex::new(state), wakeup: Condvar::new(), run_queue: None, capacity }
+    }
+
+    /// Creates the inboxes of `count` workers that share their threads, and the queue on which those threads wait.
+    pub(super) fn pool(count: usize, capacity: Capacity) -> (Vec<Inbox<T>>, Arc<RunQueue>) {
+        let run_queue = Arc::new(RunQueue::new(count));
+        let inboxes = (0..count)
+            .map(|index| Inbox {
+                run_queue: Some((run_queue.clone(), index)),
+                ..Inbox::new(capacity)
+            })
+            .collect();
+        (inboxes, run_queue)
     }
 
     /// Adds messages even if the queue is full.
@@ -221,13 +244,28 @@ impl<T> Inbox<T> {
         if state.owner == OwnerState::Idle && state.is_due() {
             state.owner = OwnerState::Awake;
             drop(state);
-            self.wakeup.notify_one();
+            match &self.run_queue {
+                Some((run_queue, index)) => run_queue.push(*index),
+                None => {
+                    self.wakeup.notify_one();
+                }
+            }
         }
     }
 
-    /// Whether the owner has reason for another round.
-    pub(super) fn is_due(&self) -> bool {
-        self.state.lock().is_due()
+    /// Acquires the right to run an actor that was taken from its run queue. Without work, the actor becomes idle.
+    pub(super) fn acquire_if_due(&self) -> Option<ActorGuard<'_, T>> {
+        let mut state = self.state.lock();
+        if state.owner == OwnerState::Held {
+            return None;
+        }
+        if !state.is_due() {
+            state.owner = OwnerState::Idle;
+            return None;
+        }
+
+        state.owner = OwnerState::Held;
+        Some(ActorGuard(self))
     }
 
     /// Acquires the right to run the actor, if it is idle.
@@ -319,8 +357,6 @@ impl<T> Wakeable for Inbox<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
 
     fn offer(inbox: &Inbox<i32>, message: i32, bytes: usize) -> Result<(), i32> {

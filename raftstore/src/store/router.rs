@@ -16,8 +16,9 @@ use crossbeam_channel::Receiver;
 use parking_lot::Mutex;
 use skerry_proto::raft_serverpb::RaftMessage;
 
-use super::inbox::{ActorGuard, Capacity, Inbox, Urgency};
+use super::inbox::{Capacity, Inbox, Urgency};
 use super::raft_worker;
+use super::run_queue::RunQueue;
 use crate::config::RawBoundaries;
 use crate::message::effects::Effects;
 use crate::message::external::{ReportSink, Transport};
@@ -37,12 +38,16 @@ pub(super) struct Router {
     /// The current value of this online setting. `store_context` keeps the value with which the store was opened.
     pub(super) raw_boundaries: Mutex<RawBoundaries>,
     pub(super) workers: Vec<Inbox<WorkerMessage>>,
+    /// The raft workers that wait for a thread.
+    pub(super) raft_run_queue: Arc<RunQueue>,
     /// Whether a tick waits in the queue of each raft worker.
     pub(super) ticks_waiting: Vec<AtomicBool>,
     /// Ticks since the store was opened.
     pub(super) ticks: AtomicU64,
     pub(super) log: Inbox<LogTask>,
     pub(super) appliers: Vec<Inbox<ApplyMessage>>,
+    /// The apply workers that wait for a thread.
+    pub(super) apply_run_queue: Arc<RunQueue>,
     pub(super) store: Inbox<StoreMessage>,
     pub(super) background: Inbox<BackgroundTask>,
     /// Whether a tick waits in the background worker's queue.
@@ -68,14 +73,18 @@ impl Router {
             messages: MESSAGES_WAITING_MAX,
             bytes: config.messages_waiting_size_max.as_usize(),
         };
+        let (workers, raft_run_queue) = Inbox::pool(config.workers, external_capacity);
+        let (appliers, apply_run_queue) = Inbox::pool(config.apply_workers, Capacity::INTERNAL);
 
         Router {
             raw_boundaries: Mutex::new(config.raw_boundaries),
-            workers: (0..config.workers).map(|_| Inbox::new(external_capacity)).collect(),
+            workers,
+            raft_run_queue,
             ticks_waiting: (0..config.workers).map(|_| AtomicBool::new(false)).collect(),
             ticks: AtomicU64::new(0),
             log: Inbox::new(Capacity::INTERNAL),
-            appliers: (0..config.apply_workers).map(|_| Inbox::new(Capacity::INTERNAL)).collect(),
+            appliers,
+            apply_run_queue,
             store: Inbox::new(external_capacity),
             background: Inbox::new(Capacity::INTERNAL),
             background_tick_waiting: AtomicBool::new(false),
@@ -104,15 +113,15 @@ impl Router {
         push_all(&self.background, effects.background);
         push_all(&self.snapshot_builds, effects.snapshot_builds);
 
-        let apply_batches = group_by_owner(effects.apply, self.appliers.len(), |task| {
-            self.store_context.apply_worker_of(apply::region_of(task))
-        });
-        for (applier, tasks) in self.appliers.iter().zip(apply_batches) {
-            push_all(applier, tasks);
+        if !effects.apply.is_empty() {
+            self.apply_run_queue.wake_once(|| self.send_to_appliers(effects.apply));
         }
-
-        self.send_persisted(effects.persisted);
-        self.send_applied(effects.applied);
+        if !effects.persisted.is_empty() {
+            self.raft_run_queue.wake_once(|| self.send_persisted(effects.persisted));
+        }
+        if !effects.applied.is_empty() {
+            self.raft_run_queue.wake_once(|| self.send_applied(effects.applied));
+        }
         for message in effects.workers {
             let region_id = raft_worker::region_of(&message)
                 .expect("a dispatched worker message is for a single region");
@@ -132,14 +141,20 @@ impl Router {
 
     /// Tells each worker's inbox to expect one `Persisted` result per log task.
     fn expect_persisted(&self, tasks: &[LogTask]) {
-        for (index, worker) in self.workers.iter().enumerate() {
-            let count = tasks
-                .iter()
-                .filter(|task| self.store_context.worker_of(task.region_id) == index)
-                .count();
-            if count > 0 {
-                worker.expect(count);
-            }
+        let owner_of = |task: &LogTask| self.store_context.worker_of(task.region_id);
+        for run in tasks.chunk_by(|one, next| owner_of(one) == owner_of(next)) {
+            self.workers[owner_of(&run[0])].expect(run.len());
+        }
+    }
+
+    /// Sends messages to the apply workers that own their regions.
+    fn send_to_appliers(&self, messages: Vec<ApplyMessage>) {
+        let batches = group_by_owner(messages, self.appliers.len(), |message| {
+            self.store_context.apply_worker_of(apply::region_of(message))
+        });
+
+        for (applier, batch) in self.appliers.iter().zip(batches) {
+            push_all(applier, batch);
         }
     }
 
@@ -204,23 +219,13 @@ impl Router {
             self.background.push([BackgroundTask::Tick]);
         }
 
-        for (worker, waiting) in self.workers.iter().zip(&self.ticks_waiting) {
-            if !waiting.swap(true, Ordering::Relaxed) {
-                worker.push([WorkerMessage::Tick]);
+        self.raft_run_queue.wake_once(|| {
+            for (worker, waiting) in self.workers.iter().zip(&self.ticks_waiting) {
+                if !waiting.swap(true, Ordering::Relaxed) {
+                    worker.push([WorkerMessage::Tick]);
+                }
             }
-        }
-    }
-
-    /// Waits for a raft worker's next batch. Returns `None` once the queues are closed.
-    pub(super) fn take_for_worker<'a>(
-        &'a self,
-        index: usize,
-        guard: &mut Option<ActorGuard<'a, WorkerMessage>>,
-    ) -> Option<Vec<WorkerMessage>> {
-        let messages =
-            self.workers[index].take(guard, self.store_context.config.batch_messages_max)?;
-        self.clear_worker_tick(index, &messages);
-        Some(messages)
+        });
     }
 
     /// Allows the next tick to be queued if the worker's batch contains the pending one.
@@ -258,6 +263,8 @@ impl Router {
         for applier in &self.appliers {
             applier.close();
         }
+        self.raft_run_queue.close();
+        self.apply_run_queue.close();
         self.log.close();
         self.store.close();
         self.background.close();
@@ -273,14 +280,14 @@ pub(super) fn queued_message_bytes(message: &RaftMessage) -> usize {
         + size_of::<RaftMessage>()
 }
 
-/// Groups messages by owner, so that each owner is woken only once. Returns no groups if there are no messages.
+/// Groups messages by owner, so that each owner is woken only once.
 fn group_by_owner<T>(
     messages: Vec<T>,
     owner_count: usize,
     owner_of: impl Fn(&T) -> usize,
 ) -> Vec<Vec<T>> {
-    if messages.is_empty() {
-        return Vec::new();
+    if owner_count == 1 {
+        return vec![messages];
     }
 
     let mut groups: Vec<Vec<T>> = (0..owner_count).map(|_| Vec::new()).collect();

@@ -1,11 +1,12 @@
-//! Runs a store on threads: one per actor, a second one per raft worker, and one that generates ticks.
+//! Runs a store on threads. The raft workers share one pool and the apply workers another (`run_queue`). Every other
+//! actor has its own thread, and one more generates ticks.
 //!
-//! Each thread waits for messages, runs its actor on a batch, and dispatches the effects to other actors, the network
-//! and the scheduler. Nothing else in this crate starts a thread.
+//! Each thread waits for messages, runs their actors, and dispatches the effects to other actors, the network and the
+//! scheduler. Nothing else in this crate starts a thread.
 //!
-//! Waking a thread costs more than a small round. So a raft worker's thread that has nothing else to do runs an
-//! *inline turn*: it takes the turn of the idle log writer or apply worker to which it has just given work. An inline
-//! turn may hang on the disk, so the worker has a second thread that takes its messages meanwhile.
+//! Waking a thread costs more than a small round. So a raft thread that has nothing else to do runs an *inline turn*:
+//! it takes the turn of the idle log writer or apply workers to which it has just given work. An inline turn may hang
+//! on the disk, so the pool has one thread more than there are raft workers.
 //!
 //! Stopping closes the queues, joins the threads and replies to all pending requests. Those not yet proposed are
 //! refused; the outcome of the rest is unknown.
@@ -15,7 +16,7 @@
 //! 1. An actor's error terminates the process. Errors below raft cannot be repaired in place, and a restart recovers
 //!    everything that was acknowledged.
 //! 2. Only the thread that has the `ActorGuard` of an actor's queue runs that actor and dispatches its effects.
-//! 3. At most one thread of a raft worker is in an inline turn.
+//! 3. At most one thread is in an inline turn.
 //!
 //! Checked by `an_actor_that_fails_ends_the_process`,
 //! `two_threads_of_one_actor_take_turns_and_an_inline_turn_leaves_no_message_behind` and
@@ -33,19 +34,18 @@ use skerry_base::time::{fatal, spawn};
 pub use super::handle::{StoreHandle, WeakStoreHandle};
 use super::inbox::{ActorGuard, Inbox};
 use super::raft_worker::RaftWorker;
+use super::round::{Batches, Round};
 use super::router::Router;
+use super::run_queue::Searcher;
 use super::store_worker::StoreWorker;
 use super::watchdog::Watchdog;
 use super::{Store, log_writer};
-use crate::apply::{self, ApplyWorker};
+use crate::apply::ApplyWorker;
 use crate::background::{BackgroundWorker, SnapshotBuilder};
 use crate::corruption;
 use crate::message::effects::Effects;
 use crate::message::external::{ReportSink, Transport};
 use crate::message::{ApplyMessage, LogTask, WorkerMessage};
-
-/// While one thread of a raft worker is in an inline turn, the other one handles the worker's messages.
-const THREADS_PER_RAFT_WORKER: usize = 2;
 
 /// Owns a store's threads, and is used to stop them.
 pub struct RunningStore {
@@ -59,15 +59,15 @@ pub struct RunningStore {
 struct Actors {
     router: Arc<Router>,
     workers: Vec<Mutex<RaftWorker>>,
-    /// One lock per raft worker, held by whichever of its two threads is in an inline turn.
-    inline_turns: Vec<Mutex<()>>,
+    /// Held by the thread that is in an inline turn.
+    inline_permit: Mutex<()>,
     appliers: Vec<Mutex<ApplyWorker>>,
 }
 
 /// The turn of an idle actor, taken by a raft worker's thread.
 enum InlineTurn<'a> {
     Log(ActorGuard<'a, LogTask>),
-    Apply(usize, ActorGuard<'a, ApplyMessage>),
+    Apply(Round<'a, ApplyMessage>),
 }
 
 impl Store {
@@ -82,7 +82,7 @@ impl Store {
             .expect("the store's handle must not be cloned before the store runs");
         let actors = Arc::new(Actors {
             router: Arc::new(Router { transport, scheduler, ..router }),
-            inline_turns: workers.iter().map(|_| Mutex::default()).collect(),
+            inline_permit: Mutex::default(),
             workers: workers.into_iter().map(Mutex::new).collect(),
             appliers: appliers.into_iter().map(Mutex::new).collect(),
         });
@@ -94,15 +94,12 @@ impl Store {
             actors.spawn("snapshot-build", |actors| actors.router.run_builder()),
             actors.spawn("store-tick", |actors| actors.router.run_ticker()),
         ];
-        for index in 0..actors.workers.len() {
-            let name = format!("raft-{index}");
-            for _ in 0..THREADS_PER_RAFT_WORKER {
-                threads.push(actors.spawn(&name, move |actors| actors.run_worker(index)));
-            }
+        // One more than there are workers, to replace the thread that is in an inline turn.
+        for index in 0..=actors.workers.len() {
+            threads.push(actors.spawn(&format!("raft-{index}"), Actors::run_raft_workers));
         }
         for index in 0..actors.appliers.len() {
-            let name = format!("apply-{index}");
-            threads.push(actors.spawn(&name, move |actors| actors.run_applier(index)));
+            threads.push(actors.spawn(&format!("apply-{index}"), Actors::run_apply_workers));
         }
 
         RunningStore { actors, stop_ticking, threads }
@@ -123,10 +120,19 @@ impl Actors {
         self.router.serve(&self.router.log, usize::MAX, |tasks| self.write_log(tasks));
     }
 
-    fn run_applier(&self, index: usize) {
-        let batch_size = self.router.store_context.config.batch_messages_max;
-        self.router
-            .serve(&self.router.appliers[index], batch_size, |tasks| self.apply(index, tasks));
+    /// The main loop of each apply thread. Returns when the queue is closed.
+    fn run_apply_workers(&self) {
+        let router = &self.router;
+        let batch_size = router.store_context.config.batch_messages_max;
+        let mut searcher = router.apply_run_queue.search();
+        while let Some(woken) = searcher.wait() {
+            let Round { batches, guards } = Round::take(woken, &router.appliers, batch_size);
+            router.dispatch(self.apply(batches));
+
+            // In this order, so that a worker with more messages wakes no other thread.
+            searcher = router.apply_run_queue.search();
+            drop(guards);
+        }
     }
 
     fn write_log(&self, tasks: Vec<LogTask>) -> Effects {
@@ -135,67 +141,92 @@ impl Actors {
         })
     }
 
-    fn apply(&self, index: usize, tasks: Vec<ApplyMessage>) -> Effects {
-        self.router.run_turn(|effects| self.appliers[index].lock().handle_batch(tasks, effects))
+    /// Runs a round of apply workers, which share one write to the data engine.
+    fn apply(&self, batches: Batches<ApplyMessage>) -> Effects {
+        self.router.run_turn(|effects| {
+            let mut appliers = Vec::with_capacity(batches.len());
+            for (index, messages) in batches {
+                let mut applier = self.appliers[index].lock();
+                applier.stage(messages, effects)?;
+                appliers.push(applier);
+            }
+            ApplyWorker::flush_together(&mut appliers, effects)
+        })
     }
 
-    /// The main loop of each of a raft worker's threads. Returns when the queue is closed.
-    fn run_worker(&self, index: usize) {
-        let router = &self.router;
-        let inbox = &self.router.workers[index];
-        let mut guard = None;
-        while let Some(messages) = router.take_for_worker(index, &mut guard) {
-            let effects = router.run_turn(|effects| {
+    /// Runs a round of raft workers, whose messages to each store share one write to its socket.
+    fn run_raft_round(&self, batches: Batches<WorkerMessage>) -> Effects {
+        self.router.run_turn(|effects| {
+            for (index, messages) in batches {
+                self.router.clear_worker_tick(index, &messages);
                 let mut worker = self.workers[index].lock();
                 worker.handle_batch(messages, effects)?;
-                inbox.set_wants_deferred_results(worker.awaits_results());
-                Ok(())
-            });
+                self.router.workers[index].set_wants_deferred_results(worker.awaits_results());
+            }
+            Ok(())
+        })
+    }
 
-            // An inline turn is allowed only if the worker's other thread is not in one, and no messages are due.
-            let permit = self.inline_turns[index].try_lock().filter(|_| !inbox.is_due());
-            // Acquire the other actor's guard before it gets its work, or its own thread would be woken.
-            let inline_turn = permit.and_then(|permit| {
-                let turn = self.find_inline_turn(&effects)?;
-                Some((turn, permit))
-            });
-            router.dispatch(effects);
+    /// The main loop of each raft thread. Returns when the queue is closed.
+    fn run_raft_workers(&self) {
+        let router = &self.router;
+        let batch_size = router.store_context.config.batch_messages_max;
+        let mut searcher = router.raft_run_queue.search();
+        while let Some(woken) = searcher.wait() {
+            let Round { batches, guards } = Round::take(woken, &router.workers, batch_size);
+            let effects = self.run_raft_round(batches);
 
-            if let Some((inline_turn, _permit)) = inline_turn {
-                // The turn may hang on the disk, so let the worker's other thread take over meanwhile.
-                drop(guard);
-                guard = self.run_inline(inline_turn, inbox);
+            // An inline turn is allowed only if no messages are due, and no other thread is in one.
+            let is_due = guards.iter().any(ActorGuard::is_due);
+            let permit = if is_due { None } else { self.inline_permit.try_lock() };
+            let inline_turn = if permit.is_some() {
+                self.dispatch_for_inline_turn(effects)
+            } else {
+                router.dispatch(effects);
+                None
+            };
+
+            if let Some(inline_turn) = inline_turn {
+                // The turn may hang on the disk, so let other threads run the workers meanwhile.
+                drop(guards);
+                searcher = self.run_inline(inline_turn);
+            } else {
+                // In this order, so that a worker with more messages wakes no other thread.
+                searcher = router.raft_run_queue.search();
+                drop(guards);
             }
         }
     }
 
-    /// Returns the turn of an idle actor for which `effects` has work. The log comes first: a commit waits for it.
-    fn find_inline_turn(&self, effects: &Effects) -> Option<InlineTurn<'_>> {
-        if !effects.log.is_empty() {
-            return self.router.log.try_acquire().map(InlineTurn::Log);
-        }
+    /// Dispatches `effects`, and returns the turn of the idle actors that they have work for. The log comes first: a
+    /// commit waits for it.
+    fn dispatch_for_inline_turn(&self, effects: Effects) -> Option<InlineTurn<'_>> {
+        let router = &self.router;
 
-        let region_id = apply::region_of(effects.apply.first()?);
-        let index = self.router.store_context.apply_worker_of(region_id);
-        self.router.appliers[index].try_acquire().map(|guard| InlineTurn::Apply(index, guard))
+        // Reserve the turn before its work arrives, or another thread would be woken for it.
+        let has_log_tasks = !effects.log.is_empty();
+        let log_guard = if has_log_tasks { router.log.try_acquire() } else { None };
+        let should_apply = !has_log_tasks && !effects.apply.is_empty();
+        let searcher = should_apply.then(|| router.apply_run_queue.search());
+        router.dispatch(effects);
+
+        let Some(searcher) = searcher else { return log_guard.map(InlineTurn::Log) };
+        let batch_size = router.store_context.config.batch_messages_max;
+        let round = Round::take(searcher, &router.appliers, batch_size);
+        if round.batches.is_empty() { None } else { Some(InlineTurn::Apply(round)) }
     }
 
-    /// Runs one round of another actor. Returns the guard of the raft worker's `inbox` if that worker is still idle.
-    fn run_inline<'a>(
-        &self,
-        inline_turn: InlineTurn<'_>,
-        inbox: &'a Inbox<WorkerMessage>,
-    ) -> Option<ActorGuard<'a, WorkerMessage>> {
-        let batch_size = self.router.store_context.config.batch_messages_max;
-        let effects = match &inline_turn {
-            InlineTurn::Log(guard) => self.write_log(guard.take(usize::MAX)),
-            InlineTurn::Apply(index, guard) => self.apply(*index, guard.take(batch_size)),
+    /// Runs an inline turn, and returns the thread to the pool of the raft workers.
+    fn run_inline(&self, mut inline_turn: InlineTurn<'_>) -> Searcher<'_> {
+        let effects = match inline_turn {
+            InlineTurn::Log(ref guard) => self.write_log(guard.take(usize::MAX)),
+            InlineTurn::Apply(ref mut round) => self.apply(std::mem::take(&mut round.batches)),
         };
 
-        // Acquire the guard before the results arrive, so that they do not wake the worker's other thread.
-        let guard = inbox.try_acquire();
+        // Return before the results arrive, so that they wake no other thread.
+        let searcher = self.router.raft_run_queue.search();
         self.router.dispatch(effects);
-        guard
+        searcher
     }
 }
 
@@ -410,19 +441,20 @@ mod tests {
                 router.tick();
             }
         };
+        let take = |index: usize| {
+            let messages = router.workers[index].take_now(1);
+            router.clear_worker_tick(index, &messages);
+            messages
+        };
         router.workers[0].push([WorkerMessage::Report { include_hibernating: false }]);
         tick();
-        assert_eq!(
-            router.take_for_worker(0, &mut None).expect("it is open").len(),
-            1,
-            "the report"
-        );
+        assert_eq!(take(0).len(), 1, "the report");
         tick();
         let tasks = router.background.drain();
         router.clear_background_tick(&tasks);
         assert_eq!(tasks.len(), 1);
         for number in 0..WORKERS {
-            let taken = router.take_for_worker(number, &mut None).expect("it is open");
+            let taken = take(number);
             assert!(matches!(taken[..], [WorkerMessage::Tick]), "{taken:?}");
             assert_eq!(router.workers[number].drain().len(), 0, "there was one tick");
         }
@@ -639,7 +671,7 @@ mod tests {
         let actors = Arc::new(Actors {
             router,
             workers: Vec::new(),
-            inline_turns: Vec::new(),
+            inline_permit: Mutex::default(),
             appliers: Vec::new(),
         });
         RunningStore { actors, stop_ticking: bounded(1).0, threads: Vec::new() }.stop();

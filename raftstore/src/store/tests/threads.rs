@@ -84,3 +84,32 @@ fn a_raft_worker_goes_on_while_one_of_its_threads_hangs_in_an_inline_turn() {
     drop(release);
     running.stop();
 }
+
+#[test]
+fn workers_that_share_a_round_write_all_their_regions_before_they_reply() {
+    let mut cluster = Cluster::led(1, 1);
+    cluster.reopen_all(&RaftConfig { workers: 4, apply_workers: 4, ..config() });
+    let keys = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    cluster.split_at(1, keys.map(|key| format!("{key}z").into()).to_vec(), 2);
+
+    // The writes are queued before the threads start, so they are taken together.
+    let replies: Vec<_> = (2..)
+        .zip(keys)
+        .map(|(region_id, key)| (region_id, key, cluster.begin_put(region_id, key, "1")))
+        .collect();
+    let machine = cluster.machines.remove(&1).expect("it is there");
+    let context = machine.store.store_context().clone();
+    let running = machine.store.run(Arc::new(Alone), Arc::new(Alone));
+
+    for (region_id, key, reply) in replies {
+        let receipt = done(reply.recv_timeout(Duration::from_secs(10)).expect("a reply"));
+        let value = context.engine.get(RAW, &data_key(key.as_bytes())).expect("a get");
+        assert_eq!(value.as_deref(), Some(&b"1"[..]), "{key}");
+
+        let (state, _) =
+            crate::store::recover::stored_apply_state(&context, RegionId::new(region_id))
+                .expect("an apply state");
+        assert!(state.applied_index >= receipt.index, "{key}");
+    }
+    running.stop();
+}

@@ -85,20 +85,21 @@ fn a_result_that_arrives_during_the_turn_in_which_it_becomes_wanted_is_taken() {
 #[test]
 fn two_threads_of_one_actor_take_turns_and_an_inline_turn_leaves_no_message_behind() {
     in_any_order(|| {
-        let inbox = inbox();
+        let (inboxes, queue) = Inbox::<i32>::pool(1, Capacity::INTERNAL);
+        let inbox = &inboxes[0];
         let actor = Mutex::new(Vec::new());
         let run = || {
-            let mut hold = None;
-            while let Some(batch) = inbox.take(&mut hold, 1) {
+            while let Some(searcher) = queue.search().wait() {
+                let guard = searcher.pop().and_then(|_| inbox.acquire_if_due());
+                drop(searcher);
+
+                // As before an inline turn, the guard is dropped while the thread is not searching.
+                let Some(guard) = guard else { continue };
                 let mut seen = actor.try_lock().expect("no other thread runs the actor");
-                seen.extend(batch);
+                seen.extend(guard.take(1));
                 if seen.len() == 3 {
-                    inbox.close();
+                    queue.close();
                 }
-                drop(seen);
-                // As around an inline turn.
-                drop(hold);
-                hold = inbox.try_acquire();
             }
         };
         thread::scope(|scope| {
@@ -109,5 +110,30 @@ fn two_threads_of_one_actor_take_turns_and_an_inline_turn_leaves_no_message_behi
             }
         });
         assert_eq!(*actor.lock(), [1, 2, 3]);
+    });
+}
+
+#[test]
+fn a_worker_is_not_left_queued_behind_a_round_that_hangs() {
+    in_any_order(|| {
+        let (inboxes, queue) = Inbox::<usize>::pool(3, Capacity::INTERNAL);
+        // Each thread takes one worker and never returns to the pool. A lost wake-up is then a deadlock.
+        let run = || loop {
+            let searcher = queue.search().wait().expect("it is open");
+            if let Some(guard) = searcher.pop().and_then(|index| inboxes[index].acquire_if_due()) {
+                assert_eq!(guard.take(9).len(), 1);
+                break;
+            }
+        };
+        thread::scope(|scope| {
+            for _ in &inboxes {
+                scope.spawn(run);
+            }
+            scope.spawn(|| inboxes[0].push([0]));
+            queue.wake_once(|| {
+                inboxes[1].push([1]);
+                inboxes[2].push([2]);
+            });
+        });
     });
 }

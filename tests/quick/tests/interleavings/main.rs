@@ -65,6 +65,9 @@ mod raftstore {
         pub mod inbox {
             production!("raftstore/src/store/inbox.rs");
         }
+        pub mod run_queue {
+            production!("raftstore/src/store/run_queue.rs");
+        }
     }
 }
 
