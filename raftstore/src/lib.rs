@@ -8,6 +8,7 @@
 //! | `error`, `planted` | the crate's error type; bugs that tests can enable |
 //! | `corruption` | how a store exits when it detects corrupted data |
 //! | `config` | the settings of the engines and of replication |
+//! | `region_map` | a hash map by region id |
 //! | `engine` | the ordered local store and the raft log, each behind a small trait; their keys and formats |
 //! | `region` | a replica's stored state, size and policy; splits, merges and membership changes as pure functions |
 //! | `lease` | the leader lease protocol as pure state machines |
@@ -32,6 +33,7 @@ pub mod message;
 pub mod peer;
 pub mod planted;
 pub mod region;
+pub mod region_map;
 pub mod shared;
 pub mod snapshot;
 pub mod store;

@@ -42,8 +42,8 @@ use crate::message::{
     SnapshotBuildTask,
 };
 use crate::planted::planted_bug;
-use crate::region::map::{RegionMap, sorted_ids};
 use crate::region::state::INITIAL_INDEX;
+use crate::region_map::{RegionMap, sorted_ids};
 use crate::shared::changes::ChangeLog;
 use crate::shared::replica_table::{ApplyUpdate, LastWriteIndexes, space_of};
 use crate::shared::store_context::StoreContext;

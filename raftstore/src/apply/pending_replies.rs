@@ -13,7 +13,7 @@ use skerry_proto::types::{RegionId, Term};
 
 use crate::message::reply::Refusal;
 use crate::message::{AdminResult, Proposal, Waiters, WriteReceipt};
-use crate::region::map::RegionMap;
+use crate::region_map::RegionMap;
 
 /// The outcome of a proposal. It is `Ok(None)` if the entry wrote data or was empty.
 type ProposalResult = Result<Option<AdminResult>, Refusal>;

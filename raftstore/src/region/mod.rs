@@ -18,7 +18,6 @@ pub use self::error::InvalidChange;
 use crate::planted::planted_bug;
 
 mod error;
-pub mod map;
 pub mod policy;
 pub mod size;
 pub(crate) mod state;

@@ -19,8 +19,8 @@ use skerry_proto::types::RegionId;
 use crate::engine::keys::DataSpace;
 use crate::engine::{ColumnFamily, KeyRange, Operation};
 use crate::planted::planted_bug;
-use crate::region::map::RegionMap;
 use crate::region::state::INITIAL_INDEX;
+use crate::region_map::RegionMap;
 
 /// The memory limit for the keys of one region, which are searched linearly. The oldest keys are dropped first.
 const REGION_BYTES_MAX: usize = 512 << 10;
@@ -192,6 +192,7 @@ impl ChangeLog {
             // With equal shares, quiet regions keep their keys. A backup gains the most from those.
             let regions_with_keys = regions.values().filter(|log| !log.keys.is_empty()).count();
             let bytes_per_region = STORE_BYTES_MAX / TRUNCATION_DIVISOR / regions_with_keys;
+            #[expect(clippy::iter_over_hash_type, reason = "the logs are independent")]
             for log in regions.values_mut() {
                 log.truncate(bytes_per_region);
             }

@@ -31,8 +31,8 @@ use crate::engine::{ColumnFamily, Engine, View, keys};
 use crate::message::reply::Refusal;
 use crate::message::{RegionView, RequestContext};
 use crate::planted::planted_bug;
-use crate::region::map::BuildIdHasher;
 use crate::region::size::FlowCounter;
+use crate::region_map::BuildIdHasher;
 use crate::shared::changes::ChangeLog;
 
 /// The leader state that a reader thread needs.

@@ -31,7 +31,7 @@ use skerry_proto::watchpb::{Cursor, Position};
 use super::lock_table::{self, LockDecoder, LockTable, Locks};
 use crate::engine::keys::DataSpace;
 use crate::engine::{ColumnFamily, KeyRange, Operation};
-use crate::region::map::{RegionMap, sorted_ids};
+use crate::region_map::{RegionMap, sorted_ids};
 
 /// A store counts as watched for this long after a request of a watch.
 const WATCHED_SECONDS: u64 = 60;

@@ -10,7 +10,7 @@ use skerry_proto::types::RegionId;
 
 use super::deferred_results::DeferredResult;
 use crate::peer::Peer;
-use crate::region::map::RegionMap;
+use crate::region_map::RegionMap;
 
 /// A property by which the worker finds replicas without looking at all of them.
 #[derive(Clone, Copy, Debug)]

@@ -34,7 +34,7 @@ use super::pending_bounds::PendingBounds;
 use super::{LogBounds, LogEngine, LogOperation, corrupted, out_of_bounds_error};
 use crate::config::RaftEngineConfig;
 use crate::engine::Durability;
-use crate::region::map::RegionMap;
+use crate::region_map::RegionMap;
 use crate::{Error, Result};
 
 mod log_files;
