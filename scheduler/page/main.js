@@ -9,6 +9,7 @@ import { collection } from "./sections/collection.js";
 import { events } from "./sections/events.js";
 import { findings, totals, verdict } from "./sections/findings.js";
 import { hotKeys, slowRequests } from "./sections/keys.js";
+import { links } from "./sections/links.js";
 import { machines } from "./sections/machines.js";
 import { members } from "./sections/members.js";
 import { operators } from "./sections/operators.js";
@@ -19,8 +20,8 @@ import { Strip } from "./strip/strip.js";
 
 /** The sections below the strip, in order. Each is `{ id, title, isWide, controls(data), render(data) }`. */
 const SECTIONS = [
-  stores, activity, machines, backups, operators, balancers, events, members, hotKeys, slowRequests, collection,
-  quotas,
+  stores, activity, machines, links, backups, operators, balancers, events, members, hotKeys, slowRequests,
+  collection, quotas,
 ];
 
 const POLL_MS = 1000;

@@ -28,8 +28,8 @@ use crate::shared::disk_health::DiskHealth;
 const HUNG_DISK_SYNC_US: u64 = u64::MAX;
 /// Each round trip has a weight of `1 / SMOOTHING_DIVISOR` in the moving average.
 const SMOOTHING_DIVISOR: u32 = 8;
-/// How many round trips are kept. By default they cover five seconds.
-const RECENT_ROUND_TRIPS: usize = 25;
+/// How many round trips are kept. By default they cover 15 seconds, which is enough to estimate packet loss.
+const RECENT_ROUND_TRIPS: usize = 75;
 /// A link is slow if a round trip takes more than the election timeout divided by this number.
 const SLOW_LINK_DIVISOR: u32 = 4;
 /// With this many stores known, heartbeats from unknown ones are ignored. No cluster has that many.
@@ -43,6 +43,8 @@ pub struct LinkStats {
     pub round_trip: Option<Duration>,
     /// The time since the store last acknowledged a new heartbeat. It grows if either direction fails.
     pub silence: Duration,
+    /// Whether that time exceeds the election timeout.
+    pub is_unreachable: bool,
     /// The latest round trips, oldest first.
     pub recent_round_trips: Vec<Duration>,
     /// The time since the store's last heartbeat arrived, or `None` if none has.
@@ -146,6 +148,7 @@ impl StoreLiveness {
                 store_id: *store_id,
                 round_trip: link.round_trip,
                 silence: self.duration_of(link.ticks_since_acknowledgement),
+                is_unreachable: self.status_of(link).is_unreachable,
                 recent_round_trips: link.recent_round_trips.iter().copied().collect(),
                 since_heartbeat: (link.protocol != Protocol::Unknown)
                     .then(|| self.duration_of(link.ticks_since_heartbeat)),

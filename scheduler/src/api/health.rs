@@ -144,12 +144,14 @@ impl Api {
         let mut inputs = HealthInputs::new(&leader_state.cluster(), Vec::new(), leader_state.now());
         inputs.is_time_settled = is_time_settled;
         inputs.clock_conflict = leader_state.clock_conflict();
+        inputs.member_links = leader_state.member_links().diagnosis;
 
         // `MajorityClock` holds the latest report of each node. Collect the reports of the schedulers and stores that
         // respond.
         let clock = leader_state.majority_clock.as_ref();
         let mut nodes = Vec::new();
         for status in members {
+            inputs.member_names.insert(status.member.member_id, status.member.name.clone());
             let address = status.address();
             let name = format!("{} at {address}", status.member.name);
             if let Some(clock) = clock

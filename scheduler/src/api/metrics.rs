@@ -3,6 +3,9 @@
 //!
 //! The counts of regions come from the shared [survey](crate::health::survey), and all else from running totals.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
@@ -18,6 +21,7 @@ use crate::cluster::summaries::StoreSummary;
 use crate::health::survey::RegionSurvey;
 use crate::health::{FindingLevel, HealthInputs};
 use crate::schedule::operator::OperatorKind;
+use crate::state::links::percentile;
 use crate::state::moment::Moment;
 use crate::state::region_tree::totals::StoreTotals;
 use crate::state::stores::Liveness;
@@ -33,6 +37,8 @@ const MIB: u64 = 1 << 20;
 /// The maximum number of [quota scopes](crate::cluster::quotas) with a label of their own. The rest are summed under
 /// the label `other`.
 const QUOTA_SCOPES_MAX: usize = 100;
+/// The maximum number of bad links with a sample of their own.
+const BAD_LINKS_MAX: usize = 100;
 
 const OPERATOR_KINDS: [OperatorKind; 7] = [
     OperatorKind::Admin,
@@ -150,6 +156,7 @@ fn leader_samples(api: &Api) -> Vec<MetricSample> {
             samples.extend(region_samples(&survey));
         }
         samples.extend(health_samples(&inputs, &survey));
+        samples.extend(link_samples(&inputs));
         samples.extend(quota_samples(&inputs.quota_usages));
     }
     samples
@@ -233,6 +240,44 @@ fn gc_samples(cluster: &Cluster, now: Moment) -> Result<Vec<MetricSample>> {
             lag(cluster.resolved_ts()?),
         ),
     ])
+}
+
+/// Describes each store's network, and names the bad links. A sample for every pair of stores would be too many.
+fn link_samples(inputs: &HealthInputs) -> Vec<MetricSample> {
+    let mut round_trips: BTreeMap<u64, Vec<Duration>> = BTreeMap::new();
+    for link in inputs.links.matrix().links() {
+        for store in link.ends {
+            round_trips.entry(store).or_default().extend(link.round_trip);
+        }
+    }
+
+    let mut samples = Vec::new();
+    let name = "skerry_scheduler_store_round_trip_seconds";
+    let help = "The median round trip from the store to those that share a region with it.";
+    for (store, times) in round_trips {
+        // Of two links, take the shorter: it decides how long a write waits.
+        if let Some(median) = percentile(times, 49) {
+            samples.push(
+                MetricSample::seconds(name, help, median.as_secs_f64()).with_label("store", store),
+            );
+        }
+    }
+
+    let diagnosis = inputs.links.diagnosis();
+    let name = "skerry_scheduler_store_bad_network";
+    let help = "1 while most of the store's links are bad.";
+    for store in inputs.stores.iter().map(|summary| summary.record.store.id) {
+        let is_bad = diagnosis.bad_nodes.iter().any(|(id, _)| *id == store);
+        samples.push(MetricSample::new(name, help, u64::from(is_bad)).with_label("store", store));
+    }
+
+    let name = "skerry_scheduler_bad_link";
+    let help = "1 for a link between two stores that is slow, lossy, one-way or broken.";
+    for ([store, peer], fault) in diagnosis.faults().into_iter().take(BAD_LINKS_MAX) {
+        let sample = MetricSample::new(name, help, 1).with_label("store", store);
+        samples.push(sample.with_label("peer", peer).with_label("fault", fault.name()));
+    }
+    samples
 }
 
 /// Returns the size and quota of each quota scope. For compatibility, these metrics call a scope `tenant`.

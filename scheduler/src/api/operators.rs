@@ -102,7 +102,7 @@ fn operator_reason(name: &str) -> &'static str {
         "move-hot-replica" => "one store is written more than others",
         "split-hot-region" => "no other store can take all its load",
         "balance-hot-region" | "move-hot-leader" => "one store leads more load than others",
-        "evict-slow-store" => "a store is slow",
+        "evict-slow-store" => "a store is slow or has a bad network",
         "evict-leader" => "a store must not lead",
         "grant-leader" => "a store is set to lead",
         "shuffle-leader" | "shuffle-region" => "shuffling was turned on",

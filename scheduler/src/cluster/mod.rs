@@ -85,6 +85,7 @@ pub(crate) mod failover;
 pub(crate) mod gc;
 pub(crate) mod keyspaces;
 pub(crate) mod limits;
+mod links;
 pub mod overrides;
 pub mod ownership;
 mod patrol;
@@ -585,6 +586,7 @@ impl Cluster {
             self.patrol.speed_up();
         }
         self.update_prepared(now);
+        self.update_links(now);
 
         Ok(StoreHeartbeatReply {
             cluster_version: self.version()?,

@@ -46,11 +46,12 @@ const DAY: Duration = Duration::from_secs(86_400);
 type Check = (&'static str, fn(&HealthInputs) -> Vec<Finding>);
 
 /// All checks, the most urgent first.
-pub(super) const CHECKS: [Check; 16] = [
+pub(super) const CHECKS: [Check; 17] = [
     ("alarms", alarms),
     ("regions", regions),
     ("corruption", corruption),
     ("stores", stores),
+    ("links", super::links::findings),
     ("replicas", replicas),
     ("schedulers", schedulers),
     ("clocks", clocks),

@@ -16,12 +16,14 @@
 pub mod backups;
 mod boundaries;
 mod findings;
+mod links;
 mod region_condition;
 pub(crate) mod survey;
 #[cfg(test)]
 mod tests;
 mod zones;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -39,6 +41,7 @@ use crate::cluster::saved_time::ClockConflict;
 use crate::cluster::summaries::StoreSummary;
 use crate::cluster::{Cluster, StuckRepairs};
 use crate::state::backup::BackupState;
+use crate::state::links::{Diagnosis, LinkMonitor};
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::{Liveness, StoreTimeouts};
@@ -125,10 +128,15 @@ pub struct HealthInputs {
     pub(crate) stores: Vec<StoreSummary>,
     pub(crate) gc: Option<GcStatus>,
     pub(crate) quota_usages: Vec<QuotaUsage>,
+    pub(crate) location_labels: Vec<String>,
+    /// The links between stores.
+    pub(crate) links: LinkMonitor,
+    /// The bad links of schedulers that share no machine with a store.
+    pub(crate) member_links: Diagnosis,
+    pub(crate) member_names: BTreeMap<u64, String>,
 
     store_timeouts: StoreTimeouts,
     expected_replicas: usize,
-    location_labels: Vec<String>,
     /// Whether the setting `halt-scheduling` is on.
     is_halted: bool,
     raw_boundaries: RawBoundaries,
@@ -176,6 +184,9 @@ impl HealthInputs {
             stores,
             gc: cluster.gc_status(now).ok(),
             quota_usages: cluster.quota_usages(now),
+            links: cluster.links().clone(),
+            member_links: Diagnosis::default(),
+            member_names: BTreeMap::new(),
             store_timeouts: cluster.store_timeouts(),
             expected_replicas: cluster.meta().map_or(0, |meta| meta.max_peer_count as usize),
             location_labels: cluster.schedule_settings().current().location_labels.clone(),

@@ -98,7 +98,7 @@ pub(crate) struct SurveyCache {
 }
 
 impl SurveyCache {
-    /// Returns the latest survey, or calls `take` if it is too old. Other callers block meanwhile, and share the result.
+    /// Returns the latest survey, or calls `take` if it is too old. Other callers wait, and share the result.
     pub(crate) fn get_or_take(
         &self,
         now: Moment,

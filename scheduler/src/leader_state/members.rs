@@ -126,21 +126,25 @@ impl LeaderState {
     }
 
     /// Returns the next command for [`SchedulerGroup::propose_admin`], if the group needs one. A change of peers comes
-    /// first. Otherwise leadership moves to a member of higher priority that is not slow.
+    /// first. Otherwise leadership moves to a member with a good disk and network, if that one has a higher priority or
+    /// this one has a bad network.
     pub fn next_group_step(
         &self,
         is_slow: impl Fn(u64) -> bool,
     ) -> Option<(RegionReport, Command)> {
         let (group, term) = self.group()?;
+        let links = self.member_links();
         let cluster = self.cluster();
         // In a later term, this leader state's member list may be out of date.
         let report = group.report().filter(|report| report.term == term.get())?;
         let member_list = cluster.member_list();
 
         let has_led_long_enough = self.now().since(cluster.started_at()) >= PRIORITY_TRANSFER_DELAY;
+        let must_leave = links.evicted.contains(&group.member_id);
         let is_preferred = |id| {
             has_led_long_enough
-                && member_list.priority(id) > member_list.priority(group.member_id)
+                && (must_leave || member_list.priority(id) > member_list.priority(group.member_id))
+                && !links.avoided.contains(&id)
                 && !is_slow(id)
         };
         let step = member_list

@@ -45,6 +45,7 @@ use crate::state::moment::Moment;
 use crate::tso::Oracle;
 use crate::{Error, Result};
 
+mod links;
 pub(crate) mod members;
 pub(crate) mod region_admin;
 mod regions;

@@ -6,9 +6,10 @@
 use std::sync::Arc;
 
 use futures_channel::oneshot;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use skerry_base::config::ByteSize;
 use skerry_proto::metapb::RegionEpoch;
+use skerry_proto::nodepb::LinkStats;
 use skerry_proto::raft_cmdpb::admin_request;
 use skerry_proto::types::{RegionId, Term};
 use skerry_raftstore::config::RaftConfig;
@@ -20,6 +21,7 @@ use skerry_raftstore::store::threads::StoreHandle;
 
 use crate::persist::{Change, Layout};
 use crate::planted::planted_bug;
+use crate::state::links::{LinkMonitor, summarise_link};
 use crate::{Error, Result};
 
 /// The id of the group's only region.
@@ -60,6 +62,7 @@ pub struct SchedulerGroup {
     reader: LocalReader,
     replies: Arc<ReplyTracker>,
     report: LastReport,
+    links: Arc<Mutex<LinkMonitor>>,
 }
 
 impl SchedulerGroup {
@@ -70,7 +73,18 @@ impl SchedulerGroup {
             store,
             replies: ReplyTracker::new(),
             report,
+            links: Arc::default(),
         }
+    }
+
+    /// Returns what this member has measured of its links to the others.
+    pub fn link_stats(&self) -> Vec<LinkStats> {
+        self.store.link_stats().iter().map(summarise_link).collect()
+    }
+
+    /// Locks the monitor of the links between the members. Their hello messages supply its reports.
+    pub fn link_monitor(&self) -> MutexGuard<'_, LinkMonitor> {
+        self.links.lock()
     }
 
     /// The state of the group when this member last led it.

@@ -3,6 +3,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `moment`, `host` | one reading of the clock, passed in with every event; the name of a machine |
+//! | `links` | the health of the network between nodes |
 //! | `stores`, `region_tree` | stores and regions, as their heartbeats report them |
 //! | `ids`, `keyspace`, `member_list` | the id allocator, the keyspaces, and the schedulers of the group |
 //! | `etcd_tenants` | the tenants of etcd's API |
@@ -18,6 +19,7 @@ pub mod history;
 pub mod host;
 pub(crate) mod ids;
 pub mod keyspace;
+pub mod links;
 pub mod member_list;
 pub mod moment;
 pub mod records;

@@ -11,6 +11,7 @@ use skerry_proto::pdpb::StoreStats;
 use skerry_proto::types::{RegionId, StoreId};
 
 use crate::state::host::host_name;
+use crate::state::links::{GEOGRAPHIC_LABEL, LinkMonitor};
 use crate::state::moment::Moment;
 use crate::{Error, Result};
 
@@ -34,7 +35,7 @@ pub struct StoreRecord {
     pub arrivals: ReplicaArrivals,
     /// The highest resolved timestamp that the store has reported since the scheduler started, or 0 if none.
     pub resolved_ts: u64,
-    /// The report in the last heartbeat, without its list of led regions.
+    /// The report in the last heartbeat, without its lists of led regions and links.
     pub report: StoreReport,
     /// The stored bytes of each quota scope, from the last heartbeat that included them.
     pub usage: Option<Arc<Usage>>,
@@ -254,6 +255,7 @@ pub struct Stores {
     records: BTreeMap<StoreId, StoreRecord>,
     /// Stores that were permanently removed and are no longer listed.
     retired_ids: BTreeSet<StoreId>,
+    links: LinkMonitor,
 }
 
 impl Stores {
@@ -414,6 +416,7 @@ impl Stores {
             record.lost_leader_since = no_longer_led
                 .map(|id| (id, *record.lost_leader_since.get(&id).unwrap_or(&at)))
                 .collect();
+            self.links.record(id.get(), std::mem::take(&mut report.links), at);
             record.report = report;
         }
 
@@ -425,6 +428,26 @@ impl Stores {
         record.scheduler_pause = Duration::ZERO;
         record.arrivals.arrived_mib = 0;
         Ok(record)
+    }
+
+    pub fn links(&self) -> &LinkMonitor {
+        &self.links
+    }
+
+    /// Judges the links between the stores. A store that is dead, or whose disk hangs, falls silent without any fault
+    /// of the network.
+    pub fn update_links(&mut self, now: Moment, timeouts: StoreTimeouts) {
+        let record = |id: u64| self.records.get(&StoreId::new(id));
+        let is_working = |record: &StoreRecord| {
+            !record.is_silent(now, timeouts) && record.slow_score() < SLOW_SCORE_MIN
+        };
+        let site = |id: u64| record(id).and_then(|record| record.label(GEOGRAPHIC_LABEL));
+
+        self.links.update(
+            |id| record(id).is_some_and(is_working),
+            |[one, other]| site(one) != site(other),
+            now,
+        );
     }
 
     /// Records that a store has opened (`change` is 1) or closed (-1) a stream of region heartbeats.

@@ -13,6 +13,7 @@ use skerry_proto::nodepb::{ProcessStats, StoreReport};
 use skerry_proto::pdpb::StoreHeartbeatResponse;
 use skerry_raftstore::store::threads::StoreHandle;
 use skerry_scheduler::members::clock::node_report;
+use skerry_scheduler::state::links::summarise_link;
 use skerry_storage::storage::Quotas;
 
 use super::generation::{Generation, GenerationState};
@@ -109,6 +110,7 @@ impl ReportSources {
             led_regions: led_regions.map(|region| region.id).collect(),
             inconsistent_regions: region_ids().filter(|id| inconsistent.contains(id)).collect(),
             oldest_lock: self.oldest_lock.lock().clone(),
+            links: store.link_stats().iter().map(summarise_link).collect(),
         }
     }
 

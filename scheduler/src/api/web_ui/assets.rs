@@ -40,6 +40,7 @@ const FILES: &[(&str, &str)] = files![
     "sections/events.js",
     "sections/findings.js",
     "sections/keys.js",
+    "sections/links.js",
     "sections/machines.js",
     "sections/members.js",
     "sections/operators.js",

@@ -3,7 +3,7 @@
 //! | path | module | content |
 //! | --- | --- | --- |
 //! | `/`, `/page/FILE` | `assets` | the static files, from `scheduler/page/` |
-//! | `/page/overview` | `overview` | stores, machines, events, operators, balancers, garbage collection, findings |
+//! | `/page/overview` | `overview` | stores, machines, links, events, operators, balancers, GC, findings |
 //! | `/page/activity` | `overview` | rates, slow requests and hot keys |
 //! | `/page/history?span=day&store=ID` | `overview` | the rates of a day, or of one store |
 //! | `/page/regions?from=N&count=N` | `regions` | a few numbers for each region or group of regions, in key order |
@@ -20,6 +20,7 @@
 pub(crate) mod assets;
 mod backups;
 mod commands;
+mod links;
 mod overview;
 mod regions;
 pub mod responses;

@@ -15,7 +15,7 @@ use super::responses::{
     ActivityResponse, BalancerRow, BarrierRow, GcSection, HotKeyRow, MachineRow, MemberRow,
     OperatorsSection, Overview, ProcessUsage, QuotasSection, SlowRequestRow, StoreRow,
 };
-use super::{backups, commands};
+use super::{backups, commands, links};
 use crate::api::handler::{Api, Refusal, compact_response, to_sorted_json};
 use crate::api::input::{QueryParameters, bad_request, parse_store_id};
 use crate::api::nodes::NodeStatus;
@@ -83,6 +83,7 @@ pub(super) async fn overview(State(api): State<Api>) -> Result<Response, Refusal
                 .map(|store| store_row(&api, &inputs, &scheduling, store))
                 .collect(),
             machines: machine_rows(api.nodes(&inputs)),
+            links: links::section(&inputs),
             events: api.event_log().into_events(),
             operators: OperatorsSection {
                 count: scheduling.running_count,

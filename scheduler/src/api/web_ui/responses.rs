@@ -22,6 +22,7 @@ pub struct Overview {
     pub region_count: usize,
     pub stores: Vec<StoreRow>,
     pub machines: Vec<MachineRow>,
+    pub links: LinksSection,
     /// The event log, newest first.
     pub events: Vec<Event>,
     pub operators: OperatorsSection,
@@ -84,6 +85,37 @@ pub struct ProcessUsage {
     pub cores: u64,
     pub resident_bytes: u64,
     pub memory_bytes: u64,
+}
+
+/// The matrix of round trips between stores.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinksSection {
+    /// The names of the rows, which are also those of the columns. Each stands for one or more stores.
+    pub groups: Vec<String>,
+    pub cells: Vec<Vec<LinkCell>>,
+    /// The worst single links. Empty if each store has its own row.
+    pub worst: Vec<LinkRow>,
+}
+
+/// A summary of some links.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkCell {
+    pub count: usize,
+    /// The median over the links.
+    pub round_trip_us: Option<u64>,
+    pub bad_count: usize,
+    /// The worst fault among them.
+    pub fault: Option<String>,
+}
+
+/// The link between two stores.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkRow {
+    pub stores: [u64; 2],
+    pub cell: LinkCell,
 }
 
 /// Some of the running and of the recently finished operators.

@@ -595,6 +595,7 @@ mod extremes;
 mod fixture;
 mod invariants;
 mod limits;
+mod links;
 mod merges;
 mod model;
 mod ownership;

@@ -6,7 +6,7 @@
 //! | `balance-leader` | evens out leader counts, by weight | yes |
 //! | `balance-region` | evens out data, by weight and free space | yes |
 //! | `balance-hot-region` | moves leaders and replicas of regions under load, and splits them | yes |
-//! | `evict-slow-store` | moves all leaders off a slow store | yes |
+//! | `evict-slow-store` | moves all leaders off a slow store, and off stores with a bad network | yes |
 //! | `evict-leader` | moves all leaders off the given stores | no |
 //! | `grant-leader` | moves all possible leaders to the given stores | no |
 //! | `shuffle-leader`, `shuffle-region` | makes random moves, for tests | no |
@@ -203,6 +203,8 @@ pub struct Balancers {
     splits: hot::RecentSplits,
     /// Stores whose leaders are being evicted.
     evicted_stores: BTreeSet<StoreId>,
+    /// Stores that get no leaders because of their network.
+    badly_connected: BTreeSet<StoreId>,
 }
 
 impl Balancers {
@@ -222,6 +224,7 @@ impl Balancers {
             slow_store: slow::SlowStore::default(),
             splits: hot::RecentSplits::default(),
             evicted_stores: BTreeSet::new(),
+            badly_connected: BTreeSet::new(),
         };
         balancers.install(specs.to_vec());
         balancers
@@ -255,6 +258,21 @@ impl Balancers {
     fn update_evicted_stores(&mut self) {
         self.evicted_stores =
             self.stores_of(BalancerName::EvictLeader).chain(self.slow_store.store()).collect();
+        self.evicted_stores.extend(&self.badly_connected);
+    }
+
+    /// Whether `evict-slow-store` is enabled and not paused.
+    pub fn evicts_slow_stores(&self, now: Moment) -> bool {
+        self.enabled.iter().any(|balancer| {
+            balancer.spec.name == BalancerName::EvictSlowStore
+                && balancer.paused_until.is_none_or(|until| until.since(now).is_zero())
+        })
+    }
+
+    /// Sets the stores that get no leaders because of their network.
+    pub fn set_badly_connected(&mut self, stores: BTreeSet<StoreId>) {
+        self.badly_connected = stores;
+        self.update_evicted_stores();
     }
 
     pub fn specs(&self) -> Vec<BalancerSpec> {

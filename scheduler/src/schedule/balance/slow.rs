@@ -8,7 +8,9 @@
 //! 3. Its leaders are evicted, as with `evict-leader`, until its score has stayed at or below [`HEALTHY_SCORE_MAX`] for
 //!    [`RECOVERY_PERIOD`]. Then `balance-leader` brings leaders back.
 //!
-//! **Invariant.** At most one store is evicted at a time. Other slow stores keep their leaders, but get no new ones
+//! It also evicts the stores that the [link monitor](crate::state::links) has chosen for their bad network.
+//!
+//! **Invariant.** At most one store is evicted for its score. Other slow stores keep their leaders, but get no new ones
 //! ([`crate::schedule::filter`]). Checked by `balance_slow_store`.
 
 use std::time::Duration;
@@ -79,8 +81,43 @@ fn slowest(view: &ClusterView<'_>) -> Option<StoreId> {
     slow_stores.into_iter().max_by_key(|id| (view.slow_score(*id), *id))
 }
 
-/// Updates which store is being evicted, and plans one leader transfer away from it.
+/// Plans one leader transfer away from a store that is slow or has a bad network.
 pub(super) fn plan(
+    view: &ClusterView<'_>,
+    slow_store: &mut SlowStore,
+    rng: &mut Rng,
+    report: &mut BalancerReport,
+) -> Option<Plan> {
+    plan_for_score(view, slow_store, rng, report).or_else(|| plan_for_network(view, rng, report))
+}
+
+/// Plans one leader transfer away from a store with a bad network. If there is none to make, adds to the summary.
+fn plan_for_network(
+    view: &ClusterView<'_>,
+    rng: &mut Rng,
+    report: &mut BalancerReport,
+) -> Option<Plan> {
+    let stores: Vec<StoreId> =
+        view.stores.links().evicted().iter().copied().map(StoreId::new).collect();
+    if stores.is_empty() {
+        return None;
+    }
+
+    let score_summary = std::mem::take(&mut report.summary);
+    let plan = evict_grant::evict(view, &stores, "evict-slow-store", rng, report);
+    if plan.is_none() {
+        let names: Vec<String> = stores.iter().map(StoreId::to_string).collect();
+        report.summary = format!(
+            "{score_summary}; the network of {} is or recently was bad, and {}",
+            names.join(", "),
+            report.summary
+        );
+    }
+    plan
+}
+
+/// Updates which store is being evicted for its score, and plans one leader transfer away from it.
+fn plan_for_score(
     view: &ClusterView<'_>,
     slow_store: &mut SlowStore,
     rng: &mut Rng,

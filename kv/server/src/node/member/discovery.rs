@@ -22,6 +22,7 @@ use skerry_proto::types::StoreId;
 use skerry_scheduler::leader_state::LeaderState;
 use skerry_scheduler::members::discovery::{DiscoveryDecision, KnownSchedulers};
 use skerry_scheduler::persist::Layout;
+use skerry_scheduler::state::moment::Moment;
 use slog::warn;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
@@ -146,6 +147,7 @@ impl SchedulerMember {
             wall_ms: self.clock.wall_ms(),
             node: Some(self.clock.own_report(&self.security.dialer())),
             is_slow: self.replica.get().is_some_and(MemberReplica::is_slow),
+            links: self.replica.get().map(|replica| replica.group.link_stats()).unwrap_or_default(),
         }
     }
 
@@ -196,6 +198,8 @@ impl SchedulerMember {
         }
 
         self.clock.on_hello(hello);
+        let now = Moment::now(&*self.clock);
+        replica.group.link_monitor().record(member_id, hello.links.clone(), now);
         replica.resolver.set_address(StoreId::new(member_id), &hello.address);
         if hello.leads
             && let Some(channel) = discovery.channel(&hello.address)

@@ -1,0 +1,29 @@
+//! Applies the [link monitor](crate::state::links) to the stores, and passes its decisions to the balancers.
+
+use skerry_proto::types::StoreId;
+
+use super::Cluster;
+use crate::state::links::LinkMonitor;
+use crate::state::moment::Moment;
+
+impl Cluster {
+    /// Returns the state of the links between stores.
+    pub fn links(&self) -> &LinkMonitor {
+        self.stores.links()
+    }
+
+    /// Whether leaders are moved off nodes with a bad network. An operator can turn that off.
+    pub(crate) fn evicts_for_network(&self, now: Moment) -> bool {
+        self.balancers.evicts_slow_stores(now)
+    }
+
+    /// Judges the links, after a store has reported them.
+    pub(super) fn update_links(&mut self, now: Moment) {
+        let timeouts = self.store_timeouts();
+        self.stores.update_links(now, timeouts);
+
+        let is_enabled = self.evicts_for_network(now);
+        let avoided = self.stores.links().avoided().iter().filter(|_| is_enabled);
+        self.balancers.set_badly_connected(avoided.copied().map(StoreId::new).collect());
+    }
+}

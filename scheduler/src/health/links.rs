@@ -1,0 +1,88 @@
+//! Names the nodes and links that the [link monitors](crate::state::links) have found to be bad.
+
+use std::collections::BTreeMap;
+
+use super::{Finding, FindingLevel, HealthInputs};
+use crate::state::links::{Diagnosis, GEOGRAPHIC_LABEL, Link, LinkFault, NodeId};
+
+/// The maximum number of nodes, and of links, that get a finding of their own.
+const FINDINGS_MAX: usize = 5;
+
+pub(super) fn findings(inputs: &HealthInputs) -> Vec<Finding> {
+    let stores = inputs.stores.iter().map(|summary| &summary.record);
+    let names = stores.map(|record| (record.store.id, record.display_name())).collect();
+
+    let mut findings = describe(inputs.links.diagnosis(), "store", &names);
+    findings.extend(describe(&inputs.member_links, "scheduler", &inputs.member_names));
+    findings
+}
+
+/// Returns the findings about one `kind` of node.
+fn describe(diagnosis: &Diagnosis, kind: &str, names: &BTreeMap<NodeId, String>) -> Vec<Finding> {
+    let name = |id: NodeId| match names.get(&id) {
+        Some(name) => format!("{kind} {name}"),
+        None => format!("{kind} {id}"),
+    };
+
+    let mut findings = Vec::new();
+    for (node, links) in &diagnosis.bad_nodes {
+        let Some((link, fault)) = links.iter().max_by_key(|(_, fault)| *fault) else { continue };
+        let title = format!("The network of {} is {}", name(*node), fault.name());
+        let advice =
+            format!("{} of its links are bad. {}", links.len(), advise(link, *fault, name));
+        findings.push(Finding::new(level(*fault), title, advice).with_subject(name(*node)));
+    }
+    findings.sort_by_key(|finding| finding.level);
+    findings.truncate(FINDINGS_MAX);
+
+    let mut links: Vec<_> = diagnosis.other_links.iter().collect();
+    links.sort_by_key(|(_, fault)| level(*fault));
+    for (link, fault) in links.into_iter().take(FINDINGS_MAX) {
+        let [one, other] = link.ends.map(name);
+        let subject = format!("The link between {one} and {other}");
+        let title = format!("{subject} is {}", fault.name());
+        let finding = Finding::new(level(*fault), title, advise(link, *fault, name));
+        findings.push(finding.with_subject(subject));
+    }
+
+    if findings.len() < diagnosis.bad_nodes.len() + diagnosis.other_links.len() {
+        let advice = format!(
+            "{} links are bad in all. Look for a switch, rack or zone that they share.",
+            diagnosis.faults().len()
+        );
+        findings.push(Finding::warning(format!("More links between {kind}s are bad"), advice));
+    }
+    findings
+}
+
+fn level(fault: LinkFault) -> FindingLevel {
+    if fault.is_outage() { FindingLevel::Fault } else { FindingLevel::Warning }
+}
+
+/// Describes what was measured on a link, and what to check.
+fn advise(link: &Link, fault: LinkFault, name: impl Fn(NodeId) -> String) -> String {
+    let [one, other] = link.ends.map(name);
+    match fault {
+        LinkFault::Lossy => format!(
+            "Between {one} and {other}, {}% of round trips are late. Check for packet loss, congestion and CPU \
+             throttling.",
+            link.late_percent
+        ),
+        LinkFault::Slow => format!(
+            "A round trip between {one} and {other} takes {} ms, far longer than others. Check the network. If the \
+             distance is intended, give the stores of each site their own value of the label `{GEOGRAPHIC_LABEL}`.",
+            link.round_trip.unwrap_or_default().as_millis()
+        ),
+        LinkFault::OneWay { unheard } => {
+            let (sender, receiver) =
+                if unheard == link.ends[0] { (one, other) } else { (other, one) };
+            format!(
+                "Nothing from {sender} reaches {receiver}, although both are running. Check firewalls, the \
+                 receiver's advertised address and the sender's log."
+            )
+        }
+        LinkFault::Broken => format!(
+            "Nothing passes between {one} and {other}, although both are running. Check routes and firewalls."
+        ),
+    }
+}

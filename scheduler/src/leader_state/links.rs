@@ -1,0 +1,81 @@
+//! Decides which schedulers should not lead because of their network.
+//!
+//! A scheduler that shares a machine with stores is judged by those. They have labels, and their reports also reach the
+//! leader across a broken link. Schedulers on machines of their own are judged by the links between the members.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::LeaderState;
+use crate::state::links::{Diagnosis, GEOGRAPHIC_LABEL};
+
+/// The state of the members' network, by member id.
+#[derive(Default)]
+pub(crate) struct MemberLinks {
+    /// The members that should give up leadership.
+    pub(crate) evicted: BTreeSet<u64>,
+    /// The members that should not receive it.
+    pub(crate) avoided: BTreeSet<u64>,
+    /// The faults that no store shows.
+    pub(crate) diagnosis: Diagnosis,
+}
+
+impl LeaderState {
+    /// Judges the network of each member.
+    pub(crate) fn member_links(&self) -> MemberLinks {
+        let Some((group, _)) = self.group() else { return MemberLinks::default() };
+        let now = self.now();
+        let colocated = self.colocated_stores();
+
+        let cluster = self.cluster();
+        let members_beside = |stores: &BTreeSet<u64>| -> BTreeSet<u64> {
+            let members = colocated.iter().filter(|(_, own)| !own.is_disjoint(stores));
+            members.map(|(id, _)| *id).collect()
+        };
+        let mut evicted = members_beside(cluster.links().evicted());
+        let mut avoided = members_beside(cluster.links().avoided());
+        let is_enabled = cluster.evicts_for_network(now);
+        // Schedulers have no labels, so any two may be as far apart as the stores are.
+        let stores = cluster.stores().into_iter().flatten();
+        let sites = stores.filter_map(|store| store.label(GEOGRAPHIC_LABEL));
+        let is_multi_region = sites.collect::<BTreeSet<_>>().len() > 1;
+        drop(cluster);
+
+        let mut monitor = group.link_monitor();
+        monitor.record(group.member_id, group.link_stats(), now);
+        monitor.update(|id| colocated.contains_key(&id), |_| is_multi_region, now);
+
+        let is_alone = |id: &u64| colocated.get(id).is_some_and(BTreeSet::is_empty);
+        evicted.extend(monitor.evicted().iter().copied().filter(is_alone));
+        avoided.extend(monitor.avoided().iter().copied().filter(is_alone));
+        let mut diagnosis = monitor.diagnosis().clone();
+        diagnosis.bad_nodes.retain(|(id, _)| is_alone(id));
+        diagnosis.other_links.retain(|(link, _)| link.ends.iter().any(is_alone));
+
+        if !is_enabled {
+            return MemberLinks { diagnosis, ..MemberLinks::default() };
+        }
+        MemberLinks { evicted, avoided, diagnosis }
+    }
+
+    /// Returns the ids of the stores on each member's machine.
+    fn colocated_stores(&self) -> BTreeMap<u64, BTreeSet<u64>> {
+        let Some(clock) = &self.majority_clock else { return BTreeMap::new() };
+
+        let cluster = self.cluster();
+        let members = cluster.member_list().members.clone();
+        let records =
+            cluster.stores().into_iter().flatten().filter(|record| !record.is_tombstone());
+        let stores: Vec<_> =
+            records.map(|record| (record.store.id, record.store.address.clone())).collect();
+        drop(cluster);
+
+        let mut colocated = BTreeMap::new();
+        for (id, member) in members {
+            let own = stores
+                .iter()
+                .filter(|(_, address)| clock.is_same_machine(&member.address, address));
+            colocated.insert(id, own.map(|(store, _)| *store).collect());
+        }
+        colocated
+    }
+}

@@ -1,0 +1,199 @@
+//! The latest measurements of all links, and which of them look bad.
+//!
+//! Delay and loss are judged against the rest of the cluster. So neither a cluster whose nodes are all far apart, nor
+//! one whose machines are all overloaded, has a bad link.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skerry_base::time::MonotonicTime;
+use skerry_proto::nodepb::LinkStats;
+
+use crate::state::moment::Moment;
+
+/// An older report is dropped.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(15);
+/// A direction is broken if nothing has arrived for this long, although the sender was running.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
+
+/// A measurement is bad if it exceeds this multiple of the cluster's typical value by one of the margins below.
+const TOLERANCE_FACTOR: u32 = 3;
+const DELAY_MARGIN: Duration = Duration::from_millis(25);
+/// The margin for nodes that are expected to be far apart. It allows for different continents.
+const DISTANT_DELAY_MARGIN: Duration = Duration::from_millis(300);
+const LATE_PERCENT_MARGIN: u32 = 4;
+
+/// A store id, or the member id of a scheduler.
+pub type NodeId = u64;
+
+/// What is wrong with a link, from the mildest to the worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LinkFault {
+    Lossy,
+    Slow,
+    /// The messages of the node `unheard` do not arrive, but those to it do.
+    OneWay {
+        unheard: NodeId,
+    },
+    Broken,
+}
+
+impl LinkFault {
+    /// Whether the link is useless for replication.
+    pub fn is_outage(self) -> bool {
+        matches!(self, LinkFault::OneWay { .. } | LinkFault::Broken)
+    }
+
+    /// The name in findings, metrics and the web UI.
+    pub fn name(self) -> &'static str {
+        match self {
+            LinkFault::Lossy => "lossy",
+            LinkFault::Slow => "slow",
+            LinkFault::OneWay { .. } => "one-way",
+            LinkFault::Broken => "broken",
+        }
+    }
+}
+
+/// The combined measurements of both ends of a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Link {
+    /// The lower id comes first.
+    pub ends: [NodeId; 2],
+    /// The shortest recent round trip, if any was measured.
+    pub round_trip: Option<Duration>,
+    /// The share of round trips that took as long as a retransmission does.
+    pub late_percent: u32,
+    /// For each end, whether its messages fail to reach the other.
+    is_unheard: [bool; 2],
+    /// When the older of the two reports arrived.
+    pub(super) reported_at: MonotonicTime,
+}
+
+#[derive(Clone, Debug)]
+struct Report {
+    /// Sorted by peer.
+    links: Arc<[LinkStats]>,
+    at: MonotonicTime,
+}
+
+impl Report {
+    fn link_to(&self, peer: NodeId) -> Option<&LinkStats> {
+        let index = self.links.binary_search_by_key(&peer, |stats| stats.peer).ok()?;
+        Some(&self.links[index])
+    }
+
+    /// Whether `stats` of this report show a silence during which the peer was running, as its own report proves.
+    fn misses(&self, stats: &LinkStats, peer: &Report) -> bool {
+        let unproven = self.at.saturating_sub(peer.at);
+        Duration::from_millis(stats.silent_ms.into()) >= SILENCE_MAX + unproven
+    }
+}
+
+/// The latest report of each node. Clones share the reports.
+#[derive(Clone, Debug, Default)]
+pub struct LinkMatrix {
+    reports: BTreeMap<NodeId, Report>,
+}
+
+impl LinkMatrix {
+    pub(super) fn record(&mut self, node: NodeId, mut links: Vec<LinkStats>, now: Moment) {
+        links.sort_by_key(|stats| stats.peer);
+        links.dedup_by_key(|stats| stats.peer);
+        self.reports.insert(node, Report { links: links.into(), at: now.monotonic });
+    }
+
+    /// Keeps only the recent reports of working nodes.
+    pub(super) fn retain(&mut self, is_working: impl Fn(NodeId) -> bool, now: Moment) {
+        self.reports.retain(|node, report| {
+            now.monotonic <= report.at + REPORT_AGE_MAX && is_working(*node)
+        });
+    }
+
+    /// Returns the links that both ends report. A node sends nothing to one that it does not know to be its peer.
+    pub fn links(&self) -> Vec<Link> {
+        let mut links = Vec::new();
+        for (&node, report) in &self.reports {
+            for forward in report.links.iter().filter(|stats| stats.peer > node) {
+                let Some(peer) = self.reports.get(&forward.peer) else { continue };
+                let Some(back) = peer.link_to(node) else { continue };
+
+                let round_trip_us =
+                    forward.round_trip_us.into_iter().chain(back.round_trip_us).min();
+                links.push(Link {
+                    ends: [node, forward.peer],
+                    round_trip: round_trip_us.map(|micros| Duration::from_micros(micros.into())),
+                    late_percent: forward.late_percent.midpoint(back.late_percent).min(100),
+                    is_unheard: [peer.misses(back, report), report.misses(forward, peer)],
+                    reported_at: report.at.min(peer.at),
+                });
+            }
+        }
+        links
+    }
+}
+
+/// What is normal in a cluster.
+pub(super) struct Norm {
+    round_trip: Duration,
+    late_percent: u32,
+    /// The number of links of each node that has any.
+    pub(super) link_counts: BTreeMap<NodeId, usize>,
+}
+
+impl Norm {
+    pub(super) fn new(links: &[Link]) -> Norm {
+        let mut by_node: BTreeMap<NodeId, Vec<&Link>> = BTreeMap::new();
+        for link in links {
+            for node in link.ends {
+                by_node.entry(node).or_default().push(link);
+            }
+        }
+
+        Norm {
+            round_trip: typical(&by_node, |link| link.round_trip).unwrap_or_default(),
+            late_percent: typical(&by_node, |link| Some(link.late_percent)).unwrap_or_default(),
+            link_counts: by_node.iter().map(|(node, links)| (*node, links.len())).collect(),
+        }
+    }
+
+    /// Returns the worst fault that `link` shows.
+    pub(super) fn judge(&self, link: &Link, is_distant: impl Fn() -> bool) -> Option<LinkFault> {
+        match link.is_unheard {
+            [true, true] => return Some(LinkFault::Broken),
+            [true, false] => return Some(LinkFault::OneWay { unheard: link.ends[0] }),
+            [false, true] => return Some(LinkFault::OneWay { unheard: link.ends[1] }),
+            [false, false] => {}
+        }
+
+        let excess = link.round_trip?.saturating_sub(TOLERANCE_FACTOR * self.round_trip);
+        if excess > DISTANT_DELAY_MARGIN || (excess > DELAY_MARGIN && !is_distant()) {
+            return Some(LinkFault::Slow);
+        }
+        let late_percent_max = TOLERANCE_FACTOR * self.late_percent + LATE_PERCENT_MARGIN;
+        (link.late_percent > late_percent_max).then_some(LinkFault::Lossy)
+    }
+}
+
+/// Returns the median, over all nodes, of the 40th percentile of each node's links. With three zones, up to a third of
+/// a node's links stay in its zone, and up to half lead to a bad zone. That percentile lies between the two.
+fn typical<T: Copy + Ord>(
+    by_node: &BTreeMap<NodeId, Vec<&Link>>,
+    value: impl Fn(&Link) -> Option<T>,
+) -> Option<T> {
+    let mut of_nodes = Vec::new();
+    for links in by_node.values() {
+        of_nodes.extend(percentile(links.iter().copied().filter_map(&value).collect(), 40));
+    }
+    percentile(of_nodes, 50)
+}
+
+/// Returns the value that `percent` of `values` precede. `percent` must be below 100.
+pub fn percentile<T: Copy + Ord>(mut values: Vec<T>, percent: usize) -> Option<T> {
+    if values.is_empty() {
+        return None;
+    }
+    let index = values.len() * percent / 100;
+    Some(*values.select_nth_unstable(index).1)
+}

@@ -1,0 +1,283 @@
+//! Finds bad network links and nodes in what nodes measure of each other, and decides which nodes should not lead.
+//! The nodes are either all stores or all schedulers.
+//!
+//! 1. A [`LinkMatrix`] holds each node's latest report, and finds the links that look bad in it.
+//! 2. Such a link is *suspected*. It is *confirmed* when later reports of both ends still show it, so a dead node never
+//!    has a bad link.
+//! 3. A node with mostly bad links is a *bad node*, and explains those links ([`Diagnosis`]).
+//! 4. Leaders are *evicted* from bad nodes, and from both ends of the other bad links. They return after a recovery
+//!    period, which doubles with each relapse.
+//!
+//! **Invariant.** Leaders avoid at most two nodes, or fewer than half if that is more, and never all.
+//! Checked by `random_faults_never_evict_too_many_nodes`.
+
+mod matrix;
+mod summary;
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use skerry_proto::nodepb::LinkStats;
+
+pub use self::matrix::{Link, LinkFault, LinkMatrix, NodeId, percentile};
+pub use self::summary::summarise_link;
+use crate::state::moment::Moment;
+
+/// Stores that differ in this label are expected to be far apart.
+pub const GEOGRAPHIC_LABEL: &str = "region";
+
+/// The shortest time between two updates, each of which visits all links.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a link must look bad. Nodes report at different times, so a change of the whole network looks uneven for
+/// one heartbeat interval.
+const CONFIRMATION_PERIOD: Duration = Duration::from_secs(3);
+/// How long a lossy link must look good before it is cleared. Loss is random, so some reports miss it.
+const LOSS_CLEARING_PERIOD: Duration = Duration::from_secs(10);
+/// How long a node that was bad still explains its bad links.
+const BLAME_PERIOD: Duration = Duration::from_secs(15);
+
+/// How long a node's network must be good before it leads again: after its first eviction, and at most.
+const RECOVERY_PERIOD_MIN: Duration = Duration::from_secs(30);
+const RECOVERY_PERIOD_MAX: Duration = Duration::from_secs(960);
+/// An eviction this long after the previous one is not a relapse.
+const RELAPSE_PERIOD: Duration = Duration::from_secs(3_600);
+
+/// If a node has more links than this, one that is only slow or lossy is not worth moving all its leaders.
+const FEW_LINKS: usize = 4;
+
+/// What is wrong with the network.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Diagnosis {
+    /// The nodes with mostly bad links, each with those links. The worst node comes first.
+    pub bad_nodes: Vec<(NodeId, Vec<(Link, LinkFault)>)>,
+    /// The bad links between other nodes.
+    pub other_links: Vec<(Link, LinkFault)>,
+}
+
+impl Diagnosis {
+    /// Blames as few nodes as possible for `faults`. `link_counts` has the number of all links of each node.
+    fn new(faults: &[(Link, LinkFault)], link_counts: &BTreeMap<NodeId, usize>) -> Diagnosis {
+        let mut by_node: BTreeMap<NodeId, Vec<(Link, LinkFault)>> = BTreeMap::new();
+        for &(link, fault) in faults {
+            for node in link.ends {
+                by_node.entry(node).or_default().push((link, fault));
+            }
+        }
+        let mut candidates: Vec<_> = by_node.into_iter().collect();
+        candidates.sort_by_key(|(node, bad)| Reverse(100 * bad.len() / link_counts[node]));
+
+        // A link to a node that is already blamed says nothing about its other end.
+        let is_unexplained = |link: &Link, blamed: &BTreeSet<NodeId>| {
+            !link.ends.iter().any(|end| blamed.contains(end))
+        };
+        let mut blamed = BTreeSet::new();
+        let mut bad_nodes = Vec::new();
+        for (node, bad) in candidates {
+            let good = link_counts[&node] - bad.len();
+            let unexplained = bad.iter().filter(|(link, _)| is_unexplained(link, &blamed)).count();
+            // A single link does not show which of its ends is at fault.
+            if unexplained > good.max(1) {
+                blamed.insert(node);
+                bad_nodes.push((node, bad));
+            }
+        }
+
+        let others = faults.iter().filter(|(link, _)| is_unexplained(link, &blamed));
+        Diagnosis { bad_nodes, other_links: others.copied().collect() }
+    }
+
+    /// Returns every bad link once, by its ends.
+    pub fn faults(&self) -> BTreeMap<[NodeId; 2], LinkFault> {
+        let all = self.bad_nodes.iter().flat_map(|(_, links)| links).chain(&self.other_links);
+        all.map(|(link, fault)| (link.ends, *fault)).collect()
+    }
+
+    /// Returns at most `limit` nodes that should not lead.
+    fn unfit_nodes(&self, link_counts: &BTreeMap<NodeId, usize>, limit: usize) -> BTreeSet<NodeId> {
+        let bad_nodes: BTreeSet<NodeId> =
+            self.bad_nodes.iter().map(|(node, _)| *node).take(limit).collect();
+
+        let mut with_ends = bad_nodes.clone();
+        for (link, fault) in &self.other_links {
+            let is_affected = |end: &NodeId| fault.is_outage() || link_counts[end] <= FEW_LINKS;
+            with_ends.extend(link.ends.into_iter().filter(is_affected));
+        }
+        // Evicting only some of the ends would move their leaders to others that are no better.
+        if with_ends.len() <= limit { with_ends } else { bad_nodes }
+    }
+}
+
+/// A link that looks bad.
+#[derive(Clone, Copy, Debug)]
+struct Suspicion {
+    fault: LinkFault,
+    since: Moment,
+    last_seen: Moment,
+    is_confirmed: bool,
+}
+
+/// A node's current or latest eviction.
+#[derive(Clone, Copy, Debug)]
+struct Eviction {
+    last_unfit: Moment,
+    recovery_period: Duration,
+}
+
+impl Eviction {
+    fn is_over(&self, now: Moment) -> bool {
+        now.since(self.last_unfit) >= self.recovery_period
+    }
+}
+
+/// Follows the links among a set of nodes over time. Nothing is persisted: the next reports show a fault again.
+#[derive(Clone, Debug, Default)]
+pub struct LinkMonitor {
+    matrix: LinkMatrix,
+    updated_at: Moment,
+    suspicions: BTreeMap<[NodeId; 2], Suspicion>,
+    diagnosis: Diagnosis,
+    /// The nodes that were recently bad, and when last.
+    blamed_at: BTreeMap<NodeId, Moment>,
+    evictions: BTreeMap<NodeId, Eviction>,
+    evicted: BTreeSet<NodeId>,
+    avoided: BTreeSet<NodeId>,
+}
+
+impl LinkMonitor {
+    pub fn record(&mut self, node: NodeId, links: Vec<LinkStats>, now: Moment) {
+        self.matrix.record(node, links, now);
+    }
+
+    pub fn matrix(&self) -> &LinkMatrix {
+        &self.matrix
+    }
+
+    /// Returns the confirmed faults.
+    pub fn diagnosis(&self) -> &Diagnosis {
+        &self.diagnosis
+    }
+
+    /// Returns the nodes that leaders should leave.
+    pub fn evicted(&self) -> &BTreeSet<NodeId> {
+        &self.evicted
+    }
+
+    /// Returns the nodes that should get no new leaders: the evicted and the suspected ones. This keeps a new scheduler
+    /// leader from undoing an eviction before it has confirmed the fault itself.
+    pub fn avoided(&self) -> &BTreeSet<NodeId> {
+        &self.avoided
+    }
+
+    /// Judges the links among the working nodes, unless that was done just now. `are_distant` tells whether two nodes
+    /// are expected to be far apart.
+    pub fn update(
+        &mut self,
+        is_working: impl Fn(NodeId) -> bool,
+        are_distant: impl Fn([NodeId; 2]) -> bool,
+        now: Moment,
+    ) {
+        if now.since(self.updated_at) < UPDATE_INTERVAL {
+            return;
+        }
+        self.updated_at = now;
+
+        self.matrix.retain(is_working, now);
+        let links = self.matrix.links();
+        let norm = matrix::Norm::new(&links);
+
+        let previous = std::mem::take(&mut self.suspicions);
+        let mut suspected = Vec::new();
+        let mut confirmed = Vec::new();
+        for link in links {
+            let fault = norm.judge(&link, || are_distant(link.ends));
+            let Some(suspicion) = follow(previous.get(&link.ends), &link, fault, now) else {
+                continue;
+            };
+            self.suspicions.insert(link.ends, suspicion);
+            suspected.push((link, suspicion.fault));
+            if suspicion.is_confirmed {
+                confirmed.push((link, suspicion.fault));
+            }
+        }
+
+        let counts = &norm.link_counts;
+        let limit = eviction_limit(counts.len());
+        let mut suspected = Diagnosis::new(&suspected, counts);
+        self.diagnosis = Diagnosis::new(&confirmed, counts);
+
+        // The links of a bad node are confirmed one by one, and recover one by one. Neither the first nor the last of
+        // them must be held against its other end.
+        self.blamed_at.retain(|_, at| now.since(*at) < BLAME_PERIOD);
+        self.blamed_at.extend(suspected.bad_nodes.iter().map(|(node, _)| (*node, now)));
+        for links in [&mut suspected.other_links, &mut self.diagnosis.other_links] {
+            links.retain(|(link, _)| !link.ends.iter().any(|end| self.blamed_at.contains_key(end)));
+        }
+
+        // While a widespread fault is only partly confirmed, it looks as if evicting a few nodes would help.
+        let suspects = suspected.unfit_nodes(counts, limit);
+        let unfit = &self.diagnosis.unfit_nodes(counts, limit) & &suspects;
+        self.update_evictions(unfit, limit, now);
+        self.avoided = filled(self.evicted.clone(), suspects, limit);
+        assert!(self.avoided.len() <= limit, "leaders avoid too many nodes: {:?}", self.avoided);
+    }
+
+    /// Evicts the `unfit` nodes, and as many of the recovering ones as `limit` allows.
+    fn update_evictions(&mut self, unfit: BTreeSet<NodeId>, limit: usize, now: Moment) {
+        self.evictions.retain(|_, eviction| now.since(eviction.last_unfit) < RELAPSE_PERIOD);
+        for node in &unfit {
+            let recovery_period = match self.evictions.get(node) {
+                None => RECOVERY_PERIOD_MIN,
+                Some(last) if last.is_over(now) => {
+                    RECOVERY_PERIOD_MAX.min(2 * last.recovery_period)
+                }
+                Some(current) => current.recovery_period,
+            };
+            self.evictions.insert(*node, Eviction { last_unfit: now, recovery_period });
+        }
+
+        let recovering = self.evictions.iter().filter(|(_, eviction)| !eviction.is_over(now));
+        self.evicted = filled(unfit, recovering.map(|(node, _)| *node), limit);
+    }
+}
+
+/// Returns the next state of a link, given the `fault` that it shows now.
+fn follow(
+    previous: Option<&Suspicion>,
+    link: &Link,
+    fault: Option<LinkFault>,
+    now: Moment,
+) -> Option<Suspicion> {
+    let Some(fault) = fault else {
+        return previous.copied().filter(|suspicion| {
+            suspicion.fault == LinkFault::Lossy
+                && now.since(suspicion.last_seen) < LOSS_CLEARING_PERIOD
+        });
+    };
+
+    let since = previous.map_or(now, |suspicion| suspicion.since);
+    let is_confirmed = link.reported_at >= since.monotonic + CONFIRMATION_PERIOD;
+    Some(Suspicion { fault, since, last_seen: now, is_confirmed })
+}
+
+/// Returns how many nodes may be without leaders. Even among three, both ends of one link may be, because only the
+/// third reaches all replicas.
+fn eviction_limit(nodes: usize) -> usize {
+    if nodes < 3 { 0 } else { ((nodes - 1) / 2).max(2) }
+}
+
+/// Adds `more` to `nodes` until there are `limit`.
+fn filled(
+    mut nodes: BTreeSet<NodeId>,
+    more: impl IntoIterator<Item = NodeId>,
+    limit: usize,
+) -> BTreeSet<NodeId> {
+    for node in more {
+        if nodes.len() < limit {
+            nodes.insert(node);
+        }
+    }
+    nodes
+}
