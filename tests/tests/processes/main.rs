@@ -31,6 +31,7 @@ mod http_api;
 mod keyspaces;
 mod languages;
 mod lifecycle;
+mod links;
 mod members;
 mod merges;
 mod operators;
