@@ -64,6 +64,8 @@ fn generate(descriptors: FileDescriptorSet) -> io::Result<()> {
         .boxed(".kvrpcpb.KvPair.error")
         // A frame may hold a million commands of two bytes each; unboxed, each would take the space of the largest.
         .boxed(".tikvpb.BatchCommandsRequest.Request.cmd")
+        // A response has space for large errors, and is moved through several futures and queues.
+        .boxed(".tikvpb.BatchCommandsResponse.Response.cmd")
         // Every raft message has space for an extra message, and few are liveness heartbeats.
         .boxed(".raft_serverpb.ExtraMessage.liveness")
         // These are rare, but unboxed they would enlarge every raft message, which is moved many times on its way.

@@ -140,7 +140,7 @@ macro_rules! messages {
             /// kind.
             pub(crate) fn from_streamed(response: StreamedResponse) -> Option<Response> {
                 match response {
-                    $($(StreamedResponse::$streamed(response) => Some(Response::$name(response.into())),)?)*
+                    $($(StreamedResponse::$streamed(response) => Some(Response::$name(response)),)?)*
                     _ => None,
                 }
             }

@@ -84,7 +84,7 @@ fn any(context: &Option<Context>, number: u64) -> Command {
 /// Whether it is an answer to [`any`] of this number, and a good one.
 fn is_good(number: u64, answer: &Option<Answer>) -> bool {
     match (number % 6, answer) {
-        (0, Some(Answer::RawPut(answer))) => *answer == RawPutResponse::default(),
+        (0, Some(Answer::RawPut(answer))) => **answer == RawPutResponse::default(),
         (1, Some(Answer::RawGet(answer))) => answer.region_error.is_none(),
         (2, Some(Answer::Get(answer))) => answer.not_found,
         (3, Some(Answer::RawScan(answer))) => answer.region_error.is_none(),
@@ -167,7 +167,7 @@ async fn when_the_leader_moves_each_command_is_told_and_the_stream_goes_on() {
     let mut stream = CommandStream::open(now.store()).await.expect("a stream");
     stream.send([put(&now.context(), "0", "x")]).await;
     let answers = stream.take(1).await.expect("an answer");
-    assert_eq!(answers[0].1, Some(Answer::RawPut(RawPutResponse::default())));
+    assert_eq!(answers[0].1, Some(Answer::RawPut(Box::default())));
     drop(stream);
     cluster.stop();
 }

@@ -64,12 +64,13 @@ macro_rules! dispatch_commands {
                         $response { region_error: Some(error), ..Default::default() }
                     };
                     let (code, response) = to_stream_response(result, Kind::$kind, on_error);
-                    ($name, code, response.map(|response| response.map(CommandResponse::$command)))
+                    let wrap = |response| CommandResponse::$command(Box::new(response));
+                    ($name, code, response.map(|response| response.map(wrap)))
                 })*
                 Command::BroadcastTxnStatus(request) => {
                     let result = service.broadcast_txn_status(Request::new(*request)).await;
                     let response = result.map(|response| response.into_inner()).unwrap_or_default();
-                    let response = Some(CommandResponse::BroadcastTxnStatus(response));
+                    let response = Some(CommandResponse::BroadcastTxnStatus(Box::new(response)));
                     ("BroadcastTxnStatus", Code::Ok, Ok(response))
                 }
                 Command::Empty(request) => {
@@ -78,7 +79,7 @@ macro_rules! dispatch_commands {
                         tokio::time::sleep(delay).await;
                     }
                     let response = BatchCommandsEmptyResponse { test_id: request.test_id };
-                    ("Empty", Code::Ok, Ok(Some(CommandResponse::Empty(response))))
+                    ("Empty", Code::Ok, Ok(Some(CommandResponse::Empty(Box::new(response)))))
                 }
             };
 

@@ -117,10 +117,10 @@ async fn what_is_ready_leaves_together_and_waits_for_nothing_else() {
         panic!("{answers:?}")
     };
     assert_eq!(got.value, "v");
-    assert_eq!(*empty, Answer::Empty(BatchCommandsEmptyResponse { test_id: 5 }));
+    assert_eq!(*empty, Answer::Empty(Box::new(BatchCommandsEmptyResponse { test_id: 5 })));
     assert!(world.writer.flush());
     let answers = stream.next().await;
-    assert_eq!(answers, [(7, Some(Answer::RawPut(RawPutResponse::default())))]);
+    assert_eq!(answers, [(7, Some(Answer::RawPut(Box::default())))]);
     drop(stream.frames);
     assert!(stream.answers.next().await.is_none(), "all is answered, and no more will be sent");
 }
