@@ -254,7 +254,7 @@ impl StoreMeta {
     }
 
     /// Initialised regions that share a key with `bounds`.
-    fn in_range<'a>(
+    pub(crate) fn in_range<'a>(
         &'a self,
         bounds: &'a KeyBounds<'a>,
     ) -> impl Iterator<Item = &'a Arc<metapb::Region>> {

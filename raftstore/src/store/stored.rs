@@ -11,6 +11,7 @@ use prost::Message;
 use skerry_proto::mergepb::Step;
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::{PeerState, RaftApplyState, RegionLocalState};
+use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, Term};
 use skerry_proto::watchpb::Position;
 
@@ -32,8 +33,8 @@ pub struct StoredReplica {
 
 /// Read access to the replicas of a store that bypasses its workers.
 pub trait StoredReplicas: Send + Sync {
-    /// The regions that have a replica here.
-    fn stored_regions(&self) -> Vec<Arc<metapb::Region>>;
+    /// The regions that have a replica here and overlap `range`.
+    fn stored_regions(&self, range: KeyBounds<'_>) -> Vec<Arc<metapb::Region>>;
 
     /// Returns the in-memory state of all replicas.
     fn table(&self) -> &ReplicaTable;
@@ -50,8 +51,8 @@ pub trait StoredReplicas: Send + Sync {
 }
 
 impl StoredReplicas for StoreContext {
-    fn stored_regions(&self) -> Vec<Arc<metapb::Region>> {
-        self.meta.lock().regions().cloned().collect()
+    fn stored_regions(&self, range: KeyBounds<'_>) -> Vec<Arc<metapb::Region>> {
+        self.meta.lock().in_range(&range).cloned().collect()
     }
 
     fn table(&self) -> &ReplicaTable {

@@ -3,6 +3,9 @@
 //!
 //! A round starts at the configured interval, or at once when a watch waits for one. The pause between rounds grows
 //! with the write rate: a single write is delivered within milliseconds, while many writes share a round.
+//!
+//! Only one round per interval contacts all stores and is reported to the scheduler. The extra rounds of watches
+//! contact just enough stores for a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -10,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skerry_base::backoff::Backoff;
+use skerry_base::time::{Clock as _, SystemClock};
 use skerry_client_core::grpc::{GrpcTransport, describe_status};
 use skerry_proto::kvrpcpb::CheckLeaderRequest;
 use skerry_proto::types::{StoreId, Ts};
@@ -37,6 +41,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 const DELAY_PER_ENTRY: Duration = Duration::from_millis(1);
 /// The upper bound on the pause after a successful round.
 const ROUND_DELAY_MAX: Duration = Duration::from_millis(25);
+/// How long a round waits for a response from its quorum before it contacts the remaining stores too.
+const HEDGE_DELAY: Duration = Duration::from_millis(25);
 /// The minimum time between two reports to the scheduler.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
@@ -50,6 +56,15 @@ pub(crate) struct ResolvedTsAdvancer {
     pub scheduler: Arc<SchedulerClient>,
     pub config: watch::Receiver<Config>,
     pub logger: Logger,
+}
+
+/// The stores that a round contacts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Recipients {
+    /// All stores with followers, which need the new read states for stale reads.
+    All,
+    /// As few stores as can confirm the leaders.
+    Quorum,
 }
 
 /// The result of one `CheckLeader` request.
@@ -96,22 +111,24 @@ impl ResolvedTsAdvancer {
         tokio::join!(self.advance(resolved, &advanced), self.report(resolved, &advanced));
     }
 
-    /// Runs rounds forever, and notifies `advanced` after each.
+    /// Runs rounds forever, and notifies `advanced` after each that has contacted all stores.
     async fn advance(&self, resolved: &Arc<ResolvedTs>, advanced: &Notify) {
         let setting =
             |config: &Config| Duration::from_millis(config.storage.resolved_ts_interval_ms.into());
         let mut checks = LeaderChecks::default();
         let mut latest_ts = None;
+        let mut broadcast_at = SystemClock.monotonic();
         let mut startup_backoff = Backoff::exponential(FIRST_INTERVAL, Duration::MAX);
         let mut retry_backoff = Backoff::exponential(FIRST_RETRY_DELAY, WATCHED_INTERVAL);
 
         loop {
             let interval = setting(&self.config.borrow());
+            let due_at = broadcast_at + interval.min(startup_backoff.peek());
             let regular_timer = async {
                 if interval.is_zero() {
                     pending().await
                 } else {
-                    sleep(interval.min(startup_backoff.peek())).await
+                    sleep(due_at.saturating_sub(SystemClock.monotonic())).await
                 }
             };
             let watch_timer = async {
@@ -119,11 +136,21 @@ impl ResolvedTsAdvancer {
                     .await;
                 resolved.wait_for_watcher().await;
             };
+            let mut recipients = Recipients::Quorum;
             tokio::select! {
                 () = super::setting_changed(&self.config, setting, interval) => continue,
-                () = regular_timer => startup_backoff.advance(),
+                () = regular_timer => {
+                    startup_backoff.advance();
+                    recipients = Recipients::All;
+                }
                 () = watch_timer => retry_backoff.advance(),
                 () = resolved.wait_for_demand() => retry_backoff.reset(),
+            }
+
+            // The regular timer may be disabled, or may keep losing to a busy watch.
+            let broadcast_interval = if interval.is_zero() { WATCHED_INTERVAL } else { interval };
+            if SystemClock.monotonic() >= broadcast_at + broadcast_interval {
+                recipients = Recipients::All;
             }
 
             // Without a scheduler, a round at the old timestamp still brings raw writes to their watches.
@@ -132,11 +159,15 @@ impl ResolvedTsAdvancer {
             }
             let Some(now) = latest_ts else { continue };
 
-            let pause = self.run_round(resolved, now, &mut checks).await.unwrap_or_else(|error| {
+            let result = self.run_round(resolved, now, recipients, &mut checks).await;
+            let pause = result.unwrap_or_else(|error| {
                 warn!(self.logger, "failed to advance resolved timestamps"; "reason" => %error);
                 WATCHED_INTERVAL
             });
-            advanced.notify_one();
+            if recipients == Recipients::All {
+                broadcast_at = SystemClock.monotonic();
+                advanced.notify_one();
+            }
             sleep(pause).await;
         }
     }
@@ -147,11 +178,19 @@ impl ResolvedTsAdvancer {
         &self,
         resolved: &Arc<ResolvedTs>,
         now: Ts,
+        recipients: Recipients,
         checks: &mut LeaderChecks,
     ) -> Result<Duration> {
         let leader = Arc::clone(resolved);
         let mut round =
             self.txn.read_pool().run_uncached(move || leader.begin_round(now)).await??;
+
+        let mut spare_requests = BTreeMap::new();
+        if recipients == Recipients::Quorum {
+            let quorum = resolved.quorum_stores();
+            spare_requests
+                .extend(round.requests.extract_if(.., |store, _| !quorum.contains(store)));
+        }
 
         loop {
             while let Some(Ok(outcome)) = checks.tasks.try_join_next() {
@@ -170,11 +209,20 @@ impl ResolvedTsAdvancer {
 
             let only_failed_remain =
                 checks.running.iter().all(|store| checks.failed.contains_key(store));
-            if resolved.is_confirmed() || only_failed_remain {
+            if resolved.is_confirmed() || (only_failed_remain && spare_requests.is_empty()) {
                 break;
             }
-            let Some(Ok(outcome)) = checks.tasks.join_next().await else { break };
-            checks.on_finished(outcome);
+
+            if spare_requests.is_empty() {
+                let Some(Ok(outcome)) = checks.tasks.join_next().await else { break };
+                checks.on_finished(outcome);
+                continue;
+            }
+            match timeout(HEDGE_DELAY, checks.tasks.join_next()).await {
+                Ok(Some(Ok(outcome))) => checks.on_finished(outcome),
+                // A store of the quorum is slow, has failed, or has rejected a leader.
+                _ => round.requests.append(&mut spare_requests),
+            }
         }
 
         let entries =
@@ -227,7 +275,7 @@ impl ResolvedTsAdvancer {
         loop {
             advanced.notified().await;
             let report =
-                self.scheduler.report_min_resolved_ts(self.store_id, resolved.for_range(b"", b""));
+                self.scheduler.report_min_resolved_ts(self.store_id, resolved.for_scheduler());
             if let Err(error) = report.await {
                 debug!(self.logger, "failed to report the resolved timestamp"; "reason" => %error);
             }

@@ -50,6 +50,8 @@ struct ReadProgress {
     reached: ReadState,
     /// The oldest state whose index is not applied yet. A replica that always lags would never reach the newest.
     pending: Option<ReadState>,
+    /// The highest timestamp that a leader has sent, whether or not the replica has reached it.
+    claimed_ts: u64,
 }
 
 impl ReadProgress {
@@ -62,6 +64,7 @@ impl ReadProgress {
             Ordering::Greater => *self = ReadProgress { version, ..ReadProgress::default() },
         }
 
+        self.claimed_ts = self.claimed_ts.max(state.safe_ts);
         for state in self.pending.take().into_iter().chain([state]) {
             if state.applied_index > applied_index {
                 self.pending.get_or_insert(state);
@@ -172,13 +175,16 @@ impl Followers {
         Some((version, state))
     }
 
-    /// Returns the lowest resolved timestamp of all replicas.
-    pub(super) fn min_resolved_ts(&mut self, table: &ReplicaTable) -> Option<Ts> {
+    /// Returns the lowest resolved timestamp of all replicas. Each counts as at most `lag_max` behind its leader.
+    pub(super) fn min_resolved_ts(&mut self, table: &ReplicaTable, lag_max: Ts) -> Option<Ts> {
         let unsettled = &self.unsettled | &table.take_changed_roles();
         let unsettled_min = unsettled
             .into_iter()
-            .filter_map(|id| self.refresh(table, id))
-            .map(|(_, state)| state.safe_ts)
+            .filter_map(|id| {
+                let (_, state) = self.refresh(table, id)?;
+                let floor = self.progress[&id].claimed_ts.saturating_sub(lag_max.get());
+                Some(state.safe_ts.max(floor))
+            })
             .min();
 
         // Settled replicas have the timestamp of their session.

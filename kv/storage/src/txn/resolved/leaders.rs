@@ -13,6 +13,7 @@
 //! **Invariant.** Before the store's timestamp rises, each region for which it does not hold is marked as changed.
 //! Checked by `a_region_that_is_not_confirmed_stops_following_its_store`.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
@@ -68,6 +69,10 @@ pub(super) struct Leaders {
     /// The regions whose read state the next confirmation replaces, with the limits of the latest round.
     pending: BTreeMap<RegionId, Limits>,
     responses: BTreeMap<StoreId, StoreResponse>,
+    /// The number of responses so far.
+    response_count: u64,
+    /// The regions that have stored locks, or whose locks are unknown.
+    locked: BTreeSet<RegionId>,
 }
 
 /// A leader in one term and epoch.
@@ -78,6 +83,8 @@ struct LedRegion {
     confirmed: Option<(Arc<PublishedLeader>, Limits)>,
     /// The sequence number at which the region was added, or `confirmed` last changed.
     sequence: u64,
+    /// Like `sequence`, but counts only the changes that followers need. Raw writes matter only to watches.
+    claim_sequence: u64,
     /// The earliest physical time at which the region's locks may be scanned again.
     scan_after_ms: u64,
 }
@@ -98,6 +105,8 @@ struct StoreResponse {
     /// The sequence number of the round that the response confirms; 0 for none.
     sequence: u64,
     rejected: BTreeSet<RegionId>,
+    /// The response's position in the order of arrival.
+    arrival: u64,
 }
 
 /// The changes to the led regions after a sequence number.
@@ -193,6 +202,12 @@ impl Leaders {
         for (id, leader) in changed {
             let Some(latest) = leader.map(Arc::new) else { continue };
             self.pending.entry(id).or_default();
+            if is_lock_free(&latest) {
+                self.locked.remove(&id);
+            } else {
+                self.locked.insert(id);
+            }
+
             if let Some(led) = self.regions.get_mut(&id) {
                 if latest.locks.is_some() {
                     led.scan_after_ms = 0;
@@ -201,8 +216,13 @@ impl Leaders {
                 continue;
             }
 
-            let led =
-                LedRegion { latest, confirmed: None, sequence: self.sequence, scan_after_ms: 0 };
+            let led = LedRegion {
+                latest,
+                confirmed: None,
+                sequence: self.sequence,
+                claim_sequence: self.sequence,
+                scan_after_ms: 0,
+            };
             self.by_start.insert(led.region().start_key.clone(), id);
             self.by_members.entry(led.members()).or_default().insert(id);
             self.by_sequence.insert((led.sequence, id));
@@ -214,6 +234,7 @@ impl Leaders {
     fn remove(&mut self, id: RegionId) {
         let led = self.regions.remove(&id).expect("only a led region is removed");
         self.pending.remove(&id);
+        self.locked.remove(&id);
         self.by_start.remove(&led.region().start_key);
         self.by_sequence.remove(&(led.sequence, id));
         let members = led.members();
@@ -235,11 +256,10 @@ impl Leaders {
     /// Returns the regions that may have a stored lock that can commit below `ts`.
     pub(super) fn locked_below(&self, ts: Ts) -> Vec<RegionId> {
         let has_old_lock = |locks: &Locks| locks.iter().any(|(_, limit)| *limit < ts);
-        let locked = self
-            .regions
-            .iter()
-            .filter(|(_, led)| led.latest.locks.as_ref().is_none_or(has_old_lock));
-        locked.map(|(id, _)| *id).collect()
+        let locked = self.locked.iter().copied();
+        locked
+            .filter(|id| self.regions[id].latest.locks.as_ref().is_none_or(has_old_lock))
+            .collect()
     }
 
     pub(super) fn has_pending(&self) -> bool {
@@ -249,6 +269,28 @@ impl Leaders {
     /// Returns the stores that have a replica of any led region.
     pub(super) fn stores(&self) -> BTreeSet<StoreId> {
         self.by_members.keys().flatten().map(|(store, _)| *store).collect()
+    }
+
+    /// Returns a small set of stores, including `local_store`, that has a majority of every led region. It prefers the
+    /// stores that responded first in the most recent round.
+    pub(super) fn quorum_stores(&self, local_store: StoreId) -> BTreeSet<StoreId> {
+        let rank = |store: &StoreId| {
+            self.responses.get(store).map(|response| (response.sequence, Reverse(response.arrival)))
+        };
+
+        let mut chosen = BTreeSet::from([local_store]);
+        for members in self.by_members.keys() {
+            while !has_majority(members, |store| chosen.contains(&store)) {
+                let candidates = members
+                    .iter()
+                    .filter(|(store, role)| *role != PeerRole::Learner && !chosen.contains(store));
+                let Some(best) = candidates.map(|(store, _)| *store).max_by_key(rank) else {
+                    break;
+                };
+                chosen.insert(best);
+            }
+        }
+        chosen
     }
 
     /// Returns the changes after `since` to the regions that match `filter`. If the history does not cover `since`,
@@ -275,9 +317,10 @@ impl Leaders {
         let since = self.responses.get(&to).map_or(0, |response| response.acknowledged);
         let RegionChanges { since, changed, removed } =
             self.changes_since(since, |region| region.peer_on_store(to).is_some());
+        let changed_claims = changed.iter().filter(|led| led.claim_sequence > since);
 
         CheckLeaderRequest {
-            regions: changed.iter().map(|led| led.leader_info(self.confirmed_ts)).collect(),
+            regions: changed_claims.map(|led| led.leader_info(self.confirmed_ts)).collect(),
             store_id: to.get(),
             cluster_id: 0,
             update: Some(LeaderUpdate {
@@ -333,9 +376,10 @@ impl Leaders {
         // A store that has restarted knows nothing of the regions that the request leaves out.
         let sequence = if acknowledged == 0 && since != 0 { 0 } else { sequence };
         let rejected = rejected.into_iter().map(RegionId::new).collect();
+        self.response_count += 1;
         self.responses.insert(
             StoreId::new(request.store_id),
-            StoreResponse { acknowledged, sequence, rejected },
+            StoreResponse { acknowledged, sequence, rejected, arrival: self.response_count },
         );
     }
 
@@ -403,8 +447,7 @@ impl Leaders {
                 advanced.extend(led.held_ranges());
                 self.by_sequence.remove(&(led.sequence, *id));
                 self.by_sequence.insert((self.sequence, *id));
-                led.confirmed = confirmed;
-                led.sequence = self.sequence;
+                led.set_confirmed(confirmed, self.sequence);
             }
 
             // These limits can end without any change to the leader, so the next round must visit the region again.
@@ -426,6 +469,25 @@ impl LedRegion {
             self.region().peers.iter().map(|peer| (peer.store(), peer.role())).collect();
         members.sort_unstable();
         members
+    }
+
+    /// Replaces the confirmed state, as the change with number `sequence`.
+    fn set_confirmed(&mut self, confirmed: Option<(Arc<PublishedLeader>, Limits)>, sequence: u64) {
+        let previous_write = self.last_write_if_following();
+        self.confirmed = confirmed;
+        self.sequence = sequence;
+
+        // Without a new transactional write, the index in the followers' claim still covers all commits.
+        if previous_write.is_none() || previous_write != self.last_write_if_following() {
+            self.claim_sequence = sequence;
+        }
+    }
+
+    /// Returns the index of the last confirmed transactional write, if the region follows its store.
+    fn last_write_if_following(&self) -> Option<u64> {
+        let (leader, limits) = self.confirmed.as_ref()?;
+        let follows_store = is_lock_free(leader) && *limits == Limits::default();
+        follows_store.then_some(leader.applied.written[Space::Transactional as usize])
     }
 
     /// Returns the ranges that something other than a stored lock holds back.
@@ -482,6 +544,11 @@ impl LedRegion {
             newest_commit: leader.applied.newest_commit,
         })
     }
+}
+
+/// Whether a leader is known to have no stored lock that limits its resolved timestamp.
+fn is_lock_free(leader: &PublishedLeader) -> bool {
+    leader.locks.as_ref().is_some_and(|locks| locks.is_empty())
 }
 
 /// Returns the highest timestamp at which no lock in `range` can commit: `None` without locks, 0 if they are unknown.

@@ -27,7 +27,7 @@
 //! watch or garbage collection resolves it. The caller supplies the clock and the network
 //! (`skerry_server::tasks::resolved`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::sync::{Arc, Weak};
 use std::task::{Poll, ready};
@@ -60,6 +60,9 @@ use crate::storage::{RegionView, RequestContext};
 mod followers;
 mod leaders;
 mod waiters;
+
+/// How far a replica that lags behind its leader can hold back the timestamp that is reported to the scheduler.
+const REPORTED_LAG_MS_MAX: u64 = 20_000;
 
 /// The resolved timestamps of all replicas on a store.
 pub struct ResolvedTs {
@@ -219,6 +222,12 @@ impl ResolvedTs {
         self.state.lock().leaders.on_response(request, response);
     }
 
+    /// Returns a few stores whose responses are likely to confirm the latest round. A round that only serves a watch
+    /// need not contact the others, because watches get read states from leaders.
+    pub fn quorum_stores(&self) -> BTreeSet<StoreId> {
+        self.state.lock().leaders.quorum_stores(self.store_id)
+    }
+
     /// Whether the latest round needs no further responses.
     pub fn is_confirmed(&self) -> bool {
         self.state.lock().leaders.unconfirmed(self.store_id).next().is_none()
@@ -332,7 +341,8 @@ impl ResolvedTs {
         // The minimum over all keys is available without visiting every region.
         if start.is_empty()
             && end.is_empty()
-            && let Some(lowest) = self.followers.lock().min_resolved_ts(self.replicas.table())
+            && let Some(lowest) =
+                self.followers.lock().min_resolved_ts(self.replicas.table(), Ts::MAX)
         {
             return lowest;
         }
@@ -340,9 +350,16 @@ impl ResolvedTs {
         let start = encode_bound(start);
         let end = encode_bound(end);
         let bounds = KeyBounds::new(&start, &end);
-        let regions = self.replicas.stored_regions();
-        let overlapping = regions.iter().filter(|region| region.bounds().overlaps(&bounds));
-        overlapping.map(|region| self.for_region(region)).min().unwrap_or(Ts::ZERO)
+        let regions = self.replicas.stored_regions(bounds);
+        regions.iter().map(|region| self.for_region(region)).min().unwrap_or(Ts::ZERO)
+    }
+
+    /// Returns the store's part of the cluster's `min-resolved-ts`. One lagging replica does not stop it: the region's
+    /// other replicas serve such reads locally, and the lagging one falls back to a read index.
+    pub fn for_scheduler(&self) -> Ts {
+        let lag_max = Ts::compose(REPORTED_LAG_MS_MAX, 0);
+        let lowest = self.followers.lock().min_resolved_ts(self.replicas.table(), lag_max);
+        lowest.unwrap_or_else(|| self.for_range(b"", b""))
     }
 
     /// Returns the read state of a local replica, or a zero state if it has none for this `version` of the region.

@@ -289,3 +289,47 @@ fn a_watch_is_woken_and_held_back_only_by_its_own_keys() {
         assert_eq!(ask(request.clone()).0.regions[0].lock_ts, lock_ts);
     }
 }
+
+#[test]
+fn a_raw_write_is_sent_to_watches_but_not_to_followers() {
+    let cluster = idle();
+    let claims_after_round = |now: u64| {
+        cluster.round(now, &[2, 3]);
+        let next = cluster.at(1).begin_round(now.into()).unwrap();
+        next.requests.values().map(|request| request.regions.len()).sum::<usize>()
+    };
+    let poll = |request| cluster.at(1).region_states(Space::Raw, KeyBounds::ALL, &request, false).0;
+    let RegionsResponse { session, sequence, .. } = poll(RegionsRequest::default());
+
+    cluster.replica(1).apply_raw_write(9);
+    assert_eq!(claims_after_round(40), 0);
+    let response = poll(RegionsRequest { session, sequence, ..Default::default() });
+    assert_eq!(response.regions[0].written_index, 11);
+
+    // This entry counts as a write to every space, and leaves no lock.
+    cluster.replica(1).apply(9, Changes::new().into_batch());
+    assert_eq!(claims_after_round(50), 2);
+    assert_eq!(cluster.round(60, &[2, 3]), [60, 40, 40], "the followers lack that entry");
+}
+
+#[test]
+fn a_watch_needs_only_a_majority_of_the_voters_that_responded_last_time() {
+    let cluster = Cluster::new(&[Voter, Learner, Voter, Voter]);
+    for (now, responding, expected) in [(10, [3, 4], 3), (20, [2, 4], 4)] {
+        cluster.round(now, &responding);
+        assert_eq!(cluster.at(1).quorum_stores(), BTreeSet::from([1, expected].map(StoreId::new)));
+        assert_eq!(cluster.round(now + 1, &[expected])[0], now + 1);
+    }
+}
+
+#[test]
+fn a_lagging_replica_does_not_stop_the_timestamp_that_the_scheduler_gets() {
+    let cluster = idle();
+    cluster.replica(1).apply(9, Changes::new().into_batch());
+    for now_ms in [60_000, 61_000] {
+        cluster.round(Ts::compose(now_ms, 0).get(), &[2]);
+    }
+    assert_eq!(cluster.at(2).for_scheduler().physical_ms(), 60_000 - REPORTED_LAG_MS_MAX);
+    assert_eq!(cluster.at(2).for_range(b"", b"").get(), 30);
+    assert!(!cluster.serves(2, 31));
+}
