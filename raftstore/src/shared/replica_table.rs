@@ -135,6 +135,8 @@ struct State {
     lock_tables_created: u64,
     /// The replicas whose term or epoch has changed.
     changed_roles: BTreeSet<RegionId>,
+    /// Counts all such changes.
+    role_changes: u64,
     /// The present and former leaders that have changed in any way.
     changed_leaders: BTreeSet<RegionId>,
     /// The task that waits in [`ReplicaTable::poll_changed_leaders`].
@@ -210,6 +212,11 @@ impl ReplicaTable {
     /// Returns the replicas whose term or epoch has changed since the last call.
     pub fn take_changed_roles(&self) -> BTreeSet<RegionId> {
         std::mem::take(&mut self.state.lock().changed_roles)
+    }
+
+    /// Returns a number that rises whenever a replica is added or removed, or its role or epoch changes.
+    pub fn role_changes(&self) -> u64 {
+        self.state.lock().role_changes
     }
 
     /// Returns the changed leaders as of one moment, and `None` for each replica that does not lead.
@@ -306,6 +313,7 @@ impl State {
     fn reset(&mut self, region_id: RegionId) {
         self.change_locks(region_id, |_| false);
         self.changed_roles.insert(region_id);
+        self.role_changes += 1;
         self.mark_leader_changed(region_id);
     }
 

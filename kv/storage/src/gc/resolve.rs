@@ -27,7 +27,7 @@ pub(crate) async fn resolve_region(
     client: &dyn TxnStatusClient,
 ) -> Result<()> {
     assert!(up_to <= store.safe_points().enforced(), "locks could still be added below {up_to}");
-    if has_no_locks(store, context, up_to).await? {
+    if has_no_locks(store, context, up_to, up_to).await? {
         return Ok(());
     }
 
@@ -38,17 +38,23 @@ pub(crate) async fn resolve_region(
     Err(Error::Refused(Refusal::Admin(format!("locks cannot be resolved: {reason}"))).into())
 }
 
-/// Whether the local replica shows that there is nothing to resolve. This does not wake a hibernating region.
+/// Whether the local replica is resolved up to `up_to`, and has no lock of a transaction that began at or below
+/// `start_ts_max`. This does not wake a hibernating region.
 ///
 /// The replica may have lost its leadership, and so lack a lock. But if its resolved timestamp has reached `up_to`,
 /// such a lock commits above `up_to`, where no record is collected.
-async fn has_no_locks(store: &TxnStore, context: &RequestContext, up_to: Ts) -> Result<bool> {
+pub(super) async fn has_no_locks(
+    store: &TxnStore,
+    context: &RequestContext,
+    up_to: Ts,
+    start_ts_max: Ts,
+) -> Result<bool> {
     let Some(resolved_ts) = store.resolved_ts().cloned() else { return Ok(false) };
 
     let context = *context;
     let search = move || {
         let Some(view) = resolved_ts.view_at(&context, up_to)? else { return Ok(false) };
-        let locks = ScanLock::new(up_to, Bytes::new(), Bytes::new(), 1).run(&view)?;
+        let locks = ScanLock::new(start_ts_max, Bytes::new(), Bytes::new(), 1).run(&view)?;
         Ok(locks.is_empty())
     };
     store.run_on_read_pool(search).await

@@ -5,9 +5,10 @@
 //! 2. [`GcWorker::run_pass`] visits the regions that the store leads, at the caller's pace: first for locks
 //!    ([`super::resolve`]), then for old versions ([`super::collect`]). A region that fails (a split, an election, an
 //!    unreachable store) is retried in the next pass, and the error is reported.
-//! 3. Regions take turns across rounds, so each is collected however slow a round is. A region that has applied nothing
-//!    since its last scan is neither read nor woken, until the safe point reaches a version that the scan has seen. The
-//!    regions of etcd tenants are always skipped, because no transaction can lock their keys.
+//! 3. Regions take turns across rounds, so each is collected however slow a round is. A region without a transactional
+//!    write since its last scan is neither read nor woken, until the safe point reaches a version that the scan has
+//!    seen. The regions of etcd tenants are always skipped, because no transaction can lock their keys.
+//! 4. Between rounds, a pass does nothing unless a replica has changed its role or epoch.
 //!
 //! The worker has no clock and no connection. It is driven by a task (`skerry_server::tasks::gc`), or by
 //! the simulator.
@@ -20,14 +21,16 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use skerry_base::time::{MonotonicTime, splitmix64};
+use skerry_proto::backuppb::Space;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::gcpb::{KeyRange, ReportRequest, ReportResponse};
 use skerry_proto::metapb;
 use skerry_proto::txn_status::TxnStatusClient;
 use skerry_proto::types::{StoreId, Ts};
+use skerry_raftstore::shared::replica_table::{AppliedState, ReplicaTable};
 
 use super::collect::collect_region;
-use super::resolve::resolve_region;
+use super::resolve::{has_no_locks, resolve_region};
 use crate::planted::planted_bug;
 use crate::storage::RequestContext;
 use crate::txn::TxnStore;
@@ -65,6 +68,23 @@ type SafePointByRegion = BTreeMap<RegionIdAndVersion, u64>;
 
 type RegionIdAndVersion = (u64, u64);
 
+/// Identifies the transactional data of a region. Raw writes, elections and log truncations do not change it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct DataVersion {
+    /// A merge adds data without a write.
+    region_version: u64,
+    last_write_index: u64,
+}
+
+impl DataVersion {
+    fn of(applied: &AppliedState) -> DataVersion {
+        DataVersion {
+            region_version: applied.region.epoch().version,
+            last_write_index: applied.written[Space::Transactional as usize],
+        }
+    }
+}
+
 /// What a store remembers about a region from round to round.
 #[derive(Clone, Copy, Default)]
 struct RegionGcState {
@@ -76,8 +96,8 @@ struct RegionGcState {
 /// The result of a complete scan of a region, which shows when another scan is needed.
 #[derive(Clone, Copy)]
 struct CleanScan {
-    /// The region's applied index before the scan.
-    applied_index: u64,
+    /// The region's data before the scan.
+    data_version: DataVersion,
     /// The lowest safe point at which some of the remaining versions become garbage.
     next_garbage_ts: Ts,
 }
@@ -95,6 +115,10 @@ struct Progress {
     cleared_at: MonotonicTime,
     /// How far each region's locks are resolved.
     resolved: SafePointByRegion,
+    /// For each region, the last version of its data that had no locks at all.
+    lock_free: BTreeMap<RegionIdAndVersion, DataVersion>,
+    /// The value of [`ReplicaTable::role_changes`] before the last collection pass.
+    role_changes: Option<u64>,
     /// Ranges that are free of locks up to `resolving_to` and not yet reported.
     lock_free_ranges: Vec<KeyRange>,
     /// The safe point up to which locks are being resolved.
@@ -188,6 +212,7 @@ impl GcWorker {
     {
         let task = self.progress.lock().task.clone();
         let enforced = self.enforced_safe_point();
+        let role_changes = self.replica_table().map(ReplicaTable::role_changes);
         let mut last_error = String::new();
         let mut records_dropped = 0;
 
@@ -196,27 +221,36 @@ impl GcWorker {
         if task.resolve_to > 0 && task.resolve_to <= enforced {
             self.resolve(task.resolve_to, &mut last_error).await;
         }
-        if task.collect_to > 0 && task.collect_to <= enforced {
+        if task.collect_to > 0
+            && task.collect_to <= enforced
+            && !self.is_collected(task.collect_to, role_changes)
+        {
             records_dropped = self.collect(task.collect_to, &mut last_error, pace).await;
+            self.progress.lock().role_changes = role_changes;
         }
 
         self.progress.lock().last_error = last_error;
         records_dropped
     }
 
+    /// Whether an earlier pass has collected all regions up to `up_to`, and the store still leads the same ones.
+    fn is_collected(&self, up_to: u64, role_changes: Option<u64>) -> bool {
+        let progress = self.progress.lock();
+        let has_same_regions = role_changes.is_some() && progress.role_changes == role_changes;
+        has_same_regions && progress.collecting_to == up_to && progress.regions_left == 0
+    }
+
     /// Resolves old locks in the regions not yet known to be free of them.
     async fn resolve(&self, up_to: u64, last_error: &mut String) {
-        let GcDeps { txn, client, .. } = &self.deps;
         for region in (self.deps.led_regions)() {
             let region_key = id_and_version(&region);
             if self.progress.lock().resolved.get(&region_key) == Some(&up_to) {
                 continue;
             }
 
-            let context = self.context(&region);
             let result = match TenantId::from_region(&region) {
                 Some(_) => Ok(()),
-                None => resolve_region(txn, &context, Ts::from(up_to), &**client).await,
+                None => self.resolve_if_needed(&region, Ts::from(up_to)).await,
             };
 
             let mut progress = self.progress.lock();
@@ -237,6 +271,29 @@ impl GcWorker {
         }
 
         self.progress.lock().resolve_attempted_to = up_to;
+    }
+
+    /// Resolves a region's old locks, unless it had no locks in an earlier round and has not been written since.
+    async fn resolve_if_needed(
+        &self,
+        region: &metapb::Region,
+        up_to: Ts,
+    ) -> crate::txn::Result<()> {
+        let GcDeps { txn, client, .. } = &self.deps;
+        let context = self.context(region);
+        let region_key = id_and_version(region);
+
+        // A deposed leader sees no new writes, so unchanged data proves nothing unless the replica is resolved.
+        let applied = txn.resolved_ts().and_then(|resolved| resolved.applied_at(&context, up_to));
+        if let Some(data_version) = applied.as_ref().map(DataVersion::of) {
+            let is_unchanged =
+                self.progress.lock().lock_free.get(&region_key) == Some(&data_version);
+            if is_unchanged || has_no_locks(txn, &context, up_to, Ts::MAX).await? {
+                self.progress.lock().lock_free.insert(region_key, data_version);
+                return Ok(());
+            }
+        }
+        resolve_region(txn, &context, up_to, &**client).await
     }
 
     /// Collects the remaining regions, and returns the number of records removed. Stops early if a new task to resolve
@@ -302,22 +359,15 @@ impl GcWorker {
         let txn = &self.deps.txn;
         let region_id = region.region_id();
 
-        // Read the index before the scan, so that a write during the scan causes another one.
-        let current_index = match txn.resolved_ts().map(|resolved| resolved.replicas().clone()) {
-            Some(replicas) => {
-                txn.run_on_read_pool(move || {
-                    Ok(replicas.replica(region_id)?.map(|replica| replica.applied_index))
-                })
-                .await?
-            }
-            None => None,
-        };
+        // Read the version before the scan, so that a write during the scan causes another one.
+        let replica = self.replica_table().and_then(|table| table.get(region_id));
+        let current_version = replica.map(|(applied, _)| DataVersion::of(&applied));
 
         let last_scan = self.progress.lock().region_states[&region.id].last_clean_scan;
-        if let Some(CleanScan { applied_index, next_garbage_ts }) = last_scan {
+        if let Some(CleanScan { data_version, next_garbage_ts }) = last_scan {
             planted_bug!(LaterGarbageOverlooked, let next_garbage_ts = Ts::MAX);
-            planted_bug!(WriteAfterSearchOverlooked, let current_index = Some(applied_index));
-            if current_index == Some(applied_index) && up_to < next_garbage_ts {
+            planted_bug!(WriteAfterSearchOverlooked, let current_version = Some(data_version));
+            if current_version == Some(data_version) && up_to < next_garbage_ts {
                 return Ok(last_scan);
             }
         }
@@ -327,7 +377,7 @@ impl GcWorker {
             pace(bytes)
         };
         let next_garbage_ts = collect_region(txn, &self.context(region), up_to, pace).await?;
-        Ok(current_index.map(|applied_index| CleanScan { applied_index, next_garbage_ts }))
+        Ok(current_version.map(|data_version| CleanScan { data_version, next_garbage_ts }))
     }
 
     /// Returns the regions still to be collected in the order of their turns, and updates the progress counters.
@@ -340,6 +390,7 @@ impl GcWorker {
         // Forget regions that have split or are now led by another store.
         progress.collected.retain(|region_key, _| led_versions.contains(region_key));
         progress.resolved.retain(|region_key, _| led_versions.contains(region_key));
+        progress.lock_free.retain(|region_key, _| led_versions.contains(region_key));
 
         regions.retain(|region| progress.collected.get(&id_and_version(region)) != Some(&up_to));
         regions.retain(|region| TenantId::from_region(region).is_none());
@@ -367,6 +418,11 @@ impl GcWorker {
             (self.deps.on_progress)();
         }
         regions
+    }
+
+    /// Returns the state of the store's replicas, or `None` if its storage is not replicated.
+    fn replica_table(&self) -> Option<&ReplicaTable> {
+        self.deps.txn.resolved_ts().map(|resolved| resolved.replicas().table())
     }
 
     fn context(&self, region: &metapb::Region) -> RequestContext {

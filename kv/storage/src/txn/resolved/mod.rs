@@ -45,6 +45,7 @@ use skerry_proto::watchpb::{RegionsRequest, RegionsResponse};
 use skerry_raftstore::engine::keys::data_range;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use skerry_raftstore::shared::lock_table::{self, Locks};
+use skerry_raftstore::shared::replica_table::AppliedState;
 use skerry_raftstore::store::stored::StoredReplicas;
 
 use self::followers::Followers;
@@ -324,6 +325,16 @@ impl ResolvedTs {
                 && replica.view.region.epoch().version == context.epoch.version
         });
         Ok(replica.map(|replica| replica.view))
+    }
+
+    /// Like [`ResolvedTs::view_at`], but returns the replica's state in memory, and reads no engine.
+    pub(crate) fn applied_at(&self, context: &RequestContext, ts: Ts) -> Option<AppliedState> {
+        let state = self.read_state(context.region_id, context.epoch.version);
+        let (applied, _) = self.replicas.table().get(context.region_id)?;
+        let has_all_commits = ts.get() <= state.safe_ts
+            && applied.index >= state.applied_index
+            && applied.region.epoch().version == context.epoch.version;
+        has_all_commits.then_some(applied)
     }
 
     /// The resolved timestamp of the replica of a region; 0 if it has none.

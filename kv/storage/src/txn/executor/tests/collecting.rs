@@ -9,6 +9,7 @@ use skerry_proto::txn_status::{StatusError, StatusResult};
 use skerry_raftstore::engine::{Durability, Engine};
 
 use super::*;
+use crate::fixtures::FakeReplicas;
 use crate::gc::resolve::resolve_region;
 use crate::gc::worker::{GcDeps, GcWorker};
 use crate::mvcc::tests::drawing::{locks, records};
@@ -199,6 +200,8 @@ struct Round {
     part: Arc<GcWorker>,
     region: Arc<Region>,
     news: Arc<AtomicUsize>,
+    /// How often the worker has listed the led regions.
+    listings: Arc<AtomicUsize>,
     /// The total bytes passed to `pace`.
     paced: Arc<AtomicU64>,
 }
@@ -212,16 +215,21 @@ impl Round {
         let led = vec![region.clone()];
         let news = Arc::new(AtomicUsize::new(0));
         let counter = news.clone();
+        let listings = Arc::new(AtomicUsize::new(0));
+        let listing_counter = listings.clone();
         let part = GcWorker::new(GcDeps {
             store_id: StoreId::new(1),
             txn: world.store.clone(),
-            led_regions: Box::new(move || led.clone()),
+            led_regions: Box::new(move || {
+                listing_counter.fetch_add(1, Ordering::Relaxed);
+                led.clone()
+            }),
             client: Arc::new(client),
             on_progress: Box::new(move || {
                 counter.fetch_add(1, Ordering::Relaxed);
             }),
         });
-        Round { part: Arc::new(part), region, news, paced: Arc::default() }
+        Round { part: Arc::new(part), region, news, listings, paced: Arc::default() }
     }
 
     /// Runs one pass. Returns the number of records dropped, and whether there is progress to report.
@@ -336,6 +344,75 @@ fn the_region_of_an_etcd_tenant_is_done_without_a_visit() {
     round.pass(&mut world);
     let report = round.part.build_report();
     assert_eq!((report.free_of_locks.len(), report.regions_left, &*report.obstacle), (1, 0, ""));
+}
+
+/// Returns a store that tracks the writes of its region, with a GC worker.
+fn with_replica_table() -> (World, Arc<FakeReplicas>, Round) {
+    let mut world = World::new();
+    many_versions(&world, 10, |_| false);
+    let replicas = FakeReplicas::new(&world.storage.regions()[0], true);
+    let store = world.store_over(world.storage.clone());
+    world.store = Arc::new(store.with_resolved_ts(StoreId::new(1), replicas.clone()));
+    let round = Round::new(&world, AllButOne(0));
+    (world, replicas, round)
+}
+
+fn advance_resolved_ts(world: &World, ts: u64) {
+    let resolved = world.store.resolved_ts().unwrap();
+    resolved.finish_round(resolved.begin_round(ts.into()).unwrap());
+}
+
+fn run_round(world: &mut World, round: &Round, ts: u64) {
+    let task =
+        ReportResponse { safe_point: ts, resolve_to: ts, collect_to: ts, ..Default::default() };
+    round.part.on_response(task, Duration::ZERO, None);
+    round.pass(world);
+    let report = round.part.build_report();
+    assert_eq!((report.free_of_locks.len(), report.regions_left, &*report.obstacle), (1, 0, ""));
+}
+
+#[test]
+fn a_round_reads_only_regions_with_transactional_writes() {
+    let (mut world, replicas, round) = with_replica_table();
+    // Returns the number of searches for locks, and whether versions were scanned.
+    let mut work_at = |ts| {
+        advance_resolved_ts(&world, ts);
+        replicas.views.store(0, Ordering::Relaxed);
+        run_round(&mut world, &round, ts);
+        (replicas.views.load(Ordering::Relaxed), round.paced.swap(0, Ordering::Relaxed) > 0)
+    };
+    assert_eq!(work_at(50), (1, true));
+    assert_eq!(work_at(60), (0, false));
+    replicas.apply_raw_write(round.region.id);
+    assert_eq!(work_at(70), (0, false));
+    replicas.apply(round.region.id, Changes::new().into_batch());
+    assert_eq!(work_at(80), (1, true));
+}
+
+#[test]
+fn an_unchanged_replica_that_is_not_resolved_may_lack_locks() {
+    let (mut world, _replicas, round) = with_replica_table();
+    advance_resolved_ts(&world, 5);
+    run_round(&mut world, &round, 5);
+
+    // The local replica does not see this lock.
+    many_locks(&world, 1, |_| true);
+    run_round(&mut world, &round, 50);
+    assert!(owners(&world).is_empty());
+}
+
+#[test]
+fn between_rounds_regions_are_listed_only_after_a_role_has_changed() {
+    let (mut world, replicas, round) = with_replica_table();
+    let task = ReportResponse { safe_point: 50, collect_to: 50, ..Default::default() };
+    round.part.on_response(task, Duration::ZERO, None);
+    for term in [7, 8] {
+        replicas.set_term(round.region.id, term, true);
+        for _ in 0..5 {
+            round.pass(&mut world);
+        }
+        assert_eq!(round.listings.swap(0, Ordering::Relaxed), 1);
+    }
 }
 
 /// Reports every transaction but one as rolled back.
