@@ -395,7 +395,13 @@ impl Node {
             config: self.raftstore.settings.subscribe(),
             logger: self.logger.clone(),
         };
-        let meter = usage::UsageMeter::new(self.engine.clone(), self.identity.api_version, scopes);
+        let replicas = self.raftstore.handle().stored_replicas();
+        let meter = usage::UsageMeter::new(
+            self.engine.clone(),
+            self.identity.api_version,
+            scopes,
+            Box::new(move |id| replicas.table().get(id).map(|(applied, _)| applied.index)),
+        );
         let metering = meter.run(
             self.raftstore.storage.clone(),
             self.raftstore.sources.quotas.clone(),

@@ -23,6 +23,7 @@ use skerry_proto::metapb::Region;
 use skerry_proto::nodepb::{Share, Usage};
 use skerry_proto::quota_scope::QuotaScope;
 use skerry_proto::region::{KeyBounds, is_before_end};
+use skerry_proto::types::RegionId;
 use skerry_raftstore::Result;
 use skerry_raftstore::background::live_bytes;
 use skerry_raftstore::engine::keys::{self, DataSpace};
@@ -48,12 +49,16 @@ const MEASUREMENT_AGE_MAX: Duration = Duration::from_secs(3_600);
 /// The ranges of data keys that belong to a quota scope. They do not overlap.
 type Ranges = Vec<(ColumnFamily, KeyRange)>;
 
+/// Returns the applied index of a local replica from memory. A snapshot counts only once its data is installed.
+type AppliedIndex = Box<dyn Fn(RegionId) -> Option<u64> + Send + Sync>;
+
 /// The background task that measures the quota scopes on a store.
 pub(super) struct UsageMeter {
     engine: Arc<dyn Engine>,
     version: ApiVersion,
     /// The key ranges to which clients are limited.
     key_scopes: KeyScopes,
+    applied_index: AppliedIndex,
     measurements: BTreeMap<QuotaScope, Measurement>,
 }
 
@@ -102,8 +107,9 @@ impl UsageMeter {
         engine: Arc<dyn Engine>,
         version: ApiVersion,
         key_scopes: KeyScopes,
+        applied_index: AppliedIndex,
     ) -> UsageMeter {
-        UsageMeter { engine, version, key_scopes, measurements: BTreeMap::new() }
+        UsageMeter { engine, version, key_scopes, applied_index, measurements: BTreeMap::new() }
     }
 
     /// Measures the quota scopes that are due, and publishes their usage to `quotas`. Runs until the future is dropped.
@@ -241,7 +247,7 @@ impl UsageMeter {
         clock: &dyn Clock,
     ) -> Result<Duration> {
         let engine = &*self.engine;
-        let apply_state_hash = hash_apply_states(engine, ranges, regions)?;
+        let apply_state_hash = hash_apply_states(engine, &self.applied_index, ranges, regions)?;
         let mut table_bytes: u64 = 0;
         for (family, range) in ranges {
             table_bytes += engine.table_size(*family, range)?;
@@ -281,7 +287,12 @@ impl UsageMeter {
 }
 
 /// Returns a hash that changes when a region in `ranges` applies an entry or a snapshot, or any range is destroyed.
-fn hash_apply_states(engine: &dyn Engine, ranges: &Ranges, regions: &[Arc<Region>]) -> Result<u64> {
+fn hash_apply_states(
+    engine: &dyn Engine,
+    applied_index: &AppliedIndex,
+    ranges: &Ranges,
+    regions: &[Arc<Region>],
+) -> Result<u64> {
     let region_ids: BTreeSet<u64> = ranges
         .iter()
         .flat_map(|(_, range)| overlapping_regions(regions, range))
@@ -290,10 +301,7 @@ fn hash_apply_states(engine: &dyn Engine, ranges: &Ranges, regions: &[Arc<Region
 
     let mut hasher = DefaultHasher::new();
     for id in region_ids {
-        // A snapshot sets the apply state before its data is there, and the region's state afterwards.
-        for key in [keys::apply_state(id), keys::region_state(id)] {
-            engine.get(ColumnFamily::Raft, &key)?.hash(&mut hasher);
-        }
+        (id, applied_index(RegionId::new(id))).hash(&mut hasher);
     }
     engine.get(ColumnFamily::Raft, keys::RANGE_DESTROYED_AT)?.hash(&mut hasher);
     Ok(hasher.finish())
@@ -336,6 +344,7 @@ fn overlapping_regions<'a>(regions: &'a [Arc<Region>], range: &KeyRange) -> &'a 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use parking_lot::Mutex;
     use skerry_base::time::ManualClock;
     use skerry_raftstore::engine::memory::MemoryEngine;
     use skerry_raftstore::engine::{Durability, WriteBatch};
@@ -377,10 +386,13 @@ mod tests {
 
     #[test]
     fn each_pair_in_the_scope_counts_once_and_is_measured_only_when_due() {
+        let indexes = Arc::new(Mutex::new([0_u64; 2]));
+        let meter_indexes = indexes.clone();
         let meter = &mut UsageMeter::new(
             Arc::new(MemoryEngine::new()),
             ApiVersion::V1,
             KeyScopes::default(),
+            Box::new(move |id: RegionId| Some(meter_indexes.lock()[id.get() as usize - 1])),
         );
         let clock = ManualClock::at(0);
         for key in [b"a", b"b", b"c", b"d", b"e"] {
@@ -391,17 +403,20 @@ mod tests {
         }
         // The keys `b`, `c` and `d` have four pairs of 1,000 bytes each, which two replicas share.
         assert_eq!(usage(meter, &clock), 6_000);
-        for (bytes, written, seconds, expected, why) in [
-            (100, keys::apply_state(1), 19, 6_000, "the idle time has not passed"),
-            (200, keys::apply_state(1), 1, 6_100, "the idle time has passed"),
-            (300, keys::apply_state(2), 3_599, 6_100, "its region is unchanged"),
-            (400, keys::apply_state(2), 1, 6_200, "an hour has passed"),
-            (500, keys::region_state(1), 20, 6_250, "a snapshot"),
-            (600, keys::RANGE_DESTROYED_AT.into(), 20, 6_300, "a destroyed range"),
-            (4_000, keys::apply_state(2), 0, 8_000, "its tables have grown"),
+        for (bytes, applied, is_destroyed, seconds, expected, why) in [
+            (100, [1, 0], false, 19, 6_000, "the idle time has not passed"),
+            (200, [2, 0], false, 1, 6_100, "the idle time has passed"),
+            (300, [2, 1], false, 3_599, 6_100, "its region is unchanged"),
+            (400, [2, 2], false, 1, 6_200, "an hour has passed"),
+            (500, [9, 2], false, 20, 6_250, "a snapshot"),
+            (600, [9, 2], true, 20, 6_300, "a destroyed range"),
+            (4_000, [9, 3], false, 0, 8_000, "its tables have grown"),
         ] {
             put(meter, ColumnFamily::Raw, keys::data_key(b"bb"), bytes);
-            put(meter, ColumnFamily::Raft, written, bytes);
+            *indexes.lock() = applied;
+            if is_destroyed {
+                put(meter, ColumnFamily::Raft, keys::RANGE_DESTROYED_AT.into(), bytes);
+            }
             clock.advance_ms(1_000 * seconds);
             assert_eq!(usage(meter, &clock), expected, "{why}");
         }
