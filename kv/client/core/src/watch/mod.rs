@@ -68,6 +68,8 @@ const AHEAD_MS_MAX: u64 = 2_000;
 const READS_BYTES_MAX: usize = 64 << 10;
 /// The memory of a span and of its region's read state, with short keys.
 const SPAN_BYTES: usize = 400;
+/// The number of unsettled spans from which responses are handled in batches.
+const BATCHED_SPANS_MIN: usize = 1_024;
 
 /// The callback of [`WatchExt::set_memory_callback`].
 type ReserveMemory = Box<dyn FnMut(usize, usize) -> Result<()> + Send + Sync>;
@@ -163,7 +165,10 @@ impl Watch {
             }
 
             self.requests.release_responses();
-            self.step();
+            // A step visits all unsettled spans. If there are many, the responses that have arrived share one step.
+            if self.spans.unsettled().len() < BATCHED_SPANS_MIN || !self.requests.has_result() {
+                self.step();
+            }
             if self.sorter.events.is_empty() {
                 let started_at = self.requests.client.runtime().now();
                 let result = self.receive().await;
@@ -222,25 +227,7 @@ impl Watch {
             return self.resume_ts.map(|ts| TimelinePoint { ts, ..point }.to_token());
         }
 
-        // A raw token holds the log positions, which are already past the events that are still queued.
-        if !self.sorter.events.is_empty() {
-            return None;
-        }
-
-        let cursors = self
-            .spans
-            .iter()
-            .map(|(start, span)| Cursor::new(KeyBounds::new(start, b""), span.position))
-            .collect();
-        let token = Token {
-            cluster_id: self.cluster_id,
-            subject: Some(self.subject.wire.clone()),
-            ts: self.sorter.delivered_ts.get(),
-            cursors,
-            timeline: point.timeline,
-            timeline_ts: point.ts.get(),
-        };
-        Some(URL_SAFE_NO_PAD.encode(token.encode_to_vec()))
+        Some(URL_SAFE_NO_PAD.encode(self.raw_token()?.encode_to_vec()))
     }
 
     /// Returns the timestamp of the watch's snapshot, or the timestamp after which its commits begin.
@@ -354,11 +341,7 @@ impl Watch {
             return None;
         }
 
-        // The cursors have no ends. Each applies to the rest of the range, until the next one overwrites it.
-        for cursor in token.cursors {
-            self.spans
-                .update(KeyBounds::new(&cursor.start, b""), |span| span.position = cursor.position);
-        }
+        self.spans.seek(&token.cursors);
         self.cluster_id = token.cluster_id;
         self.history.point =
             TimelinePoint { timeline: token.timeline, ts: token.timeline_ts.into() };
@@ -720,8 +703,11 @@ fn has_overdue_lock(span: &Span, state: &RegionState, now: Ts) -> bool {
     blocked_since.physical_ms() + LOCK_RESOLVE_DELAY_MS <= now.physical_ms()
 }
 
-/// Accounts for the memory of a [`Watch`]. Only for Skerry's own crates.
+/// Further methods of a [`Watch`]. Only for Skerry's own crates.
 pub trait WatchExt {
+    /// Returns the [`Watch::token`] of a raw watch before it is encoded. It has a cursor for each region.
+    fn raw_token(&self) -> Option<Token>;
+
     /// Sets a callback that runs after each response, with the bytes that the watch holds for changes and for regions.
     /// If it fails, the watch tries to hold less memory, and ends if it cannot.
     fn set_memory_callback(
@@ -735,6 +721,22 @@ pub trait WatchExt {
 }
 
 impl WatchExt for Watch {
+    fn raw_token(&self) -> Option<Token> {
+        // A raw token holds the log positions, which are already past the events that are still queued.
+        if !self.sorter.events.is_empty() {
+            return None;
+        }
+
+        Some(Token {
+            cluster_id: self.cluster_id,
+            subject: Some(self.subject.wire.clone()),
+            ts: self.sorter.delivered_ts.get(),
+            cursors: self.spans.cursors(),
+            timeline: self.history.point.timeline,
+            timeline_ts: self.history.point.ts.get(),
+        })
+    }
+
     fn set_memory_callback(
         &mut self,
         reserve: impl FnMut(usize, usize) -> Result<()> + Send + Sync + 'static,

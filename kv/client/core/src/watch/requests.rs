@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, FutureExt as _, select};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::etcd::RESERVED_RANGE;
@@ -102,13 +102,18 @@ impl Reply {
     }
 }
 
+/// The slot and the result of a finished request.
+type Finished = (RequestSlot, Result<Reply>);
+
 /// Starts the requests of one watch, and collects their results.
 pub(super) struct InFlightRequests {
     pub(super) client: Client,
     subject: Arc<WatchSubject>,
     /// The slots whose results have not been collected yet.
     slots: BTreeSet<RequestSlot>,
-    running: FuturesUnordered<oneshot::Receiver<(RequestSlot, Result<Reply>)>>,
+    running: FuturesUnordered<oneshot::Receiver<Finished>>,
+    /// The result that [`InFlightRequests::has_result`] has taken from `running`.
+    peeked: Option<std::result::Result<Finished, oneshot::Canceled>>,
     /// Set if the watch may borrow memory to exceed its response limit.
     window: Option<ResponseWindow<RequestSlot>>,
 }
@@ -120,6 +125,7 @@ impl InFlightRequests {
             subject,
             slots: BTreeSet::new(),
             running: FuturesUnordered::new(),
+            peeked: None,
             window: None,
         }
     }
@@ -137,6 +143,7 @@ impl InFlightRequests {
 
     pub(super) fn cancel_all(&mut self) {
         self.running.clear();
+        self.peeked = None;
         for slot in std::mem::take(&mut self.slots) {
             if let Some(window) = &mut self.window {
                 window.finish_read(slot, 0);
@@ -148,9 +155,20 @@ impl InFlightRequests {
         !self.slots.contains(&slot)
     }
 
+    /// Whether [`InFlightRequests::next`] would return at once.
+    pub(super) fn has_result(&mut self) -> bool {
+        if self.peeked.is_none() {
+            self.peeked = self.running.next().now_or_never().flatten();
+        }
+        self.peeked.is_some()
+    }
+
     /// Waits for any request to finish, and frees its slot. At least one request must be in flight.
     pub(super) async fn next(&mut self) -> Result<(RequestSlot, Result<Reply>)> {
-        let result = self.running.next().await.expect("a watch always has a request in flight");
+        let result = match self.peeked.take() {
+            Some(result) => result,
+            None => self.running.next().await.expect("a watch always has a request in flight"),
+        };
         let (slot, reply) =
             result.map_err(|_| Error::Open("the client's runtime has stopped".into()))?;
         self.slots.remove(&slot);

@@ -147,12 +147,31 @@ impl Spans {
         self.all.iter()
     }
 
-    pub(super) fn unsettled(&self) -> impl Iterator<Item = (&Bytes, &Span)> {
+    pub(super) fn unsettled(&self) -> impl ExactSizeIterator<Item = (&Bytes, &Span)> {
         self.unsettled.iter().map(|start| (start, &self.all[start]))
     }
 
     pub(super) fn get_mut(&mut self, start: &[u8]) -> Option<&mut Span> {
         self.all.get_mut(start)
+    }
+
+    /// Returns the position of each span, for a resume token. The cursors have no ends.
+    pub(super) fn cursors(&self) -> Vec<Cursor> {
+        self.iter()
+            .map(|(start, span)| Cursor {
+                start: start.clone(),
+                end: Bytes::new(),
+                position: span.position,
+            })
+            .collect()
+    }
+
+    /// Moves the spans to the sorted `cursors` of a resume token. Each applies up to the start of the next.
+    pub(super) fn seek(&mut self, cursors: &[Cursor]) {
+        for (index, cursor) in cursors.iter().enumerate() {
+            let end = cursors.get(index + 1).map(|next| &next.start[..]).unwrap_or_default();
+            self.update(KeyBounds::new(&cursor.start, end), |span| span.position = cursor.position);
+        }
     }
 
     /// Applies `change` to exactly the keys of `range`. Splits spans at its bounds first, and merges equal neighbours
