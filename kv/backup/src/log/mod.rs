@@ -15,6 +15,7 @@
 //! | `segment` | the contents of a segment |
 //! | `files` | stores, finds, verifies and deletes segments |
 //! | `tenants` | records and selects the changes of etcd tenants |
+//! | `tokens` | stores the positions at which the watches of raw keys resume |
 //! | `recorder` | writes the log |
 //! | `replay` | turns a part of the log into writes |
 //!
@@ -40,9 +41,12 @@ mod segment;
 mod tenants;
 #[cfg(test)]
 mod tests;
+mod tokens;
 
 pub use self::recorder::{FlushPolicy, LOG_BARRIER, record};
 pub use self::replay::{LogPosition, REPLAY_MEMORY_BYTES, Replay, ReplayOutput, ReplayWrite};
-pub use self::segment::{DeletedRange, SegmentHeader, TenantChange, TenantEntry, TenantProgress};
+pub use self::segment::{
+    DeletedRange, SegmentHeader, TenantChange, TenantEntry, TenantProgress, TokenDeltas,
+};
 pub(crate) use self::segment::{SegmentEntry, referenced_files};
 pub use self::tenants::TenantFilter;

@@ -4,8 +4,8 @@
 //! keys, or the raw keys of one column family. A *reload* is a full copy of a key range, which a watch sends when it
 //! cannot list the changes.
 //!
-//! The last stored segment has all the state that is needed to resume. After any error, the caller therefore simply
-//! starts a new recorder.
+//! The last stored segment leads to all the state that is needed to resume. After any error, the caller therefore
+//! simply starts a new recorder.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -13,14 +13,16 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use skerry_base::time::MonotonicTime;
 use skerry_client::Error::{Invalid, TooOld};
 use skerry_client::{Change, Event, Start, Watch, WatchOptions};
-use skerry_client_core::{ClientExt as _, WatchOptionsExt as _};
+use skerry_client_core::{ClientExt as _, WatchExt as _, WatchOptionsExt as _};
 use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::types::Ts;
 
 use super::segment::{DeletedRange, SegmentEntry, SegmentHeader, TenantEntry, TenantProgress};
 use super::tenants::{self, TenantBacklog, TenantRead};
+use super::tokens::{LARGE_TOKEN_CURSORS, TokenWriter, expand_deltas};
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::etcd::{ReportedTenant, reported_revisions};
@@ -40,6 +42,8 @@ const LIST_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_HEADER_BYTES: usize = 16 << 10;
 /// The most flush intervals that an idle log waits between two segments.
 const IDLE_INTERVALS_MAX: usize = 8;
+/// After taking a large token, the recorder ignores the checkpoints of its watch for this long per region.
+const CHECKPOINT_PAUSE_PER_REGION: Duration = Duration::from_micros(2);
 
 /// Decides when the buffered changes are written as a segment.
 #[derive(Clone, Copy, Debug)]
@@ -87,7 +91,7 @@ struct Recorder<'a> {
     owner: Ownership<'a>,
     /// The operations in flight: one tick, one tenant listing, the next event of each watch, and any tenant reads.
     inputs: FuturesUnordered<LocalBoxFuture<'a, Input>>,
-    /// The header for the next segment. Its transactional checkpoint, tokens and tenants already include the buffered
+    /// The header for the next segment. Its transactional checkpoint and tenants already include the buffered
     /// `entries`. Its number and its opening and closing timestamps are those of the last segment until the flush.
     header: SegmentHeader,
     /// The file of the last segment, if this recorder has written it.
@@ -98,6 +102,10 @@ struct Recorder<'a> {
     buffered_bytes: usize,
     /// The latest checkpoint of the watch of each raw space, or 0 before its first.
     raw_checkpoints: BTreeMap<Space, u64>,
+    /// The tokens at `raw_checkpoints`.
+    tokens: TokenWriter,
+    /// When the next checkpoint is due, for each raw space with a large token.
+    checkpoints_due_at: BTreeMap<Space, MonotonicTime>,
     backlog: TenantBacklog,
     /// The timestamp to which the GC barrier was last moved, or 0 at the start of a run.
     barrier_ts: u64,
@@ -143,6 +151,8 @@ impl<'a> Recorder<'a> {
         };
 
         if let Some(mut header) = last_header {
+            expand_deltas(repository, &mut header).await?;
+
             // The stores may lack the last raw changes of that segment, so their keys are copied anew. The scheduler
             // makes the watch of transactional keys reload.
             if Ts::from(header.closed_ts).physical_ms() < owner.uncertain_until_ms {
@@ -201,6 +211,8 @@ impl<'a> Recorder<'a> {
             repository,
             inputs: FuturesUnordered::new(),
             barrier_ts: header.ts.min(header.raw_ts),
+            tokens: TokenWriter::new(&header),
+            checkpoints_due_at: BTreeMap::new(),
             header,
             owner,
             last_file: None,
@@ -282,14 +294,25 @@ impl<'a> Recorder<'a> {
 
     /// Records where a watch would resume: at a token for raw keys, and at a timestamp for transactional keys.
     fn on_checkpoint(&mut self, space: Space, watch: &Watch, ts: u64) {
-        if is_raw(space) {
-            self.raw_checkpoints.insert(space, ts);
-            if let Some(token) = watch.token() {
-                self.header.tokens.insert(space.into(), token);
-            }
-        } else {
+        if !is_raw(space) {
             self.header.ts = self.header.ts.max(ts);
+            return;
         }
+
+        // Any store's response may bring a checkpoint, and taking a token visits all regions. The checkpoint is skipped
+        // too: resuming from an older token would record values again that the checkpoint has superseded.
+        let now = self.cluster.client().runtime().now();
+        if self.checkpoints_due_at.get(&space).is_some_and(|due_at| now < *due_at) {
+            return;
+        }
+
+        self.raw_checkpoints.insert(space, ts);
+        let Some(token) = watch.raw_token() else { return };
+        if token.cursors.len() >= LARGE_TOKEN_CURSORS {
+            let pause = CHECKPOINT_PAUSE_PER_REGION * token.cursors.len() as u32;
+            self.checkpoints_due_at.insert(space, now + pause);
+        }
+        self.tokens.set(space, token);
     }
 
     /// Buffers changes of tenants, and starts as many further reads as the backlog allows.
@@ -365,6 +388,7 @@ impl<'a> Recorder<'a> {
         header.opened_ts = header.closed_ts;
         header.closed_ts = now;
         header.newest_ts = header.newest_ts.max(now);
+        self.tokens.write_to(header);
 
         // After a restart, both sources report 0 at first. The stored checkpoints remain valid meanwhile.
         let raw_checkpoint = self.raw_checkpoints.values().copied().fold(now, u64::min);

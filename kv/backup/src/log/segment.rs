@@ -25,7 +25,8 @@ pub(super) const FORMAT: u32 = 1;
 
 /// The state of the log at the end of a segment.
 ///
-/// Every header has the full state, even the unchanged parts, so that all earlier segments can expire.
+/// Every header has the full state, even the unchanged parts, so that all earlier segments can expire. Only
+/// `token_deltas` refers to another segment, which is recent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SegmentHeader {
     /// Segments are numbered from 1, without gaps.
@@ -49,10 +50,23 @@ pub struct SegmentHeader {
     pub etcd_ts: u64,
     /// The resume token for the watch of each raw space, by the number of its [`Space`].
     pub tokens: BTreeMap<i32, String>,
+    /// Takes the place of `tokens` in most segments of a large cluster. Version 0.1.0 writes none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token_deltas: Option<TokenDeltas>,
     /// The etcd tenants, by id.
     pub tenants: BTreeMap<u32, TenantProgress>,
     /// The metadata of the cluster, with its `settings` field left empty.
     pub cluster: ClusterMetadata,
+}
+
+/// How the resume tokens differ from those of an earlier segment, the *base*.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TokenDeltas {
+    pub base_number: u64,
+    /// Tells the base from another segment with the same number.
+    pub base_closed_ts: u64,
+    /// The encoded difference for each raw space, by the number of its [`Space`].
+    pub spaces: BTreeMap<i32, String>,
 }
 
 /// An etcd tenant, and how far the log has recorded it.
