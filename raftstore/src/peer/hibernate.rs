@@ -42,8 +42,6 @@ use crate::message::effects::Effects;
 use crate::planted::planted_bug;
 use crate::region::size::DataAmount;
 
-/// If nothing has changed, a hibernating leader reports to the scheduler only once in this many report intervals.
-const IDLE_REPORT_EVERY: u32 = 5;
 /// A *sweep* is the raft worker's visit to all its replicas, once per report interval. After this many sweeps, a
 /// hibernating replica is woken to re-check its membership.
 const SWEEPS_MAX: u32 = 10;
@@ -128,7 +126,7 @@ impl Peer {
         let has_traffic =
             self.written_since_report != DataAmount::default() || self.read_flow.keys() > 0;
         let intervals =
-            if has_traffic || self.has_absent_members() { 1 } else { IDLE_REPORT_EVERY };
+            if has_traffic || self.has_absent_members() { 1 } else { self.idle_report_intervals() };
 
         // A sweep may come a tick early. Half an interval of slack keeps it from skipping a report.
         let slack = interval / 2;

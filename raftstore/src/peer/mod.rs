@@ -161,6 +161,7 @@ pub struct Peer {
     absent: BTreeMap<PeerId, absent::Absence>,
     /// Replicas that the last report listed as pending or down.
     reported_unhealthy: Vec<PeerId>,
+    report_history: report::ReportHistory,
     /// Data written since the last split check.
     written_since_split_check: DataAmount,
     split_check: split::SplitCheckState,
@@ -268,6 +269,7 @@ impl Peer {
             last_heard: BTreeMap::new(),
             absent: BTreeMap::new(),
             reported_unhealthy: Vec::new(),
+            report_history: report::ReportHistory::default(),
             written_since_split_check: DataAmount::default(),
             split_check: split::SplitCheckState::default(),
             size: new.origin.size_estimate(),

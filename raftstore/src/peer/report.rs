@@ -2,10 +2,14 @@
 //!
 //! * at once after an election, a split or a membership change, because clients are waiting for the new route;
 //! * when a replica recovers, because the scheduler promotes only healthy replicas;
-//! * periodically, and more often during a membership change.
+//! * periodically, and more often during a membership change. An idle region repeats its last report a few times, in
+//!   case it was lost, and then only rarely.
+
+use std::time::Duration;
 
 use raft::ProgressState;
-use skerry_proto::metapb::PeerRole;
+use skerry_base::time::MonotonicTime;
+use skerry_proto::metapb::{PeerRole, RegionEpoch};
 use skerry_proto::types::PeerId;
 
 use super::Peer;
@@ -18,6 +22,25 @@ const CONF_CHANGE_REPORT_TICKS: u64 = 10;
 const FOLLOWER_READS_TICKS: u64 = 10;
 /// The fewest voters with which a region survives the loss of one.
 const FAULT_TOLERANT_VOTERS_MIN: usize = 3;
+/// For how long after a change an idle leader repeats its report.
+const REPEAT_PERIOD: Duration = Duration::from_secs(15 * 60);
+/// The number of report intervals between those repetitions.
+const REPEAT_EVERY: u32 = 5;
+/// The number of report intervals between an idle leader's reports after [`REPEAT_PERIOD`].
+const IDLE_REPORT_EVERY: u32 = 60;
+
+/// When a leader's reports last told the scheduler something new.
+#[derive(Debug, Default)]
+pub(super) struct ReportHistory {
+    /// The term and the epoch in the last report.
+    route: (u64, RegionEpoch),
+    /// The size in the last report.
+    size_bytes: Option<u64>,
+    /// When the term, the epoch or the health of a member last changed.
+    state_changed_at: MonotonicTime,
+    /// When a report last had such a change, a new size or any traffic.
+    changed_at: MonotonicTime,
+}
 
 impl Peer {
     /// Sends a leader's periodic report, and repeats its split check and measurement if they are due.
@@ -57,10 +80,8 @@ impl Peer {
         let now = self.store_context.clock.monotonic();
         let pending = self.pending_peers();
         let down = self.down_peers();
-        self.reported_unhealthy =
-            pending.iter().chain(down.iter().map(|(id, _)| id)).copied().collect();
 
-        effects.reports.push(RegionReport {
+        let report = RegionReport {
             region: skerry_proto::metapb::Region::clone(self.region()),
             leader: self.peer,
             term: self.raft_group.raft.term,
@@ -70,7 +91,46 @@ impl Peer {
             written: std::mem::take(&mut self.written_since_report),
             read: self.read_flow.take(),
             interval: std::mem::replace(&mut self.reported_at, now)..now,
-        });
+        };
+        self.record_report(&report);
+        effects.reports.push(report);
+    }
+
+    /// Notes how `report` differs from the previous one.
+    fn record_report(&mut self, report: &RegionReport) {
+        let down = report.down.iter().map(|(id, _)| id);
+        let unhealthy: Vec<PeerId> = report.pending.iter().chain(down).copied().collect();
+        let route = (report.term, report.region.epoch());
+        let size_bytes = report.size.map(|size| size.region_size.bytes);
+        let has_traffic = report.written != DataAmount::default() || report.read.keys > 0;
+
+        let history = &mut self.report_history;
+        let has_new_state = route != history.route || unhealthy != self.reported_unhealthy;
+        if has_new_state {
+            history.state_changed_at = report.interval.end;
+        }
+        if has_new_state || has_traffic || size_bytes != history.size_bytes {
+            history.changed_at = report.interval.end;
+        }
+
+        history.route = route;
+        history.size_bytes = size_bytes;
+        self.reported_unhealthy = unhealthy;
+    }
+
+    /// Returns when this leader last reported a new term or epoch, or a change in the health of a member.
+    pub fn state_changed_at(&self) -> MonotonicTime {
+        self.report_history.state_changed_at
+    }
+
+    /// Returns the number of report intervals after which an idle leader reports again.
+    pub(super) fn idle_report_intervals(&self) -> u32 {
+        let now = self.store_context.clock.monotonic();
+        let is_recent = now < self.report_history.changed_at + REPEAT_PERIOD;
+        // A lost split request is repeated together with a report.
+        let awaits_split = !self.policy().never_splits
+            && self.size.region_size.needs_split(&self.store_context.config);
+        if is_recent || awaits_split { REPEAT_EVERY } else { IDLE_REPORT_EVERY }
     }
 
     /// Periodically adds a follower's reads to the store's load. A region's report covers only reads at its leader.

@@ -157,7 +157,7 @@ impl StoreHandle {
         }]);
     }
 
-    /// Makes the leaders on this store report to the scheduler now.
+    /// Makes the leaders on this store report to the scheduler, at a pace that the scheduler can handle.
     pub fn report_regions(&self, include_hibernating: bool) {
         for worker in &self.router.workers {
             worker.push([WorkerMessage::Report { include_hibernating }]);

@@ -61,6 +61,7 @@ mod planted;
 mod raft_worker;
 pub(crate) mod recover;
 pub mod repair;
+mod report_queue;
 mod round;
 mod router;
 mod run_queue;

@@ -33,6 +33,7 @@ use slog::{info, warn};
 use super::deferred_results::DeferredResult;
 use super::liveness::{LivenessChange, LivenessTracker};
 use super::peer_table::{Flag, PeerEntry, PeerTable};
+use super::report_queue::ReportQueue;
 use crate::Result;
 use crate::config::RaftConfig;
 use crate::engine::log::LogOperation;
@@ -62,6 +63,7 @@ pub(super) struct RaftWorker {
     liveness: LivenessTracker,
     /// Leaders that wait for their turn to wake and contact a store that has returned.
     pending_wakes: BTreeSet<RegionId>,
+    reports: ReportQueue,
     /// The position in `peers` at which the sweep resumes.
     sweep_cursor: usize,
     /// Visits that the sweep owes, in units of `1 / report_ticks` of a visit.
@@ -89,6 +91,7 @@ impl RaftWorker {
             peers: PeerTable::default(),
             liveness: LivenessTracker::new(store_context, index),
             pending_wakes: BTreeSet::new(),
+            reports: ReportQueue::default(),
             sweep_cursor: 0,
             visits_due: 0,
             round_start: RegionId::default(),
@@ -196,14 +199,8 @@ impl RaftWorker {
             }
             WorkerMessage::Reconfigure(config) => self.reconfigure(config, effects),
             WorkerMessage::Report { include_hibernating } => {
-                for peer in self.peers.values_mut() {
-                    // A region in steady use may hibernate between two requests, but its size and load still change.
-                    // The scheduler replaces a down member only in response to a report.
-                    if include_hibernating || peer.was_recently_awake() || peer.has_absent_members()
-                    {
-                        peer.report(effects);
-                    }
-                }
+                self.reports.add_leaders(self.peers.values(), include_hibernating);
+                self.send_due_reports(effects);
             }
             other => self.handle_event(other, effects),
         }
@@ -362,6 +359,16 @@ impl RaftWorker {
             flags.set(Flag::Dirty, true);
         }
         self.sweep(effects);
+        self.send_due_reports(effects);
+    }
+
+    /// Sends one tick's share of the queued reports. This wakes no replica.
+    fn send_due_reports(&mut self, effects: &mut Effects) {
+        for region_id in self.reports.take_due(&self.store_context.config) {
+            if let Some(peer) = self.peers.get_mut(&region_id) {
+                peer.report(effects);
+            }
+        }
     }
 
     /// Transfers leaders to healthier stores when the disk starts to hang, and once per election timeout while it hangs

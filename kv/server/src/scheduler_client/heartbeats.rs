@@ -4,9 +4,9 @@
 //!
 //! 1. after every scheduler outage, it registers the store again (the address may have changed, or the scheduler
 //!    restarted) and opens a new region heartbeat stream to the leader, or else to a member that forwards it;
-//! 2. on a new stream it reports all regions at once, and then periodically those that are not hibernating;
+//! 2. on a new stream it reports all regions, at a limited rate, and then periodically those that are not hibernating;
 //! 3. it sends store heartbeats on their own, shorter interval;
-//! 4. it forwards replicas' reports as they arrive, or drops them if the stream is full: replicas report again;
+//! 4. it forwards replicas' reports as they arrive. If a full queue drops one, all regions report at the next interval;
 //! 5. it dispatches the instructions that the scheduler sends on the stream.
 //!
 //! An outage is logged once when it starts and once when it ends; reads and writes continue. A scheduler of another
@@ -101,6 +101,8 @@ pub(crate) struct Heartbeats {
     saved_schedulers: String,
     /// How many streams in a row have ended before the next heartbeat.
     stream_failures: u32,
+    /// Whether a full queue may have dropped a report. An idle region would not repeat it for a long time.
+    has_dropped_reports: bool,
 }
 
 impl Heartbeats {
@@ -114,6 +116,7 @@ impl Heartbeats {
         Heartbeats {
             saved_schedulers: String::new(),
             stream_failures: 0,
+            has_dropped_reports: false,
             scheduler,
             stats_source,
             intervals,
@@ -143,6 +146,7 @@ impl Heartbeats {
 
                     // Drain the reports here, or they could starve: while the scheduler's leader is unreachable, a
                     // tick takes so long that the next one is always due.
+                    self.has_dropped_reports |= self.reports.capacity() == 0;
                     for _ in 0..self.reports.len() {
                         let Ok(report) = self.reports.try_recv() else { break };
                         self.forward(report);
@@ -168,11 +172,11 @@ impl Heartbeats {
         if self.stream_failures < STREAM_FAILURES_MAX { REOPEN_DELAY } else { self.intervals.store }
     }
 
-    /// Forwards a replica's report. Drops it if the stream is missing or full: the replica reports again.
-    fn forward(&self, mut report: pdpb::RegionHeartbeatRequest) {
+    /// Forwards a replica's report. Drops it if the stream is missing or full.
+    fn forward(&mut self, mut report: pdpb::RegionHeartbeatRequest) {
         report.header = self.scheduler.header();
         if let Some(stream) = &self.stream {
-            stream.try_send(report);
+            self.has_dropped_reports |= !stream.try_send(report);
         }
     }
 
@@ -205,7 +209,7 @@ impl Heartbeats {
         }
 
         if needs_stream || self.region_report_countdown.is_zero() {
-            let include_hibernating = needs_stream;
+            let include_hibernating = std::mem::take(&mut self.has_dropped_reports) || needs_stream;
             self.stats_source.request_region_reports(include_hibernating);
             self.region_report_countdown = self.intervals.region;
         }
@@ -383,6 +387,22 @@ mod tests {
         tokio::spawn(heartbeats.run());
         wait_until("two ticks are over", || scheduler.call_count("store_heartbeat") > 2).await;
         assert_eq!(sender.capacity(), sender.max_capacity());
+    }
+
+    #[tokio::test]
+    async fn all_regions_report_once_more_after_a_full_stream_has_dropped_a_report() {
+        let (mut heartbeats, _scheduler, store) = heartbeats().await;
+        for _ in 0..3 {
+            heartbeats.tick().await.expect("the scheduler is there");
+        }
+        // The stream's task cannot run meanwhile, because the test has only one thread.
+        for _ in 0..=crate::scheduler_client::QUEUED_HEARTBEATS_MAX {
+            heartbeats.forward(pdpb::RegionHeartbeatRequest::default());
+        }
+        for _ in 0..4 {
+            heartbeats.tick().await.expect("the scheduler is there");
+        }
+        assert_eq!(*store.report_requests.lock(), [(0, true), (3, true), (6, false)]);
     }
 
     /// The scheduler may have restarted and know nothing.

@@ -120,10 +120,9 @@ impl RegionHeartbeatStream {
         RegionHeartbeatStream { address_index: scheduler.current_index(), sender, task }
     }
 
-    /// Sends a heartbeat unless the queue is full.
-    pub fn try_send(&self, heartbeat: pdpb::RegionHeartbeatRequest) {
-        // The region's next report replaces a dropped one.
-        let _ = self.sender.try_send(heartbeat);
+    /// Sends a heartbeat unless the queue is full. Returns whether it was queued.
+    pub fn try_send(&self, heartbeat: pdpb::RegionHeartbeatRequest) -> bool {
+        self.sender.try_send(heartbeat).is_ok()
     }
 
     pub fn is_closed(&self) -> bool {

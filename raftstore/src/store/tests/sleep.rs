@@ -384,6 +384,20 @@ fn a_sleeping_leader_reports_every_five_minutes_without_waking_a_replica() {
 }
 
 #[test]
+fn a_region_that_stays_idle_stops_repeating_its_report() {
+    let mut cluster = Cluster::asleep();
+    let leader = cluster.leader(1).0;
+    cluster.run(18 * 600);
+    cluster.machine(leader).store.take_reports();
+    cluster.run(6 * 600);
+    assert_eq!(cluster.machine(leader).store.take_reports().len(), 0);
+
+    done(cluster.put(1, "k", "new"));
+    cluster.run(2 * 600);
+    assert!(!cluster.machine(leader).store.take_reports().is_empty());
+}
+
+#[test]
 fn a_store_is_silent_while_one_of_its_workers_hangs() {
     let mut cluster = Cluster::new(3, 3);
     let two_workers = || RaftConfig { workers: 2, ..config() };
