@@ -66,6 +66,10 @@ pub(super) struct LogRetention {
     recent: VecDeque<(u64, MonotonicTime)>,
     /// The highest applied index that was sampled at least [`RETENTION`] ago, or 0 if there is none.
     expired: u64,
+    /// The last index at the previous tick.
+    last_index: u64,
+    /// For how many ticks `last_index` has not changed.
+    idle_ticks: u64,
 }
 
 /// Keeps the entries after a snapshot while its receiver installs it.
@@ -105,14 +109,16 @@ impl Peer {
 
     /// Periodically frees an idle cache and, on a leader, proposes compaction if it is due.
     pub(super) fn tick_log_gc(&mut self) {
+        let has_become_idle = self.tick_idle_log();
         if !self.ticks.is_multiple_of(self.store_context.config.log_gc_ticks) {
+            // A due compaction would otherwise keep the region awake until the next periodic check.
+            if has_become_idle && let Some(index) = self.due_compaction() {
+                self.propose_compaction(index, None);
+            }
             return;
         }
 
-        let last_index = self.raft_group.raft.raft_log.last_index();
-        let is_unchanged = last_index == self.last_index_at_log_gc;
-        self.last_index_at_log_gc = last_index;
-        if is_unchanged {
+        if self.log_retention.idle_ticks >= self.store_context.config.log_gc_ticks {
             self.evict_applied_entries();
         }
         self.log_retention.followers.retain(|_, hold| hold.expires_at > self.ticks);
@@ -133,6 +139,23 @@ impl Peer {
         if let Some(index) = self.due_compaction() {
             self.propose_compaction(index, None);
         }
+    }
+
+    /// Counts the ticks without a new entry. Returns `true` once when a leader's log is fully replicated and has been
+    /// idle for long enough to hibernate.
+    fn tick_idle_log(&mut self) -> bool {
+        let last_index = self.raft_group.raft.raft_log.last_index();
+        let retention = &mut self.log_retention;
+        if retention.last_index != last_index {
+            retention.last_index = last_index;
+            retention.idle_ticks = 0;
+            return false;
+        }
+
+        retention.idle_ticks += 1;
+        retention.idle_ticks == self.store_context.config.hibernate_after_ticks
+            && self.is_leader()
+            && self.replicated_index() == last_index
     }
 
     /// Samples the applied index, and expires the samples that are older than [`RETENTION`].

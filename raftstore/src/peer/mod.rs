@@ -124,8 +124,6 @@ pub struct Peer {
     last_log_task: u64,
     /// The tasks that were handed to the log writer and are not durable yet, in order.
     unpersisted: VecDeque<ready::UnpersistedReady>,
-    /// The last index at the previous log GC check.
-    last_index_at_log_gc: u64,
     log_retention: log_gc::LogRetention,
     /// Batches of old entries in flight to lagging followers.
     catch_up: Vec<catch_up::CatchUpBatch>,
@@ -248,7 +246,6 @@ impl Peer {
             delegate: None,
             last_log_task: 0,
             unpersisted: VecDeque::new(),
-            last_index_at_log_gc: 0,
             log_retention: log_gc::LogRetention::default(),
             catch_up: Vec::new(),
             full_disks: full_disk::FullDiskState::default(),

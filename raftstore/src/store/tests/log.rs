@@ -169,3 +169,17 @@ fn a_watched_store_keeps_recent_entries_within_the_limits() {
     assert!(kept_after(30_000, 0, true) < 5);
     assert!(kept_after(60_000, 1, false) < 5);
 }
+
+#[test]
+fn an_idle_region_does_not_stay_awake_for_the_periodic_truncation() {
+    let mut cluster = Cluster::led(3, 3);
+    cluster.reopen_all(&RaftConfig { log_gc_ticks: 100_000, ..config() });
+    for _ in 0..10 {
+        done(cluster.put(1, "k", "v"));
+    }
+    cluster.run(60);
+
+    let (_, status) = cluster.leader(1);
+    assert!(status.is_hibernating, "{status:?}");
+    assert!(status.applied - status.truncated < config().log_gc_threshold, "{status:?}");
+}
