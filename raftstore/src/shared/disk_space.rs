@@ -209,6 +209,12 @@ impl DiskSpace {
         self.is_any_other_full.load(Ordering::Relaxed)
     }
 
+    /// Whether no other store has reported more space than this one has.
+    pub(crate) fn are_all_others_as_full(&self) -> bool {
+        let local_usage = self.local_usage();
+        self.reports.lock().values().all(|report| report.usage >= local_usage)
+    }
+
     /// The last known state of a store's disk. An unknown store is assumed to have space.
     pub fn usage_of(&self, store_id: StoreId) -> DiskUsage {
         if store_id == self.store_id {
@@ -426,6 +432,14 @@ mod tests {
 
         clock.advance_ms(5_000);
         assert!(space.charge_append(100, false));
+    }
+
+    #[test]
+    fn a_full_store_notices_when_another_has_more_space() {
+        let space = space_with(&[Full, Full, Exhausted], &ManualClock::default());
+        assert!(space.are_all_others_as_full());
+        space.on_report(StoreId::new(3), Enough);
+        assert!(!space.are_all_others_as_full());
     }
 
     #[test]

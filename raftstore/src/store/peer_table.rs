@@ -135,6 +135,13 @@ impl PeerTable {
         slots.find_map(|(position, slot)| Some((position, &mut *slot.as_mut()?.peer)))
     }
 
+    /// Returns the regions whose replicas are awake and satisfy `predicate`. Visits no hibernating replica.
+    pub(super) fn awake_regions_where(&self, predicate: impl Fn(&Peer) -> bool) -> Vec<RegionId> {
+        let mut regions = self.regions_with(Flag::Awake);
+        regions.retain(|region_id| self.get(region_id).is_some_and(&predicate));
+        regions
+    }
+
     /// Whether any replica has the flag.
     pub(super) fn has_any(&self, flag: Flag) -> bool {
         self.flags[flag as usize].len > 0

@@ -394,8 +394,11 @@ impl RaftWorker {
             return;
         }
 
-        let leaders =
-            self.regions_where(|peer| peer.is_leader() && (is_hung || !peer.is_hibernating()));
+        let leaders = if is_hung {
+            self.regions_where(Peer::is_leader)
+        } else {
+            self.peers.awake_regions_where(Peer::is_leader)
+        };
         for region_id in leaders {
             self.wake(region_id, effects);
             let peer = self.peers.get_mut(&region_id).expect("waking a replica does not remove it");
@@ -415,11 +418,19 @@ impl RaftWorker {
             return;
         }
 
-        let affected_regions = self.regions_where(|peer| {
+        let is_affected = |peer: &Peer| {
             // A visit also updates whether the replica is published.
             let must_publish = has_changed && peer.policy().publishes_replicas;
             must_publish || !peer.voters_with_more_space().is_empty()
-        });
+        };
+        // A disk may stay full for days. Skip hibernating replicas once all leaders have left, or have nowhere to go.
+        let StoreContext { read_delegates, disk_space, .. } = &self.store_context;
+        let may_move_leaders = read_delegates.count() > 0 && !disk_space.are_all_others_as_full();
+        let affected_regions = if has_changed || may_move_leaders {
+            self.regions_where(is_affected)
+        } else {
+            self.peers.awake_regions_where(is_affected)
+        };
         for region_id in affected_regions {
             if let Some(peer) = self.visit_peer(region_id, effects) {
                 peer.transfer_leader_off_full_disk();
