@@ -58,6 +58,11 @@ impl StoreMeta {
         self.regions.values()
     }
 
+    /// The number of initialised regions.
+    pub fn region_count(&self) -> usize {
+        self.regions.len()
+    }
+
     /// The id of the region's replica on this store, initialised or not.
     pub fn peer(&self, region_id: RegionId) -> Option<PeerId> {
         self.peers.get(&region_id).copied()

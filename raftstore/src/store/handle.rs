@@ -250,6 +250,11 @@ impl StoreHandle {
         self.router.store_context.read_delegates.count()
     }
 
+    /// The number of regions with a replica on this store.
+    pub fn region_count(&self) -> usize {
+        self.router.store_context.meta.lock().region_count()
+    }
+
     /// The regions with a replica on this store.
     pub fn regions(&self) -> Vec<Arc<metapb::Region>> {
         let meta = self.router.store_context.meta.lock();

@@ -200,7 +200,7 @@ fn replica_metrics(store: &StoreHandle) -> [MetricSample; 6] {
         MetricSample::new(
             "skerry_raft_replicas",
             "Replicas on this store.",
-            store.regions().len() as u64,
+            store.region_count() as u64,
         ),
         MetricSample::new(
             "skerry_raft_leaders",

@@ -250,7 +250,6 @@ impl StoreStatsSource {
     /// Returns the statistics that do not depend on the time of the last report.
     fn stats(&self) -> pdpb::StoreStats {
         let disk = DiskStats::for_path(&self.directory).unwrap_or_default();
-        let regions = self.storage.regions();
         let used_size = self.engine.statistics().map_or(0, |statistics| {
             let bytes = |family: &FamilyStatistics| family.table_bytes + family.memtable_bytes;
             statistics.families.iter().map(bytes).sum()
@@ -267,7 +266,7 @@ impl StoreStatsSource {
             disk_usage: self.disk_space.local_usage().into(),
             used_size,
             used_memory: metrics::resident_bytes().unwrap_or(0),
-            region_count: count(regions.len()),
+            region_count: count(self.store().map_or(0, |store| store.region_count())),
             sending_snap_count: count(snapshots.generating + snapshots.sending),
             receiving_snap_count: count(snapshots.receiving),
             applying_snap_count: count(snapshots.applying),
