@@ -9,16 +9,33 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use skerry_base::time::{spawn, splitmix64};
+use skerry_client_core::blocking::block_on;
 use skerry_sim::checker::{Action, CheckStats, History, OperationResult};
 
-use crate::client::Router;
-use crate::wait::{Stopwatch, sleep_for};
+use crate::client::{Router, split_at_keys};
+use crate::wait::{Stopwatch, sleep_for, until};
 
-/// The number of keys. It is small, so that clients contend on each.
-const KEYS: u64 = 24;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The backoff after a failed attempt.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// The timeout of a read at an arbitrary replica. It is short, because a replica with a lease responds at once.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The behaviour of the clients.
+struct Profile {
+    keys: u64,
+    /// The pause between two operations of a client.
+    pause: Duration,
+    /// The number of additional clients that look for stale reads at former leaders.
+    probers: usize,
+}
+
+/// Few keys, so that clients contend on each.
+const CONTENDED: Profile = Profile { keys: 24, pause: Duration::ZERO, probers: 0 };
+
+/// Each key is used once in several seconds.
+const SPARSE: Profile = Profile { keys: 200, pause: Duration::from_millis(100), probers: 3 };
 
 /// Running clients.
 pub struct HistoryLoad {
@@ -27,10 +44,13 @@ pub struct HistoryLoad {
 }
 
 struct Shared {
+    profile: Profile,
     stopwatch: Stopwatch,
     history: Mutex<History>,
     /// Beginning and end, in microseconds, of each write that was acknowledged.
     write_intervals: Mutex<Vec<(u64, u64)>>,
+    /// The number of the key that was written last.
+    last_written: AtomicU64,
     is_stopping: AtomicBool,
     acknowledged: AtomicU64,
 }
@@ -45,18 +65,40 @@ pub struct HistoryReport {
 impl HistoryLoad {
     /// Starts `clients` clients, each of which works on one key at a time.
     pub fn start(scheduler: SocketAddr, clients: usize, seed: u64) -> HistoryLoad {
+        HistoryLoad::start_with(CONTENDED, scheduler, clients, seed)
+    }
+
+    /// Gives each of many keys its own region, and starts clients that leave most of them idle at any time. Further
+    /// clients read what was just written from all replicas, as if each were the leader.
+    pub fn start_on_idle_regions(scheduler: SocketAddr, clients: usize, seed: u64) -> HistoryLoad {
+        let keys: Vec<String> = (0..SPARSE.keys).map(numbered_key).collect();
+        let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+        block_on(split_at_keys(scheduler, &keys)).expect("a healthy cluster splits its regions");
+
+        HistoryLoad::start_with(SPARSE, scheduler, clients, seed)
+    }
+
+    fn start_with(
+        profile: Profile,
+        scheduler: SocketAddr,
+        clients: usize,
+        seed: u64,
+    ) -> HistoryLoad {
         let shared = Arc::new(Shared {
+            profile,
             stopwatch: Stopwatch::start(),
             history: Mutex::default(),
             write_intervals: Mutex::default(),
+            last_written: AtomicU64::new(0),
             is_stopping: AtomicBool::new(false),
             acknowledged: AtomicU64::new(0),
         });
         let client = |number| {
             let shared = shared.clone();
-            spawn("client", move || run_client(&shared, scheduler, number, seed))
+            let run = if number < clients { run_client } else { run_prober };
+            spawn("client", move || run(&shared, scheduler, number, seed))
         };
-        let clients = (0..clients).map(client).collect();
+        let clients = (0..clients + shared.profile.probers).map(client).collect();
         HistoryLoad { shared, clients }
     }
 
@@ -70,6 +112,11 @@ impl HistoryLoad {
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
 
+    /// Writes that were acknowledged so far.
+    pub fn acknowledged_writes(&self) -> usize {
+        self.shared.write_intervals.lock().len()
+    }
+
     /// Stops the clients, reads every key once more, and checks that the history is linearizable.
     pub fn finish(mut self, scheduler: SocketAddr) -> HistoryReport {
         self.shared.is_stopping.store(true, Ordering::Relaxed);
@@ -77,17 +124,17 @@ impl HistoryLoad {
             client.join().expect("a client does not panic");
         }
         let mut last = Router::new(scheduler, ATTEMPT_TIMEOUT);
-        for key in 0..KEYS {
-            let mut ending = OperationResult::Refused;
-            while ending == OperationResult::Refused {
-                ending = execute_and_record(
+        for key in 0..self.shared.profile.keys {
+            until("every key can be read", || {
+                let ending = execute_and_record(
                     &self.shared,
                     &mut last,
                     usize::MAX,
-                    numbered_key(key),
+                    numbered_key(key).into(),
                     Action::Get,
                 );
-            }
+                (ending != OperationResult::Refused).then_some(())
+            });
         }
         let history = self.shared.history.lock();
         let checked = history.check().unwrap_or_else(|violation| panic!("{violation}"));
@@ -116,8 +163,8 @@ impl Shared {
     }
 }
 
-fn numbered_key(number: u64) -> Bytes {
-    Bytes::from(format!("key {number:02}"))
+fn numbered_key(number: u64) -> String {
+    format!("key {number:03}")
 }
 
 fn run_client(shared: &Shared, scheduler: SocketAddr, number: usize, seed: u64) {
@@ -125,10 +172,13 @@ fn run_client(shared: &Shared, scheduler: SocketAddr, number: usize, seed: u64) 
     let mut draw = splitmix64(seed ^ (number as u64) << 32);
     let mut seen: Option<Bytes> = None;
     let mut count = 0_u64;
+    let mut failed_key = None;
     while !shared.is_stopping.load(Ordering::Relaxed) {
         draw = splitmix64(draw);
         count += 1;
-        let key = numbered_key(draw % KEYS);
+        // Stay with a key after a failure, to be among the first at its next leader.
+        let key_number = failed_key.take().unwrap_or(draw % shared.profile.keys);
+        let key = numbered_key(key_number).into();
         let new = Bytes::from(format!("{number}.{count}"));
         let action = match (draw >> 32) % 10 {
             0..4 => Action::Get,
@@ -139,9 +189,29 @@ fn run_client(shared: &Shared, scheduler: SocketAddr, number: usize, seed: u64) 
         let ending = execute_and_record(shared, &mut client, number, key, action);
         match ending {
             OperationResult::Found(found) => seen = found,
-            OperationResult::Written => {}
-            OperationResult::Refused | OperationResult::Unknown => sleep_for(RETRY_DELAY),
+            OperationResult::Written => shared.last_written.store(key_number, Ordering::Relaxed),
+            OperationResult::Refused | OperationResult::Unknown => {
+                failed_key = Some(key_number);
+                sleep_for(RETRY_DELAY);
+            }
         }
+        sleep_for(shared.profile.pause);
+    }
+}
+
+/// Sends leader reads of the last written key to random replicas. A former leader that serves one returns an old value.
+fn run_prober(shared: &Shared, scheduler: SocketAddr, number: usize, seed: u64) {
+    let mut client = Router::new(scheduler, PROBE_TIMEOUT);
+    let mut draw = splitmix64(seed ^ (number as u64) << 32);
+    while !shared.is_stopping.load(Ordering::Relaxed) {
+        draw = splitmix64(draw);
+        let key = Bytes::from(numbered_key(shared.last_written.load(Ordering::Relaxed)));
+        if let Ok(route) = client.route(&key) {
+            let replica = draw as usize % route.replicas.len();
+            route.replicas.swap(0, replica);
+            execute_and_record(shared, &mut client, number, key, Action::Get);
+        }
+        sleep_for(RETRY_DELAY);
     }
 }
 
