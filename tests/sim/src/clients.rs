@@ -18,8 +18,8 @@ use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{RegionId, StoreId};
 use skerry_raftstore::message::reply::Refusal;
 
-use super::long_faults;
 use super::trace::{MILLISECOND, Moment};
+use super::{Settings, long_faults};
 use crate::checker::{Action, History, OperationId, OperationResult};
 
 /// The number of keys. Small, so that clients contend.
@@ -107,6 +107,18 @@ pub struct ClientProfile {
 }
 
 impl ClientProfile {
+    /// Returns the profile for a kind of run.
+    pub fn new(settings: &Settings) -> ClientProfile {
+        if settings.long_fault {
+            ClientProfile::for_long_run(settings.seed)
+        } else if settings.leases {
+            // Long pauses leave most regions idle.
+            ClientProfile { keys: KEYS, pause_max: 800 * MILLISECOND, value_max: 0 }
+        } else {
+            ClientProfile::from_seed(settings.seed)
+        }
+    }
+
     /// Draws a profile with short values, and a random number of keys and request rate.
     pub fn from_seed(seed: u64) -> ClientProfile {
         let mut rng = Rng::for_purpose(seed, "clients");

@@ -47,6 +47,7 @@ impl World {
         self.is_fault_phase = false;
         self.network.heal_partition();
         self.network.restore_quality();
+        self.filters.clear();
 
         for number in 0..self.nodes.len() {
             let node = &mut self.nodes[number];
@@ -178,6 +179,9 @@ impl World {
                 self.scheduler.running_operators()
             ));
         }
+        if !self.is_upgraded() {
+            return Err("the upgrade is not finished".to_string());
+        }
         if let Some(reason) = self.scheduler.pending_drain(self.now) {
             return Err(reason);
         }
@@ -218,6 +222,19 @@ impl World {
             self.check_no_stray_files(number)?;
         }
         Ok(())
+    }
+
+    /// Whether every key has one leader, and all members of its region match it.
+    pub(super) fn have_all_members_caught_up(&self) -> bool {
+        let regions = self.led_regions();
+        let has_caught_up = |region: &Arc<Region>| {
+            region.peers.iter().all(|peer| {
+                let number = self.node_of(peer.store_id).expect("all stores are known");
+                self.check_matches_leader(region, number, peer.peer_id()).is_ok()
+            })
+        };
+        check_key_coverage(regions.iter().map(|region| &**region)).is_ok()
+            && regions.iter().all(has_caught_up)
     }
 
     /// Checks that the replica `peer` on node `number` has applied the leader's whole log, and has the same data.

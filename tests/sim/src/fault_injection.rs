@@ -28,7 +28,11 @@ impl World {
             return Ok(());
         }
 
-        let (fault, duration) = self.fault_generator.next_fault();
+        let (fault, duration) = if self.settings.leases {
+            self.fault_generator.next_lease_fault()
+        } else {
+            self.fault_generator.next_fault()
+        };
         // No other fault starts while a disk hangs, so that the store's reaction can be checked in isolation.
         let exclusive_duration = if matches!(fault, Fault::HangingDisk(_)) { duration } else { 0 };
         let pause = exclusive_duration + self.fault_generator.next_interval();
@@ -101,6 +105,11 @@ impl World {
             Fault::RivalCandidate => return self.create_rival_candidate(end),
             Fault::SendOnlyLeader => return self.drop_messages_to_leader(end),
             Fault::DelayedResponses => return self.delay_follower_responses(end),
+            Fault::LostTraffic(node, traffic) => self.drop_traffic(node, traffic, end),
+            Fault::LateTraffic(node, traffic) => self.delay_traffic(node, traffic, end),
+            Fault::ReturningLeader => return self.isolate_leader_and_restore_liveness(end),
+            Fault::LateSupport => return self.delay_support(end),
+            Fault::HungWorker(node) => return self.hang_worker(node, end),
         }
         true
     }

@@ -6,6 +6,7 @@
 
 use skerry_base::random::Rng;
 
+use super::message_filters::Traffic;
 use super::network::PartitionKind;
 use super::trace::{MILLISECOND, Moment, SECOND};
 
@@ -51,6 +52,16 @@ pub enum Fault {
     SendOnlyLeader,
     /// A leader is cut off, but keeps receiving delayed messages from before.
     DelayedResponses,
+    /// One class of a store's messages is dropped.
+    LostTraffic(usize, Traffic),
+    /// One class of a store's messages is delayed.
+    LateTraffic(usize, Traffic),
+    /// A leader is isolated, and its store's liveness returns before the regions' messages do.
+    ReturningLeader,
+    /// A leader with a slow clock is isolated, but still receives the support that it has requested.
+    LateSupport,
+    /// One raft worker of a store stops.
+    HungWorker(usize),
 }
 
 /// A kind of actor.
@@ -91,11 +102,18 @@ impl Fault {
             Fault::RivalCandidate => "fault: rival candidate",
             Fault::SendOnlyLeader => "fault: send-only leader",
             Fault::DelayedResponses => "fault: delayed responses",
+            Fault::LostTraffic(_, Traffic::Liveness) => "fault: lost liveness",
+            Fault::LateTraffic(_, Traffic::Liveness) => "fault: late liveness",
+            Fault::LostTraffic(_, Traffic::Regions) => "fault: lost region messages",
+            Fault::LateTraffic(_, Traffic::Regions) => "fault: late region messages",
+            Fault::ReturningLeader => "fault: returning leader",
+            Fault::LateSupport => "fault: late support",
+            Fault::HungWorker(_) => "fault: hung worker",
         }
     }
 
     /// The names of all fault counters, for checking that every fault occurs.
-    pub const NAMES: [&'static str; 19] = [
+    pub const NAMES: [&'static str; 26] = [
         "fault: power loss",
         "fault: power loss at a write",
         "fault: blackout",
@@ -115,6 +133,13 @@ impl Fault {
         "fault: rival candidate",
         "fault: send-only leader",
         "fault: delayed responses",
+        "fault: lost liveness",
+        "fault: late liveness",
+        "fault: lost region messages",
+        "fault: late region messages",
+        "fault: returning leader",
+        "fault: late support",
+        "fault: hung worker",
     ];
 }
 
@@ -151,7 +176,7 @@ impl FaultGenerator {
         let store = self.rng.index(self.stores);
 
         // The width of each range is the fault's relative frequency.
-        let fault = match self.rng.below(134) {
+        let fault = match self.rng.below(154) {
             0..12 => Fault::PowerLoss(store),
             12..28 => Fault::PowerLossAtWrite(store, self.rng.between(0, 30)),
             28..31 => Fault::Blackout,
@@ -175,10 +200,53 @@ impl FaultGenerator {
             116..120 => Fault::DelayedResponses,
             120..125 => Fault::FailingDisk(store, self.rng.between(0, 30)),
             125..128 => Fault::ClockJump(store),
-            128.. => Fault::Congestion,
+            128..134 => Fault::Congestion,
+            134.. => self.liveness_fault(store),
+        };
+        (fault, self.duration(fault))
+    }
+
+    /// Draws the next fault and its duration from those that endanger leases.
+    pub fn next_lease_fault(&mut self) -> (Fault, Moment) {
+        let store = self.rng.index(self.stores);
+        let fault = match self.rng.below(26) {
+            0 => Fault::PowerLoss(store),
+            1..3 => Fault::Kill(store),
+            3..5 => Fault::Pause(store),
+            5..8 => Fault::Partition(
+                self.rng.choose(&PartitionKind::ALL).expect("the list is not empty"),
+            ),
+            8 => Fault::DegradedNetwork,
+            9 => Fault::ClockDrift,
+            10 => Fault::ClockJump(store),
+            11 => Fault::Stall(
+                store,
+                self.rng.choose(&STALLABLE_ACTORS).expect("the list is not empty"),
+            ),
+            12 => Fault::PausedFollowers,
+            13 => Fault::SendOnlyLeader,
+            14..17 => Fault::RivalCandidate,
+            17.. => self.liveness_fault(store),
         };
 
-        let duration = match fault {
+        // Shorter faults overlap less, so that leases have time to return between them.
+        (fault, self.duration(fault).min(4 * SECOND))
+    }
+
+    /// Draws a fault that makes store liveness disagree with what the regions experience.
+    fn liveness_fault(&mut self, store: usize) -> Fault {
+        let traffic = if self.rng.percent(50) { Traffic::Liveness } else { Traffic::Regions };
+        match self.rng.below(10) {
+            0..3 => Fault::LostTraffic(store, traffic),
+            3..5 => Fault::LateTraffic(store, traffic),
+            5..7 => Fault::ReturningLeader,
+            7..9 => Fault::LateSupport,
+            9.. => Fault::HungWorker(store),
+        }
+    }
+
+    fn duration(&mut self, fault: Fault) -> Moment {
+        match fault {
             // The other stores notice only the longer pauses.
             Fault::Pause(_) => self.rng.between(300 * MILLISECOND, 4 * SECOND),
             Fault::Kill(_) | Fault::PowerLoss(_) if self.rng.percent(40) => {
@@ -191,9 +259,11 @@ impl FaultGenerator {
             Fault::DelayedResponses => self.rng.between(7 * SECOND / 2, 5 * SECOND),
             Fault::RivalCandidate => self.rng.between(3 * SECOND / 2, 3 * SECOND),
             Fault::HangingDisk(_) => self.rng.between(15 * SECOND, 25 * SECOND),
+            Fault::ReturningLeader | Fault::LateSupport => {
+                self.rng.between(2 * SECOND, 7 * SECOND / 2)
+            }
             _ => self.rng.between(200 * MILLISECOND, 6 * SECOND),
-        };
-        (fault, duration)
+        }
     }
 
     /// Draws the extra delay of one store's restart after a blackout.

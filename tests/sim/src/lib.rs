@@ -42,6 +42,8 @@
 //! By default, clients read and write single keys under many short faults. [`Settings`] selects variations:
 //!
 //! * A single fault lasts for minutes or an hour ([`long_faults`]).
+//! * Most regions are idle, and the faults are aimed at their leases (`leases`).
+//! * The cluster is upgraded from the oldest format (`scheduler::upgrade`).
 //! * Disks fill up (`full_disks`).
 //! * Clients commit transactions over several keys ([`transactions`]), and their history must satisfy snapshot
 //!   isolation ([`crate::checker::isolation`]).
@@ -80,8 +82,10 @@ mod full_disks;
 mod health;
 pub mod invariants;
 pub mod lab;
+mod leases;
 pub mod long_faults;
 pub mod members;
+pub mod message_filters;
 pub mod network;
 pub mod node;
 mod queue;
@@ -125,6 +129,10 @@ pub struct Settings {
     pub majority_loss: bool,
     /// Whether there is one long fault instead of many short ones.
     pub long_fault: bool,
+    /// Whether most regions are idle, and the faults are aimed at their leases.
+    pub leases: bool,
+    /// Whether the cluster begins at the oldest format, and is upgraded during the faults.
+    pub upgrade: bool,
     /// Whether disks fill up, and their stores know it.
     pub full_disks: bool,
     /// Whether the nodes are the members of a scheduler group instead of stores.
@@ -179,6 +187,8 @@ impl Settings {
             merges: false,
             majority_loss: false,
             long_fault: false,
+            leases: false,
+            upgrade: false,
             full_disks: false,
             members: false,
             etcd: false,

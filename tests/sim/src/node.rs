@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use skerry_base::random::Rng;
 use skerry_base::time::Clock;
-use skerry_proto::metapb::DiskUsage;
-use skerry_proto::types::StoreId;
+use skerry_proto::metapb::{DiskUsage, Region};
+use skerry_proto::types::{StoreId, Term};
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::message::reply::ReplyTracker;
 use skerry_raftstore::store::{Store, StoreOptions};
@@ -48,10 +48,12 @@ impl Clock for DriftingClock {
 
 /// A clock rate: local nanoseconds per simulated microsecond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct ClockRate(u64);
+pub(crate) struct ClockRate(u64);
 
 impl ClockRate {
     const EXACT: ClockRate = ClockRate(1_000);
+    pub(crate) const SLOWEST: ClockRate = ClockRate(1_000 - DRIFT_MAX);
+    pub(crate) const FASTEST: ClockRate = ClockRate(1_000 + DRIFT_MAX);
 
     fn random(rng: &mut Rng) -> ClockRate {
         ClockRate(rng.between(1_000 - DRIFT_MAX, 1_000 + DRIFT_MAX))
@@ -98,6 +100,8 @@ pub struct Node {
     pub(crate) etcd: Option<crate::etcd::server::Server>,
     /// The settings of the run, if it has transactions.
     txn_settings: Option<Settings>,
+    /// Whether the store acts as release 0.1.0 (`super::versions`).
+    pub(crate) has_old_release: bool,
     /// Whether the node is permanently lost, and never restarts.
     pub is_lost: bool,
 }
@@ -127,6 +131,7 @@ impl Node {
             server: None,
             etcd: None,
             txn_settings: None,
+            has_old_release: false,
             is_lost: false,
         }
     }
@@ -151,6 +156,18 @@ impl Node {
     /// Whether the store is running and not paused.
     pub fn is_active(&self, now: Moment) -> bool {
         self.store.is_some() && self.paused_until <= now
+    }
+
+    /// Whether the store would serve a read of `region` at `now` as its leader in `term`, without asking another.
+    pub(crate) fn would_serve_lease_read(
+        &mut self,
+        region: &Region,
+        term: u64,
+        now: Moment,
+    ) -> bool {
+        self.advance_clock(now);
+        let Some(store) = &self.store else { return false };
+        store.handle().reader().has_lease(region.region_id(), Term::new(term))
     }
 
     /// Starts the store with a random clock reading. Returns false if it lost power while starting.
@@ -210,9 +227,13 @@ impl Node {
 
     /// Picks new rates for the clock and the ticks.
     pub fn drift(&mut self, now: Moment, rng: &mut Rng) {
+        self.set_rates(now, ClockRate::random(rng), ClockRate::random(rng));
+    }
+
+    pub(crate) fn set_rates(&mut self, now: Moment, clock_rate: ClockRate, tick_rate: ClockRate) {
         self.advance_clock(now);
-        self.clock_rate = ClockRate::random(rng);
-        self.tick_rate = ClockRate::random(rng);
+        self.clock_rate = clock_rate;
+        self.tick_rate = tick_rate;
     }
 
     /// Makes the wall clock jump in either direction, and the monotonic clock forward.
@@ -231,9 +252,7 @@ impl Node {
 
     /// Ends clock drift, disk slowness, lack of space and stalls.
     pub fn clear_faults(&mut self, now: Moment) {
-        self.advance_clock(now);
-        self.clock_rate = ClockRate::EXACT;
-        self.tick_rate = ClockRate::EXACT;
+        self.set_rates(now, ClockRate::EXACT, ClockRate::EXACT);
         self.disk_slowdown = 1;
         self.set_disk_usage(DiskUsage::Enough);
         self.stalled_until.fill(0);

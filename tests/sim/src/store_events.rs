@@ -24,6 +24,7 @@ use skerry_raftstore::message::{
 use super::clients::{Request, RequestPath, StoreResponse};
 use super::faults::ActorKind;
 use super::invariants::{InvariantViolation, ensure_store_alive};
+use super::message_filters::Traffic;
 use super::node::Node;
 use super::queue::Event;
 use super::scheduler::Step;
@@ -273,6 +274,7 @@ impl World {
         let id = self.nodes[node].id;
         self.trace.log(self.now, "op", || format!("{id} {name} {}", step.region));
         self.maybe_disrupt_voter_swap(node, &step);
+        self.maybe_disrupt_step(node, &step);
         self.maybe_split_after_add_peer(&step);
 
         let outbox = self.outbox.clone();
@@ -325,6 +327,7 @@ impl World {
 
         // This also refreshes the replica statuses, which the steps below read.
         self.invariants.check_store(&self.nodes, number, self.now, &mut self.trace)?;
+        self.invariants.check_former_leaders(&mut self.nodes, self.now)?;
         self.check_records(number)?;
         self.check_tenants(number)?;
         self.wake_executor(number);
@@ -334,6 +337,7 @@ impl World {
         for message in sent {
             self.invariants.check_sent_message(&self.nodes[number], &message)?;
             self.maybe_disrupt_merge(number, &message);
+            self.maybe_disrupt_transfer(number, &message);
             self.send(number, message);
         }
         self.respond_to_orphans(number);
@@ -406,6 +410,10 @@ impl World {
         }
 
         self.messages_sent += u64::from(message.region_id > 0);
+        let Some(filter_delay) = self.filters.apply(from, to, Traffic::of(&message), self.now)
+        else {
+            return;
+        };
         if let Some(unknown) = self.maybe_unknown_message(from, to, &message) {
             let arrives_at = self.now + MILLISECOND;
             self.queue
@@ -424,7 +432,7 @@ impl World {
                 }
             }
             delays => {
-                let extra_delay = self.extra_link_delay(from, to);
+                let extra_delay = filter_delay + self.extra_link_delay(from, to);
                 for delay in delays.into_iter().flatten() {
                     let message = Box::new(message.clone());
                     self.queue.schedule(

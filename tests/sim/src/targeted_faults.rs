@@ -41,8 +41,8 @@ const MERGE_FAULT_PERCENT: u64 = 14;
 
 /// A leader and its two followers, by the numbers of their stores.
 #[derive(Clone)]
-struct RaftGroup {
-    leader: usize,
+pub(super) struct RaftGroup {
+    pub(super) leader: usize,
     followers: [usize; 2],
     has_lease: bool,
 }
@@ -56,7 +56,7 @@ pub(super) struct DelayedLink {
 
 impl World {
     /// Picks a region with three voters on running, unpaused stores. Prefers one whose leader holds a lease.
-    fn pick_raft_group(&mut self) -> Option<RaftGroup> {
+    pub(super) fn pick_raft_group(&mut self) -> Option<RaftGroup> {
         let mut groups = Vec::new();
         for leader in 0..self.nodes.len() {
             let clock_reading = self.nodes[leader].clock_at(self.now);

@@ -1,12 +1,12 @@
 //! Stores of two versions in one cluster, as during an upgrade.
 //!
-//! In a third of the seeds every other store is older than the rest. Fields beyond the public protocol that the older
-//! version lacks are dropped, as protobuf drops unknown fields. Occasionally a newer store also sends a message type
-//! that the older one does not know.
+//! A store that is not upgraded yet (`scheduler::upgrade`) acts as release 0.1.0, which gives no support and makes no
+//! promises. The fields that it lacks are dropped, as protobuf drops unknown fields. Occasionally a newer store also
+//! sends it a message type that no release knows.
 //!
 //! Only the messages are altered: all stores run the current code.
 
-use skerry_proto::raft_serverpb::{ExtraMessage, RaftMessage};
+use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
 
 use super::world::World;
 
@@ -16,22 +16,27 @@ const UNKNOWN_MESSAGE_TYPE: i32 = 4_711;
 /// One in this many messages to an older store is accompanied by a message of an unknown type.
 const UNKNOWN_MESSAGE_ONE_IN: u64 = 300;
 
-/// Whether the node with this number acts as the older version.
-fn is_older(number: usize, seed: u64) -> bool {
-    seed % 3 == 1 && number % 2 == 1
-}
+/// The message types that release 0.1.0 does not know.
+const NEWER_MESSAGE_TYPES: [ExtraMessageType; 4] = [
+    ExtraMessageType::MsgCommit,
+    ExtraMessageType::MsgCheckLeader,
+    ExtraMessageType::MsgRelease,
+    ExtraMessageType::MsgLeaderAlive,
+];
 
 impl World {
-    /// Clears the newer fields of a message between stores of different versions.
-    pub(super) fn strip_newer_fields(&mut self, from: usize, to: usize, message: &mut RaftMessage) {
-        let seed = self.settings.seed;
-        if is_older(from, seed) == is_older(to, seed) {
+    /// Removes what the old release lacks from a message to or from a store that runs it.
+    pub(super) fn strip_newer_fields(&self, from: usize, to: usize, message: &mut RaftMessage) {
+        if !self.nodes[from].has_old_release && !self.nodes[to].has_old_release {
             return;
         }
 
+        message.promise_epoch = 0;
         if let Some(extra) = &mut message.extra_msg {
-            extra.election_ms = 0;
-            extra.sync_us = 0;
+            extra.liveness = None;
+            if NEWER_MESSAGE_TYPES.contains(&extra.r#type()) {
+                extra.r#type = UNKNOWN_MESSAGE_TYPE;
+            }
         }
     }
 
@@ -42,9 +47,9 @@ impl World {
         to: usize,
         message: &RaftMessage,
     ) -> Option<RaftMessage> {
-        let seed = self.settings.seed;
-        let is_newer_to_older =
-            !is_older(from, seed) && is_older(to, seed) && message.region_id > 0;
+        let is_newer_to_older = !self.nodes[from].has_old_release
+            && self.nodes[to].has_old_release
+            && message.region_id > 0;
         if !is_newer_to_older || self.rng.below(UNKNOWN_MESSAGE_ONE_IN) > 0 {
             return None;
         }

@@ -25,6 +25,7 @@ use super::full_disks::FullDisks;
 use super::health::HealthChecker;
 use super::invariants::{InvariantViolation, Invariants};
 use super::long_faults::{self, LongFaultRun};
+use super::message_filters::MessageFilters;
 use super::network::Network;
 use super::node::Node;
 use super::queue::{Event, EventQueue};
@@ -67,6 +68,7 @@ pub struct World {
     pub(super) queue: EventQueue,
     pub(super) nodes: Vec<Node>,
     pub(super) network: Network,
+    pub(super) filters: MessageFilters,
     pub(super) scheduler: Scheduler,
     pub(super) clients: Vec<Client>,
     pub(super) history: History,
@@ -116,7 +118,8 @@ impl World {
     pub fn new(settings: Settings) -> World {
         let seed = settings.seed;
         let config = if settings.long_fault { long_faults::config(seed) } else { config(seed) };
-        let mut world = World::with_config(settings, 1, config);
+        let replicas = if settings.leases { 3 } else { 1 };
+        let mut world = World::with_config(settings, replicas, config);
         world.is_fault_phase = true;
         world.has_active_clients = true;
         world.schedule_initial_events();
@@ -131,6 +134,9 @@ impl World {
         let (scheduler, region) = Scheduler::new(&settings, replicas);
         let ids = scheduler.stores().iter().enumerate();
         let mut nodes: Vec<Node> = ids.map(|(number, id)| Node::new(number, *id)).collect();
+        for node in &mut nodes {
+            node.has_old_release = settings.upgrade;
+        }
         let transactions = if settings.transactions {
             for node in &mut nodes {
                 node.serve_transactions(&settings);
@@ -141,11 +147,7 @@ impl World {
         };
 
         let clients = if settings.transactions { 0 } else { settings.clients };
-        let profile = if settings.long_fault {
-            ClientProfile::for_long_run(seed)
-        } else {
-            ClientProfile::from_seed(seed)
-        };
+        let profile = ClientProfile::new(&settings);
         let long_fault = settings.long_fault.then(|| LongFaultRun::new(&settings, clients));
 
         for node in &nodes[..replicas] {
@@ -158,6 +160,7 @@ impl World {
             now: 0,
             queue: EventQueue::default(),
             network: Network::new(settings.stores, seed),
+            filters: MessageFilters::default(),
             clients: (0..clients).map(|number| Client::new(number, profile, seed)).collect(),
             history: History::default(),
             invariants: Invariants::new(settings.stores),
@@ -253,6 +256,10 @@ impl World {
     }
 
     fn run_phases(&mut self) -> Result<(), InvariantViolation> {
+        if self.settings.leases {
+            return self.run_lease_phases();
+        }
+
         self.run_until(self.settings.fault_duration)?;
         if self.settings.majority_loss {
             self.lose_majority_and_recover()?;
@@ -370,13 +377,14 @@ impl World {
 
         let only_reads = self.now < self.read_only_until;
         let look_up = |key: &[u8]| self.scheduler.look_up(key);
-        let Some(request) =
+        let Some(mut request) =
             self.clients[client].next_request(&mut self.history, self.steps, only_reads, look_up)
         else {
             self.queue.schedule(self.now + 50 * MILLISECOND, Event::ClientSend { client });
             return;
         };
 
+        self.maybe_redirect_to_former_leader(&mut request);
         self.record_client_attempt(&request);
         let attempt = request.attempt;
         let arrives_at = self.now + self.rng.between(100, MILLISECOND);

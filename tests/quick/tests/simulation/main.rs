@@ -24,14 +24,24 @@ fn did_too_little(operations_min: usize, summary: &Summary) -> bool {
         || summary.faults < 5
 }
 
+/// Whether a seed begins at the oldest format, in the kinds that have upgrades.
+fn has_upgrade(seed: u64) -> bool {
+    seed % 7 == 3
+}
+
 /// Returns the base settings of all kinds whose clients run transactions.
 fn transactional(seed: u64) -> Settings {
-    Settings { transactions: true, fault_duration: 45 * SECOND, ..Settings::from_seed(seed) }
+    Settings {
+        transactions: true,
+        upgrade: has_upgrade(seed),
+        fault_duration: 45 * SECOND,
+        ..Settings::from_seed(seed)
+    }
 }
 
 const RAFT: SeedKind = SeedKind {
     name: "raft",
-    settings: Settings::from_seed,
+    settings: |seed| Settings { upgrade: has_upgrade(seed), ..Settings::from_seed(seed) },
     seed_count: 50,
     // A leader whose disk hung kept handing over to a replica that it had removed.
     regression_seeds: &[374],
@@ -89,9 +99,57 @@ fn raft_seeds_hold() {
     RAFT.run_and_check(&[]);
 }
 
+const LEASE: SeedKind = SeedKind {
+    name: "lease",
+    settings: |seed| Settings {
+        leases: true,
+        upgrade: has_upgrade(seed),
+        merges: seed.is_multiple_of(2),
+        stores: 3 + (seed % 3) as usize,
+        clients: 3,
+        fault_duration: 25 * SECOND,
+        ..Settings::from_seed(seed)
+    },
+    seed_count: 100,
+    regression_seeds: &[],
+    has_low_coverage: |summary| summary.linearizability.done < 20 || summary.faults < 5,
+    required_events: &[
+        "fault: lost liveness",
+        "fault: late liveness",
+        "fault: lost region messages",
+        "fault: late region messages",
+        "fault: returning leader",
+        "fault: late support",
+        "fault: hung worker",
+        "fault: disrupted change",
+        "fault: disrupted transfer",
+        "fault: rival candidate",
+        "outage: killed",
+        "outage: partitioned",
+        "outage: liveness lost",
+        "outage: region messages lost",
+        "outage: worker hangs",
+        "outage: disk hangs",
+        "upgrade: store rolled back",
+        "upgrade: finished under faults",
+        "read at a former leader",
+        "lease read",
+        "operator: leave joint",
+        "split",
+        "merge",
+        "destroy",
+    ],
+};
+
+/// No former leader of a mostly idle region keeps its lease, and regions recover from faults without any request.
+#[test]
+fn lease_seeds_hold() {
+    LEASE.run_and_check(&[]);
+}
+
 const GOVERNED: SeedKind = SeedKind {
     name: "governed",
-    settings: |seed| Settings { scheduler_driven: true, ..Settings::from_seed(seed) },
+    settings: |seed| Settings { scheduler_driven: true, ..(RAFT.settings)(seed) },
     seed_count: 15,
     // A removed, uninitialised replica whose only known peer was removed too: it must ask the scheduler.
     regression_seeds: &[17_987_424_590_177],
@@ -419,6 +477,7 @@ const ETCD: SeedKind = SeedKind {
     name: "etcd",
     settings: |seed| Settings {
         etcd: true,
+        upgrade: has_upgrade(seed),
         merges: true,
         clients: 1,
         fault_duration: 30 * SECOND,

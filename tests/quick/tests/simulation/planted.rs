@@ -9,7 +9,7 @@ use skerry_tests::text_from_environment;
 use self::Bug::{Backup, Client, Etcd, Executor, Scheduler, Store};
 use crate::kind::run;
 use crate::{
-    BACKUP, DISASTER, ETCD, FULL_DISK, GOVERNED, HOSTILE, LASTING, MEMBER, RAFT, RECOVERY,
+    BACKUP, DISASTER, ETCD, FULL_DISK, GOVERNED, HOSTILE, LASTING, LEASE, MEMBER, RAFT, RECOVERY,
     TRANSACTIONAL, WATCH, ZONES,
 };
 
@@ -99,7 +99,6 @@ fn bugs_planted_in_stores_are_found() {
         (Store(AcknowledgeBeforePersist), RAFT.settings, 1),
         (Store(VoteNotPersisted), RAFT.settings, 1),
         (Store(IgnoreEpochAtApply), RAFT.settings, 8),
-        (Store(StaleLease), RAFT.settings, 24),
         (Store(ReusedReadContext), RAFT.settings, 4),
         (Store(ApplyTwice), RAFT.settings, 1),
         (Store(TruncatePastDurable), RAFT.settings, 1),
@@ -110,7 +109,6 @@ fn bugs_planted_in_stores_are_found() {
         (Store(AnswersAtStepDown), RAFT.settings, 1),
         (Store(JointLeftEarly), RAFT.settings, 3),
         (Store(TicksMadeUp), RAFT.settings, 12),
-        (Store(VoteAfterRestart), RAFT.settings, 71),
         (Store(ReadFloorIgnored), RAFT.settings, 4),
         (Store(SnapshotUnchecked), RAFT.settings, 9),
         (Store(WokenImpatient), RAFT.settings, 1),
@@ -125,6 +123,28 @@ fn bugs_planted_in_stores_are_found() {
         (Store(LogKept), LASTING.settings, 4),
         (Store(CacheKept), LASTING.settings, 3),
         (Store(HangOverlooked), LASTING.settings, 9),
+    ]);
+}
+
+#[test]
+#[ignore = "nightly"]
+fn bugs_planted_in_leases_are_found() {
+    use skerry_raftstore::planted::Planted::*;
+    find_all(&[
+        (Store(SupportFromResponse), LEASE.settings, 1),
+        (Store(EpochReused), LEASE.settings, 1),
+        (Store(PromiseAssumed), LEASE.settings, 1),
+        (Store(PromiseIgnored), LEASE.settings, 1),
+        (Store(VoteAfterRestart), LEASE.settings, 1),
+        (Store(FollowersNotReleased), LEASE.settings, 1),
+        (Store(LeaseSurvivesTransfer), LEASE.settings, 1),
+        (Store(LeaseIgnoresMembership), LEASE.settings, 1),
+        (Store(LeaseSurvivesSplit), LEASE.settings, 1),
+        (Store(StaleLease), LEASE.settings, 1),
+        (Store(HungStoreSupported), LEASE.settings, 1),
+        (Store(LostAppendIgnored), LEASE.settings, 1),
+        (Store(LostCommitIgnored), LEASE.settings, 1),
+        (Store(RemovalUnnoticed), LEASE.settings, 1),
     ]);
 }
 
@@ -184,6 +204,7 @@ fn bugs_planted_in_the_scheduler_are_found() {
         (Scheduler(WallClockBelieved), GOVERNED.settings, 1),
         (Scheduler(OldCopyBelieved), GOVERNED.settings, 1),
         (Scheduler(LostLeaderOverlooked), LASTING.settings, 22),
+        (Scheduler(FormatIgnored), LEASE.settings, 3),
     ]);
 }
 

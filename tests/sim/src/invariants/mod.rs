@@ -3,7 +3,7 @@
 //! # How
 //!
 //! 1. After each actor turn, [`Invariants::check_store`] compares every replica of that store with its previous state,
-//!    and checks those that changed (`replicas`).
+//!    and checks those that changed (`replicas`). No former leader on any store may have a lease (`leases`).
 //! 2. Every message that a store sends goes through [`Invariants::check_sent_message`]: votes and acknowledged entries
 //!    must be durable (`messages`).
 //! 3. Periodically, [`Invariants::check_disks`] checks all disks, and `hibernation` checks hibernating replicas.
@@ -27,6 +27,7 @@ use super::trace::{Moment, Trace};
 pub mod cycles;
 mod disks;
 mod hibernation;
+mod leases;
 mod messages;
 pub mod records;
 mod replicas;
@@ -79,6 +80,7 @@ invariants! {
     ONE_REGION_PER_EPOCH = "an epoch names one range and one set of peers";
     ONE_LEASE = "no two replicas hold a lease over the same key";
     LEASE_BLOCKS_ELECTION = "no replica becomes leader while another's lease is valid";
+    NO_STALE_LEASE = "no replica would serve a lease read once it has a successor";
     SAME_DATA = "replicas at the same applied index have the same data";
     HIBERNATES_WHEN_CAUGHT_UP = "a leader hibernates only when its followers have caught up";
     WAKES_ON_SILENCE = "a replica wakes when a store it depends on is silent";
@@ -91,6 +93,7 @@ invariants! {
     TOMBSTONE_DURABLE = "a destroyed replica's tombstone is durable";
     CREATION_DURABLE = "a new replica is durable before it acts";
     NO_DROPPED_REPLY = "every request is answered";
+    FORMAT_KNOWN = "the format is raised only when every store reads it";
     // After a lost majority.
     BEST_SURVIVES = "a rebuilt region has the newest surviving data";
     // Disks.
@@ -175,6 +178,8 @@ invariants! {
     FULL_STORE_LAGS = "a full store leads nothing, and an exhausted one is sent no entries";
     CACHES_BOUNDED = "entries in memory stay within their budget";
     LOGS_BOUNDED = "a log is truncated even while a store is down";
+    OUTAGE_SURVIVED = "every region has a leader and accepts writes while one store fails";
+    IDLE_REGIONS_RECOVER = "regions elect leaders and catch up without a request";
     IDLE_CLUSTER_IS_QUIET = "an idle cluster stays quiet";
     // Any time.
     HEALTH_IS_TRUE = "a cluster that stays healthy serves every key, and can restore its backup";
@@ -224,6 +229,7 @@ pub struct Invariants {
     statuses: Vec<BTreeMap<u64, PeerStatus>>,
     /// The leader's peer id, by region and term.
     leaders: BTreeMap<(u64, u64), u64>,
+    former_leaders: Vec<leases::FormerLeader>,
     /// Every entry that was applied somewhere, by region and index.
     applied: BTreeMap<u64, BTreeMap<u64, EntryFingerprint>>,
     /// The first metadata seen for each region id, `version` and `conf_ver`.
@@ -273,6 +279,7 @@ impl Invariants {
     pub fn on_store_stopped(&mut self, number: usize) {
         self.statuses[number].clear();
         self.unapplied_since[number] = None;
+        self.former_leaders.retain(|former| former.node != number);
     }
 
     /// Checks the replicas of a store that have changed since the last call.
@@ -299,6 +306,7 @@ impl Invariants {
         let region_ids: BTreeSet<u64> = statuses.iter().map(|status| status.region.id).collect();
         let destroyed_ids: Vec<u64> =
             self.statuses[number].keys().filter(|id| !region_ids.contains(id)).copied().collect();
+        let mut has_new_role = !destroyed_ids.is_empty();
         for region_id in destroyed_ids {
             let before = self.statuses[number].remove(&region_id).expect("a key of the map");
             self.check_destroyed_replica(node, &before)?;
@@ -313,10 +321,17 @@ impl Invariants {
                 continue;
             }
             has_new_range |= before.is_none_or(|before| before.region != status.region);
+            has_new_role |= before.is_none_or(|before| {
+                before.is_leader != status.is_leader || before.term != status.term
+            });
             let before = before.cloned();
             self.check_replica(nodes, number, now, before.as_ref(), &status)?;
             replicas::count_events(trace, now, node, before.as_ref(), &status);
             self.statuses[number].insert(status.region.id, status);
+        }
+
+        if has_new_role || has_new_range {
+            self.find_former_leaders();
         }
 
         // A split or a merge changes several replicas at once, so compare ranges only after all are recorded.

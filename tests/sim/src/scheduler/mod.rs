@@ -26,8 +26,8 @@ use skerry_proto::raft_cmdpb::{
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, PeerId, RegionId, StoreId, Ts};
-use skerry_raftstore::engine::Durability;
 use skerry_raftstore::engine::memory::MemoryEngine;
+use skerry_raftstore::engine::{Durability, format};
 use skerry_raftstore::message::effects::{AskSplit, OrphanedPeer, RegionReport};
 use skerry_raftstore::region::check_merge;
 use skerry_scheduler::cluster::ownership::{OwnerCheck, OwnerVerdict};
@@ -52,6 +52,7 @@ mod gc;
 mod placement;
 mod startup;
 mod store_replacement;
+mod upgrade;
 mod zones;
 
 pub(super) use self::corruption::CorruptedStore;
@@ -140,12 +141,14 @@ impl Scheduler {
             peers: vec![voter(peer_ids[0], store_ids[0])],
             ..Region::default()
         };
-        let first_store = store_record(store_ids[0]);
+        let newest_format = upgrade::initial_format(settings);
+        let record = |id| metapb::Store { newest_format, ..store_record(id) };
+        let first_store = record(store_ids[0]);
         scheduler.decide(|cluster| {
             cluster.bootstrap(Some(first_store), Some(region.clone()), start_time)
         });
         for id in &store_ids[1..] {
-            scheduler.decide(|cluster| cluster.put_store(Some(store_record(*id)), start_time));
+            scheduler.decide(|cluster| cluster.put_store(Some(record(*id)), start_time));
         }
 
         let region = Region {
@@ -565,6 +568,7 @@ fn store_record(id: u64) -> metapb::Store {
         id,
         address: format!("store-{id}"),
         version: "8.5.0".to_string(),
+        newest_format: format::NEWEST,
         ..metapb::Store::default()
     }
 }

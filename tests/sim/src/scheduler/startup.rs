@@ -3,7 +3,7 @@
 //!
 //! * The clock of the scheduler's machine jumps by hours or years, and may still be wrong at the next start.
 //! * The scheduler starts from an old copy of its disk. This happens at most once, and only in scheduler-driven runs
-//!   without merges or a store replacement.
+//!   without merges, an upgrade or a store replacement.
 //!
 //! After a start, the scheduler is unavailable until the clock readings in heartbeats have established the time.
 //!
@@ -203,6 +203,8 @@ impl World {
             return Ok(());
         }
 
+        self.advance_upgrade()?;
+
         let is_due = !self.is_fault_phase && self.now.is_multiple_of(SECOND);
         for number in 0..self.nodes.len() {
             let can_send =
@@ -222,8 +224,10 @@ impl World {
     /// Copies the scheduler's disk when that is due. Sometimes makes its clock jump, or restarts it from the copy.
     fn inject_startup_faults(&mut self) {
         let Scheduler { startup, engine, cluster, replacement, .. } = &mut self.scheduler;
-        let may_roll_back =
-            self.settings.scheduler_driven && !self.settings.merges && replacement.is_none();
+        let may_roll_back = self.settings.scheduler_driven
+            && !self.settings.merges
+            && !self.settings.upgrade
+            && replacement.is_none();
         if may_roll_back && self.now == COPIED_AT {
             startup.disk_copy = Some((engine.reopen(), cluster.watermark().timestamp_limit_ms));
         }
