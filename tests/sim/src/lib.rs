@@ -82,6 +82,7 @@ mod full_disks;
 mod health;
 pub mod invariants;
 pub mod lab;
+pub mod lease_model;
 mod leases;
 pub mod long_faults;
 pub mod members;

@@ -13,6 +13,7 @@ use skerry_sim::{Settings, Summary, long_faults};
 use self::kind::SeedKind;
 
 mod kind;
+mod lease_model;
 mod message_counts;
 mod planted;
 mod watches;
