@@ -125,6 +125,7 @@ field kvrpcpb.RawCASRequest 100 keep_ttl bool
 field pdpb.StoreStats 110 settings nodepb.Settings
 field pdpb.StoreHeartbeatResponse 110 overrides nodepb.Overrides
 field raft_serverpb.RaftMessage 102 is_low_priority bool
+field raft_serverpb.RaftMessage 111 is_fragment bool
 field metapb.Store 101 generation uint64
 field pdpb.RegionHeartbeatRequest 100 is_size_bound bool
 field metapb.Store 102 etcd_address string

@@ -14,6 +14,7 @@
 //! | `lease` | the leader lease protocol as pure state machines |
 //! | `snapshot` | the files of raft snapshots, and the `SnapManager` |
 //! | `message` | what actors receive and return: messages, effects and replies |
+//! | `transport` | what is sent to another store and when: traffic classes, fair queueing and flow control |
 //! | `shared` | the state that the actors share, and reads under a lease |
 //! | `apply`, `background` | applying committed entries; slow tasks such as snapshots and split checks |
 //! | `peer` | one replica of one region, with its `RawNode` and `PeerStorage` |
@@ -37,5 +38,6 @@ pub mod region_map;
 pub mod shared;
 pub mod snapshot;
 pub mod store;
+pub mod transport;
 
 pub use error::{Corruption, CorruptionKind, Error, Result};
