@@ -44,12 +44,19 @@ pub(crate) fn sample_batch() -> Vec<u8> {
     BatchRaftMessage { msgs, ..Default::default() }.encode_to_vec()
 }
 
-/// Takes the input as a batch behind a right header, and then as the next bytes of the connection.
+/// Takes the input as a compressed batch, as a plain batch, and as the bytes of a connection.
 pub(crate) fn raft_connection(input: &[u8]) -> Option<()> {
-    let header = [input.len() as u32, crc32c::crc32c(input)].map(u32::to_be_bytes).concat();
-    let mut received = BytesMut::from(&[&header, input, input].concat()[..]);
-    let [first, _] = [(); 2].map(|()| framing::decode(&mut received, 64 << 20));
-    let batch = first.ok()?.expect("the frame is complete");
+    let decode = |header: &[u8]| {
+        let mut received = BytesMut::from(&[header, input].concat()[..]);
+        framing::decode::<BatchRaftMessage>(&mut received, 64 << 20)
+    };
+    let header = |flags: u32| {
+        [input.len() as u32 | flags, crc32c::crc32c(input) ^ flags].map(u32::to_be_bytes).concat()
+    };
+    let _ = decode(&[]);
+    let _ = decode(&header(framing::COMPRESSED));
+
+    let batch = decode(&header(0)).ok()?.expect("the frame is complete").message;
     // This parses raft's message, whatever its type.
     batch.msgs.iter().try_for_each(|message| from_message(message).map(drop))
 }

@@ -13,7 +13,7 @@ use crate::message::effects::{AskSplit, OrphanedPeer, RegionReport};
 
 /// Delivers messages to other stores.
 pub trait Transport: Send + Sync {
-    /// Sends messages, in order within each region. A snapshot's files are sent with its message.
+    /// Sends messages, in order within each region and class. A snapshot's files are sent with its message.
     fn send(&self, messages: Vec<RaftMessage>);
 }
 

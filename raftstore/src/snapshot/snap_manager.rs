@@ -343,7 +343,7 @@ pub struct ActivityGuard {
 
 impl ActivityGuard {
     /// Stops counting this activity against its limit, so that a long activity does not block others.
-    pub(crate) fn exempt_from_limit(&self) {
+    pub fn exempt_from_limit(&self) {
         self.manager.registry.lock().exempt.insert(self.ticket);
     }
 

@@ -1,4 +1,4 @@
-//! The task that keeps the connection to one store open.
+//! The task that keeps the connection of one traffic class to one store open.
 //!
 //! 1. When there is a message, it opens a raft connection ([`crate::transport::framing`]).
 //! 2. When the connection breaks, the address is marked stale, because the store may have moved. Messages are dropped
@@ -12,15 +12,18 @@ use std::time::Duration;
 
 use skerry_base::backoff::Backoff;
 use skerry_base::time::entropy;
+use skerry_net::ClientConnection;
 use skerry_proto::types::StoreId;
+use skerry_raftstore::transport::TrafficClass;
 use slog::{info, warn};
 use tokio::io::{AsyncBufRead, BufReader};
 use tokio::time::timeout;
 
-use super::queue::SendQueue;
-use super::{CONNECT_TIMEOUT, TransportState};
+use super::queue::{Features, SendQueue};
+use super::{CONNECT_TIMEOUT, StoreQueues, TransportState};
+use crate::config::address::{host_of, is_loopback};
 use crate::scheduler_client::SchedulerError;
-use crate::transport::framing::{self, Ack, KEEP_ALIVE};
+use crate::transport::framing::{self, Ack, IDLE_KEEP_ALIVE, KEEP_ALIVE, Upgrade};
 
 /// The initial reconnect backoff. It doubles each time.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -29,7 +32,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Why a raft connection to another store could not be opened, or has ended.
 #[derive(Debug, thiserror::Error)]
-enum ConnectionError {
+pub(super) enum ConnectionError {
     #[error(transparent)]
     Resolve(#[from] SchedulerError),
 
@@ -52,11 +55,42 @@ enum ConnectionError {
     Refused { reason: String },
 }
 
+/// Fails if the receiver has closed or refused the connection.
+pub(super) fn check_ack(ack: Option<Ack>) -> Result<Ack, ConnectionError> {
+    match ack {
+        Some(Ack::Stopping) => Err(ConnectionError::RemoteStopping),
+        Some(Ack::Refused(reason)) => Err(ConnectionError::Refused { reason }),
+        Some(ack) => Ok(ack),
+        None => Err(ConnectionError::Broken),
+    }
+}
+
+/// Opens a raft connection to a store, and returns what may be used on it.
+pub(super) async fn open(
+    shared: &TransportState,
+    store_id: StoreId,
+    upgrade: Option<Upgrade>,
+) -> Result<(BufReader<ClientConnection>, Features), ConnectionError> {
+    let address = shared.resolver.address(store_id).await?;
+    let sender = format!("{}{}", shared.sender, upgrade.map_or("", Upgrade::suffix));
+    let opening = framing::open(&shared.dialer, &address, shared.cluster_id, &sender);
+    let (connection, ack) = timeout(CONNECT_TIMEOUT, opening)
+        .await
+        .map_err(|_| ConnectionError::ConnectTimeout { address: address.clone() })?
+        .map_err(|source| ConnectionError::Connect { address: address.clone(), source })?;
+
+    let is_upgraded = check_ack(ack)? == Ack::Upgraded;
+    // Within one machine, compression would only cost CPU time.
+    let has_compression = is_upgraded && !is_loopback(host_of(&address));
+    Ok((connection, Features { has_flow_control: is_upgraded, has_compression }))
+}
+
 /// Connects to one store, and reconnects after failures.
 pub(super) struct ConnectionTask {
     shared: Arc<TransportState>,
     store_id: StoreId,
-    queue: Arc<SendQueue>,
+    class: TrafficClass,
+    queues: Arc<StoreQueues>,
     backoff: Backoff,
     /// Whether the other store has announced its shutdown, so that failures to reconnect are expected.
     is_remote_stopping: bool,
@@ -66,17 +100,27 @@ impl ConnectionTask {
     pub(super) fn new(
         shared: Arc<TransportState>,
         store_id: StoreId,
-        queue: Arc<SendQueue>,
+        class: TrafficClass,
+        queues: Arc<StoreQueues>,
     ) -> Self {
         let backoff = Backoff::exponential(BACKOFF_MIN, BACKOFF_MAX);
-        ConnectionTask { shared, store_id, queue, backoff, is_remote_stopping: false }
+        ConnectionTask { shared, store_id, class, queues, backoff, is_remote_stopping: false }
+    }
+
+    fn queue(&self) -> &SendQueue {
+        self.queues.of(self.class)
     }
 
     /// Runs until it is aborted.
     pub(super) async fn run(mut self) {
         loop {
-            self.queue.wait_for_messages().await;
+            self.queue().wait_for_messages().await;
             let Err(reason) = self.connect_and_send().await;
+            self.is_remote_stopping |= matches!(reason, ConnectionError::RemoteStopping);
+            if self.class == TrafficClass::Control {
+                // An idle data connection has probably broken too, and would not notice by itself.
+                self.queues.data.ping();
+            }
 
             self.shared.resolver.invalidate(self.store_id);
             let delay = self.backoff.next_delay_with_jitter(entropy());
@@ -85,8 +129,8 @@ impl ConnectionTask {
             // Report messages as lost during the backoff, so that raft sends less to the unreachable peers.
             let drop_messages = async {
                 loop {
-                    self.shared.report_lost(self.queue.clear().make_contiguous());
-                    self.queue.wait_for_messages().await;
+                    self.shared.report_lost(&self.queue().clear());
+                    self.queue().wait_for_messages().await;
                 }
             };
             let _: Result<(), _> = timeout(delay, drop_messages).await;
@@ -94,6 +138,11 @@ impl ConnectionTask {
     }
 
     fn log_failure(&self, reason: &ConnectionError, delay: Duration) {
+        // If both connections are down, the control connection reports it.
+        if self.class == TrafficClass::Data && !self.queues.control.is_connected() {
+            return;
+        }
+
         let logger = &self.shared.logger;
         let name = self.shared.resolver.display_name(self.store_id);
         let next_try_ms = u64::try_from(delay.as_millis()).expect("at most a second");
@@ -106,63 +155,64 @@ impl ConnectionTask {
 
     /// Connects, and carries messages until the connection breaks. Returns the reason.
     async fn connect_and_send(&mut self) -> Result<Infallible, ConnectionError> {
-        let address = self.shared.resolver.address(self.store_id).await?;
-        let TransportState { dialer, cluster_id, sender, .. } = &*self.shared;
-        let opening = framing::open(dialer, &address, *cluster_id, sender);
-        let (connection, ack) = match timeout(CONNECT_TIMEOUT, opening).await {
-            Ok(Ok(opened)) => opened,
-            Ok(Err(source)) => {
-                return Err(ConnectionError::Connect { address: address.clone(), source });
-            }
-            Err(_) => return Err(ConnectionError::ConnectTimeout { address: address.clone() }),
-        };
-        self.check_ack(ack)?;
+        let upgrade = (self.class == TrafficClass::Data).then_some(Upgrade::Data);
+        let (connection, features) = open(&self.shared, self.store_id, upgrade).await?;
 
-        info!(
-            self.shared.logger,
-            "raft connection to {} is open",
-            self.shared.resolver.display_name(self.store_id)
-        );
+        if self.class == TrafficClass::Control {
+            let name = self.shared.resolver.display_name(self.store_id);
+            info!(self.shared.logger, "raft connection to {} is open", name);
+        }
         self.is_remote_stopping = false;
 
+        // Without an upgrade, the receiver soon closes a connection that is silent.
+        let idle_max = if features.has_flow_control { IDLE_KEEP_ALIVE } else { KEEP_ALIVE };
         let (reader, socket) = tokio::io::split(connection);
-        let queue = self.queue.clone();
+        let queues = self.queues.clone();
+        let queue = queues.of(self.class);
         tokio::select! {
             biased;
-            never = queue.write_to(socket) => never,
-            broken = self.read_acks(BufReader::new(reader)) => broken,
+            never = queue.write_to(socket, features) => never,
+            broken = self.read_acks(BufReader::new(reader), idle_max) => broken,
         }
     }
 
-    /// Reads acknowledgements until the receiver ends the connection, or stays silent even after a ping.
+    /// Reads acknowledgements until the receiver ends the connection or falls silent.
     async fn read_acks(
         &mut self,
         mut reader: impl AsyncBufRead + Unpin,
+        idle_max: Duration,
     ) -> Result<Infallible, ConnectionError> {
         loop {
-            // Both timeouts wait on the same read, so that a partly received line is not lost.
-            let mut next_ack = pin!(Ack::read(&mut reader));
-            let mut ack = timeout(KEEP_ALIVE, &mut next_ack).await;
-            if ack.is_err() {
-                self.queue.ping();
-                ack = timeout(KEEP_ALIVE, &mut next_ack).await;
-            }
-            self.check_ack(ack.map_err(|_| ConnectionError::AckTimeout)?)?;
+            let ack = next_ack(&mut reader, self.queue(), idle_max).await?;
+            self.queue().on_ack(&ack);
 
             // The handshake alone must not reset the backoff: another store at a stale address accepts the handshake,
             // and refuses only the first message.
             self.backoff.reset();
         }
     }
+}
 
-    /// Fails for anything but [`Ack::Ok`], and remembers whether the other store is stopping.
-    fn check_ack(&mut self, ack: Option<Ack>) -> Result<(), ConnectionError> {
-        self.is_remote_stopping |= ack == Some(Ack::Stopping);
-        match ack {
-            Some(Ack::Ok) => Ok(()),
-            Some(Ack::Stopping) => Err(ConnectionError::RemoteStopping),
-            Some(Ack::Refused(reason)) => Err(ConnectionError::Refused { reason }),
-            None => Err(ConnectionError::Broken),
+/// Waits for an acknowledgement. Pings the receiver if one is overdue, or after `idle_max`. The receiver acknowledges
+/// any bytes, so a connection that makes progress stays open however long the ping would have to wait.
+async fn next_ack(
+    reader: &mut (impl AsyncBufRead + Unpin),
+    queue: &SendQueue,
+    idle_max: Duration,
+) -> Result<Ack, ConnectionError> {
+    // All timeouts wait on the same read, so that a partly received line is not lost.
+    let mut reading = pin!(Ack::read(reader));
+    let mut silence = Duration::ZERO;
+    loop {
+        if let Ok(ack) = timeout(KEEP_ALIVE, &mut reading).await {
+            return check_ack(ack);
+        }
+        silence += KEEP_ALIVE;
+        if queue.expects_ack() || silence >= idle_max {
+            break;
         }
     }
+
+    queue.ping();
+    check_ack(timeout(KEEP_ALIVE, reading).await.map_err(|_| ConnectionError::AckTimeout)?)
 }

@@ -1,17 +1,18 @@
 //! Raft messages and snapshots between stores. This file sends the messages and `receiver` receives them, in the format
 //! of `framing`. `snapshots` does both for snapshots, and `resolver` finds the address of a store.
 //!
-//! For each store there is a `queue`, and a task that keeps a `connection` open. An actor enqueues all of a round's
-//! messages for a store at once, and they leave as one batch; a slower connection gets larger batches. A full queue
-//! drops the excess, counts it ([`RaftTransport::dropped_messages`]) and reports it: raft resends what matters, and
-//! sends less to unreachable peers.
+//! For each store and [`TrafficClass`] there is a `queue`, and a task that keeps a `connection` open. An actor enqueues
+//! all of a round's messages at once, and on a fast link they leave as one batch. On a slow one,
+//! [`skerry_raftstore::transport`] decides what leaves when. A full queue drops the excess, counts it
+//! ([`RaftTransport::dropped_messages`]) and reports it: raft resends what matters, and sends less to unreachable
+//! peers.
 //!
 //! Every batch carries this store's disk space state (see [`skerry_storage::storage::disk_space`]).
 //!
 //! Snapshots use their own connection (see `snapshots`), so that they do not delay other messages.
 //!
-//! **Invariant.** Messages on one connection arrive in order or not at all. Messages from a broken connection may
-//! interleave with messages from the next, which raft tolerates. Checked by
+//! **Invariant.** A region's messages on one connection arrive in order or not at all. Messages from a broken
+//! connection may interleave with messages from the next, which raft tolerates. Checked by
 //! `messages_arrive_in_their_order_with_the_name_of_their_sender_and_the_space_on_its_disk`.
 //!
 //! The transport never retries, and does not know whether a message was processed.
@@ -31,6 +32,7 @@ use skerry_raftstore::message::counts::MessageCounts;
 use skerry_raftstore::message::external::Transport;
 use skerry_raftstore::snapshot::is_snapshot;
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
+use skerry_raftstore::transport::TrafficClass;
 use skerry_storage::storage::DiskSpace;
 use slog::Logger;
 use tokio::runtime::Handle;
@@ -39,9 +41,10 @@ use tonic::transport::Endpoint;
 use tonic::{Request, Status};
 
 use self::connection::ConnectionTask;
-use self::framing::KEEP_ALIVE;
 use self::queue::SendQueue;
 use self::resolver::AddressResolver;
+use self::snapshot_queue::SnapshotQueue;
+use self::snapshots::STALL_TIMEOUT;
 use crate::scheduler_client::SchedulerError;
 
 mod connection;
@@ -49,6 +52,8 @@ pub mod framing;
 mod queue;
 pub(crate) mod receiver;
 pub(crate) mod resolver;
+mod snapshot_queue;
+mod snapshot_sender;
 pub(crate) mod snapshots;
 
 /// The header with the cluster id of a stream between stores.
@@ -80,10 +85,24 @@ pub struct RaftTransport {
     sent_messages: MessageCounts,
 }
 
-/// The send queue for one store, and the [`ConnectionTask`] that serves it.
+/// The send queues for one store, and the [`ConnectionTask`]s that serve them.
 struct StoreConnection {
-    queue: Arc<SendQueue>,
-    task: AbortHandle,
+    queues: Arc<StoreQueues>,
+    tasks: [AbortHandle; 2],
+}
+
+struct StoreQueues {
+    control: SendQueue,
+    data: SendQueue,
+}
+
+impl StoreQueues {
+    fn of(&self, class: TrafficClass) -> &SendQueue {
+        match class {
+            TrafficClass::Control => &self.control,
+            TrafficClass::Data => &self.data,
+        }
+    }
 }
 
 /// State shared by connections and snapshot transfers.
@@ -95,6 +114,7 @@ pub(super) struct TransportState {
     dialer: Dialer,
     /// This store's disk space.
     disk_space: Arc<DiskSpace>,
+    snapshot_queue: SnapshotQueue,
     /// Set when the store runs. Weak, because the store holds its transport.
     store: OnceLock<WeakStoreHandle>,
     /// Called for each replica that a message did not reach.
@@ -124,6 +144,7 @@ impl RaftTransport {
             resolver,
             dialer,
             disk_space,
+            snapshot_queue: SnapshotQueue::default(),
             store: OnceLock::new(),
             unreachable: OnceLock::new(),
             dropped_messages: AtomicU64::new(0),
@@ -172,22 +193,29 @@ impl RaftTransport {
         }));
     }
 
-    /// Returns the queue for a store. The first call for a store spawns its connection task.
-    fn queue(&self, store_id: StoreId) -> Arc<SendQueue> {
+    /// Returns the queues for a store. The first call for a store spawns its connection tasks.
+    fn queues(&self, store_id: StoreId) -> Arc<StoreQueues> {
         let mut connections = self.connections.lock();
         let connection = connections.entry(store_id).or_insert_with(|| {
-            let queue = Arc::new(SendQueue::new(self.shared.disk_space.clone()));
-            let task = ConnectionTask::new(self.shared.clone(), store_id, queue.clone());
-            StoreConnection { queue, task: self.runtime.spawn(task.run()).abort_handle() }
+            let queues = Arc::new(StoreQueues {
+                control: SendQueue::new(self.shared.disk_space.clone()),
+                data: SendQueue::new(self.shared.disk_space.clone()),
+            });
+            let tasks = [TrafficClass::Control, TrafficClass::Data].map(|class| {
+                let task =
+                    ConnectionTask::new(self.shared.clone(), store_id, class, queues.clone());
+                self.runtime.spawn(task.run()).abort_handle()
+            });
+            StoreConnection { queues, tasks }
         });
-        connection.queue.clone()
+        connection.queues.clone()
     }
 }
 
 impl Drop for RaftTransport {
     fn drop(&mut self) {
-        for connection in self.connections.get_mut().values() {
-            connection.task.abort();
+        for task in self.connections.get_mut().values().flat_map(|connection| &connection.tasks) {
+            task.abort();
         }
     }
 }
@@ -196,19 +224,20 @@ impl Transport for RaftTransport {
     fn send(&self, messages: Vec<RaftMessage>) {
         self.sent_messages.record(&messages);
 
-        let mut by_store: BTreeMap<StoreId, Vec<RaftMessage>> = BTreeMap::new();
+        // Control messages sort first, so they do not wait while data is being encoded.
+        let mut batches: BTreeMap<(TrafficClass, StoreId), Vec<RaftMessage>> = BTreeMap::new();
         for message in messages {
             if is_snapshot(&message) {
                 self.runtime.spawn(snapshots::send(self.shared.clone(), message));
                 continue;
             }
             let store_id = message.to_peer.unwrap_or_default().store();
-            by_store.entry(store_id).or_default().push(message);
+            batches.entry((TrafficClass::of(&message), store_id)).or_default().push(message);
         }
 
         let mut lost = Vec::new();
-        for (store_id, messages) in by_store {
-            lost.extend(self.queue(store_id).enqueue(messages));
+        for ((class, store_id), messages) in batches {
+            lost.extend(self.queues(store_id).of(class).enqueue(messages));
         }
         self.shared.report_lost(&lost);
     }
@@ -245,9 +274,9 @@ impl TransportState {
             .map_err(|source| ConnectError::InvalidAddress { address: address.clone(), source })?
             .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
-            .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE)
-            .keep_alive_while_idle(true);
+            // A ping waits behind the data, so it must not fail a transfer that has not stalled.
+            .http2_keep_alive_interval(STALL_TIMEOUT)
+            .keep_alive_timeout(STALL_TIMEOUT);
 
         match self.dialer.connect(&endpoint).await {
             Ok(channel) => Ok(TikvClient::new(channel)),

@@ -1,4 +1,5 @@
-//! Sends and receives raft snapshots: the `Snapshot` RPC.
+//! Sends and receives raft snapshots. A snapshot waits for its turn (`snapshot_queue`), and then gets a raft connection
+//! of its own (`snapshot_sender`). Stores of version 0.1.0 use the `Snapshot` RPC instead.
 //!
 //! The first chunk of a stream carries the raft message, which lists the files; the others carry their bytes. The
 //! receiver
@@ -24,6 +25,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{Stream, TryStreamExt as _};
 use skerry_client_core::grpc::describe_status;
 use skerry_proto::raft_serverpb::{Done, RaftMessage, SnapshotChunk};
 use skerry_proto::types::{PeerId, RegionId, StoreId};
@@ -35,15 +37,17 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Response, Status, Streaming};
+use tonic::{Response, Status};
 
-use crate::transport::{ConnectError, TransportState};
+use super::connection::{self, ConnectionError};
+use super::framing::Upgrade;
+use super::{ConnectError, TransportState, snapshot_sender};
 
 /// Chunks that may wait between disk and network, on either side.
 const QUEUED_CHUNKS_MAX: usize = 2;
 
 /// A transfer fails after this long without progress. The response to the last chunk waits for all files to sync.
-const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 const STALLED: &str = "the snapshot has stalled for a minute";
 
@@ -64,6 +68,12 @@ enum SendError {
 
     #[error(transparent)]
     Connect(#[from] ConnectError),
+
+    #[error(transparent)]
+    Connection(#[from] ConnectionError),
+
+    #[error("{}", STALLED)]
+    Stalled,
 
     #[error("{}", describe_status(.0))]
     Rpc(#[from] Status),
@@ -111,14 +121,16 @@ async fn try_send(
     store: &StoreHandle,
     message: RaftMessage,
 ) -> Result<(), SendError> {
-    let (id, _) = snapshot::from_message(&message).ok_or(SendError::NoFiles)?;
+    let (id, data) = snapshot::from_message(&message).ok_or(SendError::NoFiles)?;
     let manager = store.snapshots();
-    let registration = manager.register(id, Activity::Sending)?;
+    let to_store = message.to_peer.unwrap_or_default().store();
+    let destination = (to_store, message.is_low_priority);
+    let turn =
+        shared.snapshot_queue.wait_for_turn(destination, &manager, id, data.file_size).await?;
     let reader = {
         let directory = manager.directory().to_path_buf();
         spawn_blocking(move || SnapshotReader::open(&directory, id)).await??
     };
-    let mut client = shared.connect(message.to_peer.unwrap_or_default().store()).await?;
 
     // Reading files and waiting for the rate limit both block, so another thread feeds the stream.
     let (chunks, stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
@@ -130,17 +142,35 @@ async fn try_send(
         move || read_chunks(reader, first, &store, &chunks, &chunks_sent)
     });
     let response = tokio::select! {
-        response = client.snapshot(shared.request(ReceiverStream::new(stream))) => response,
-        () = wait_for_stall(&chunks_sent) => Err(Status::deadline_exceeded(STALLED)),
+        response = transfer(shared, to_store, stream, &chunks_sent) => response,
+        () = wait_for_stall(&chunks_sent) => Err(SendError::Stalled),
     };
 
     // Keep the transfer registered until the reader has finished with the files.
     let read_result = reader_task.await?;
-    drop(registration);
+    drop(turn);
 
     // Report a read error first: it explains why the stream ended early.
     read_result?;
-    response?;
+    response
+}
+
+/// Sends `chunks` to a store, in the way that its version supports.
+async fn transfer(
+    shared: &TransportState,
+    to_store: StoreId,
+    chunks: mpsc::Receiver<SnapshotChunk>,
+    chunks_sent: &AtomicU64,
+) -> Result<(), SendError> {
+    let (connection, features) =
+        connection::open(shared, to_store, Some(Upgrade::Snapshot)).await?;
+    if features.has_flow_control {
+        snapshot_sender::send(connection, chunks, chunks_sent).await?;
+    } else {
+        drop(connection);
+        let mut client = shared.connect(to_store).await?;
+        client.snapshot(shared.request(ReceiverStream::new(chunks))).await?;
+    }
     Ok(())
 }
 
@@ -197,9 +227,11 @@ pub(super) async fn receive(
     store_id: StoreId,
     store: &StoreHandle,
     logger: &Logger,
-    mut stream: Streaming<SnapshotChunk>,
+    mut stream: impl Stream<Item = Result<SnapshotChunk, Status>> + Unpin,
 ) -> Result<Response<Done>, Status> {
-    let first = stream.message().await?.unwrap_or_default();
+    let stalled = || Status::deadline_exceeded(STALLED);
+    let first = timeout(STALL_TIMEOUT, stream.try_next()).await.map_err(|_| stalled())??;
+    let first = first.unwrap_or_default();
     let invalid = |reason| Err(Status::invalid_argument(reason));
     let Some(message) = first.message else {
         return invalid("the first chunk of a snapshot must carry the message");
@@ -243,9 +275,8 @@ pub(super) async fn receive(
         }
     });
 
-    let stalled = || Status::deadline_exceeded(STALLED);
     while let Some(chunk) =
-        timeout(STALL_TIMEOUT, stream.message()).await.map_err(|_| stalled())??
+        timeout(STALL_TIMEOUT, stream.try_next()).await.map_err(|_| stalled())??
     {
         // Other snapshots, or another program, may have taken the space since. The writer removes the partial files.
         check_space(store, chunk.data.len() as u64)?;
@@ -322,7 +353,7 @@ mod tests {
     use tempfile::TempDir;
     use tonic::transport::Server;
     use tonic::transport::server::TcpIncoming;
-    use tonic::{Code, Request};
+    use tonic::{Code, Request, Streaming};
 
     use super::*;
     use crate::fixtures::{PausedTime, bind_free_port, discard_logger, empty_store, wait_until};

@@ -9,14 +9,24 @@ use bytes::BytesMut;
 use futures_util::{Stream, TryStreamExt as _, future};
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_net::{Connection, Protocol};
+use skerry_proto::raft_serverpb::SnapshotChunk;
+use skerry_proto::tikvpb::BatchRaftMessage;
+use skerry_raftstore::transport::{QUEUE_BYTES_MAX, Reassembler};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::time::timeout;
+use tokio::sync::mpsc;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
 
 use super::{RaftReceiver, ReceiveError};
-use crate::transport::framing::{self, ACK_INTERVAL, Ack, KEEP_ALIVE, PREFACE, read_line};
+use crate::transport::framing::{
+    self, ACK_INTERVAL, Ack, IDLE_KEEP_ALIVE, KEEP_ALIVE, PREFACE, Upgrade, read_line,
+};
 
 /// A sender that is silent for this long has vanished: an idle one would have sent an empty batch.
 const IDLE_TIMEOUT: Duration = KEEP_ALIVE.saturating_mul(5);
+/// The same for a data connection, whose sender stays silent for longer.
+const DATA_IDLE_TIMEOUT: Duration = IDLE_KEEP_ALIVE.saturating_mul(2);
 /// How long input is drained after the final [`Ack`], so that the sender can read it. Closing a socket with unread
 /// input would reset the connection.
 const LINGER: Duration = Duration::from_secs(1);
@@ -49,7 +59,10 @@ async fn serve(mut connection: RaftConnection, receiver: Option<RaftReceiver>, b
                 biased;
                 // An error means that the node is gone.
                 _ = stopping.wait_for(|stopping| *stopping) => Ack::Stopping,
-                Err(reason) = receive(&mut connection, &receiver, bytes_max) => Ack::Refused(reason.to_string()),
+                result = receive(&mut connection, &receiver, bytes_max) => match result {
+                    Ok(()) => Ack::Done,
+                    Err(reason) => Ack::Refused(reason.to_string()),
+                },
             }
         }
     };
@@ -63,22 +76,49 @@ async fn serve(mut connection: RaftConnection, receiver: Option<RaftReceiver>, b
     let _ = timeout(LINGER, closing).await;
 }
 
-/// Delivers batches until the connection ends or is refused. Returns the reason.
+/// Reads the handshake, and then messages or a snapshot. Only a snapshot can end without an error.
 async fn receive(
     connection: &mut RaftConnection,
     receiver: &RaftReceiver,
     bytes_max: usize,
-) -> Result<Infallible, ReceiveError> {
+) -> Result<(), ReceiveError> {
     let handshake = timeout(IDLE_TIMEOUT, read_handshake(connection)).await.ok().flatten();
     let handshake = handshake.ok_or(ReceiveError::Handshake)?;
-    let (cluster_id, sender) = handshake.split_once(' ').unzip();
+    let (identity, upgrade) = Upgrade::split(&handshake);
+    let (cluster_id, sender) = identity.split_once(' ').unzip();
     receiver.admit(cluster_id, sender)?;
+    let ack = if upgrade.is_some() { Ack::Upgraded } else { Ack::Ok };
+    let next_ack_at = SystemClock.monotonic() + ACK_INTERVAL;
+    send_ack(connection, &ack).await?;
 
+    let idle_timeout = match upgrade {
+        Some(Upgrade::Snapshot) => return receive_snapshot(connection, receiver, bytes_max).await,
+        Some(Upgrade::Data) => DATA_IDLE_TIMEOUT,
+        None => IDLE_TIMEOUT,
+    };
+    let Err(reason) =
+        receive_messages(connection, receiver, bytes_max, idle_timeout, next_ack_at).await;
+    Err(reason)
+}
+
+/// Delivers batches until the connection ends or is refused. Returns the reason.
+async fn receive_messages(
+    connection: &mut RaftConnection,
+    receiver: &RaftReceiver,
+    bytes_max: usize,
+    idle_timeout: Duration,
+    mut next_ack_at: Duration,
+) -> Result<Infallible, ReceiveError> {
     let mut received = BytesMut::new();
-    let mut next_ack_at = Duration::ZERO;
+    // Incomplete messages are still in the sender's queue, which may exceed its limit by one message.
+    let mut reassembler = Reassembler::new(QUEUE_BYTES_MAX + bytes_max);
     loop {
-        while let Some(batch) = framing::decode(&mut received, bytes_max)? {
-            receiver.deliver(batch)?;
+        while let Some(mut frame) = framing::decode::<BatchRaftMessage>(&mut received, bytes_max)? {
+            reassembler.reassemble(&mut frame.message.msgs)?;
+            receiver.deliver(frame.message)?;
+            if frame.wants_receipt {
+                send_ack(connection, &Ack::Receipt).await?;
+            }
         }
 
         // Acknowledge even in the middle of a batch: on a slow network, a large one outlasts the sender's timeout.
@@ -88,10 +128,75 @@ async fn receive(
             next_ack_at = now + ACK_INTERVAL;
         }
 
-        let read = timeout(IDLE_TIMEOUT, connection.read_buf(&mut received)).await;
+        let read = timeout(idle_timeout, connection.read_buf(&mut received)).await;
         if !matches!(read, Ok(Ok(1..))) {
             return Err(ReceiveError::Idle);
         }
+    }
+}
+
+/// Receives and stores one snapshot.
+async fn receive_snapshot(
+    connection: &mut RaftConnection,
+    receiver: &RaftReceiver,
+    bytes_max: usize,
+) -> Result<(), ReceiveError> {
+    let (chunks, stream) = mpsc::channel(1);
+    tokio::select! {
+        biased;
+        stored = receiver.store_snapshot(ReceiverStream::new(stream)) => {
+            stored.map(drop).map_err(ReceiveError::Snapshot)
+        }
+        Err(reason) = read_chunks(connection, chunks, bytes_max) => Err(reason),
+    }
+}
+
+/// Passes a snapshot's chunks on, and closes `chunks` after the last. Keeps acknowledging until it is dropped, so that
+/// the sender can tell a slow disk from a dead store.
+async fn read_chunks(
+    connection: &mut RaftConnection,
+    chunks: mpsc::Sender<Result<SnapshotChunk, Status>>,
+    bytes_max: usize,
+) -> Result<Infallible, ReceiveError> {
+    let mut ack_timer = interval(ACK_INTERVAL);
+    ack_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    let mut received = BytesMut::new();
+    loop {
+        // This future may be dropped at any point: the bytes that it has read stay in `received`.
+        let next_frame = async {
+            let permit = chunks.reserve().await.map_err(|_| ReceiveError::Idle)?;
+            loop {
+                if let Some(frame) = framing::decode::<SnapshotChunk>(&mut received, bytes_max)? {
+                    return Ok((permit, frame));
+                }
+                if connection.read_buf(&mut received).await? == 0 {
+                    return Err(ReceiveError::Idle);
+                }
+            }
+        };
+        let next = tokio::select! {
+            next = next_frame => Some(next?),
+            _ = ack_timer.tick() => None,
+        };
+        let Some((permit, frame)) = next else {
+            send_ack(connection, &Ack::Ok).await?;
+            continue;
+        };
+
+        if frame.message == SnapshotChunk::default() {
+            break;
+        }
+        permit.send(Ok(frame.message));
+        if frame.wants_receipt {
+            send_ack(connection, &Ack::Receipt).await?;
+        }
+    }
+
+    drop(chunks);
+    loop {
+        ack_timer.tick().await;
+        send_ack(connection, &Ack::Ok).await?;
     }
 }
 

@@ -1,7 +1,7 @@
 //! Receives raft messages and snapshots from other stores.
 //!
-//! Messages arrive on a raft connection (`connections`), snapshots on gRPC streams. Each connection names its sender's
-//! store id and address, so the sender can be reached while the scheduler is down.
+//! Both arrive on raft connections (`connections`), except that version 0.1.0 sends snapshots on gRPC streams. Each
+//! connection names its sender's store id and address, so the sender can be reached while the scheduler is down.
 //!
 //! A connection from another cluster is rejected. A message for another store closes its connection and is counted. All
 //! other messages go to the region's worker, which validates them before raft sees them. An overloaded store drops
@@ -11,11 +11,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use futures_util::Stream;
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::raft_serverpb::{Done, RaftMessage, SnapshotChunk};
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::store::threads::StoreHandle;
+use skerry_raftstore::transport::TooManyFragments;
 use skerry_storage::storage::DiskSpace;
 use slog::{Logger, warn};
 use tokio::sync::watch;
@@ -51,6 +53,12 @@ enum ReceiveError {
 
     #[error(transparent)]
     Frame(#[from] FrameError),
+
+    #[error(transparent)]
+    Fragments(#[from] TooManyFragments),
+
+    #[error("{}", .0.message())]
+    Snapshot(Status),
 
     #[error(transparent)]
     Io(#[from] std::io::Error),
@@ -118,18 +126,25 @@ impl RaftReceiver {
         Ok(())
     }
 
-    /// Receives one snapshot.
+    /// Receives one snapshot over gRPC.
     pub async fn snapshot(
         &self,
         request: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<Done>, Status> {
         self.check_headers(request.metadata())?;
+        self.store_snapshot(request.into_inner()).await
+    }
+
+    /// Stores the snapshot in `stream`, and hands it to raft.
+    async fn store_snapshot(
+        &self,
+        stream: impl Stream<Item = Result<SnapshotChunk, Status>> + Unpin,
+    ) -> Result<Response<Done>, Status> {
         if self.disk_space.local_usage() == DiskUsage::Exhausted {
             return Err(Status::resource_exhausted("there is no space for a snapshot"));
         }
 
         let mut stopping = self.stopping.clone();
-        let stream = request.into_inner();
         let logger = &self.logger;
         tokio::select! {
             received = snapshots::receive(self.store_id, &self.store, logger, stream) => received,

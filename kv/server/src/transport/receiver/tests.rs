@@ -68,7 +68,7 @@ impl World {
         let (listener, address) = bind_free_port().await;
         let service = Server::builder().add_service(TikvServer::new(Service(receiver.clone())));
         let incoming = Security::default().accept(listener);
-        let incoming = divert_raft_connections(incoming, 1_000, move || Some(receiver.clone()));
+        let incoming = divert_raft_connections(incoming, 4_000, move || Some(receiver.clone()));
         tokio::spawn(service.serve_with_incoming(incoming));
         let client = TikvClient::connect(format!("http://{address}")).await.expect("it listens");
         World { store, resolver, space, stop, client, address, _home: home }
@@ -196,13 +196,13 @@ async fn a_bad_connection_is_told_why_and_delivers_nothing() {
     let mut misdirected = batch(DiskUsage::Full);
     let mut large = batch(DiskUsage::Full);
     misdirected.msgs[0].to_peer = misdirected.msgs[0].from_peer;
-    large.msgs[0].message = vec![0; 1_000].into();
+    large.msgs[0].message = vec![0; 4_000].into();
     let mut flipped = connection_with(CLUSTER_ID, &good);
     *flipped.iter_mut().nth_back(3).expect("it has bytes") ^= 1;
     for (bytes, reason) in [
         (connection_with(CLUSTER_ID + 1, &good), "belongs to cluster 7, not 8"),
         (connection_with(CLUSTER_ID, &misdirected), "this is store 1"),
-        (connection_with(CLUSTER_ID, &large), "the limit is 1000"),
+        (connection_with(CLUSTER_ID, &large), "the limit is 4000"),
         (flipped, "checksum"),
         (b"skerry raft messages v2\n7 8 a:1\n".to_vec(), "begins with"),
         (vec![b's'; 100_000], "begins with"),
@@ -212,5 +212,22 @@ async fn a_bad_connection_is_told_why_and_delivers_nothing() {
         assert!(last.starts_with("refused: ") && last.contains(reason), "{reason}: {answers}");
         assert!(world.has_space(), "{reason}");
     }
+    world.store.stop();
+}
+
+#[tokio::test]
+async fn a_data_connection_is_upgraded_and_confirms_a_compressed_batch() {
+    let world = World::new().await;
+    let mut sent = batch(DiskUsage::Full);
+    sent.msgs[0].message = vec![0; 3_000].into();
+    let mut frame = Vec::new();
+    framing::encode(&sent, &mut frame);
+    framing::compress(&mut frame);
+    framing::request_receipt(&mut frame);
+
+    let handshake = format!("{PREFACE}\n{CLUSTER_ID} 8 127.0.0.1:88 data\n");
+    let answers = world.answers_to(&[handshake.into_bytes(), frame].concat()).await;
+    assert!(answers.starts_with("upgraded\n") && answers.contains("receipt\n"), "{answers}");
+    assert!(!world.has_space(), "the batch was delivered");
     world.store.stop();
 }

@@ -1,10 +1,11 @@
 //! The sending end of raft connections, against a receiver that the test plays by hand.
 
 use bytes::BytesMut;
+use skerry_raftstore::transport::Reassembler;
 use tokio::io::{AsyncReadExt as _, BufReader};
 
 use super::*;
-use crate::transport::framing::{self, PREFACE, read_line};
+use crate::transport::framing::{self, Frame, PREFACE, Upgrade, read_line};
 
 pub(super) struct Receiver {
     pub(super) socket: BufReader<TcpStream>,
@@ -16,17 +17,22 @@ impl Receiver {
     pub(super) async fn accept(listener: &TcpListener, answer: Ack) -> Receiver {
         let mut socket = BufReader::new(listener.accept().await.expect("it comes").0);
         assert_eq!(read_line(&mut socket).await.as_deref(), Some(PREFACE));
-        assert_eq!(read_line(&mut socket).await, Some(format!("{CLUSTER_ID} 1 a:1")));
+        let handshake = read_line(&mut socket).await.expect("it is open");
+        assert_eq!(Upgrade::split(&handshake).0, format!("{CLUSTER_ID} 1 a:1"));
         socket.write_all(answer.encode().as_bytes()).await.expect("it reads");
         Receiver { socket, received: BytesMut::new() }
     }
 
     pub(super) async fn batch(&mut self) -> BatchRaftMessage {
+        self.frame().await.message
+    }
+
+    async fn frame(&mut self) -> Frame<BatchRaftMessage> {
         loop {
-            if let Some(batch) =
+            if let Some(frame) =
                 framing::decode(&mut self.received, usize::MAX).expect("it is valid")
             {
-                return batch;
+                return frame;
             }
             assert_ne!(self.socket.read_buf(&mut self.received).await.expect("it is open"), 0);
         }
@@ -55,7 +61,8 @@ async fn a_message_is_on_the_wire_when_send_returns() {
     transport.send(messages(2, 4, 2, 10));
     let mut bytes = [0; 1_000];
     let count = std::io::Read::read(&mut socket, &mut bytes).expect("it has been written");
-    let batch = framing::decode(&mut bytes[..count].into(), 1_000).expect("valid").expect("whole");
+    let frame = framing::decode(&mut bytes[..count].into(), 1_000).expect("valid").expect("whole");
+    let batch: BatchRaftMessage = frame.message;
     assert_eq!((batch.disk_usage(), batch.msgs), (DiskUsage::Full, messages(2, 4, 2, 10)));
 }
 
@@ -72,6 +79,40 @@ async fn a_receiver_that_does_not_read_blocks_no_sender_and_later_gets_what_was_
         arrived.extend(receiver.batch().await.msgs.iter().map(|message| message.region_id));
     }
     assert_eq!(arrived, (0..kept).collect::<Vec<_>>());
+}
+
+#[tokio::test]
+async fn control_messages_and_other_regions_overtake_a_large_entry() {
+    let (transport, listener, mut control) = open().await;
+    transport.send(append(1, 8 << 20));
+    let mut data = Receiver::accept(&listener, Ack::Upgraded).await;
+    let mut frame = data.frame().await;
+
+    transport.send([messages(1, 1, 2, 10), append(4, 10)].concat());
+    assert_eq!(control.batch().await.msgs, messages(1, 1, 2, 10));
+
+    let mut reassembler = Reassembler::new(usize::MAX);
+    let mut arrived = Vec::new();
+    loop {
+        reassembler.reassemble(&mut frame.message.msgs).expect("there is no limit");
+        arrived.extend(frame.message.msgs);
+        if arrived.len() == 2 {
+            break;
+        }
+        if frame.wants_receipt {
+            data.socket.write_all(b"receipt\n").await.expect("it is open");
+        }
+        frame = data.frame().await;
+    }
+    assert!(arrived == [append(4, 10), append(1, 8 << 20)].concat());
+}
+
+#[tokio::test]
+async fn a_store_of_the_previous_version_gets_whole_messages() {
+    let (transport, listener, _control) = open().await;
+    transport.send(append(1, 1 << 20));
+    let frame = Receiver::accept(&listener, Ack::Ok).await.frame().await;
+    assert!(!frame.wants_receipt && frame.message.msgs == append(1, 1 << 20));
 }
 
 #[tokio::test]

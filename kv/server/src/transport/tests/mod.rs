@@ -4,12 +4,12 @@
 use futures_util::FutureExt as _;
 use skerry_proto::metapb::{self, DiskUsage};
 use skerry_proto::tikvpb::BatchRaftMessage;
+use skerry_raftstore::transport::QUEUE_MESSAGES_MAX;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 
 use self::connections::Receiver;
-use super::queue::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX};
 use super::*;
 use crate::fixtures::{
     CLUSTER_ID, FakeScheduler, PausedTime, bind_free_port, discard_logger, empty_store,
@@ -64,7 +64,7 @@ fn taken(losses: &Losses) -> Vec<(u64, u64)> {
 #[tokio::test]
 async fn a_full_connection_drops_exactly_what_does_not_fit_and_tells_raft_of_each_replica_once() {
     let (transport, losses) = transport();
-    transport.send(messages(queue::MESSAGES_MAX - 1, 1, 2, 0));
+    transport.send(messages(QUEUE_MESSAGES_MAX - 1, 1, 2, 0));
     assert_eq!(
         (transport.dropped_messages(), taken(&losses)),
         (0, vec![]),
@@ -89,25 +89,19 @@ async fn messages_to_all_stores_are_counted_as_sent() {
     assert_eq!(sent, 5);
 }
 
-#[tokio::test]
-async fn a_connection_is_full_by_bytes_too_and_has_space_again_for_what_is_taken_out() {
-    let (transport, losses) = transport();
-    let large = 1 << 20;
-    let fit = queue::BYTES_MAX / large + 1;
-    transport.send(messages(fit + 3, 1, 2, large));
-    assert_eq!(
-        (transport.dropped_messages(), taken(&losses)),
-        (3, vec![(1, 20)]),
-        "one goes beyond"
-    );
-    transport.send(messages(2, 1, 2, 0));
-    assert_eq!(transport.dropped_messages(), 5, "nothing fits any more");
+/// Returns a message of the data class for [`OTHER`].
+fn append(region_id: u64, bytes: usize) -> Vec<RaftMessage> {
+    let mut payload = vec![0; bytes];
+    payload[..2].copy_from_slice(&[0x08, raft::eraftpb::MessageType::MsgAppend as u8]);
+    vec![RaftMessage { message: payload.into(), ..messages(1, region_id, 2, 0).remove(0) }]
+}
 
-    let queue = SendQueue::new(DiskSpace::new(OTHER));
-    let refused = |count| queue.enqueue(messages(count, 1, 2, large)).len();
-    assert_eq!(refused(fit + 1), 1);
-    assert_eq!(queue.clear().len(), fit);
-    assert_eq!(refused(fit + 1), 1, "what was refused holds no space either");
+#[tokio::test]
+async fn control_messages_are_not_dropped_with_data() {
+    let (transport, losses) = transport();
+    transport.send(vec![append(1, 10); QUEUE_MESSAGES_MAX + 1].concat());
+    transport.send(messages(1, 4, 2, 10));
+    assert_eq!((transport.dropped_messages(), taken(&losses)), (1, vec![(1, 20)]));
 }
 
 /// Without the report, the leader would wait for its follower forever.
@@ -122,19 +116,6 @@ async fn raft_is_told_of_a_snapshot_that_was_not_sent() {
     snapshots::send_and_report(&transport.shared, &store.handle(), message, report).await;
     assert_eq!(results.into_inner(), [false]);
     store.stop();
-}
-
-#[test]
-fn a_batch_holds_so_many_messages_and_so_many_bytes_but_always_one() {
-    let cut = |messages: Vec<RaftMessage>| {
-        let queue = SendQueue::new(DiskSpace::new(OTHER));
-        assert_eq!(queue.enqueue(messages).len(), 0);
-        let lengths = std::iter::repeat_with(|| queue.take_batch().msgs.len());
-        lengths.take_while(|length| *length > 0).collect::<Vec<_>>()
-    };
-    assert_eq!(cut(messages(2 * BATCH_MESSAGES_MAX + 1, 1, 2, 0)), [1_024, 1_024, 1]);
-    assert_eq!(cut(messages(5, 1, 2, BATCH_BYTES_MAX / 2)), [2, 2, 1]);
-    assert_eq!(cut(messages(2, 1, 2, BATCH_BYTES_MAX + 1)), [1, 1]);
 }
 
 /// A region whose messages end the connection on which they come.
@@ -169,7 +150,7 @@ async fn messages_arrive_in_their_order_with_the_name_of_their_sender_and_the_sp
     let mut received = listen(listener);
     transport.shared.resolver.set_address(OTHER, &address);
     transport.shared.disk_space.set_local_usage(DiskUsage::Full);
-    let sent: Vec<u64> = (1_000..1_000 + 2 * BATCH_MESSAGES_MAX as u64).collect();
+    let sent: Vec<u64> = (1_000..3_000).collect();
     for region in sent.iter() {
         transport.send(messages(1, *region, 2, 0));
     }
