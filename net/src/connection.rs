@@ -172,6 +172,13 @@ impl Connection {
         self
     }
 
+    /// Records that this HTTP/2 connection may buffer `bytes` more than usual.
+    pub(crate) fn set_extra_window(&self, bytes: u32) {
+        if let Some(ServerState { backlog: Some(backlog), .. }) = &self.accepted {
+            backlog.set_extra_window(bytes);
+        }
+    }
+
     /// Returns the protocol that the peer announced in its TLS handshake or, without TLS, by its first bytes.
     pub fn protocol(&self) -> Protocol {
         self.protocol

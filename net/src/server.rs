@@ -26,12 +26,13 @@ use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use skerry_proto::grpc::RETRY_HEADER;
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tonic::Status;
 use tonic::body::Body;
 use tower::{Service, ServiceExt as _};
 
+use crate::access_table::Access;
 use crate::admission::{RETRY_PUSHBACK_MS, attach_guard};
 use crate::auth_layer;
 use crate::connection::Connection;
@@ -44,6 +45,10 @@ use crate::peer::Peer;
 const SPARE_STREAMS: u32 = 128;
 /// The error responses whose bodies may wait for one client to accept them. No memory budget covers a refusal.
 const UNSENT_ERRORS_MAX: usize = 1_024;
+/// The request bytes that a connection may send per round trip.
+const WINDOW_BYTES: u32 = 1 << 20;
+/// The same for a node on another machine, which may be far away and passes on the requests of many clients.
+const LARGE_WINDOW_BYTES: u32 = 4 << 20;
 
 type HandlerResult = Result<Response<Body>, Infallible>;
 
@@ -56,6 +61,8 @@ pub struct HttpServer {
     pub streams_limit_name: &'static str,
     /// The buffer of an HTTP/1 connection, and so the longest head of a request. With `None`, only HTTP/2 is served.
     pub http1_buffer_bytes: Option<usize>,
+    /// The limit for the sum of all large HTTP/2 windows. Further connections get the usual window.
+    pub large_windows_bytes_max: usize,
     /// How long a client may be silent before it is pinged. HTTP/1 has no pings, so there an idle connection is closed.
     pub keepalive_interval: Duration,
     /// How long a client may take to respond to a ping.
@@ -71,6 +78,7 @@ impl Default for HttpServer {
             streams_limit_name: "the limit of this port",
             // This is hyper's default.
             http1_buffer_bytes: Some(408 << 10),
+            large_windows_bytes_max: 0,
             keepalive_interval: Duration::from_secs(30),
             keepalive_timeout: Duration::from_secs(10),
             stop_timeout: Duration::from_secs(1),
@@ -118,6 +126,7 @@ impl HttpServer {
         let port = Arc::new(PortState {
             settings: self,
             client_buckets: ClientBuckets::new(),
+            large_windows: Arc::new(Semaphore::new(self.large_windows_bytes_max)),
             stopping: watch::Sender::new(false),
         });
 
@@ -165,6 +174,8 @@ impl HttpServer {
 struct PortState {
     settings: HttpServer,
     client_buckets: ClientBuckets,
+    /// Has a permit for each byte that is still available for large windows.
+    large_windows: Arc<Semaphore>,
     stopping: watch::Sender<bool>,
 }
 
@@ -214,6 +225,10 @@ impl PortState {
         let streams = StreamExecutor::default();
         let connection = connection.into_http2(&streams, &self.client_buckets);
 
+        let large_window = connection.peer().and_then(|peer| self.reserve_large_window(peer));
+        let window_bytes = if large_window.is_some() { LARGE_WINDOW_BYTES } else { WINDOW_BYTES };
+        connection.set_extra_window(window_bytes - WINDOW_BYTES);
+
         let peer = connection.peer().cloned();
         let service_streams = streams.clone();
         let unsent_errors = Arc::new(UnsentErrors::default());
@@ -231,6 +246,8 @@ impl PortState {
         let serving = http2::Builder::new(streams.clone())
             .timer(TokioTimer::new())
             .max_concurrent_streams(settings.streams_max + SPARE_STREAMS)
+            .initial_connection_window_size(window_bytes)
+            .initial_stream_window_size(window_bytes)
             .keep_alive_interval(settings.keepalive_interval)
             .keep_alive_timeout(settings.keepalive_timeout)
             // The filter limits both kinds of reset by rate. These fixed counts would cut honest clients off.
@@ -243,9 +260,18 @@ impl PortState {
         let mut serving =
             self.drive_connection(Box::pin(serving), http2::Connection::graceful_shutdown);
         Box::pin(poll_fn(move |context| {
+            let _held_until_closed = &large_window;
             streams.begin_poll();
             serving.poll_unpin(context)
         }))
+    }
+
+    /// Reserves a large window if `peer` may be a node on another machine, and the port has one left.
+    fn reserve_large_window(&self, peer: &Peer) -> Option<OwnedSemaphorePermit> {
+        if peer.0.address.ip().to_canonical().is_loopback() || !peer.has_access(Access::Node) {
+            return None;
+        }
+        self.large_windows.clone().try_acquire_many_owned(LARGE_WINDOW_BYTES).ok()
     }
 
     /// Polls a connection until it ends, and calls `shut_down` when the port stops. Errors are ignored: they are caused

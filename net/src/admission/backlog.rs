@@ -83,6 +83,8 @@ pub(super) struct BodyReaders {
     interleaved_bytes: i64,
     /// Counts the *busy* readers, which are not waiting for a frame, by `interleaved_bytes` when they became busy.
     busy: BTreeMap<i64, usize>,
+    /// How much more than [`BYTES_MAX`] can be unread, because the connection has a larger window.
+    extra_window_bytes: i64,
     /// Whether very many small frames are waiting for busy readers.
     pub(super) is_congested: bool,
 }
@@ -144,6 +146,11 @@ impl Backlog {
             interval: None,
             memory: None,
         }
+    }
+
+    /// Records that the connection's window exceeds the usual one by `bytes`.
+    pub(crate) fn set_extra_window(&self, bytes: u32) {
+        self.client.connection.readers.lock().extra_window_bytes = bytes.into();
     }
 
     /// Counts the frames that begin in the connection's next bytes.
@@ -254,7 +261,7 @@ impl BodyReaders {
     fn backlog(&self, unread: FrameTally, interleaved_bytes: i64) -> i64 {
         assert!(unread.bytes >= 0 && unread.small_frames >= 0, "the backlog is negative");
 
-        let frame_bytes = unread.bytes.min(BYTES_MAX);
+        let frame_bytes = unread.bytes.min(BYTES_MAX + self.extra_window_bytes);
         let buffer_bytes_max = frame_bytes + BUFFER_BYTES * unread.small_frames;
         let busy_since = self.busy.keys().next().unwrap_or(&self.interleaved_bytes);
         frame_bytes + (interleaved_bytes - busy_since).clamp(0, buffer_bytes_max)

@@ -203,6 +203,8 @@ fn http_server(config: &ServerConfig) -> HttpServer {
         streams_max: config.streams_per_connection_max,
         streams_limit_name: "server.streams-per-connection-max",
         http1_buffer_bytes: None,
+        // This is half of the budget for data that is buffered in connections.
+        large_windows_bytes_max: config.requests_in_flight_size_max.as_usize() / 4,
         keepalive_interval: Duration::from_secs(config.keepalive_interval_seconds.into()),
         keepalive_timeout: Duration::from_secs(config.keepalive_timeout_seconds.into()),
         stop_timeout: Duration::from_millis(config.stop_timeout_ms.into()),

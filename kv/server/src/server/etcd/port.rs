@@ -58,8 +58,11 @@ pub(crate) async fn serve(
         let router = router.clone();
         move |request| router.route(caller.clone(), request)
     };
-    let server =
-        HttpServer { http1_buffer_bytes: Some(HTTP1_BUFFER_BYTES), ..http_server(&config.server) };
+    let server = HttpServer {
+        http1_buffer_bytes: Some(HTTP1_BUFFER_BYTES),
+        large_windows_bytes_max: 0,
+        ..http_server(&config.server)
+    };
     server.serve_with(security.accept_etcd(listener), handler_for, service.shutdown_begun()).await;
 }
 
