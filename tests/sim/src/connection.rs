@@ -3,6 +3,8 @@
 //! 1. Messages go through in order, at the connection's bandwidth: a short message waits behind a long one.
 //! 2. A message that would wait too long is dropped, as by a full queue.
 //! 3. The connection breaks now and then. Messages in flight are lost, and reconnecting takes a moment.
+//!
+//! This is only the wire. What a store puts on it is decided in `super::send_queues`.
 
 use skerry_base::random::Rng;
 
@@ -36,6 +38,11 @@ impl Connection {
         let bytes_per_second = rng.between(BYTES_PER_SECOND_MIN, BYTES_PER_SECOND_MAX);
         let breaks_at = now + rng.between(LIFETIME_MIN, LIFETIME_MAX);
         Connection { bytes_per_second, free_at: now, breaks_at }
+    }
+
+    /// Creates a connection that never breaks.
+    pub(super) fn stable(bytes_per_second: u64) -> Connection {
+        Connection { bytes_per_second, free_at: 0, breaks_at: Moment::MAX }
     }
 
     /// Returns the delay of a message of this size, or `None` if it is lost.

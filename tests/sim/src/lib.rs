@@ -93,6 +93,7 @@ mod queue;
 mod recovery;
 pub mod scheduler;
 pub mod script;
+mod send_queues;
 mod snapshots;
 mod store_events;
 mod targeted_faults;

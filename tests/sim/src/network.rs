@@ -276,6 +276,17 @@ impl Network {
         }
     }
 
+    /// Gives all links this bandwidth.
+    pub fn limit_bandwidth(&mut self, bytes_per_second: u64) {
+        let links = 0..self.quality.len();
+        self.throttle = links.map(|link| (link, Connection::stable(bytes_per_second))).collect();
+    }
+
+    /// Whether a link has limited bandwidth.
+    pub fn is_throttled(&self, from: usize, to: usize) -> bool {
+        self.throttle.contains_key(&self.link(from, to))
+    }
+
     /// Makes every link drop, duplicate and delay some messages.
     pub fn make_unreliable(&mut self) {
         self.quality.fill(UNRELIABLE);

@@ -25,6 +25,8 @@ pub(super) enum Event {
     Deliver { node: usize, message: Box<RaftMessage> },
     /// A snapshot, with its files, reaches `node`. The incarnation is that of the sender.
     DeliverSnapshot { from: usize, incarnation: u64, node: usize, message: Box<RaftMessage> },
+    /// The receipt for a batch returns to `from`, on the data connection with this id.
+    Receipt { from: usize, to: usize, connection_id: u64 },
     /// A request reaches a store.
     Request(Box<Request>),
     /// A response reaches a client.

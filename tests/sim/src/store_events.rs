@@ -37,7 +37,7 @@ use crate::checker::Action;
 const LATE_TURN_ONE_IN: u64 = 2_000;
 
 /// The size of a message beyond its raft payload.
-const ENVELOPE_BYTES: u64 = 100;
+pub(super) const ENVELOPE_BYTES: u64 = 100;
 
 /// The percentage of region reports that are lost on their way to the scheduler.
 const REPORT_LOSS_PERCENT: u64 = 5;
@@ -420,6 +420,10 @@ impl World {
                 .schedule(arrives_at, Event::Deliver { node: to, message: Box::new(unknown) });
         }
         self.strip_newer_fields(from, to, &mut message);
+
+        if self.must_queue(from, to, &message) {
+            return self.enqueue_data(from, to, message);
+        }
 
         let bytes = message.message.len() as u64 + ENVELOPE_BYTES;
         match self.network.send(from, to, bytes, self.now) {

@@ -31,6 +31,7 @@ use super::node::Node;
 use super::queue::{Event, EventQueue};
 use super::scheduler::{CorruptedStore, Scheduler, Step};
 use super::script::{ScriptMailbox, ScriptRequestId, ScriptResponse};
+use super::send_queues::SendQueues;
 use super::targeted_faults::DelayedLink;
 use super::trace::{MILLISECOND, Moment, SECOND, Trace};
 use super::transactions::Transactions;
@@ -69,6 +70,7 @@ pub struct World {
     pub(super) nodes: Vec<Node>,
     pub(super) network: Network,
     pub(super) filters: MessageFilters,
+    pub(super) send_queues: SendQueues,
     pub(super) scheduler: Scheduler,
     pub(super) clients: Vec<Client>,
     pub(super) history: History,
@@ -162,6 +164,7 @@ impl World {
             network: Network::new(settings.stores, seed),
             filters: MessageFilters::default(),
             clients: (0..clients).map(|number| Client::new(number, profile, seed)).collect(),
+            send_queues: SendQueues::default(),
             history: History::default(),
             invariants: Invariants::new(settings.stores),
             health: HealthChecker::default(),
@@ -312,6 +315,7 @@ impl World {
             Event::DeliverSnapshot { from, incarnation, node, message } => {
                 self.deliver_snapshot(from, incarnation, node, message)
             }
+            Event::Receipt { from, to, connection_id } => self.on_receipt(from, to, connection_id),
             Event::Request(request) => self.on_client_request(*request),
             Event::Step(step) => self.on_operator_step(*step),
             Event::ScriptRequest(request, request_id) => {

@@ -16,6 +16,7 @@ mod kind;
 mod lease_model;
 mod message_counts;
 mod planted;
+mod thin_links;
 mod watches;
 
 /// Whether a run with single keys was short, or had few faults or acknowledged operations.

@@ -202,6 +202,11 @@ impl Lab {
         self.world.borrow_mut().network().make_ordered();
     }
 
+    /// Limits the bandwidth of every link between stores, until [`Lab::make_reliable`].
+    pub fn limit_bandwidth(&self, bytes_per_second: u64) {
+        self.world.borrow_mut().network().limit_bandwidth(bytes_per_second);
+    }
+
     /// Cuts a store's power. It may lose unsynced writes.
     pub fn power_off(&self, store: usize) {
         let mut world = self.world.borrow_mut();
