@@ -12,7 +12,7 @@
 //! `messages_arrive_whole_and_in_order_within_each_region`.
 
 use raft::eraftpb::MessageType;
-use skerry_proto::raft_serverpb::RaftMessage;
+use skerry_proto::raft_serverpb::{ExtraMessageType, RaftMessage};
 
 pub use self::fair_queue::{FairQueue, QUEUE_BYTES_MAX, QUEUE_MESSAGES_MAX};
 pub use self::fragments::{Reassembler, TooManyFragments};
@@ -40,6 +40,13 @@ pub enum TrafficClass {
 impl TrafficClass {
     /// Returns the class of any message but a snapshot, which is transferred separately.
     pub fn of(message: &RaftMessage) -> TrafficClass {
+        // A commit index is of no use before the entries that it refers to.
+        if let Some(extra) = &message.extra_msg
+            && extra.r#type() == ExtraMessageType::MsgCommit
+        {
+            return TrafficClass::Data;
+        }
+
         match peek_message_type(&message.message) {
             // Responses share a batch, and so a system call, with the appends of other regions.
             Some(MessageType::MsgAppend | MessageType::MsgAppendResponse) => TrafficClass::Data,
