@@ -154,7 +154,6 @@ pub(super) async fn read_line(reader: &mut (impl AsyncBufRead + Unpin)) -> Optio
 /// Replaces the contents of `frame` with a message and its header.
 pub(crate) fn encode(message: &impl Message, frame: &mut Vec<u8>) {
     frame.clear();
-    frame.reserve(HEADER_BYTES + message.encoded_len());
     frame.extend([0; HEADER_BYTES]);
     message.encode_raw(frame);
     write_header(frame);

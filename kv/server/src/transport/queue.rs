@@ -26,6 +26,8 @@ use tokio::sync::Notify;
 
 use crate::transport::framing::{self, Ack};
 
+/// Enough for the fields around the payload of most messages.
+const ENVELOPE_BYTES: usize = 128;
 /// A connection keeps a buffer of up to this size between batches.
 const RETAINED_BUFFER_BYTES_MAX: usize = 1 << 20;
 
@@ -224,6 +226,8 @@ impl ConnectionWriter {
     /// Encodes a batch, and writes as much of it as the socket accepts.
     fn send(&mut self, msgs: Vec<RaftMessage>, disk_usage: DiskUsage, now: Duration) {
         assert!(self.frame.is_empty(), "the previous batch is still being written");
+        // An estimate is much cheaper than the exact length.
+        self.frame.reserve(msgs.iter().map(|message| message.message.len() + ENVELOPE_BYTES).sum());
         framing::encode(&BatchRaftMessage { msgs, disk_usage: disk_usage.into() }, &mut self.frame);
         if self.has_compression {
             framing::compress(&mut self.frame);
