@@ -80,7 +80,9 @@ use crate::gc::{Barrier, BarrierName, KeyspaceSafePoints};
 use crate::schedule::balance::{BalancerName, BalancerSpec};
 use crate::schedule::rules::{RuleConfig, Rules};
 use crate::state::member_list::MemberList;
+use crate::state::moment::Moment;
 use crate::state::records::{Overrides, Record};
+use crate::state::region_tree::{RegionRecord, RegionTree};
 use crate::state::stores::StoreTuning;
 
 /// The key prefix of the etcd pairs that hold a [`Record`].
@@ -202,16 +204,70 @@ impl Layout {
 
     /// Reads every row, in the order of the keys.
     pub fn load(self, view: &dyn View) -> Result<Vec<Change>> {
-        let mut cursor = view.cursor(self.family(), &self.range())?;
+        let mut rows = Vec::new();
+        self.scan(view, &self.range(), |row| rows.push(row))?;
+        Ok(rows)
+    }
+
+    /// Reads every row except those of [`Layout::load_regions`], which are nearly all rows of a large cluster.
+    pub fn load_without_regions(self, view: &dyn View) -> Result<Vec<Change>> {
+        let all = self.range();
+        let regions = self.range_of(b'r');
+        let leaders = self.range_of(b'u');
+        let gaps =
+            [(all.start, regions.start), (regions.end, leaders.start), (leaders.end, all.end)];
+
+        let mut rows = Vec::new();
+        for (start, end) in gaps {
+            self.scan(view, &KeyRange { start, end }, |row| rows.push(row))?;
+        }
+        Ok(rows)
+    }
+
+    /// Reads the regions and their last leaders.
+    pub(crate) fn load_regions(self, view: &dyn View, now: Moment) -> Result<RegionTree> {
+        let mut records = Vec::new();
+        self.scan(view, &self.range_of(b'r'), |row| {
+            if let Change::Region(region) = row {
+                records.push(Arc::new(RegionRecord::from_disk(region, now)));
+            }
+        })?;
+
+        let mut regions = RegionTree::from_records(records);
+        self.scan(view, &self.range_of(b'u'), |row| {
+            if let Change::LastLeader(id, store) = row {
+                regions.set_last_leader(id, store);
+            }
+        })?;
+        Ok(regions)
+    }
+
+    /// Whether more than `count` regions are saved. Reads no further than that.
+    pub(crate) fn has_more_regions_than(self, view: &dyn View, count: usize) -> Result<bool> {
+        let mut cursor = view.cursor(self.family(), &self.range_of(b'r'))?;
+        let mut is_valid = cursor.seek_to_first()?;
+        for _ in 0..count {
+            is_valid = is_valid && cursor.next()?;
+        }
+        Ok(is_valid)
+    }
+
+    /// Returns the range of the rows whose key begins with `kind`.
+    fn range_of(self, kind: u8) -> KeyRange {
+        KeyRange { start: self.key(&[kind]), end: self.key(&[kind + 1]) }
+    }
+
+    /// Decodes the rows of `range`, and passes each to `visit`.
+    fn scan(self, view: &dyn View, range: &KeyRange, mut visit: impl FnMut(Change)) -> Result<()> {
+        let mut cursor = view.cursor(self.family(), range)?;
         let prefix_len = self.key(b"").len();
 
-        let mut changes = Vec::new();
         let mut is_valid = cursor.seek_to_first()?;
         while is_valid {
-            changes.push(decode(&cursor.key()[prefix_len..], cursor.value())?);
+            visit(decode(&cursor.key()[prefix_len..], cursor.value())?);
             is_valid = cursor.next()?;
         }
-        Ok(changes)
+        Ok(())
     }
 
     /// Reads only the members.

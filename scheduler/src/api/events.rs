@@ -37,6 +37,9 @@ pub(crate) async fn record_events(leader_state: Arc<LeaderState>, address: &str,
     if leader_state.majority_clock.is_none() {
         return std::future::pending().await;
     }
+    if leader_state.wait_for_regions().await.is_err() {
+        return std::future::pending().await;
+    }
 
     let api = Api { leader_state, address: address.into(), dialer };
     let mut log = api.event_log();

@@ -274,6 +274,11 @@ impl Cluster {
         cluster
     }
 
+    /// Replaces all regions, and returns the previous ones. This lets a large tree be built or freed without a lock.
+    pub(crate) fn replace_regions(&mut self, regions: RegionTree) -> RegionTree {
+        std::mem::replace(&mut self.regions, regions)
+    }
+
     /// Applies changes that have been persisted.
     pub fn install(&mut self, changes: Vec<Change>, now: Moment) {
         for change in changes {

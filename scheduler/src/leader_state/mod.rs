@@ -33,12 +33,13 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Interval, MissedTickBehavior};
 
+use self::loading::SavedRegions;
 use crate::cluster::{Cluster, Decision, Instruction};
 use crate::config::SchedulerConfig;
 use crate::health::survey::SurveyCache;
 use crate::members::SchedulerGroup;
 use crate::members::clock::MajorityClock;
-use crate::persist::{self, Change, Storage};
+use crate::persist::{self, Change, Layout, Storage};
 use crate::planted::planted_bug;
 use crate::state::activity::ActivityHistory;
 use crate::state::moment::Moment;
@@ -46,6 +47,7 @@ use crate::tso::Oracle;
 use crate::{Error, Result};
 
 mod links;
+pub(crate) mod loading;
 pub(crate) mod members;
 pub(crate) mod region_admin;
 mod regions;
@@ -93,6 +95,8 @@ pub struct LeaderState {
     /// Guards the whole state. Held for a lookup or an insertion, never across an await, a write or a
     /// conversion of many regions.
     cluster: PoisoningMutex<Cluster>,
+    /// The regions that `cluster` still lacks. `None` once they are loaded.
+    unloaded_regions: watch::Sender<Option<SavedRegions>>,
     /// The recent requests that stores have reported in their heartbeats.
     activity: Mutex<ActivityHistory>,
     pub(crate) survey: SurveyCache,
@@ -108,13 +112,17 @@ impl LeaderState {
         clock: &Arc<MajorityClock>,
         logger: &Logger,
     ) -> Result<Arc<LeaderState>> {
-        let (term, rows) = group.read_as_leader().await?;
+        let (term, view) = group.read_as_leader().await?;
+        let rows = Layout::Group.load_without_regions(&*view)?;
         let id = persist::cluster_id(&rows).expect("a group's rows include the cluster id");
         let backend = StorageBackend::Group(group.clone(), term);
-        let leader_state =
+        let mut leader_state =
             LeaderState::new(config.clone(), id, rows, backend, clock.clone(), logger.clone());
+        leader_state.begin_loading(SavedRegions { layout: Layout::Group, view })?;
+
         clock.on_become_leader(leader_state.cluster().saved_time_ms());
-        Ok(Arc::new(LeaderState { majority_clock: Some(clock.clone()), ..leader_state }))
+        leader_state.majority_clock = Some(clock.clone());
+        Ok(Arc::new(leader_state))
     }
 
     /// Restores the state from `rows`.
@@ -146,6 +154,7 @@ impl LeaderState {
             majority_clock: None,
             clock,
             cluster: PoisoningMutex::new(cluster),
+            unloaded_regions: watch::Sender::new(None),
             write_permit: Arc::new(Semaphore::new(1)),
         }
     }
@@ -266,12 +275,17 @@ impl LeaderState {
 
     /// Does the periodic work until the leader state ends.
     pub(crate) async fn run(self: &Arc<Self>) {
+        let load_and_tick = async {
+            self.finish_loading().await;
+            self.run_ticks().await;
+        };
+
         let mut has_ended = self.has_ended.subscribe();
         tokio::select! {
             _ = has_ended.wait_for(|has_ended| *has_ended) => {}
             () = self.renew_limit_periodically() => {}
             () = self.save_regions_periodically() => {}
-            () = self.run_ticks() => {}
+            () = load_and_tick => {}
         }
     }
 
@@ -412,7 +426,7 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
 ) -> T {
     match spawn_blocking(work).await {
         Ok(value) => value,
-        Err(error) if error.is_panic() => fatal("a scheduler thread panicked while writing"),
+        Err(error) if error.is_panic() => fatal("a scheduler thread panicked"),
         // The runtime is shutting down, and will drop the caller too.
         Err(_) => std::future::pending().await,
     }

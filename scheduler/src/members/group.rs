@@ -13,6 +13,7 @@ use skerry_proto::nodepb::LinkStats;
 use skerry_proto::raft_cmdpb::admin_request;
 use skerry_proto::types::{RegionId, Term};
 use skerry_raftstore::config::RaftConfig;
+use skerry_raftstore::engine::View;
 use skerry_raftstore::message::effects::RegionReport;
 use skerry_raftstore::message::reply::{Outcome, Refusal, Reply, ReplyTracker};
 use skerry_raftstore::message::{Command, CommandKind, Consistency, RegionView, RequestContext};
@@ -98,21 +99,20 @@ impl SchedulerGroup {
         self.store.local_leader(REGION).map(|(_, term)| term)
     }
 
-    /// Returns the term in which this member leads, and all rows that were committed before this call.
-    pub async fn read_as_leader(&self) -> Result<(Term, Vec<Change>)> {
+    /// Returns the term in which this member leads, and a view of all rows that were committed before this call.
+    pub async fn read_as_leader(&self) -> Result<(Term, Arc<dyn View>)> {
         let term = Term::new(self.report().ok_or(Error::NotLeader)?.term);
         planted_bug!(OpenedEarly, return Ok((term, self.applied_rows()?)));
 
         // Read through raft: a new leader may not have applied all that its predecessor committed.
         let region_view = self.view(term).await?;
-        let rows = Layout::Group.load(&*region_view.data)?;
-        Ok((term, rows))
+        Ok((term, region_view.data))
     }
 
-    /// Returns the rows as far as this member has applied them.
-    pub fn applied_rows(&self) -> Result<Vec<Change>> {
+    /// Returns a view of the rows as far as this member has applied them.
+    pub fn applied_rows(&self) -> Result<Arc<dyn View>> {
         let replica = self.store.stored_replicas().replica(REGION)?.ok_or(Error::NotLeader)?;
-        Layout::Group.load(&*replica.view.data)
+        Ok(replica.view.data)
     }
 
     /// Succeeds only if no later term had a leader when it was called. Without a lease it needs a round of messages,

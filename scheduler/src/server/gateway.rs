@@ -72,6 +72,21 @@ const REGION_HEARTBEAT_PATH: &str = "/pdpb.PD/RegionHeartbeat";
 const REPEATABLE_PATH_PREFIXES: [&str; 4] =
     ["/pdpb.", "/gcpb.", "/etcdpb.", "/etcdserverpb.KV/Range"];
 
+/// Calls that are served while the regions are loading. They include all that a store needs to confirm the clock, and
+/// all that a client needs to get a timestamp.
+const PATHS_WITHOUT_REGIONS: [&str; 10] = [
+    "/pdpb.PD/GetMembers",
+    "/pdpb.PD/GetClusterInfo",
+    "/pdpb.PD/GetMinTS",
+    "/pdpb.PD/GetGCSafePoint",
+    "/pdpb.PD/IsBootstrapped",
+    "/pdpb.PD/PutStore",
+    "/pdpb.PD/GetStore",
+    "/pdpb.PD/GetAllStores",
+    "/pdpb.PD/StoreHeartbeat",
+    "/keyspacepb.Keyspace/LoadKeyspace",
+];
+
 /// The size limit of a gRPC request. It does not apply to the reports of nodes.
 const CLIENT_REQUEST_BYTES_MAX: usize = 4 << 20;
 /// The size of each of [`Admission`]'s budgets.
@@ -278,7 +293,9 @@ impl Gateway {
             Some(Leader::Local(leader_state, routes))
                 if is_local || leader_state.group().is_none() =>
             {
-                call(routes, request).await
+                call(&leader_state, routes, request)
+                    .await
+                    .unwrap_or_else(|status| error_response(status, is_grpc, was_forwarded))
             }
             // Otherwise clients could not find the regions of a store that reaches every member but the leader.
             Some(Leader::Remote(_, channel)) if path == REGION_HEARTBEAT_PATH && !was_forwarded => {
@@ -316,7 +333,7 @@ impl Gateway {
                 let response = match leader {
                     Leader::Local(leader_state, routes) => {
                         leader_state.confirm_leadership().await.map_err(|_| no_leader())?;
-                        call(routes, request).await
+                        call(&leader_state, routes, request).await?
                     }
                     Leader::Remote(_, channel) => forward(channel, request).await?,
                 };
@@ -365,9 +382,19 @@ async fn own_format() -> String {
     format!("{}\n", format::NEWEST)
 }
 
-async fn call(routes: Routes, request: Request) -> Response {
+/// Serves a request locally. Holds it until the regions are loaded, unless it needs none.
+async fn call(
+    leader_state: &LeaderState,
+    routes: Routes,
+    request: Request,
+) -> Result<Response, Status> {
+    let needs_regions = !PATHS_WITHOUT_REGIONS.contains(&request.uri().path());
+    if needs_regions {
+        leader_state.wait_for_regions().await.map_err(|_| no_leader())?;
+    }
+
     let Ok(response) = routes.oneshot(request).await;
-    response.map(Body::new)
+    Ok(response.map(Body::new))
 }
 
 /// Prepares a request for forwarding to another member. Returns whether it had already been forwarded.

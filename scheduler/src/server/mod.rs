@@ -4,7 +4,7 @@
 //! # How
 //!
 //! 1. [`Scheduler::open`] reads the [durable state](crate::persist), restores cluster and oracle, and chooses a cluster
-//!    id if the engine is new.
+//!    id if the engine is new. Many regions are loaded later, in the background (`leader_state/loading.rs`).
 //! 2. [`Scheduler::serve`] takes a bound listener. Connections that speak HTTP/2 with gRPC reach the
 //!    services; HTTP/1.1 reaches [`crate::api`]; anything else gets 400 and is closed, and an unknown
 //!    gRPC method gets UNIMPLEMENTED. Requests that a browser sends for a foreign site get 403 (`cross_site.rs`).
@@ -62,9 +62,10 @@ use tonic::service::Routes;
 pub use self::cross_site::with_cross_site_guard;
 pub use self::gateway::Gateway;
 use crate::config::SchedulerConfig;
+use crate::leader_state::loading::SavedRegions;
 use crate::leader_state::{LeaderState, StorageBackend};
 use crate::members::clock::MajorityClock;
-use crate::persist::{self, Change, Storage};
+use crate::persist::{self, Change, Layout, Storage};
 use crate::{Error, Result};
 
 /// A single scheduler that has read its state and is ready to serve.
@@ -83,8 +84,9 @@ impl Scheduler {
         logger: Logger,
     ) -> Result<Scheduler> {
         config.validate()?;
+        let view = engine.view();
+        let mut rows = Layout::Single.load_without_regions(&*view)?;
         let storage = Storage::new(engine);
-        let mut rows = storage.load()?;
 
         let cluster_id = match persist::cluster_id(&rows) {
             Some(cluster_id) => cluster_id,
@@ -105,6 +107,7 @@ impl Scheduler {
             clock,
             logger,
         );
+        leader_state.begin_loading(SavedRegions { layout: Layout::Single, view })?;
         Ok(Scheduler { leader_state: Arc::new(leader_state) })
     }
 

@@ -169,6 +169,10 @@ impl Pd for PdService {
             .cluster()
             .store(StoreId::new(id))
             .is_ok_and(|record| record.store.address == address);
+        if !is_known {
+            // Whether a store may take over the address of another depends on the other's regions.
+            self.leader_state.wait_for_regions().await.map_err(|error| to_status(&error))?;
+        }
 
         let result =
             self.leader_state.decide(|cluster, now| cluster.put_store(request.store, now)).await;

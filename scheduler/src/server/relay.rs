@@ -45,6 +45,7 @@ impl Pd for Relay {
         self.relay(request, batch_size_max, |leader, requests| async move {
             match leader {
                 Leader::Local(leader_state, _) => {
+                    leader_state.wait_for_regions().await.map_err(|error| to_status(&error))?;
                     leader_state.confirm_leadership().await.map_err(|error| to_status(&error))?;
                     Ok(requests
                         .iter()

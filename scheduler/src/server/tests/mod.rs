@@ -13,6 +13,7 @@ mod harness;
 mod http;
 mod keyspaces;
 mod lifecycle;
+mod loading;
 mod page;
 mod refusals;
 mod resolved;

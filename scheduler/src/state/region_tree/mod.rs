@@ -271,6 +271,50 @@ pub struct RegionTree {
 }
 
 impl RegionTree {
+    /// Builds a tree from records with distinct ids. This is much faster than accepting them one by one, because the
+    /// indexes are built from sorted input. Where records overlap, the epoch rules decide.
+    pub fn from_records(mut records: Vec<Arc<RegionRecord>>) -> RegionTree {
+        records.sort_by_cached_key(|record| record.region.start_key.clone());
+
+        let mut by_id: Vec<(RegionId, Arc<RegionRecord>)> = Vec::with_capacity(records.len());
+        let mut by_start = Vec::with_capacity(records.len());
+        let mut versions: Vec<(Bytes, u64)> = Vec::with_capacity(records.len() + 1);
+        let mut overlapping = Vec::new();
+        for record in records {
+            let region = &record.region;
+            if by_id.last().is_some_and(|(_, last)| last.region.contains_key(&region.start_key)) {
+                overlapping.push(record);
+                continue;
+            }
+
+            // The keys after a region have no version, unless the next region starts right there.
+            versions.pop_if(|(key, _)| *key == region.start_key);
+            versions.push((region.start_key.clone(), region.epoch().version));
+            if !region.end_key.is_empty() {
+                versions.push((region.end_key.clone(), 0));
+            }
+            by_start.push((region.start_key.clone(), record.id()));
+            by_id.push((record.id(), record));
+        }
+
+        let mut tree = RegionTree {
+            by_id: by_id.into_iter().collect(),
+            by_start: by_start.into_iter().collect(),
+            versions: versions.into_iter().collect(),
+            ..RegionTree::default()
+        };
+        for record in tree.by_id.values() {
+            tree.totals.add(record);
+            tree.reported_count += usize::from(record.has_leader());
+        }
+
+        for record in overlapping {
+            // Fails only if a newer record exists, which should win.
+            let _ = tree.accept(Arc::unwrap_or_clone(record));
+        }
+        tree
+    }
+
     /// Inserts `record` if the epoch rules allow. Returns the ids of other regions that it replaced.
     pub fn accept(&mut self, record: RegionRecord) -> Result<Vec<RegionId>> {
         if self.is_unchanged(&record) {

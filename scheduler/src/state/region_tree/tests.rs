@@ -207,3 +207,36 @@ fn sizes_are_kept_until_they_are_known_and_never_round_to_nothing() {
     assert_eq!(sizes(&unknown), (7, 30));
     assert_eq!(sizes(&RegionRecord::from_heartbeat(report(0, 0), None, NOW)), (0, 0));
 }
+
+#[test]
+fn a_tree_built_in_bulk_equals_one_built_by_single_records() {
+    // There is a hole from c to d. Region 4 is newer than the one that it overlaps, and region 6 is older.
+    let rows = [
+        (1, "b", "c", 2),
+        (2, "", "b", 3),
+        (3, "d", "g", 1),
+        (4, "e", "g", 2),
+        (5, "g", "", 4),
+        (6, "h", "i", 3),
+    ];
+    let records = rows.map(|(id, start, end, version)| {
+        RegionRecord::without_leader(Region {
+            id,
+            start_key: start.into(),
+            end_key: end.into(),
+            region_epoch: Some(RegionEpoch { conf_ver: 1, version }),
+            peers: vec![Peer { id: 10 + id, store_id: 1, ..Peer::default() }],
+        })
+    });
+
+    let mut expected = RegionTree::default();
+    for record in records.clone() {
+        let _ = expected.accept(record);
+    }
+
+    let tree = RegionTree::from_records(records.map(Arc::new).into());
+    assert_eq!(tree.by_id, expected.by_id);
+    assert_eq!(tree.by_start, expected.by_start);
+    assert_eq!(tree.versions, expected.versions);
+    assert_eq!(tree.replica_count(StoreId::new(1)), 4);
+}

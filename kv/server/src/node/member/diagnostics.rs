@@ -68,7 +68,7 @@ impl SchedulerMember {
         let mut diagnostics = Diagnostics::new(json!({ "scheduler": self.config }));
 
         // Ignore read errors: the log is most useful exactly when the stored state cannot be read.
-        for row in self.layout().load(&*self.engine.view()).unwrap_or_default() {
+        for row in self.layout().load_without_regions(&*self.engine.view()).unwrap_or_default() {
             match row {
                 Change::Store(store) if store.state() != StoreState::Tombstone => {
                     diagnostics.stores.push(store.status_address)

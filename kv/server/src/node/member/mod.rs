@@ -31,6 +31,7 @@ use skerry_proto::memberpb::members_server::MembersServer;
 use skerry_proto::memberpb::{HelloMessage, MemberIdentity};
 use skerry_proto::tikvpb::tikv_server::TikvServer;
 use skerry_raftstore::config::RocksConfig;
+use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::directory::{DataDirectory, DirectoryIdentity, DirectoryPurpose};
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_scheduler::config::SchedulerConfig;
@@ -38,7 +39,7 @@ use skerry_scheduler::leader_state::LeaderState;
 use skerry_scheduler::members::clock::MajorityClock;
 use skerry_scheduler::members::discovery::DiscoveryDecision;
 use skerry_scheduler::members::{SchedulerGroup, identity};
-use skerry_scheduler::persist::Storage;
+use skerry_scheduler::persist::Layout;
 use skerry_scheduler::server::{Gateway, Scheduler};
 use slog::{Logger, debug, info, warn};
 use tokio::net::TcpListener;
@@ -167,10 +168,10 @@ impl OpenedScheduler {
         self
     }
 
-    /// Returns a function that gives this member's leader state while it leads.
+    /// Returns a function that gives this member's leader state while it leads and has loaded the regions.
     pub fn leader_state(&self) -> impl Fn() -> Option<Arc<LeaderState>> + Send + Sync + use<> {
         let gateway = Arc::downgrade(&self.member.gateway);
-        move || gateway.upgrade()?.leader_state()
+        move || gateway.upgrade()?.leader_state().filter(|state| state.has_loaded_regions())
     }
 
     /// Returns the address at which others reach this member.
@@ -265,7 +266,9 @@ impl SchedulerMember {
             self.set_identity(identity)?;
             return Ok(Stage::Member(identity));
         }
-        if !self.config.join.is_empty() && Storage::new(self.engine.clone()).load()?.is_empty() {
+        if !self.config.join.is_empty()
+            && Layout::Single.load_without_regions(&*self.engine.view())?.is_empty()
+        {
             return Ok(Stage::Empty);
         }
         self.open_single()
