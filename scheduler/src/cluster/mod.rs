@@ -208,8 +208,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Rebuilds the cluster from persisted rows. Rows written by one run of the process are consistent; if regions
-    /// overlap anyway, the higher version wins.
+    /// Rebuilds the cluster from persisted rows. If regions overlap, the higher version wins.
     pub fn restore(
         id: ClusterId,
         config: &SchedulerConfig,
@@ -697,8 +696,19 @@ impl Cluster {
 
     /// Returns the region changes since the last call. Written as one batch, they make the rows match the tree.
     pub fn take_region_changes(&mut self) -> Vec<Change> {
+        self.take_region_changes_up_to(usize::MAX)
+    }
+
+    /// The number of regions whose row is out of date.
+    pub(crate) fn unsaved_region_count(&self) -> usize {
+        self.dirty_regions.len()
+    }
+
+    /// Like [`Cluster::take_region_changes`], for at most `limit` regions.
+    pub(crate) fn take_region_changes_up_to(&mut self, limit: usize) -> Vec<Change> {
         let mut changes = Vec::new();
-        for id in std::mem::take(&mut self.dirty_regions) {
+        for _ in 0..limit {
+            let Some(id) = self.dirty_regions.pop_first() else { break };
             changes.push(match self.regions.get(id) {
                 Some(record) => Change::Region(record.region.clone()),
                 None => Change::RegionRemoved(id),

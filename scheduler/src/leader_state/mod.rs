@@ -57,6 +57,9 @@ mod timestamps;
 /// The maximum number of region rows in one raft entry. That many fit even with the longest keys.
 const REGION_ROWS_MAX: usize = 256;
 
+/// The maximum number of regions that are saved before other decisions get a turn.
+const REGIONS_PER_SAVE_MAX: usize = 1_024;
+
 /// Where a leader state's rows are kept.
 pub(crate) enum StorageBackend {
     /// The local engine of a single scheduler.
@@ -81,6 +84,8 @@ pub struct LeaderState {
     pub(crate) timestamps_allocated: AtomicU64,
     /// The permit to write the timestamp limit, so that limits are saved in ascending order.
     pub(crate) limit_permit: Arc<Semaphore>,
+    /// The permit to handle a batch of region heartbeats. The streams of all stores take turns.
+    pub(crate) heartbeat_permit: Semaphore,
     /// Set when the leader state ends or the server stops; streams end then.
     pub(crate) stop: watch::Sender<bool>,
     /// Set when the leader state ends. No write begins afterwards.
@@ -147,6 +152,7 @@ impl LeaderState {
             activity: Mutex::default(),
             survey: SurveyCache::default(),
             limit_permit: Arc::new(Semaphore::new(1)),
+            heartbeat_permit: Semaphore::new(1),
             stop: watch::Sender::new(false),
             has_ended: watch::Sender::new(false),
             instructions_ready: watch::Sender::new(()),
@@ -264,8 +270,16 @@ impl LeaderState {
 
     /// Writes the rows of regions that heartbeats have changed. They are not synced: see `persist.rs`.
     pub async fn save_regions(self: &Arc<Self>) -> Result<()> {
+        let unsaved_count = self.cluster().unsaved_region_count();
+        for _ in 0..=unsaved_count / REGIONS_PER_SAVE_MAX {
+            self.save_region_batch().await?;
+        }
+        Ok(())
+    }
+
+    async fn save_region_batch(self: &Arc<Self>) -> Result<()> {
         let mut permit = self.acquire_permit(&self.write_permit).await?;
-        let changes = self.cluster().take_region_changes();
+        let changes = self.cluster().take_region_changes_up_to(REGIONS_PER_SAVE_MAX);
         let rows_per_write = if self.group().is_some() { REGION_ROWS_MAX } else { usize::MAX };
         for chunk in changes.chunks(rows_per_write) {
             permit = self.write(permit, chunk.to_vec(), Durability::Buffered, |_, _| ()).await?;

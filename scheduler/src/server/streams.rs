@@ -6,6 +6,10 @@
 //!
 //! An instruction may need a disk write first. A separate task waits for that, so that a slow scheduler disk does not
 //! delay heartbeats.
+//!
+//! After a failover, every store reports all its regions. The streams therefore take turns, one short batch at a time,
+//! so that timestamps, lookups and raft messages never queue behind more than one batch. A stream that waits for its
+//! turn is not read, and HTTP/2 flow control slows its store down.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -14,6 +18,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use skerry_proto::pdpb::{
     ChangePeerV2, Merge, RegionHeartbeatRequest, RegionHeartbeatResponse, SplitRegion,
     TransferLeader,
@@ -36,6 +41,10 @@ use crate::schedule::operator::StepCommand;
 
 /// The capacity of a store's outbound queue. Overflow is dropped: the next heartbeat gets the instruction again.
 const HEARTBEAT_RESPONSES_MAX: usize = 64;
+
+/// A stream's turn ends after this many heartbeats or after this time, whichever comes first.
+const HEARTBEATS_PER_TURN_MAX: usize = 64;
+const TURN_DURATION_MAX: Duration = Duration::from_micros(500);
 
 /// Resolves to the responses to a batch of requests, in order. An error ends the list.
 type BatchFuture<Resp> = Pin<Box<dyn Future<Output = Vec<Result<Resp, Status>>> + Send>>;
@@ -207,33 +216,73 @@ async fn read_heartbeats(
             () = outbound.closed() => return,
         };
 
-        let response = match event {
-            StreamEvent::Heartbeat(heartbeat) => {
-                on_heartbeat(&leader_state, *heartbeat, &stream_store)
+        let send = |response| send_response(&leader_state, &outbound, response);
+        let is_open = match event {
+            StreamEvent::Heartbeat(first) => {
+                let handle = |heartbeat| {
+                    on_heartbeat(&leader_state, heartbeat, &stream_store).is_none_or(send)
+                };
+                take_turn(&leader_state, *first, &mut inbound, handle).await
             }
-            StreamEvent::KeepAlive => Some(Ok(RegionHeartbeatResponse {
+            StreamEvent::KeepAlive => send(Ok(RegionHeartbeatResponse {
                 header: header(&leader_state),
                 ..RegionHeartbeatResponse::default()
             })),
-            StreamEvent::Stop => Some(Err(stopping_status())),
+            StreamEvent::Stop => send(Err(stopping_status())),
         };
-        let Some(response) = response else { continue };
-
-        let is_last = response.is_err();
-        match outbound.try_send(response) {
-            Ok(()) => {}
-            Err(TrySendError::Full(_)) => {
-                warn!(
-                    leader_state.logger,
-                    "dropping a heartbeat response because the store is not reading its stream"
-                );
-            }
-            Err(TrySendError::Closed(_)) => return,
-        }
-        if is_last {
+        if !is_open {
             return;
         }
     }
+}
+
+/// Waits for the stream's turn, then handles `first` and a batch of the heartbeats that have arrived behind it. Like
+/// `handle`, returns whether the stream is still open.
+async fn take_turn(
+    leader_state: &LeaderState,
+    first: RegionHeartbeatRequest,
+    inbound: &mut Streaming<RegionHeartbeatRequest>,
+    handle: impl Fn(RegionHeartbeatRequest) -> bool,
+) -> bool {
+    let _permit =
+        leader_state.heartbeat_permit.acquire().await.expect("the semaphore is never closed");
+    let started_at = leader_state.now();
+
+    let mut is_open = handle(first);
+    for _ in 1..HEARTBEATS_PER_TURN_MAX {
+        if !is_open || leader_state.now().since(started_at) >= TURN_DURATION_MAX {
+            break;
+        }
+        is_open = match inbound.message().now_or_never() {
+            Some(Ok(Some(heartbeat))) => handle(heartbeat),
+            Some(Ok(None) | Err(_)) => false,
+            None => break,
+        };
+    }
+
+    // Yield with the permit, so that the runtime polls its sockets and runs other tasks before the next batch.
+    tokio::task::yield_now().await;
+    is_open
+}
+
+/// Queues a response for the store. Returns whether the stream is still open; an error ends it.
+fn send_response(
+    leader_state: &LeaderState,
+    outbound: &mpsc::Sender<Result<RegionHeartbeatResponse, Status>>,
+    response: Result<RegionHeartbeatResponse, Status>,
+) -> bool {
+    let is_last = response.is_err();
+    match outbound.try_send(response) {
+        Ok(()) => {}
+        Err(TrySendError::Full(_)) => {
+            warn!(
+                leader_state.logger,
+                "dropping a heartbeat response because the store is not reading its stream"
+            );
+        }
+        Err(TrySendError::Closed(_)) => return false,
+    }
+    !is_last
 }
 
 /// Records one heartbeat, and queues an instruction if the leader needs one. Returns a response only on rejection.
