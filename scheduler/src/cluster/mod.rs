@@ -56,6 +56,7 @@ use crate::gc::{GcCoordinator, GcSchedule};
 use crate::persist::Change;
 use crate::recovery::rebuild::assume_deleted_before;
 use crate::schedule::balance::Balancers;
+use crate::schedule::budget::WorkBudget;
 use crate::schedule::operator::OperatorController;
 use crate::schedule::operator::limits::StoreLimits;
 use crate::schedule::repair_queue::RepairQueue;
@@ -174,6 +175,7 @@ pub struct Cluster {
     /// Whether enough regions and stores have reported for stores to be compared.
     is_prepared: bool,
     patrol: patrol::Patrol,
+    budget: WorkBudget,
     /// The region count of each offline store when it was first seen offline.
     drain_start_counts: BTreeMap<StoreId, usize>,
     /// Manually added learners, until they are promoted or removed. The next tick persists any change.
@@ -240,6 +242,7 @@ impl Cluster {
                 .max(PAUSE_TICKS_MIN * Duration::from_millis(config.schedule_interval_ms)),
             is_prepared: false,
             patrol: patrol::Patrol::default(),
+            budget: WorkBudget::default(),
             drain_start_counts: BTreeMap::new(),
             manual_learners: BTreeMap::new(),
             scatter_groups: scatter::ScatterGroups::default(),

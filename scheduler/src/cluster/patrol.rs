@@ -2,11 +2,14 @@
 //! causes in idle regions, whose leaders have nothing to report.
 //!
 //! 1. At full speed it checks about ten thousand regions per second: [`REGIONS_PER_TICK_MAX`] in each of ten ticks.
-//! 2. After a pass that finds nothing it becomes *idle*, and a pass takes [`IDLE_PASS_TICKS`], or ten seconds. Sweeping
-//!    idle regions at full speed was most of their cost to the scheduler.
+//! 2. After a pass that finds nothing it becomes *idle*, and a pass takes [`IDLE_PASS_TICKS`], or ten seconds. In a
+//!    large cluster it takes longer, so that the cost of idle regions does not grow with their number.
 //! 3. It returns to full speed when a store joins, a store's state or labels change, or the settings change
 //!    ([`CheckInputs`], [`Patrol::speed_up`]). It continues from its position and stays at full speed until it has seen
 //!    every region since. Restarting the pass would starve the last regions while a store flaps.
+//! 4. A pass over a large cluster takes minutes, so a second sweep covers only the regions of the stores that are down
+//!    or being emptied.
+//! 5. Every batch ends early when it has spent its [budget](crate::schedule::budget).
 //!
 //! Repairs start in order of urgency as far as the limits allow. The rest wait in [`crate::schedule::repair_queue`].
 //! Repairs that no store qualifies for are remembered, for display ([`Cluster::stuck_repairs`]).
@@ -24,12 +27,17 @@ use crate::Result;
 use crate::config::settings::ScheduleSettings;
 use crate::persist::Change;
 use crate::schedule::checkers::{BlockedRepair, CheckResult};
+use crate::schedule::location::count_locations;
+use crate::schedule::repair_queue::RepairRank;
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::Liveness;
 
 /// Regions checked per tick at full speed: a hundred thousand in ten seconds.
 const REGIONS_PER_TICK_MAX: usize = 1_024;
+
+/// The most regions checked per tick while the patrol is idle and finds nothing.
+const IDLE_REGIONS_PER_TICK_MAX: usize = 128;
 
 /// The number of ticks that a pass takes while the patrol is idle.
 const IDLE_PASS_TICKS: usize = 100;
@@ -51,6 +59,10 @@ pub struct StuckRepairs {
 pub(super) struct Patrol {
     /// The last region checked, or 0 at the start of a pass.
     cursor: RegionId,
+    /// The store and the last region checked by the sweep over stores that are down or being emptied.
+    store_cursor: (StoreId, RegionId),
+    /// The result of [`count_locations`], which is updated while the patrol runs at full speed.
+    location_counts: Vec<usize>,
     /// Whether this pass has seen an operator, an unhealthy region or a change of inputs.
     has_found_work: bool,
     /// Whether the previous pass found nothing, so that this one runs slowly.
@@ -76,6 +88,10 @@ impl Patrol {
         self.is_idle = false;
     }
 
+    pub(super) fn location_counts(&self) -> &[usize] {
+        &self.location_counts
+    }
+
     fn update_inputs(&mut self, inputs: CheckInputs) {
         if self.inputs.as_ref() != Some(&inputs) {
             self.inputs = Some(inputs);
@@ -86,7 +102,9 @@ impl Patrol {
     /// Returns the number of regions to check in one tick.
     fn batch_size(&self, region_count: usize) -> usize {
         if self.is_idle {
-            region_count.div_ceil(IDLE_PASS_TICKS).min(REGIONS_PER_TICK_MAX)
+            let limit =
+                if self.has_found_work { REGIONS_PER_TICK_MAX } else { IDLE_REGIONS_PER_TICK_MAX };
+            region_count.div_ceil(IDLE_PASS_TICKS).min(limit)
         } else {
             REGIONS_PER_TICK_MAX
         }
@@ -104,12 +122,23 @@ impl Cluster {
     pub(super) fn patrol(&mut self, now: Moment) -> Result<Vec<Change>> {
         let inputs = self.patrol_inputs(now);
         self.patrol.update_inputs(inputs);
+        if !self.patrol.is_idle {
+            let labels = &self.schedule_settings.current().location_labels;
+            self.patrol.location_counts = count_locations(&self.stores, labels);
+        }
 
         // Queued repairs go first, so that they take or reserve the free slots before newly found ones can.
         let queued = self.repair_queue.begin_round();
         let mut changes = self.start_or_queue_repairs(queued, now)?;
 
-        let repairs = self.check_next_batch(now);
+        let mut repairs = self.check_next_batch(now);
+        if self.regions.len() > REGIONS_PER_TICK_MAX {
+            repairs.extend(self.check_leaving_stores(now));
+        }
+        repairs.sort_unstable();
+        repairs.dedup();
+
+        let repairs = repairs.into_iter().map(|(_, id)| id).collect();
         changes.extend(self.start_or_queue_repairs(repairs, now)?);
         Ok(changes)
     }
@@ -141,6 +170,7 @@ impl Cluster {
     ) -> Result<Vec<Change>> {
         let mut changes = Vec::new();
         let mut started_count = 0;
+        self.budget.begin_stage();
         for id in regions {
             // The region is queued again below, with its present urgency, if it still has to wait.
             self.repair_queue.remove(id);
@@ -151,6 +181,11 @@ impl Cluster {
             };
 
             let rank = self.view(now).repair_rank(&record);
+            if self.budget.is_exhausted() {
+                self.repair_queue.put(id, rank);
+                continue;
+            }
+
             match self.run_checkers(&record, now) {
                 CheckResult::Schedule(plan) if started_count < OPERATORS_PER_TICK_MAX => {
                     changes.extend(self.start_operator(plan, &record, now)?);
@@ -180,8 +215,9 @@ impl Cluster {
         self.operators.get(record.id()).is_none() && record.leader.is_some_and(is_reachable)
     }
 
-    /// Checks the next batch of regions. Returns those whose repair can start or is only throttled, most urgent first.
-    fn check_next_batch(&mut self, now: Moment) -> Vec<RegionId> {
+    /// Checks the next batch of regions. Returns those whose repair can start or is only throttled.
+    fn check_next_batch(&mut self, now: Moment) -> Vec<(RepairRank, RegionId)> {
+        self.budget.begin_stage();
         let mut repairs = Vec::new();
         let mut has_found_work = false;
         let mut last_checked = None;
@@ -191,6 +227,10 @@ impl Cluster {
         let view = self.view(now);
         let batch_size = self.patrol.batch_size(self.regions.len());
         for record in self.regions.iter_after(self.patrol.cursor, batch_size) {
+            if self.budget.is_exhausted() {
+                break;
+            }
+
             last_checked = Some(record.id());
             stuck.remove(&record.id());
             has_found_work |= self.operators.get(record.id()).is_some();
@@ -210,7 +250,6 @@ impl Cluster {
                 }
             }
         }
-        repairs.sort_unstable();
 
         let is_at_end = last_checked
             .is_none_or(|last_checked| self.regions.iter_after(last_checked, 1).next().is_none());
@@ -225,7 +264,47 @@ impl Cluster {
             _ => self.patrol.end_pass(),
         }
 
-        repairs.into_iter().map(|(_, id)| id).collect()
+        repairs
+    }
+
+    /// Like [`Cluster::check_next_batch`], for the regions of the stores that are down or being emptied.
+    fn check_leaving_stores(&mut self, now: Moment) -> Vec<(RepairRank, RegionId)> {
+        self.budget.begin_stage();
+        let view = self.view(now);
+        let (last_store, last_region) = self.patrol.store_cursor;
+
+        let stores = view.stores.iter().map(|store| store.id()).filter(|store| {
+            *store >= last_store
+                && matches!(view.liveness(*store), Liveness::Down | Liveness::Offline)
+        });
+        let replicas = stores.flat_map(|store| {
+            let after = if store == last_store { last_region } else { RegionId::new(0) };
+            view.regions.store_totals(store).replicas.iter_after(after).map(move |id| (store, id))
+        });
+
+        // If no replica is left, the next tick starts over.
+        let mut cursor = (StoreId::new(0), RegionId::new(0));
+        let mut repairs = Vec::new();
+        for (store, id) in replicas.take(REGIONS_PER_TICK_MAX) {
+            if self.budget.is_exhausted() {
+                break;
+            }
+
+            cursor = (store, id);
+            let record = self.regions.get(id).filter(|record| self.can_take_operator(record, now));
+            let Some(record) = record else { continue };
+            let is_possible = match self.run_checkers(record, now) {
+                CheckResult::Healthy => false,
+                CheckResult::Blocked(blocked) => !blocked.awaited_slots(record).is_empty(),
+                CheckResult::Schedule(_) => true,
+            };
+            if is_possible {
+                repairs.push((view.repair_rank(record), id));
+            }
+        }
+
+        self.patrol.store_cursor = cursor;
+        repairs
     }
 
     fn patrol_inputs(&self, now: Moment) -> CheckInputs {
@@ -263,7 +342,7 @@ mod tests {
         patrol.update_inputs(inputs(Liveness::Up));
         assert_eq!(
             [5, 10_000, 1_000_000].map(|regions| patrol.batch_size(regions)),
-            [1, 100, REGIONS_PER_TICK_MAX]
+            [1, 100, IDLE_REGIONS_PER_TICK_MAX]
         );
         patrol.cursor = RegionId::new(7);
         patrol.update_inputs(inputs(Liveness::Down));

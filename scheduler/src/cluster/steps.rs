@@ -172,6 +172,8 @@ impl Cluster {
             replicas_max: self.meta.map_or(1, |settings| settings.max_peer_count as usize),
             store_timeouts: self.store_timeouts(),
             is_prepared: self.is_prepared,
+            location_counts: self.patrol.location_counts(),
+            budget: &self.budget,
             now,
         }
     }
@@ -283,7 +285,12 @@ impl Cluster {
         let evicted_stores = balancers.evicted_stores().clone();
 
         for index in 0..balancers.len() {
+            self.budget.begin_stage();
             for _ in 0..OPERATORS_PER_TICK_MAX {
+                if self.budget.is_exhausted() {
+                    break;
+                }
+
                 // A new view for each plan, whose scores include the operators that were just started.
                 let view = ClusterView {
                     evicted_stores: &evicted_stores,

@@ -14,6 +14,7 @@ use skerry_proto::pdpb::StoreStats;
 use skerry_proto::types::{RegionId, StoreId};
 
 use crate::config::settings::ScheduleSettings;
+use crate::schedule::budget::{RULE_FIT_UNITS, WorkBudget};
 use crate::schedule::location::{Crowding, Topology};
 use crate::schedule::operator::limits::{StoreLimitKind, StoreLimits};
 use crate::schedule::operator::{OperatorController, OperatorKind, catch_up_timeout};
@@ -72,6 +73,10 @@ pub struct ClusterView<'a> {
     pub store_timeouts: StoreTimeouts,
     /// Whether enough is known for decisions that compare stores.
     pub is_prepared: bool,
+    /// How many different locations the stores had at the last tick, for each of the settings' location labels.
+    pub location_counts: &'a [usize],
+    /// Bounds the work of the current stage of a tick.
+    pub budget: &'a WorkBudget,
     pub now: Moment,
 }
 
@@ -120,6 +125,7 @@ impl<'a> ClusterView<'a> {
 
     /// Matches the replicas that may stay to the rules at the region's start key.
     pub fn match_rules(&self, record: &RegionRecord) -> RegionFit<'a> {
+        self.budget.spend(RULE_FIT_UNITS);
         let staying = record.region.peers.iter().filter(|peer| !self.must_leave(record, peer));
         let replicas = staying.filter_map(|peer| {
             Some(FitReplica { store: self.stores.get(peer.store())?, is_voter: !peer.is_learner() })

@@ -211,6 +211,7 @@ pub(crate) fn check_placement_among<'a>(
     leaving_store: Option<StoreId>,
     others: impl FnOnce() -> Vec<&'a StoreRecord>,
 ) -> Result<(), FilterReason> {
+    view.budget.spend(1);
     check_store_up(view, store.id())?;
     if record.region.peer_on_store(store.id()).is_some() {
         return Err(FilterReason::HasReplica);

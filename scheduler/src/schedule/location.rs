@@ -8,8 +8,10 @@
 //! **Invariant.** Without location labels all stores are equivalent.
 //! Checked by `without_location_labels_no_store_is_closer_than_another`.
 
+use std::collections::BTreeSet;
+
 use crate::config::settings::ScheduleSettings;
-use crate::state::stores::StoreRecord;
+use crate::state::stores::{StoreRecord, Stores};
 
 /// The location labels of the settings or of a placement rule.
 #[derive(Clone, Copy, Debug)]
@@ -66,6 +68,54 @@ impl Crowding {
     pub(crate) fn is_zero(&self) -> bool {
         self.0.iter().all(|count| *count == 0)
     }
+}
+
+/// Returns how many different locations the stores have at each level of the topology.
+pub(crate) fn count_locations(stores: &Stores, labels: &[String]) -> Vec<usize> {
+    let count_at_level = |level: usize| {
+        let locations: BTreeSet<Vec<_>> = stores
+            .iter()
+            .filter(|store| !store.is_tombstone())
+            .map(|store| labels[..=level].iter().map(|key| store.label(key)).collect())
+            .collect();
+        locations.len()
+    };
+    (0..labels.len()).map(count_at_level).collect()
+}
+
+/// Whether replicas on `stores` are divided as evenly as possible among the locations of every level. If so, no move
+/// can spread them better. `location_counts` is the result of [`count_locations`].
+pub(crate) fn is_evenly_spread(
+    stores: &[&StoreRecord],
+    labels: &[String],
+    location_counts: &[usize],
+) -> bool {
+    for (level, location_count) in (0..labels.len()).zip(location_counts) {
+        let mut used_count = 0;
+        let mut fewest = usize::MAX;
+        let mut most = 0;
+        for (index, store) in stores.iter().enumerate() {
+            let is_near = |other: &&StoreRecord| {
+                labels[..=level].iter().all(|key| other.label(key) == store.label(key))
+            };
+            // Count each location once, at its first replica.
+            if !stores[..index].iter().any(is_near) {
+                let replica_count = 1 + stores[index + 1..].iter().copied().filter(is_near).count();
+                used_count += 1;
+                fewest = fewest.min(replica_count);
+                most = most.max(replica_count);
+            }
+        }
+
+        // Replicas that share no location at this level share none below it either.
+        if most <= 1 {
+            return true;
+        }
+        if used_count < *location_count || most > fewest + 1 {
+            return false;
+        }
+    }
+    location_counts.len() == labels.len()
 }
 
 /// Describes the conflict if a replica on `store` would violate the isolation level.

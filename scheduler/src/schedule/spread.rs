@@ -14,6 +14,7 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::types::StoreId;
 
 use crate::planted::planted_bug;
+use crate::schedule::budget::SCORES_PER_UNIT;
 use crate::schedule::cluster_view::{ClusterView, crowding};
 use crate::schedule::filter::{FilterReason, StoreRefusal};
 use crate::schedule::operator::{TargetPlacement, VoterSwap};
@@ -39,6 +40,7 @@ pub(crate) fn choose_store<L: Ord>(
     candidates: &[Candidate<L>],
     current: Option<&L>,
 ) -> Result<StoreId, Vec<StoreRefusal>> {
+    view.budget.spend(candidates.len() / SCORES_PER_UNIT);
     let worst_accepted = worst_acceptable_location(candidates, current);
     planted_bug!(ThrottledZoneSkipped, let worst_accepted = best_location(candidates, |_| false));
 

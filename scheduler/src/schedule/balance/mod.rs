@@ -201,6 +201,7 @@ pub struct Balancers {
     rng: Rng,
     slow_store: slow::SlowStore,
     splits: hot::RecentSplits,
+    region_search: region::Search,
     /// Stores whose leaders are being evicted.
     evicted_stores: BTreeSet<StoreId>,
     /// Stores that get no leaders because of their network.
@@ -223,6 +224,7 @@ impl Balancers {
             rng: Rng::keyed(seed),
             slow_store: slow::SlowStore::default(),
             splits: hot::RecentSplits::default(),
+            region_search: region::Search::default(),
             evicted_stores: BTreeSet::new(),
             badly_connected: BTreeSet::new(),
         };
@@ -347,7 +349,9 @@ impl Balancers {
             BalancerName::BalanceLeader => {
                 leader::plan(view, &granted, hysteresis, rng, &mut report)
             }
-            BalancerName::BalanceRegion => region::plan(view, hysteresis, rng, &mut report),
+            BalancerName::BalanceRegion => {
+                region::plan(view, &mut self.region_search, hysteresis, rng, &mut report)
+            }
             BalancerName::BalanceHotRegion => hot::plan(view, &mut self.splits, &mut report),
             BalancerName::EvictSlowStore => slow::plan(view, slow_store, rng, &mut report),
             BalancerName::EvictLeader => {
@@ -395,6 +399,8 @@ fn assert_may_balance(name: BalancerName, view: &ClusterView<'_>, plan: &Plan) {
 
 /// The stores that are up and responding, by id. A store that has just died leads nothing, and would look the idlest.
 fn stores_up(view: &ClusterView<'_>) -> Vec<StoreId> {
+    // The caller goes on to score and sort them.
+    view.budget.spend(view.stores.iter().count());
     let ids = view.stores.iter().map(|record| record.id());
     ids.filter(|id| view.is_up(*id) && !view.is_silent(*id)).collect()
 }

@@ -22,6 +22,7 @@ use super::{
     BALANCED_SOON_MESSAGE, BalancerReport, Hysteresis, SAMPLES_PER_STORE, describe_distribution,
     has_no_operator, mean, sort_by_score, stores_up,
 };
+use crate::schedule::budget::SCORES_PER_UNIT;
 use crate::schedule::checkers::replica::{is_fully_replicated, transferee_candidates};
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{
@@ -39,9 +40,20 @@ const SMALL_REGION_DIVISOR: u64 = 4;
 /// Balancing stops at this fraction of the tolerance.
 const STOP_RATIO: f64 = 0.2;
 
+/// The state of a search that ran out of [budget](crate::schedule::budget), and continues in the next tick. If it
+/// started over, the fullest stores could use up every budget with replicas that have nowhere to go.
+#[derive(Debug, Default)]
+pub(super) struct Search {
+    /// How many of the fullest stores have been tried as the source.
+    sources_tried: usize,
+    /// Whether a useful move was refused for now.
+    may_move_later: bool,
+}
+
 /// Plans one replica move that improves the balance.
 pub(super) fn plan(
     view: &ClusterView<'_>,
+    search: &mut Search,
     hysteresis: &mut Hysteresis,
     rng: &mut Rng,
     report: &mut BalancerReport,
@@ -61,6 +73,7 @@ pub(super) fn plan(
     let stop_threshold = tolerance * STOP_RATIO;
     let difference_min = scores.lower_bound(fullest, 0) - scores.upper_bound(emptiest, 0);
     if !hysteresis.should_move(difference_min, start_threshold, stop_threshold) {
+        *search = Search::default();
         let difference = highest_score - lowest_score;
         report.summary = if difference > start_threshold {
             "waits until leaders have measured more regions".to_string()
@@ -70,45 +83,69 @@ pub(super) fn plan(
         return None;
     }
 
-    let mut may_move_later = false;
-    for (index, (source, score)) in scored.iter().enumerate() {
-        // The stores with a lower score, emptiest first.
-        let targets: Vec<StoreId> =
-            scored[index + 1..].iter().rev().map(|(target, _)| *target).collect();
+    for (index, (source, score)) in scored.iter().enumerate().skip(search.sources_tried) {
         // The sources are sorted, so none of the remaining ones is worth a move either.
         if score - lowest_score <= stop_threshold {
             break;
         }
 
-        for id in candidates(view, *source, scores.average_mib, rng) {
-            let Some(record) = view.regions.get(id) else { continue };
-            if record.size_mib == 0 {
-                report.add_reason(|| format!("{id} has not been measured yet"));
-                may_move_later = true;
-                continue;
-            }
+        // The stores with a lower score, emptiest first.
+        let targets: Vec<StoreId> =
+            scored[index + 1..].iter().rev().map(|(target, _)| *target).collect();
+        if let Some(plan) = plan_from_source(&scores, *source, &targets, search, rng, report) {
+            // A search that has skipped stores may have skipped useful moves.
+            search.may_move_later = search.sources_tried > 0;
+            return Some(plan);
+        }
 
-            let useful_targets = improving_targets(&scores, record, *source, &targets);
-            may_move_later |= !useful_targets.is_empty();
-            if let Some((_, goal)) = plan_move(view, record, *source, &useful_targets, report) {
-                report.summary = format!("moves {id} off {source}");
-                return Some(Plan {
-                    region: id,
-                    name: "balance-region",
-                    kind: OperatorKind::Region,
-                    priority: Priority::Balance,
-                    task: OperatorTask::Placement(goal),
-                });
-            }
+        if view.budget.is_exhausted() {
+            search.sources_tried = index + 1;
+            report.summary = "searches for a useful move".to_string();
+            return None;
         }
     }
 
     // If a useful move was only refused, keep the lower threshold, so that balancing resumes when it is allowed.
-    if may_move_later {
+    if std::mem::take(search).may_move_later {
         report.summary = "no useful move is possible now".to_string();
     } else {
         hysteresis.reset();
         report.summary = "as balanced as moves can make it".to_string();
+    }
+    None
+}
+
+/// Plans the move of one of a few sampled replicas from `source` to one of `targets`.
+fn plan_from_source(
+    scores: &Scores<'_>,
+    source: StoreId,
+    targets: &[StoreId],
+    search: &mut Search,
+    rng: &mut Rng,
+    report: &mut BalancerReport,
+) -> Option<Plan> {
+    let view = scores.view;
+    for id in candidates(view, source, scores.average_mib, rng) {
+        let Some(record) = view.regions.get(id) else { continue };
+        view.budget.spend(targets.len().div_ceil(SCORES_PER_UNIT));
+        if record.size_mib == 0 {
+            report.add_reason(|| format!("{id} has not been measured yet"));
+            search.may_move_later = true;
+            continue;
+        }
+
+        let useful_targets = improving_targets(scores, record, source, targets);
+        search.may_move_later |= !useful_targets.is_empty();
+        if let Some((_, goal)) = plan_move(view, record, source, &useful_targets, report) {
+            report.summary = format!("moves {id} off {source}");
+            return Some(Plan {
+                region: id,
+                name: "balance-region",
+                kind: OperatorKind::Region,
+                priority: Priority::Balance,
+                task: OperatorTask::Placement(goal),
+            });
+        }
     }
     None
 }

@@ -27,6 +27,7 @@ use super::replica::{
     REPLACE_DOWN, REPLACE_FULL, REPLACE_OFFLINE, is_fully_replicated, transferee_candidates,
 };
 use super::{BlockedRepair, CheckResult, first_actionable};
+use crate::schedule::budget::RULE_FIT_UNITS;
 use crate::schedule::cluster_view::{ClusterView, crowding_after};
 use crate::schedule::filter::{
     FilterReason, StoreRefusal, check_leader_target, check_replica_target, check_snapshot_sender,
@@ -189,6 +190,7 @@ impl<'a> RuleChecker<'a> {
         let fillable = fit.fillable_rules();
         let mut candidates = Vec::new();
         for store in view.stores.iter().filter(|store| !store.is_tombstone()) {
+            view.budget.spend(RULE_FIT_UNITS);
             let replica = FitReplica { store, is_voter };
             let store = store.id();
             candidates.push(match self.fit_with(fit, &fillable, replica) {
@@ -544,6 +546,7 @@ impl<'a> RuleChecker<'a> {
 
                 let others: Vec<_> =
                     stores.iter().copied().filter(|store| store.id() != from.id()).collect();
+                self.view.budget.spend(self.view.stores.iter().count());
                 let matching = self.view.stores.iter().filter(|to| rule.matches_store(to));
                 let targets =
                     matching.filter(|to| Crowding::new(to, &others, rule.into()) < crowding);

@@ -7,6 +7,7 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
 
 use skerry_proto::types::{RegionId, StoreId};
 
@@ -162,6 +163,11 @@ impl RegionSet {
     /// Iterates in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = RegionId> {
         self.items.iter().copied()
+    }
+
+    /// Iterates over the ids that are greater than `id`, in ascending order.
+    pub fn iter_after(&self, id: RegionId) -> impl Iterator<Item = RegionId> {
+        self.positions.range((Excluded(id), Unbounded)).map(|(id, _)| *id)
     }
 
     fn insert(&mut self, id: RegionId) {

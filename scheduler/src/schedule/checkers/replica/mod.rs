@@ -32,7 +32,7 @@ use crate::schedule::filter::{
     FilterReason, StoreRefusal, check_leader_target, check_replica_target, check_snapshot_sender,
     check_store_up,
 };
-use crate::schedule::location::{Crowding, isolation_violation};
+use crate::schedule::location::{Crowding, is_evenly_spread, isolation_violation};
 use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, TargetPlacement};
 use crate::schedule::spread::{Candidate, choose_store, worst_acceptable_location};
 use crate::state::region_tree::RegionRecord;
@@ -212,6 +212,16 @@ fn replace(
 /// Plans to move the most crowded voter to a store that is farther from the other voters.
 fn improve_location(view: &ClusterView<'_>, record: &RegionRecord) -> CheckResult {
     if view.settings.location_labels.is_empty() || view.is_heartbeat {
+        return CheckResult::Healthy;
+    }
+
+    // Nearly every region ends here, without a look at the other stores.
+    let voters = view.voter_stores(record, None);
+    let is_isolated =
+        |store: &&StoreRecord| isolation_violation(store, &voters, view.settings.into()).is_none();
+    if is_evenly_spread(&voters, &view.settings.location_labels, view.location_counts)
+        && voters.iter().all(is_isolated)
+    {
         return CheckResult::Healthy;
     }
 
