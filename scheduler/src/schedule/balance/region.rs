@@ -7,6 +7,8 @@
 //! 3. Targets are tried emptiest first. A target must be eligible, no closer to the other replicas, and still emptier
 //!    than the source after the move. Here a region counts as at least an average one, as in PD. Otherwise the smallest
 //!    would go back and forth to even out what each write changes.
+//! 4. A small region moves only if that also evens out the number of replicas, and an empty one only if it evens out
+//!    the number of empty replicas. Their moves barely reduce a difference in size, so one would follow the other.
 //!
 //! **Unknown sizes.** After restarts of schedulers and stores, regions have no size until their leaders have measured
 //! them, which may take hours. They do not move, and count as average ones. Stores must then differ by more than the
@@ -163,9 +165,28 @@ fn improving_targets(
     let source_score_after = scores.lower_bound(source, -size_mib);
     let improves = |target: &StoreId| {
         source_score_after > scores.upper_bound(*target, size_mib)
+            && is_worth_moving(scores, record, source, *target)
             && preserves_hot_balance(scores.view, record, source, *target)
     };
     targets.iter().copied().filter(improves).collect()
+}
+
+/// Whether the region is large enough to move for its size, or else its move evens out the stores' counts.
+fn is_worth_moving(scores: &Scores<'_>, record: &RegionRecord, from: StoreId, to: StoreId) -> bool {
+    let is_empty = record.is_nearly_empty();
+    if !is_empty && record.weight() >= scores.average_mib / SMALL_REGION_DIVISOR {
+        return true;
+    }
+
+    let view = scores.view;
+    let count_after = |id: StoreId, more: i64| {
+        let totals = view.regions.store_totals(id);
+        let count = if is_empty { totals.empty_count } else { totals.replicas.len() };
+        let change = view.operators.influence_on(id).regions + more;
+        let weight = view.stores.get(id).map_or(1.0, |store| store.tuning.region_weight);
+        (count as f64 + change as f64) / weight
+    };
+    count_after(from, -1) > count_after(to, 1)
 }
 
 /// Describes a distribution of replicas that needs no further move. A score has no unit, so differences are given as

@@ -27,6 +27,8 @@ pub struct StoreTotals {
     pub size_mib: u64,
     /// The size of all replicas as reported, where an unknown size counts as 0.
     pub reported_mib: u64,
+    /// The number of replicas with the smallest known size, 1 MiB, which is that of an empty region.
+    pub empty_count: usize,
     /// The reported size of the regions that this store leads.
     pub leader_mib: u64,
     /// The regions whose replica on this store still needs a snapshot.
@@ -75,6 +77,7 @@ impl TotalsByStore {
             totals.replicas.insert(id);
             totals.size_mib += record.weight();
             totals.reported_mib += record.size_mib;
+            totals.empty_count += usize::from(record.size_mib == 1);
             totals.write_rate += record.write_rate();
             if record.write_rate() >= HOT_RATE {
                 totals.write_hot_replicas.insert((record.write_rate(), id));
@@ -122,6 +125,7 @@ impl TotalsByStore {
             totals.replicas.remove(id);
             totals.size_mib -= record.weight();
             totals.reported_mib -= record.size_mib;
+            totals.empty_count -= usize::from(record.size_mib == 1);
             totals.write_rate -= record.write_rate();
             totals.write_hot_replicas.remove(&(record.write_rate(), id));
         }
