@@ -32,9 +32,11 @@ use crate::schedule::checkers::learner::REMOVE_STARVED_LEARNER;
 use crate::schedule::checkers::{self, BlockedRepair, CheckResult};
 use crate::schedule::cluster_view::{ClusterView, operator_limit};
 use crate::schedule::operator::limits::StoreLimitKind;
-use crate::schedule::operator::{EndStatus, OperatorKind, OperatorTask, Plan, StepCommand};
+use crate::schedule::operator::{
+    EndStatus, OperatorKind, OperatorTask, Plan, Priority, StepCommand,
+};
 use crate::schedule::repair_queue::Slot;
-use crate::schedule::spread::order_swaps;
+use crate::schedule::spread::{order_swaps, use_nearer_sender};
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 
@@ -220,6 +222,10 @@ impl Cluster {
             &mut plan.task
         {
             placement.swaps = order_swaps(&self.view(now), record, placement);
+            // A repair must not depend on a leader transfer, and a manual move does only what was requested.
+            if plan.priority == Priority::Balance {
+                use_nearer_sender(&self.view(now), record, placement);
+            }
         }
 
         let id_count = match &plan.task {

@@ -4,6 +4,7 @@
 //!    location are throttled, busy or briefly silent, it waits.
 //! 2. A balancer, a scatter or a merge makes no move that ends with the voters closer together ([`crowding`]).
 //! 3. An operator that moves several voters swaps them in an order that keeps them apart ([`order_swaps`]).
+//! 4. An optional move takes its snapshot from the nearest voter that may lead ([`nearer_sender`]).
 //!
 //! **Invariant.** No operator puts a voter into the zone of another while a zone without one has a usable store.
 //! Checked by `zones_seeds_hold`.
@@ -16,7 +17,9 @@ use skerry_proto::types::StoreId;
 use crate::planted::planted_bug;
 use crate::schedule::budget::SCORES_PER_UNIT;
 use crate::schedule::cluster_view::{ClusterView, crowding};
-use crate::schedule::filter::{FilterReason, StoreRefusal};
+use crate::schedule::filter::{
+    FilterReason, StoreRefusal, check_leader_target, check_snapshot_sender,
+};
 use crate::schedule::operator::{TargetPlacement, VoterSwap};
 use crate::state::region_tree::RegionRecord;
 
@@ -93,6 +96,47 @@ fn best_location<L: Ord>(
         .filter(|candidate| candidate.blocked_by.as_ref().is_none_or(&is_ignored))
         .filter_map(|candidate| candidate.location.as_ref())
         .min()
+}
+
+/// Returns the store of a follower that is nearer to `target` than the leader is, and may lead while it sends a
+/// snapshot there. The two leader transfers do not pay off for a region that is empty or hot.
+pub(crate) fn nearer_sender(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    target: StoreId,
+) -> Option<StoreId> {
+    if record.is_nearly_empty() || view.is_persistently_hot(record) {
+        return None;
+    }
+
+    let may_lead = |peer: &Peer| check_leader_target(view, record, peer).is_ok();
+    let nearness = |peer: &Peer| crowding(view, record, [peer.store(), target]);
+
+    // Leadership returns to the present leader afterwards.
+    let leader = record.leader.filter(may_lead)?;
+    let nearest = record.voters().copied().filter(may_lead).max_by_key(nearness)?;
+    (nearness(&nearest) > nearness(&leader)).then_some(nearest.store())
+}
+
+/// Lets the [`nearer_sender`] send the snapshot, if `goal` adds one replica and keeps the leader's.
+pub(crate) fn use_nearer_sender(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    goal: &mut TargetPlacement,
+) {
+    let stores = goal.voters.iter().chain(&goal.learners).copied();
+    let targets: Vec<StoreId> =
+        stores.filter(|store| record.region.peer_on_store(*store).is_none()).collect();
+
+    if let [target] = targets[..]
+        && let Some(leader) = record.leader
+        && goal.voters.contains(&leader.store())
+        && let Some(sender) = nearer_sender(view, record, target)
+        && check_snapshot_sender(view, record, sender).is_ok()
+    {
+        goal.snapshot_sender = Some(sender);
+        goal.leader.get_or_insert(leader.store());
+    }
 }
 
 /// Pairs the goal's new voters with those that leave. Each swap takes a snapshot, so a new voter that replaced one of

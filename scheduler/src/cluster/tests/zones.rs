@@ -11,6 +11,7 @@ use super::*;
 use crate::health::{HealthInputs, RegionClassifier};
 use crate::schedule::balance::BalancerName;
 use crate::schedule::checkers::merge;
+use crate::schedule::operator::Step;
 
 /// The zones of stores 1 to 7. Pairing stores by their order would mix the zones.
 const ZONES: [&str; 7] = ["a", "b", "c", "c", "a", "b", "b"];
@@ -40,13 +41,13 @@ fn cluster(on: &str, rule: Option<&str>) -> World {
 }
 
 impl World {
-    fn set(&mut self, name: &str, value: Value) {
+    pub(super) fn set(&mut self, name: &str, value: Value) {
         let change: Map<_, _> = [(name.to_string(), value)].into_iter().collect();
         let decision = self.cluster.change_settings(&change);
         self.take(decision).unwrap();
     }
 
-    fn drain(&mut self, store: u64) {
+    pub(super) fn drain(&mut self, store: u64) {
         let decision = self.cluster.remove_store(StoreId::new(store), false, self.now());
         self.take(decision).unwrap();
     }
@@ -56,7 +57,7 @@ impl World {
         self.miss(&[store], true);
     }
 
-    fn replicas_on(&self, store: u64) -> u64 {
+    pub(super) fn replicas_on(&self, store: u64) -> u64 {
         self.cluster.regions.store_totals(StoreId::new(store)).replicas.len() as u64
     }
 
@@ -71,7 +72,7 @@ impl World {
     }
 
     /// Advances by a second with a single tick, in which each operator gets one snapshot further.
-    fn pass_second(&mut self) {
+    pub(super) fn pass_second(&mut self) {
         self.clock.advance_ms(1_000);
         self.tenths += 10;
         self.stores_speak();
@@ -230,6 +231,55 @@ fn balancers_keep_the_zones() {
             world.run_spread(60);
             assert!((4..=7).any(|store| world.replicas_on(store) > 0), "{name}");
         }
+    }
+}
+
+#[test]
+fn balancing_snapshots_stay_in_their_zone_unless_its_replica_must_not_lead() {
+    let evicted = StoreId::new(3);
+    let zone = |store_id: u64| ZONES[store_id as usize - 1];
+    for rule in RULES {
+        let mut world = cluster("1 2 3", rule);
+        for (name, store) in
+            [(BalancerName::EvictLeader, Some(evicted)), (BalancerName::BalanceRegion, None)]
+        {
+            let decision = world.cluster.add_balancer(name, store);
+            world.take(decision).unwrap();
+        }
+
+        let mut transfers = 0;
+        for _ in 0..30 {
+            world.clock.advance_ms(1_000);
+            world.stores_speak();
+            let instructions = world.tick();
+            for instruction in instructions {
+                let id = instruction.region_id;
+                let leader = instruction.leader;
+                match world.cluster.operators.get(id).unwrap().steps[..] {
+                    [
+                        Step::TransferLeader(sender),
+                        Step::AddLearner(learner),
+                        Step::TransferLeader(last),
+                        ..,
+                    ] => {
+                        assert_eq!(zone(sender.store_id), zone(learner.store_id));
+                        assert_ne!(sender.store(), evicted);
+                        assert_eq!(last.id, leader.id);
+                        transfers += 1;
+                    }
+                    [Step::AddLearner(learner), ..] => {
+                        assert!(
+                            [zone(leader.store_id), zone(evicted.get())]
+                                .contains(&zone(learner.store_id))
+                        );
+                    }
+                    ref steps => panic!("unexpected steps: {steps:?}"),
+                }
+                world.carry_out(instruction);
+            }
+            world.run_spread(1);
+        }
+        assert!(transfers > 0, "{rule:?}");
     }
 }
 

@@ -31,6 +31,7 @@ use crate::schedule::filter::{
     check_replica_source, check_replica_target, check_snapshot_sender, reduces_isolation,
 };
 use crate::schedule::operator::{OperatorKind, OperatorTask, Plan, Priority, TargetPlacement};
+use crate::schedule::spread::nearer_sender;
 use crate::state::region_tree::RegionRecord;
 
 /// Balancing starts only at a difference of more than this many average regions.
@@ -320,7 +321,7 @@ pub(super) fn plan_move(
     }
 
     let leader = record.leader?.store();
-    // The leader sends the snapshot, whichever replica moves.
+    // The leader sends the snapshot, unless a follower is nearer to the target.
     let checks = [
         (source, check_replica_source(view, record, source)),
         (leader, check_snapshot_sender(view, record, leader)),
@@ -349,6 +350,13 @@ pub(super) fn plan_move(
         }
         if reduces_isolation(view, record, source_store, target_store) {
             report.add_reason(|| format!("{id} would be less isolated on {target}"));
+            continue;
+        }
+        // Wait for a sender in the target's zone, rather than send the snapshot from another.
+        if let Some(sender) = nearer_sender(view, record, target)
+            && let Err(reason) = check_snapshot_sender(view, record, sender)
+        {
+            report.add_reason(|| format!("{id} cannot move: {sender} {reason}"));
             continue;
         }
 

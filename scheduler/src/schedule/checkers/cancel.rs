@@ -32,6 +32,12 @@ impl ClusterView<'_> {
         if let Some(reason) = merge::cancel_reason(self, operator, record) {
             return Some(reason);
         }
+        // An eviction skips regions that have an operator, so it would have to wait for the whole snapshot.
+        if let Some(store) = operator.temporary_leader()
+            && self.evicted_stores.contains(&store)
+        {
+            return Some(format!("{store} must not lead"));
+        }
 
         // The remaining reasons concern the peer that the current step depends on.
         let step = operator.current_step()?;

@@ -1,6 +1,7 @@
 //! Turns a [`TargetPlacement`], the *goal* of an operator, into a safe sequence of steps.
 //!
-//! 1. A store that needs a voter first gets a learner, unless it has one.
+//! 1. A store that needs a voter first gets a learner, unless it has one. If a follower is to send the snapshot,
+//!    it takes over leadership before that.
 //! 2. If another voter is to leave, the two are swapped through a joint configuration, which keeps the number of voters
 //!    constant. Otherwise the learner is simply promoted.
 //! 3. A leader is never demoted or removed: it first transfers leadership to a voter that stays. If there is none (in a
@@ -30,6 +31,8 @@ pub struct TargetPlacement {
     pub transferees: Vec<StoreId>,
     /// Which new voter replaces which old one, in order. Voters that are not named here are paired in any order.
     pub swaps: Vec<VoterSwap>,
+    /// The store that leads while new replicas get their snapshots; `None` for the present leader.
+    pub snapshot_sender: Option<StoreId>,
 }
 
 /// The move of one voter between two stores.
@@ -129,6 +132,11 @@ impl Builder<'_> {
     /// Appends all steps. Returns `None` if `ids` runs out, or no voter can take over from a leader that must leave.
     fn build(&mut self, mut ids: impl Iterator<Item = u64>) -> Option<()> {
         let goal = self.goal;
+
+        // Only a leader sends snapshots.
+        if let Some(sender) = goal.snapshot_sender.and_then(|store| self.peer_on_store(store)) {
+            self.transfer_leader(sender);
+        }
 
         // Additions come before removals, so that the number of voters does not dip on the way.
         for store in goal.swaps.iter().map(|swap| &swap.to).chain(&goal.voters) {

@@ -279,6 +279,16 @@ impl Operator {
         !is_before_step && current != step.apply_to(&self.peers)
     }
 
+    /// The store that is made leader only to send a snapshot, until that snapshot has arrived.
+    pub fn temporary_leader(&self) -> Option<StoreId> {
+        match &self.steps[..] {
+            [Step::TransferLeader(sender), Step::AddLearner(_), ..] if self.steps_done < 2 => {
+                Some(sender.store())
+            }
+            _ => None,
+        }
+    }
+
     /// The neighbour that the operator merges its region into.
     pub fn merge_target(&self) -> Option<&Region> {
         if let Some(Step::Merge(target)) = self.steps.last() { Some(target) } else { None }
@@ -392,13 +402,18 @@ impl Operator {
             }
         }
 
-        // Snapshots that have yet to be sent.
+        // Snapshots that have yet to be sent, each by the store that leads at that step.
+        let mut sender = record.leader;
         for step in remaining_steps {
-            if let Step::AddLearner(learner) = step {
-                influence_entry(&mut effects, learner.store()).incoming_replicas += 1;
-                if let Some(leader) = record.leader {
-                    influence_entry(&mut effects, leader.store()).sending_snapshots += 1;
+            match step {
+                Step::TransferLeader(transferee) => sender = Some(*transferee),
+                Step::AddLearner(learner) => {
+                    influence_entry(&mut effects, learner.store()).incoming_replicas += 1;
+                    if let Some(sender) = sender {
+                        influence_entry(&mut effects, sender.store()).sending_snapshots += 1;
+                    }
                 }
+                _ => {}
             }
         }
         effects
