@@ -602,6 +602,7 @@ mod ownership;
 mod placement;
 mod records;
 mod rules;
+mod scale;
 mod splits;
 mod world;
 mod zones;
