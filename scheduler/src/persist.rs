@@ -28,6 +28,7 @@
 //! | `k` id | `keyspacepb.KeyspaceMeta` | at bootstrap |
 //! | `n` id | `etcdpb.Tenant` | when it is created or changed |
 //! | `p` id | both safe points of a keyspace, as JSON | when a client raises one |
+//! | `q` key | the id of the region that starts at this key, 8 bytes | like `r`, from data format 6 on |
 //! | `r` id | `metapb.Region` | a moment after heartbeats have changed it |
 //! | `s` id | `metapb.Store` | when a store registers with something new |
 //! | `t` | limit of timestamps in milliseconds, 8 bytes | ahead of use, about once a second |
@@ -51,7 +52,7 @@
 //! **Invariant.** All changes of one decision are written in one atomic batch.
 //! Checked by `all_changes_of_a_decision_are_one_write`.
 //!
-//! **Invariant.** Every row but `r` is synced before the response is sent. Losing the last second of region rows is
+//! **Invariant.** Every row but `q` and `r` is synced before the response is sent. Losing their last second is
 //! harmless: the next heartbeat has a newer epoch and replaces the old row.
 //! Checked by `nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it`.
 
@@ -68,6 +69,7 @@ use skerry_proto::etcdserverpb::KeyValue;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::keyspacepb::KeyspaceMeta;
 use skerry_proto::metapb::{Cluster, Region, Store};
+use skerry_proto::region::{KeyBounds, is_before_end};
 use skerry_proto::types::{ClusterId, RegionId, StoreId, Ts};
 use skerry_raftstore::CorruptionKind;
 use skerry_raftstore::Error as EngineError;
@@ -75,7 +77,6 @@ use skerry_raftstore::engine::{
     ColumnFamily, Durability, Engine, KeyRange, View, WriteBatch, format, keys,
 };
 
-use crate::Result;
 use crate::gc::{Barrier, BarrierName, KeyspaceSafePoints};
 use crate::schedule::balance::{BalancerName, BalancerSpec};
 use crate::schedule::rules::{RuleConfig, Rules};
@@ -84,6 +85,7 @@ use crate::state::moment::Moment;
 use crate::state::records::{Overrides, Record};
 use crate::state::region_tree::{RegionRecord, RegionTree};
 use crate::state::stores::StoreTuning;
+use crate::{Error, Result};
 
 /// The key prefix of the etcd pairs that hold a [`Record`].
 pub(crate) const RECORD_PREFIX: &str = "/skerry/";
@@ -117,6 +119,8 @@ pub enum Change {
     Region(Region),
     /// A region is removed, because other regions have taken over its range.
     RegionRemoved(RegionId),
+    /// This region starts at the key, or none does. The index is only a hint, which may lag behind the regions.
+    RegionStart(Bytes, Option<RegionId>),
     /// Ids up to and including this one may be used.
     IdBound(u64),
     /// Timestamps below this many milliseconds may be used.
@@ -204,42 +208,107 @@ impl Layout {
 
     /// Reads every row, in the order of the keys.
     pub fn load(self, view: &dyn View) -> Result<Vec<Change>> {
-        let mut rows = Vec::new();
-        self.scan(view, &self.range(), |row| rows.push(row))?;
-        Ok(rows)
+        self.scan(view, &self.range())?.collect()
     }
 
-    /// Reads every row except those of [`Layout::load_regions`], which are nearly all rows of a large cluster.
+    /// Reads every row except those of regions, which are nearly all rows of a large cluster.
     pub fn load_without_regions(self, view: &dyn View) -> Result<Vec<Change>> {
         let all = self.range();
-        let regions = self.range_of(b'r');
+        let regions = KeyRange { start: self.range_of(b'q').start, end: self.range_of(b'r').end };
         let leaders = self.range_of(b'u');
         let gaps =
             [(all.start, regions.start), (regions.end, leaders.start), (leaders.end, all.end)];
 
         let mut rows = Vec::new();
         for (start, end) in gaps {
-            self.scan(view, &KeyRange { start, end }, |row| rows.push(row))?;
+            for row in self.scan(view, &KeyRange { start, end })? {
+                rows.push(row?);
+            }
         }
         Ok(rows)
     }
 
-    /// Reads the regions and their last leaders.
-    pub(crate) fn load_regions(self, view: &dyn View, now: Moment) -> Result<RegionTree> {
+    /// Reads the regions and their last leaders. Fails with [`Error::NotLeader`] as soon as `is_cancelled`.
+    pub(crate) fn load_regions(
+        self,
+        view: &dyn View,
+        now: Moment,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Result<RegionTree> {
         let mut records = Vec::new();
-        self.scan(view, &self.range_of(b'r'), |row| {
-            if let Change::Region(region) = row {
-                records.push(Arc::new(RegionRecord::from_disk(region, now)));
+        let mut starts = Vec::new();
+        let mut leaders = Vec::new();
+        for kind in *b"qru" {
+            for row in self.scan(view, &self.range_of(kind))? {
+                if is_cancelled() {
+                    return Err(Error::NotLeader);
+                }
+                match row? {
+                    Change::Region(region) => {
+                        records.push(Arc::new(RegionRecord::from_disk(region, now)))
+                    }
+                    Change::RegionStart(key, Some(id)) => starts.push((key, id)),
+                    Change::LastLeader(id, store) => leaders.push((id, store)),
+                    _ => {}
+                }
             }
-        })?;
+        }
 
         let mut regions = RegionTree::from_records(records);
-        self.scan(view, &self.range_of(b'u'), |row| {
-            if let Change::LastLeader(id, store) = row {
-                regions.set_last_leader(id, store);
-            }
-        })?;
+        regions.compare_with_saved_starts(&starts.into_iter().collect());
+        for (id, store) in leaders {
+            regions.set_last_leader(id, store);
+        }
         Ok(regions)
+    }
+
+    /// Reads one region and its last leader.
+    pub(crate) fn find_region(self, view: &dyn View, id: RegionId) -> Result<Option<RegionRecord>> {
+        let read = |kind| -> Result<Option<Change>> {
+            let row = id_key(kind, id.get());
+            view.get(self.family(), &self.key(&row))?.map(|value| decode(&row, &value)).transpose()
+        };
+
+        let Some(Change::Region(region)) = read(b'r')? else { return Ok(None) };
+        let mut record = RegionRecord::without_leader(region);
+        if let Some(Change::LastLeader(_, Some(store))) = read(b'u')? {
+            record.last_leader = record.region.peer_on_store(store).copied();
+        }
+        Ok(Some(record))
+    }
+
+    /// Reads the regions of `range` through the index of start keys: at least one, and otherwise at most `limit`.
+    /// Returns `None` if the index does not lead to all of them.
+    pub(crate) fn find_regions(
+        self,
+        view: &dyn View,
+        range: KeyBounds<'_>,
+        limit: usize,
+    ) -> Result<Option<Vec<RegionRecord>>> {
+        let mut index = view.cursor(self.family(), &self.range_of(b'q'))?;
+        let mut records = Vec::new();
+        let mut key = Bytes::copy_from_slice(range.start);
+        while index.seek_for_previous(&self.key(&region_start_key(&key)))?
+            && let Some(id) = decode_u64(index.value())
+            && let Some(record) = self.find_region(view, RegionId::new(id))?
+            && record.region.contains_key(&key)
+        {
+            key = record.region.end_key.clone();
+            records.push(record);
+            if records.len() >= limit || key.is_empty() || !is_before_end(&key, range.end) {
+                return Ok(Some(records));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the second-last key of the index that is not above `key`, or the empty key if there is none.
+    pub(crate) fn previous_region_start(self, view: &dyn View, key: &[u8]) -> Result<Vec<u8>> {
+        let range = self.range_of(b'q');
+        let mut index = view.cursor(self.family(), &range)?;
+        let is_valid =
+            index.seek_for_previous(&self.key(&region_start_key(key)))? && index.previous()?;
+        Ok(if is_valid { index.key()[range.start.len()..].to_vec() } else { Vec::new() })
     }
 
     /// Whether more than `count` regions are saved. Reads no further than that.
@@ -257,17 +326,25 @@ impl Layout {
         KeyRange { start: self.key(&[kind]), end: self.key(&[kind + 1]) }
     }
 
-    /// Decodes the rows of `range`, and passes each to `visit`.
-    fn scan(self, view: &dyn View, range: &KeyRange, mut visit: impl FnMut(Change)) -> Result<()> {
+    /// Iterates over the rows of `range`. The caller must stop at the first error.
+    fn scan<'a>(
+        self,
+        view: &'a dyn View,
+        range: &KeyRange,
+    ) -> Result<impl Iterator<Item = Result<Change>> + use<'a>> {
         let mut cursor = view.cursor(self.family(), range)?;
         let prefix_len = self.key(b"").len();
 
         let mut is_valid = cursor.seek_to_first()?;
-        while is_valid {
-            visit(decode(&cursor.key()[prefix_len..], cursor.value())?);
+        let mut next_row = move || -> Result<Option<Change>> {
+            if !is_valid {
+                return Ok(None);
+            }
+            let row = decode(&cursor.key()[prefix_len..], cursor.value())?;
             is_valid = cursor.next()?;
-        }
-        Ok(())
+            Ok(Some(row))
+        };
+        Ok(std::iter::from_fn(move || next_row().transpose()))
     }
 
     /// Reads only the members.
@@ -364,6 +441,9 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
         Change::Rules(rules) => (b"cr".to_vec(), Some(encode_json(rules))),
         Change::Region(region) => (id_key(b'r', region.id), Some(region.encode_to_vec())),
         Change::RegionRemoved(id) => (id_key(b'r', id.get()), None),
+        Change::RegionStart(key, id) => {
+            (region_start_key(key), id.map(RegionId::get).and_then(number))
+        }
         Change::IdBound(bound) => (b"i".to_vec(), number(*bound)),
         Change::TimestampLimit(limit_ms) => (b"t".to_vec(), number(*limit_ms)),
         Change::TimestampLead(period) => (b"cl".to_vec(), Some(encode_json(period))),
@@ -471,6 +551,10 @@ fn decode_row(key: &[u8], value: &[u8]) -> Option<Change> {
         [b'k', ..] => Change::Keyspace(decode_message(value)?),
         [b'n', ..] => Change::EtcdTenant(decode_message(value)?),
         [b'p', id @ ..] => Change::KeyspaceSafePoints(decode_u32(id)?, decode_json(value)?),
+        [b'q', key @ ..] => Change::RegionStart(
+            Bytes::copy_from_slice(key),
+            Some(RegionId::new(decode_u64(value)?)),
+        ),
         [b'r', id @ ..] => Change::Region(
             decode_message(value).filter(|region: &Region| ids_match(id, region.id))?,
         ),
@@ -521,6 +605,11 @@ fn id_key(kind: u8, id: u64) -> Vec<u8> {
     let mut key = vec![kind];
     key.extend_from_slice(&id.to_be_bytes());
     key
+}
+
+/// The key of an entry in the index of start keys.
+fn region_start_key(key: &[u8]) -> Vec<u8> {
+    [b"q", key].concat()
 }
 
 /// The key of a client's pair.
@@ -616,6 +705,7 @@ mod tests {
             Change::Keyspace(default_keyspace(5_000)),
             Change::EtcdTenant(Tenant { id: 5, name: "a".into(), ..Tenant::default() }),
             Change::KeyspaceSafePoints(7, KeyspaceSafePoints { txn: 50, gc: 49 }),
+            Change::RegionStart(region.start_key.clone(), Some(region.region_id())),
             Change::Region(region),
             Change::Store(Store { id: 2, address: "a:1".to_string(), ..Store::default() }),
             Change::TimestampLimit(1_700_000_000_000),

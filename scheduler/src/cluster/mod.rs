@@ -111,6 +111,9 @@ pub use self::steps::Instruction;
 /// A gap between events must exceed this many ticks to count as a pause of the process. A gap of one tick is normal.
 const PAUSE_TICKS_MIN: u32 = 2;
 
+/// The first data format with an index of start keys. Older schedulers would take its rows for corruption.
+const START_INDEX_FORMAT: u32 = 6;
+
 /// The most ids one request may take: plenty for a split or bootstrap, far too few to exhaust the sequence.
 pub const IDS_PER_REQUEST_MAX: u64 = 1 << 20;
 
@@ -281,6 +284,14 @@ impl Cluster {
         std::mem::replace(&mut self.regions, regions)
     }
 
+    /// Adds saved regions that a lookup needs before all of them are loaded.
+    pub(crate) fn preload_regions(&mut self, records: Vec<RegionRecord>) {
+        for record in records {
+            // Fails only if a newer record exists, which should win.
+            let _ = self.regions.accept(record);
+        }
+    }
+
     /// Applies changes that have been persisted.
     pub fn install(&mut self, changes: Vec<Change>, now: Moment) {
         for change in changes {
@@ -323,6 +334,7 @@ impl Cluster {
                 let _ = self.regions.accept(RegionRecord::from_disk(region, now));
             }
             Change::RegionRemoved(id) => self.regions.remove(id),
+            Change::RegionStart(..) => {}
             Change::IdBound(bound) => self.ids.on_bound_saved(bound),
             Change::TimestampLimit(limit_ms) => self.timestamp_limit_ms = limit_ms,
             Change::TimestampLead(period) => self.timestamp_lead = Some(period),
@@ -719,6 +731,15 @@ impl Cluster {
             changes.extend(self.last_leader_change(id));
         }
         changes
+    }
+
+    /// Returns up to `limit` changes that bring the index of start keys on disk up to date.
+    pub(crate) fn take_index_changes(&mut self, limit: usize) -> Vec<Change> {
+        if self.format < START_INDEX_FORMAT {
+            return Vec::new();
+        }
+        let starts = std::iter::from_fn(|| self.regions.take_unsaved_start());
+        starts.take(limit).map(|(key, id)| Change::RegionStart(key, id)).collect()
     }
 
     /// The region that contains `key`.

@@ -279,7 +279,10 @@ impl LeaderState {
 
     async fn save_region_batch(self: &Arc<Self>) -> Result<()> {
         let mut permit = self.acquire_permit(&self.write_permit).await?;
-        let changes = self.cluster().take_region_changes_up_to(REGIONS_PER_SAVE_MAX);
+        let mut changes = self.cluster().take_region_changes_up_to(REGIONS_PER_SAVE_MAX);
+        // Any region may have left one start key and taken another.
+        changes.extend(self.cluster().take_index_changes(2 * REGIONS_PER_SAVE_MAX));
+
         let rows_per_write = if self.group().is_some() { REGION_ROWS_MAX } else { usize::MAX };
         for chunk in changes.chunks(rows_per_write) {
             permit = self.write(permit, chunk.to_vec(), Durability::Buffered, |_, _| ()).await?;

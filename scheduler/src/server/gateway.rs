@@ -73,8 +73,13 @@ const REPEATABLE_PATH_PREFIXES: [&str; 4] =
     ["/pdpb.", "/gcpb.", "/etcdpb.", "/etcdserverpb.KV/Range"];
 
 /// Calls that are served while the regions are loading. They include all that a store needs to confirm the clock, and
-/// all that a client needs to get a timestamp.
-const PATHS_WITHOUT_REGIONS: [&str; 10] = [
+/// all that a client needs to get a timestamp and a route.
+const PATHS_WHILE_LOADING: [&str; 15] = [
+    "/pdpb.PD/GetRegion",
+    "/pdpb.PD/GetPrevRegion",
+    "/pdpb.PD/GetRegionByID",
+    "/pdpb.PD/ScanRegions",
+    "/pdpb.PD/BatchScanRegions",
     "/pdpb.PD/GetMembers",
     "/pdpb.PD/GetClusterInfo",
     "/pdpb.PD/GetMinTS",
@@ -382,14 +387,13 @@ async fn own_format() -> String {
     format!("{}\n", format::NEWEST)
 }
 
-/// Serves a request locally. Holds it until the regions are loaded, unless it needs none.
+/// Serves a request locally. Holds it until the regions are loaded, unless it can do without that.
 async fn call(
     leader_state: &LeaderState,
     routes: Routes,
     request: Request,
 ) -> Result<Response, Status> {
-    let needs_regions = !PATHS_WITHOUT_REGIONS.contains(&request.uri().path());
-    if needs_regions {
+    if !PATHS_WHILE_LOADING.contains(&request.uri().path()) {
         leader_state.wait_for_regions().await.map_err(|_| no_leader())?;
     }
 

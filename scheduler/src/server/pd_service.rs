@@ -18,6 +18,7 @@ use super::reply::{BatchResult, Reply, check_cluster_id, header, reply, to_statu
 use super::streams::serve_heartbeats;
 use crate::Error;
 use crate::cluster::Cluster;
+use crate::leader_state::loading::Lookup;
 use crate::leader_state::{LeaderState, region_admin};
 use crate::state::region_tree::RegionRecord;
 use crate::tso::LOGICAL_MAX;
@@ -301,6 +302,8 @@ impl Pd for PdService {
 
     async fn get_region(&self, request: Request<GetRegionRequest>) -> Reply<GetRegionResponse> {
         let request = request.into_inner();
+        prepare_lookups(&self.leader_state, || vec![Lookup::Key(request.region_key.clone())])
+            .await?;
         self.region(request.header.as_ref(), |cluster| cluster.region_by_key(&request.region_key))
     }
 
@@ -309,6 +312,8 @@ impl Pd for PdService {
         request: Request<GetRegionRequest>,
     ) -> Reply<GetRegionResponse> {
         let request = request.into_inner();
+        let lookups = || vec![Lookup::PreviousOf(request.region_key.clone())];
+        prepare_lookups(&self.leader_state, lookups).await?;
         self.region(request.header.as_ref(), |cluster| {
             cluster.region_before_key(&request.region_key)
         })
@@ -320,6 +325,7 @@ impl Pd for PdService {
     ) -> Reply<GetRegionResponse> {
         let request = request.into_inner();
         let id = RegionId::new(request.region_id);
+        prepare_lookups(&self.leader_state, || vec![Lookup::Id(id)]).await?;
         self.region(request.header.as_ref(), |cluster| cluster.region_by_id(id))
     }
 
@@ -331,7 +337,10 @@ impl Pd for PdService {
         check_cluster_id(&self.leader_state, request.header.as_ref())?;
 
         let range = KeyBounds::new(&request.start_key, &request.end_key);
-        let result = self.leader_state.regions_in(range, limit_from_wire(request.limit));
+        let limit = limit_from_wire(request.limit);
+        prepare_lookups(&self.leader_state, || vec![Lookup::range(range, limit)]).await?;
+
+        let result = self.leader_state.regions_in(range, limit);
         reply(&self.leader_state, result, |header, records| {
             let regions = regions_to_wire(records.unwrap_or_default());
             ScanRegionsResponse {
@@ -352,6 +361,9 @@ impl Pd for PdService {
 
         let ranges: Vec<_> = request.ranges.iter().map(bounds).collect();
         let limit = limit_from_wire(request.limit);
+        let lookups = || ranges.iter().map(|range| Lookup::range(*range, limit)).collect();
+        prepare_lookups(&self.leader_state, lookups).await?;
+
         let result =
             self.leader_state.cluster().batch_scan(&ranges, limit, request.contain_all_key_range);
         reply(&self.leader_state, result, |header, records| BatchScanRegionsResponse {
@@ -662,6 +674,22 @@ fn timestamp_to_wire(ts: Ts) -> Timestamp {
         logical: i64::try_from(ts.logical()).expect("the logical part has 18 bits"),
         suffix_bits: 0,
     }
+}
+
+/// Like [`LeaderState::prepare_lookups`], but fails with a gRPC status.
+pub(super) async fn prepare_lookups(
+    leader_state: &LeaderState,
+    lookups: impl FnOnce() -> Vec<Lookup>,
+) -> Result<(), Status> {
+    leader_state.prepare_lookups(lookups).await.map_err(|error| to_status(&error))
+}
+
+/// Lists the lookups of a QueryRegion request.
+pub(super) fn query_lookups(request: &QueryRegionRequest) -> Vec<Lookup> {
+    let keys = request.keys.iter().cloned().map(Lookup::Key);
+    let previous = request.prev_keys.iter().cloned().map(Lookup::PreviousOf);
+    let ids = request.ids.iter().map(|id| Lookup::Id(RegionId::new(*id)));
+    keys.chain(previous).chain(ids).collect()
 }
 
 /// Serves one request of the QueryRegion stream.

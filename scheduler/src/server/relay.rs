@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::leader::{FORWARDED_HEADER, Leader, LeaderTracker};
-use super::pd_service::{query_regions, serve_tso_batch};
+use super::pd_service::{prepare_lookups, query_lookups, query_regions, serve_tso_batch};
 use super::reply::{BatchResult, Reply, to_status};
 use super::streams::ResponseStream;
 
@@ -45,7 +45,8 @@ impl Pd for Relay {
         self.relay(request, batch_size_max, |leader, requests| async move {
             match leader {
                 Leader::Local(leader_state, _) => {
-                    leader_state.wait_for_regions().await.map_err(|error| to_status(&error))?;
+                    let lookups = || requests.iter().flat_map(query_lookups).collect();
+                    prepare_lookups(&leader_state, lookups).await?;
                     leader_state.confirm_leadership().await.map_err(|error| to_status(&error))?;
                     Ok(requests
                         .iter()

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skerry_raftstore::engine::{Durability, Engine};
+use skerry_raftstore::engine::{Durability, Engine, format};
 use tokio::time::timeout;
 
 use super::harness::{region, store};
@@ -13,7 +13,7 @@ use crate::persist::{Change, Layout, Storage};
 use crate::state::region_tree::RegionTree;
 
 /// Starts a scheduler whose disk has too many regions to load inline. Region 100 + n starts at key n.
-async fn start_with_many_regions() -> Served {
+async fn start_with_many_regions(data_format: u32) -> Served {
     let served = Served::start().await;
     served.bootstrap().await;
 
@@ -22,23 +22,57 @@ async fn start_with_many_regions() -> Served {
         let end = format!("{:05}", number + 1);
         Change::Region(region(100 + number, 2, &start, &end))
     };
-    let rows: Vec<Change> = (0..=INLINE_REGIONS_MAX as u64).map(row).collect();
+    let mut rows: Vec<Change> = (0..=INLINE_REGIONS_MAX as u64).map(row).collect();
+    rows.push(Change::Format(data_format));
     Storage::new(Arc::clone(&served.engine) as Arc<_>)
         .write(&rows, Durability::Synced)
         .expect("write");
     served.lose_power().await
 }
 
-#[tokio::test]
-async fn timestamps_are_served_before_the_regions_are_loaded() {
-    let served = start_with_many_regions().await;
-    assert_eq!(served.region("00007").await.region.expect("it was loaded").id, 107);
-
-    // Begin again, so that the test decides when loading finishes.
+/// Lets the scheduler load and save its regions, and then begin loading again. The test decides when that finishes.
+async fn reload(served: &Served) {
     let leader_state = &served.leader_state;
+    leader_state.wait_for_regions().await.expect("it leads");
+    leader_state.save_regions().await.expect("it leads");
+
     leader_state.cluster().replace_regions(RegionTree::default());
     let saved = SavedRegions { layout: Layout::Single, view: served.engine.view() };
     leader_state.begin_loading(saved).expect("the rows are valid");
+}
+
+#[tokio::test]
+async fn routes_are_served_from_the_index_before_the_regions_are_loaded() {
+    let served = start_with_many_regions(format::NEWEST).await;
+    reload(&served).await;
+    let mut client = served.client().await;
+
+    assert_eq!(served.region("00007a").await.region.expect("it is saved").id, 107);
+
+    let request = GetRegionRequest { header: served.header(), region_key: "00020".into() };
+    let response = client.get_prev_region(request).await.expect("GetPrevRegion").into_inner();
+    assert_eq!(response.region.expect("it is saved").id, 119);
+
+    let request = ScanRegionsRequest {
+        header: served.header(),
+        start_key: "00030".into(),
+        limit: 3,
+        ..ScanRegionsRequest::default()
+    };
+    let response = client.scan_regions(request).await.expect("ScanRegions").into_inner();
+    let ids: Vec<u64> = response.region_metas.iter().map(|region| region.id).collect();
+    assert_eq!(ids, [130, 131, 132]);
+
+    // The last entry of the index leads to a region that ends before this key.
+    assert!(timeout(Duration::from_millis(50), served.region("z")).await.is_err());
+    assert!(!served.leader_state.has_loaded_regions());
+}
+
+#[tokio::test]
+async fn timestamps_are_served_before_the_regions_are_loaded() {
+    // This format has no index, so lookups have to wait.
+    let served = start_with_many_regions(format::OLDEST).await;
+    reload(&served).await;
 
     let mut client = served.client().await;
     let register = |id| PutStoreRequest { header: served.header(), store: Some(store(id)) };
@@ -50,9 +84,12 @@ async fn timestamps_are_served_before_the_regions_are_loaded() {
 
     let wait = Duration::from_millis(50);
     assert!(timeout(wait, client.put_store(register(9))).await.is_err());
+    let report =
+        ReportBatchSplitRequest { header: served.header(), ..ReportBatchSplitRequest::default() };
+    assert!(timeout(wait, client.report_batch_split(report)).await.is_err());
     let mut lookup = std::pin::pin!(served.region("00007"));
     assert!(timeout(wait, &mut lookup).await.is_err());
 
-    leader_state.finish_loading().await;
+    served.leader_state.finish_loading().await;
     assert_eq!(lookup.await.region.expect("it was loaded").id, 107);
 }

@@ -17,7 +17,7 @@
 //! The tree never invents a region to fill a hole, and it knows nothing about stores. The versions of holes
 //! are not saved: after a restart a stale region may fill one, until the true owner reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
@@ -262,6 +262,8 @@ pub struct RegionTree {
     by_id: BTreeMap<RegionId, Arc<RegionRecord>>,
     /// The regions by start key. Ranges do not overlap, so this is enough to find the region of any key.
     by_start: BTreeMap<Bytes, RegionId>,
+    /// The keys at which `by_start` may differ from its copy on disk.
+    unsaved_starts: BTreeSet<Bytes>,
     /// The latest version of every key: an entry covers the keys from its own up to the next entry's. Entries outlast
     /// the records, so that a late heartbeat cannot bring a merged region back into the hole left by a later split.
     versions: BTreeMap<Bytes, u64>,
@@ -340,6 +342,7 @@ impl RegionTree {
         self.totals.add(&record);
         self.reported_count += usize::from(record.has_leader());
         self.by_start.insert(record.region.start_key.clone(), id);
+        self.unsaved_starts.insert(Bytes::copy_from_slice(&record.region.start_key));
         self.by_id.insert(id, Arc::new(record));
         assert_eq!(self.by_id.len(), self.by_start.len(), "two regions begin at one key");
         Ok(replaced)
@@ -377,9 +380,25 @@ impl RegionTree {
         if let Some(record) = self.by_id.remove(&id) {
             let removed = self.by_start.remove(&record.region.start_key);
             assert_eq!(removed, Some(id), "the indexes by id and by key disagree about {id}");
+            self.unsaved_starts.insert(Bytes::copy_from_slice(&record.region.start_key));
             self.totals.remove(&record);
             self.reported_count -= usize::from(record.has_leader());
         }
+    }
+
+    /// Marks the start keys at which the index on disk is wrong or incomplete, so that they are saved again.
+    pub(crate) fn compare_with_saved_starts(&mut self, saved: &BTreeSet<(Bytes, RegionId)>) {
+        let actual: BTreeSet<_> =
+            self.by_start.iter().map(|(key, id)| (key.clone(), *id)).collect();
+        self.unsaved_starts =
+            actual.symmetric_difference(saved).map(|(key, _)| key.clone()).collect();
+    }
+
+    /// Takes a key whose entry in the index on disk is out of date. Returns it with the region that starts there.
+    pub(crate) fn take_unsaved_start(&mut self) -> Option<(Bytes, Option<RegionId>)> {
+        let key = self.unsaved_starts.pop_first()?;
+        let id = self.by_start.get(&key).copied();
+        Some((key, id))
     }
 
     /// The totals over all regions that have a replica on `store`.
